@@ -6,9 +6,11 @@ import ast
 import re
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import Any
 
+import grimp
 import pytest
 
 from raftmq.cli.main import VERBS, module_of
@@ -301,3 +303,10 @@ def test_no_file_is_swallowed_by_mistake() -> None:
     """Data, caches and environments are ignored by git; nothing large is tracked."""
     large = [name(path) for path in tracked() if path.stat().st_size > 256 * 1024]
     assert large == []
+
+
+def test_the_replica_package_has_no_import_cycle_even_for_type_checking():
+    graph = grimp.build_graph("raftmq", cache_dir=None)
+    modules = graph.find_descendants("raftmq.node.replica")
+    TopologicalSorter({name: graph.find_modules_directly_imported_by(name) & modules for name in modules}).prepare()
+    assert "raftmq.node.replica.replica" in graph.find_modules_directly_imported_by("raftmq.node.replica.manager")

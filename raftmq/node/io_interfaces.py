@@ -402,7 +402,7 @@ class SnapshotState:
 @frozen
 class SnapshotEnd:
     """The last part of a snapshot. ``digest`` is a checksum of the state machine's keys and values
-    (``replica.snapshots.capture.StateDigest``). Log entries have separate checksums."""
+    (``replica.stored_state.StateDigest``). Log entries have separate checksums."""
 
     digest: bytes
 

@@ -85,18 +85,19 @@ from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
 from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica.compaction.cleaner import LogCleaner
-from raftmq.node.replica.compaction.policy import Expiry
+from raftmq.node.replica.compaction.expiry import Expiry
 from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.manager import ReplicaManager, ReplicaSettings
+from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.membership import missing
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.maintenance import QueueMaintenance, TopicGroups
 from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.scrubber import Scrubber
+from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
 from raftmq.node.replica.state_upkeep import StateUpkeep
 

@@ -8,8 +8,8 @@ from typing import Any
 from raftmq.node.controller import reconciler
 from raftmq.node.replica import clock_checkpoints
 from raftmq.node.replica.compaction import policy
-from raftmq.node.replica.compaction.cleaner import CompactionState
 from raftmq.node.replica.compaction.segment import CompactionStep
+from raftmq.node.replica.compaction.state import CompactionState
 from raftmq.node.replica.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log import LogEnd
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets

@@ -43,8 +43,8 @@ from raftmq.node.io_interfaces import (
     SnapshotSegment,
     SnapshotState,
 )
-from raftmq.node.replica.snapshots.capture import StateDigest
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
+from raftmq.node.replica.stored_state import StateDigest
 from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part
 from raftmq.version import __version__

@@ -98,6 +98,7 @@ class Controller:
         self.cluster_id = cluster_id
         self.cluster_name = config.cluster
         self._local_partitions = local_partitions
+        self._replica_of = local_partitions.replicas.group
         self._forward = forward
         self._started_ms = local_partitions.wall_ms()
         self._policy = TopicPolicy(
@@ -140,7 +141,7 @@ class Controller:
     @property
     def image(self) -> MetadataImage:
         """The metadata as of the last entry applied on this node; an empty metadata image before the first entry."""
-        replica = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        replica = self._replica_of(CONTROLLER_GROUP)
         if replica is None or not isinstance(replica.machine, MetadataMachine):
             return _EMPTY
         if self._kept_image is not None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
@@ -16,9 +16,6 @@ from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, c
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.node.io_interfaces import Anchor
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.replica import Replica
 
 MAX_DRIFT_MS = 60_000
 
@@ -322,6 +319,15 @@ class EntryCache:
         return found
 
 
+class CacheOwner(Protocol):
+    """A replica, which knows which of its cached entries may be evicted."""
+
+    id: GroupId
+    tail: EntryCache
+
+    def trim_tail(self, budget: int) -> None: ...
+
+
 class EntryCacheBudget:
     """Limits the total size of all entry caches, in bytes. Entries of the least recently active Raft group are evicted
     first."""
@@ -332,11 +338,11 @@ class EntryCacheBudget:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._held: dict[GroupId, tuple[Replica, int]] = {}
+        self._held: dict[GroupId, tuple[CacheOwner, int]] = {}
         """The last measured cache size of each group, least recently active first."""
         self.total = 0
 
-    def used(self, replica: Replica) -> None:
+    def used(self, replica: CacheOwner) -> None:
         """Mark `replica` as recently active, and evict entries if the total exceeds the limit."""
         self._note(replica)
         if self.total <= self._limit:
@@ -361,7 +367,7 @@ class EntryCacheBudget:
         _, held = self._held.pop(group_id, (None, 0))
         self.total -= held
 
-    def _note(self, replica: Replica) -> None:
+    def _note(self, replica: CacheOwner) -> None:
         group_id, held = replica.id, replica.tail.bytes
         self.total += held - self._held.pop(group_id, (None, 0))[1]
         if held:

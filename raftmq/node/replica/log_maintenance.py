@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from raftmq.common.aligned_timers import turn_after
 from raftmq.common.frozen_dataclass import frozen
@@ -53,9 +53,7 @@ from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import EntryCacheBudget, Extents, Proposal
 from raftmq.node.replica.maintenance_schedule import Deadlines
 from raftmq.node.replica.replica import Replica
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.manager import ReplicaSettings
+from raftmq.node.replica.settings import ReplicaSettings
 
 T = TypeVar("T")
 

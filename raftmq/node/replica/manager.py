@@ -10,13 +10,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import replace
 from itertools import islice
 from random import Random
 
-from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import CONTROLLER_GROUP, BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, Term, Tick
-from raftmq.core.raft.config import RaftConfig
+from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, Term, Tick
 from raftmq.core.raft.messages import Heartbeat, HeartbeatReply, Message
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
@@ -28,7 +25,6 @@ from raftmq.node.io_interfaces import (
     Frame,
     GroupMessage,
     LeaderNotice,
-    ListenerAddresses,
     NodeHeartbeat,
     PeerInfo,
     PutNode,
@@ -41,15 +37,17 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.io_rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
-from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers, SenderStatus
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, SenderStatus
 from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
+from raftmq.node.replica.liveness.replica_timers import ReplicaTimers
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaRebuilder, ReplicaTombstones
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import accepts_message
-from raftmq.node.replica.snapshots.install import SnapshotInstaller
+from raftmq.node.replica.settings import ReplicaSettings
+from raftmq.node.replica.snapshots.installer import SnapshotInstaller
 from raftmq.node.replica.stored_metadata import fresh_row, next_generation, not_installing_row
 
 AT_ONCE = 200
@@ -95,32 +93,6 @@ class Worklist:
         return sorted(first)
 
 
-@frozen
-class ReplicaSettings:
-    """Settings for all replicas of a node. Times are in milliseconds and sizes in bytes."""
-
-    raft: RaftConfig
-    replica_lag_max: int = 2000
-    tail_bytes: int = 64 * 1024 * 1024
-    """Total size of the entry caches of all groups."""
-    flush_interval: int = 500
-    """How often derived state is flushed when it is not written along with entries."""
-    held_bytes_max: int = 64 * 1024 * 1024
-    """How much a log keeps below its first record for lagging replicas. Beyond that they need a snapshot."""
-    restored_ms: int = 0
-    """Wall time at which the cluster was restored from a backup, or 0 if it never was. See ``Extents.age_ms``."""
-    downgrade_window_ms: int = 0
-    listener_addresses: ListenerAddresses = ()
-    kafka_address: tuple[str, int] | None = None
-    """The addresses and `downgrade_window_ms` are announced to the other nodes. See `NodeHeartbeats`."""
-
-    def raft_of(self, group: GroupId) -> RaftConfig:
-        """Return the consensus settings for a Raft group. Every node waits for commits of the controller's Raft group,
-        so its followers are notified at once.
-        """
-        return replace(self.raft, commit_notify_delay=0) if group == CONTROLLER_GROUP else self.raft
-
-
 class ReplicaManager:
     """Hosts all Raft replicas of one node, and batches their disk writes and messages. It must be used from a single
     thread.
@@ -159,6 +131,8 @@ class ReplicaManager:
         self._wake, self.events = wake, events
         self._rearm = rearm
         self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
+        self.leaders: dict[GroupId, LeaderNotice] = self._leading.known
+        """The newest leader announcement that this node has received for each Raft group."""
         self._hosted: dict[GroupId, Replica] = {}
         self.group: Callable[[GroupId], Replica | None] = self._hosted.get
         """Looks up this node's replica of a Raft group. Each record needs that ten times, so it is not a method."""
@@ -182,8 +156,8 @@ class ReplicaManager:
         rows = store.replicas()
         self._next_generation = next_generation(rows)
         self.tombstones = ReplicaTombstones(store, self)
-        self.installer = SnapshotInstaller(self)
-        self.rebuilder = ReplicaRebuilder(self)
+        self.installer = SnapshotInstaller(self, self.heartbeats, events.snapshot_ordered)
+        self.rebuilder = ReplicaRebuilder(self, events)
         self.recovering = RecoveryParticipant(self)
         for found in rows:
             row, ops = not_installing_row(found)  # a snapshot that an earlier process did not finish
@@ -201,11 +175,6 @@ class ReplicaManager:
     def newest_term(self) -> Term:
         """The highest term of any replica on this disk, including removed replicas."""
         return max([self.tombstones.newest_term, *(group.node.term for group in self._hosted.values())])
-
-    @property
-    def leaders(self) -> dict[GroupId, LeaderNotice]:
-        """The newest leader announcement that this node has received for each Raft group."""
-        return self._leading.known
 
     @property
     def led(self) -> Mapping[GroupId, Replica]:
@@ -596,6 +565,18 @@ class ReplicaManager:
                 self._watched.add(replica.id)
                 self.maintenance.leads(replica.id)
             self.events.group_progressed(replica)
+
+    def history_conflict(self, replica: Replica, conflict: str) -> None:
+        self.events.history_conflict(replica, conflict)
+
+    def log_compacted(self, replica: Replica) -> None:
+        self.events.group_progressed(replica)
+
+    def snapshot_needed(self, replica: Replica) -> None:
+        self.installer.order(replica)
+
+    def read_answered(self, replica: Replica, number: int, index: LogIndex | None) -> None:
+        self.barriers.granted(replica, number, index)
 
     def progressed(self, replica: Replica) -> None:
         """Handle entries of `replica` that were persisted, committed, applied or acknowledged."""

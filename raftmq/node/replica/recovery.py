@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -22,21 +22,32 @@ from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.io_interfaces import Anchor, PutNode, ReplicaRow, StorageError, Store
 from raftmq.node.replica.compaction.segment import read_segment
+from raftmq.node.replica.interfaces import Rounds
+from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.log_summary import LogSummary, read_log
-from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.replica import Replica, ReplicaHost, ReplicaOwner
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.stored_metadata import may_rebuild, rebuilt_row
 
-if TYPE_CHECKING:
-    from raftmq.node.replica.manager import ReplicaManager
+
+class _OpeningOwner(ReplicaOwner, Protocol):
+    """The owner of a replica, with what the replica's Raft core asks about the other nodes."""
+
+    heartbeats: NodeHeartbeats
+    adaptive_timeout: AdaptiveTimeout
+    rebuilder: ReplicaRebuilder
+
+    def campaign_allowed(self, replica: Replica) -> bool: ...
 
 
 @frozen
 class ReplicaOpener:
     """Opens replicas from their stored metadata and logs."""
 
-    owner: ReplicaManager
+    owner: _OpeningOwner
     store: Store
     config: RaftConfig
     rng: Random
@@ -141,7 +152,7 @@ class ReplicaTombstones:
     of that term, and is rejected by a log that has one.
     """
 
-    def __init__(self, store: Store, owner: ReplicaManager) -> None:
+    def __init__(self, store: Store, owner: Rounds) -> None:
         """Load the tombstones. Raises StorageError if their stored list cannot be read."""
         self._owner = owner
         self._terms: dict[GroupId, Term] = {}
@@ -214,8 +225,9 @@ class ReplicaRebuilder:
     admitted it.
     """
 
-    def __init__(self, owner: ReplicaManager) -> None:
+    def __init__(self, owner: Rounds, events: ReplicaEvents) -> None:
         self._owner = owner
+        self._events = events
         self._started_over: set[GroupId] = set()
 
     def found(self, replica: Replica, reason: str) -> None:
@@ -237,7 +249,7 @@ class ReplicaRebuilder:
         if not self._may(row):
             return None
         self._started_over.add(row.group)
-        self._owner.events.replica_started_over(row.group, reason)
+        self._events.replica_started_over(row.group, reason)
         new, ops = rebuilt_row(row, self._owner.new_generation())
         self._owner.write(ops, must_sync=True)
         return new
@@ -276,7 +288,7 @@ class RecoveryParticipant:
     that a step expects.
     """
 
-    def __init__(self, owner: ReplicaManager) -> None:
+    def __init__(self, owner: ReplicaHost) -> None:
         self._owner = owner
 
     def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:

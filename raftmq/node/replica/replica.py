@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -44,11 +44,15 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.replica.compaction.cleaner import CompactionState
+from raftmq.node.replica.compaction.segment import Slice
+from raftmq.node.replica.compaction.state import CompactionState
+from raftmq.node.replica.interfaces import Rounds
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.log import EntryCache, LogEnd, Proposal
 from raftmq.node.replica.log_summary import LogSummary, put_summary
 from raftmq.node.replica.replication import ReadBack, Replication
+from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.stored_metadata import (
     drop_damaged,
     installed_row,
@@ -59,16 +63,31 @@ from raftmq.node.replica.stored_metadata import (
 )
 from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
 
-if TYPE_CHECKING:
-    from raftmq.node.replica.compaction.segment import Slice
-    from raftmq.node.replica.leader.partition_leader import PartitionLeader
-    from raftmq.node.replica.manager import ReplicaManager
-    from raftmq.node.replica.snapshots.install import IncomingSnapshot
-
 ROWS_EVERY_MS, ROWS_EVERY_ENTRIES = 50, 16
 """The minimum time and number of entries between writes of derived state along with entries. The state can be replayed
 from the entries, and most of its rows would be rewritten with each: those of producers, and those of messages that are
 leased and acknowledged a moment later. In a quiet group, the periodic flush writes the state."""
+
+
+class ReplicaOwner(Rounds, Protocol):
+    """What a replica needs of its manager."""
+
+    summary_every: int
+    restored_ms: int
+
+    def wall_ms(self, now: Tick) -> int: ...
+    def takes_records(self, node: NodeId) -> bool: ...
+    def leadership_changed(self, replica: Replica) -> None: ...
+    def history_conflict(self, replica: Replica, conflict: str) -> None: ...
+    def log_compacted(self, replica: Replica) -> None: ...
+    def snapshot_needed(self, replica: Replica) -> None: ...
+    def read_answered(self, replica: Replica, number: int, index: LogIndex | None) -> None: ...
+
+
+class ReplicaHost(Rounds, Protocol):
+    """What the manager's other parts need of it."""
+
+    group: Callable[[GroupId], Replica | None]
 
 
 class Replica:
@@ -82,7 +101,7 @@ class Replica:
         store: Store,
         log: LogSummary,
         segment: SegmentRow | None,
-        owner: ReplicaManager,
+        owner: ReplicaOwner,
     ) -> None:
         self.id: GroupId = row.group
         self.generation = row.generation
@@ -94,6 +113,7 @@ class Replica:
         """The leader state while this replica leads its group, and otherwise None."""
         self.on_appended: Callable[[], None] | None = None
         """Called when a leader has sealed new records. What it proposes is written and replicated with them."""
+        self._reported_end = Offset(0)
         is_summarized = machine.applied_index - max(log.stored_index, row.raft_start) < owner.summary_every
         self.flushed = machine.applied_index if is_summarized else log.stored_index
         """The applied index at the last periodic flush. If it is behind, the replica gets another one."""
@@ -133,7 +153,7 @@ class Replica:
         try:
             self.node.step(message, now)
         except HistoryConflict as conflict:
-            self._owner.events.history_conflict(self, str(conflict))
+            self._owner.history_conflict(self, str(conflict))
             self.halt(f"the log has diverged from the other replicas: {conflict}", is_damaged=True)
 
     def tick(self, now: Tick) -> bool:
@@ -292,7 +312,7 @@ class Replica:
         self._now = now
         self.node.set_clock(now)
         self._end.set_clock(now)
-        chain, offset = self._end.chain, self._end.offset
+        chain = self._end.chain
         try:
             self._take_all(outbox)
             if self._snapshot is not None:
@@ -312,7 +332,8 @@ class Replica:
             if self.machine.raft_start > self.row.raft_start:
                 self._trim(outbox)
             if self.leadership is not None:
-                if self.on_appended is not None and self._end.offset > offset:
+                if self.on_appended is not None and self._end.offset != self._reported_end:
+                    self._reported_end = self._end.offset
                     self.on_appended()
                     self._take_all(outbox)
                 self._replication.fill(self.id, outbox)
@@ -403,11 +424,11 @@ class Replica:
         else:
             self.node.nothing_to_persist()
         if ready.snapshot is not None:
-            self._owner.installer.order(self)
+            self._owner.snapshot_needed(self)
         for grant in ready.reads:
-            self._owner.barriers.granted(self, grant.request_id, grant.index)
+            self._owner.read_answered(self, grant.request_id, grant.index)
         for request_id in ready.reads_failed:
-            self._owner.barriers.granted(self, request_id, None)
+            self._owner.read_answered(self, request_id, None)
 
     def _notice_leadership(self, ready: Ready) -> None:
         was_leader = self._seen[0] is Role.LEADER
@@ -511,7 +532,7 @@ class Replica:
         compaction_state.written()
         if compaction_state is self.compaction_state and isinstance(self.machine, PartitionMachine):
             self.machine.log_begins(log_begins)
-            self._owner.events.group_progressed(self)
+            self._owner.log_compacted(self)
 
     def _remove(self, last: LogEntry, outbox: RoundOutput) -> None:
         """Delete the oldest log entries, up to and including `last`.
@@ -603,7 +624,7 @@ class Replica:
         machine = self.machine
         commit = until = self._commit_seen = self.node.commit_index
         self._is_apply_deferred = False
-        if self.machine.is_busy:
+        if machine.is_busy:
             machine.work()
             self._owner.touch(self.id)
             return False

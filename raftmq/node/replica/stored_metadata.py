@@ -4,7 +4,6 @@ the old metadata."""
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term
 from raftmq.core.raft.messages import Ready
@@ -21,9 +20,7 @@ from raftmq.node.io_interfaces import (
     TrimPoint,
     WriteOp,
 )
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.snapshots.install import IncomingSnapshot
+from raftmq.node.replica.snapshots.install import IncomingSnapshot
 
 
 def next_generation(rows: list[ReplicaRow]) -> Generation:

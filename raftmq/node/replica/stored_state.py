@@ -9,8 +9,10 @@ because writes are queued on the event loop, where the rows are opened in one st
 
 from __future__ import annotations
 
+import struct
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 from heapq import merge
 from typing import Protocol
 
@@ -19,6 +21,7 @@ from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.node.io_interfaces import DropState, PutState, StateKind, WriteOp
 
 StateRow = tuple[StateKind, bytes, bytes]
+_LENGTHS = struct.Struct(">BII")
 
 
 class StateSource(Protocol):
@@ -69,3 +72,18 @@ class QueuedState:
 
 def _has(op: DropState, key: bytes) -> bool:
     return op.begin <= key and (op.end is None or key < op.end)
+
+
+class StateDigest:
+    """A 16-byte hash of a state machine's keys and values, computed part by part."""
+
+    def __init__(self) -> None:
+        self._total = blake2b(digest_size=16)
+
+    @property
+    def value(self) -> bytes:
+        return self._total.digest()
+
+    def add(self, rows: Iterable[StateRow]) -> None:
+        for kind, key, value in rows:
+            self._total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)

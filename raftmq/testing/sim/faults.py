@@ -19,7 +19,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, GroupId
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1.transactions_pb2 import TransactionEnd
 from raftmq.node.controller.disk_rollback_detection import EPOCHS_KEY, EpochsRow
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.storage.memory_store import Disk
 from raftmq.testing.sim.overload import Overload
 from raftmq.testing.sim.scenario_generator import KINDS, Step

@@ -143,7 +143,7 @@ async def test_a_node_that_takes_the_call_for_a_subscription_gets_a_unary_call(
     async def as_subscription(self: Any, first: queue_pb2.WorkRequest, _: object) -> None:
         await worker_stream._Worker(self._dispatcher, self._stream, first.subscription).check()
 
-    monkeypatch.setattr(worker_stream._ReceiveCalls, "serve", as_subscription)
+    monkeypatch.setattr(worker_stream.ReceiveCalls, "serve", as_subscription)
     assert [await worker.receive(attempt_id) for attempt_id in "ab"] == [1, 2]
     assert (worker.unary_calls, queue.attempts) == (2, ["a", "b"])
 
@@ -177,7 +177,7 @@ async def test_cancelling_a_call_cancels_it_on_the_node(worker: Worker, queue: Q
 
 async def test_streams_are_avoided_after_one_has_timed_out(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     await worker.receive()
-    monkeypatch.setattr(worker_stream._ReceiveCalls, "serve", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(worker_stream.ReceiveCalls, "serve", lambda *_: asyncio.Event().wait())
     with pytest.raises(DeadlineExceeded) as raised:
         await worker.receive(timeout_ms=1)
     assert grpc_status.is_bare(raised.value)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.client import Client
-from raftmq.node.replica.compaction import policy
+from raftmq.node.replica.compaction import expiry
 from raftmq.testing.sim import Cluster
 
 
@@ -19,13 +19,13 @@ async def offsets(client: Client) -> list[int]:
 
 def test_each_check_starts_at_the_oldest_record_of_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise every check would pass the deleted rows of all replaced records again."""
-    oldest_record, begins = policy.oldest_record, []
+    oldest_record, begins = expiry.oldest_record, []
 
     def recorded(*args: Any, **options: Any) -> Any:
         begins.append(options["begin"])
         return oldest_record(*args, **options)
 
-    monkeypatch.setattr(policy, "oldest_record", recorded)
+    monkeypatch.setattr(expiry, "oldest_record", recorded)
 
     async def scenario(client: Client) -> None:
         async with client:

@@ -11,7 +11,7 @@ from raftmq.node.io_interfaces import SnapshotEnd, SnapshotEntries, SnapshotPart
 from raftmq.node.replica.compaction import policy, segment
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.replica.compaction.segment import make_slice
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from tests.node.replica.world import GROUP, World
 from tests.support.replica.folding import Table, fill, settled
 from tests.support.replica.trimming import TRIM_INTERVAL, WAITED_FOR

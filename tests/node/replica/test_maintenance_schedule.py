@@ -5,7 +5,8 @@ from typing import cast
 
 from raftmq.common.ids import GroupId, ReplicaId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
-from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.replica_timers import ReplicaTimers
 from raftmq.node.replica.replica import Replica
 from tests.node.replica.world import Time
 

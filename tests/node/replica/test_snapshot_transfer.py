@@ -12,7 +12,7 @@ from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.errors import DataLoss, Overloaded, Unavailable
 from raftmq.node.io_interfaces import SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
 from raftmq.node.replica.snapshots import transfer
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender
 from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk

@@ -30,10 +30,11 @@ from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingA
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.log_maintenance import Retention
-from raftmq.node.replica.manager import ReplicaManager, ReplicaSettings
+from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot, capture_snapshot
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 

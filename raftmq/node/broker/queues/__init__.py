@@ -6,6 +6,7 @@ rejected.
     settle              Ack, Release, Retry, Park, Extend, AckAndPublish
     consumer_timeout    the limit on how long a worker can extend a lease
     worker_stream       Work, which combines receiving and acknowledging in one stream
+    receive_stream      the Work stream when it carries whole Receive calls
     admin               describe, peek, redrive, drop, purge, seek, resume, cancel, find processed keys
     dead_letters        forwarding of dead letters to dead-letter topics and exchanges
     dead_letter_copies  routing and format of those copies

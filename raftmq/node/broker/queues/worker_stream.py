@@ -10,7 +10,7 @@ received every result, or when Receive fails. Messages stay leased until their l
 capacity in the partition, so it has its own limit and does not block reading: the next request may be the one that
 frees that capacity.
 
-If the first message has ``receive_timeout_ms``, the stream instead carries whole Receive calls, one after another.
+If the first message has ``receive_timeout_ms``, the stream instead carries whole Receive calls (``receive_stream``).
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.rpc import AnyMethod
 from raftmq.errors import InvalidArgument, Overloaded, QueuePaused, RaftmqError
-from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext, answer_within_ms
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.queues import receive
+from raftmq.node.broker.queues.receive_stream import ReceiveCalls
 from raftmq.node.net.interceptor import told
 from raftmq.v1 import queue_pb2
 
@@ -61,7 +62,7 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     if not first.HasField("subscription"):
         raise InvalidArgument("the first message of a stream must have a subscription", field="subscription")
     if first.receive_timeout_ms:
-        await _ReceiveCalls(dispatcher, stream).serve(first, requests)
+        await ReceiveCalls(dispatcher, stream).serve(first, requests)
         return
     worker = _Worker(dispatcher, stream, first.subscription)
     await worker.check()
@@ -79,53 +80,6 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
             await worker.settled()
         finally:
             worker.give_way()
-
-
-class _ReceiveCalls:
-    """Serves a stream on which each message is a Receive call. An error ends the stream, as it ends a unary call."""
-
-    def __init__(self, dispatcher: CallDispatcher, stream: Stream) -> None:
-        self._dispatcher = dispatcher
-        self._stream = stream
-        self._answering = asyncio.Lock()
-
-    async def serve(self, first: queue_pb2.WorkRequest, requests: AsyncIterator[queue_pb2.WorkRequest]) -> None:
-        """Answer calls until the client closes its side. If the node ends the stream, as it does at shutdown, the call
-        in flight is answered first, so that its messages reach the client.
-        """
-        serving = asyncio.create_task(self._answer_all(first, requests), name="queue-work-receive")
-        try:
-            await self._stream.unless_ended(asyncio.wait({serving}))
-        except RaftmqError:
-            await self._answering.acquire()
-            raise
-        else:
-            serving.result()
-        finally:
-            serving.cancel()
-            await asyncio.gather(serving, return_exceptions=True)
-
-    async def _answer_all(self, first: queue_pb2.WorkRequest, requests: AsyncIterator[queue_pb2.WorkRequest]) -> None:
-        await self._answer(first)
-        async for request in requests:
-            await self._answer(request)
-
-    async def _answer(self, request: queue_pb2.WorkRequest) -> None:
-        if not (request.receive_timeout_ms and request.HasField("subscription")):
-            raise InvalidArgument("every message of this stream must be a Receive call", field="receive_timeout_ms")
-        stream, budget = self._stream, self._dispatcher.budget
-        context = CallContext.starting(answer_within_ms(request.receive_timeout_ms), stream.caller)
-        async with self._answering:
-            await stream.check_caller()
-            budget.check(receive.BYTES_DEFAULT)
-            response = queue_pb2.WorkResponse()
-            response.messages.CopyFrom(await self._dispatcher.call(rpc_methods.RECEIVE, request.subscription, context))
-            size = response.ByteSize() if budget.limit else 0
-            budget.take(size)
-            try:
-                await stream.send(response)
-            finally:
-                budget.give(size)
 
 
 class _Worker:
@@ -156,9 +110,9 @@ class _Worker:
                 rpc_methods.RECEIVE, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
             )
 
-    async def read(self, requests: object) -> None:
+    async def read(self, requests: AsyncIterator[queue_pb2.WorkRequest]) -> None:
         """Serve requests until the client closes its side."""
-        async for request in requests:  # type: ignore[attr-defined]
+        async for request in requests:
             which = request.WhichOneof("request")
             if which == "credit":
                 self._credit.grant(request.credit.messages, request.credit.bytes)

@@ -37,10 +37,10 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX, CheckedBatch
 from raftmq.core.records.log_entry import ROW_BYTES
 from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
+from raftmq.node.replica.interfaces import ReplicaState
 from raftmq.node.replica.leader.backlog_size import SPARE, Depth, measured, start_that_fits
 from raftmq.node.replica.leader.payload_size_tracker import AppendedValues, value_bytes_of
 from raftmq.node.replica.log import Extents
-from raftmq.node.replica.replica import Replica
 from raftmq.settings import DepthLimit, Overflow
 
 RETRY_AFTER_MS = 100
@@ -465,7 +465,7 @@ class ConsumedPositions:
     """
 
     def __init__(
-        self, find: Callable[[GroupId], Replica | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
+        self, find: Callable[[GroupId], ReplicaState | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
     ) -> None:
         """Start without knowing the consumer groups' committed offsets.
 

@@ -11,7 +11,7 @@ from raftmq.common.ids import Offset, Tick
 from raftmq.core.partition.mirror import MirrorState
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import MirrorFenced, PreconditionFailed, TopicReadOnly
-from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.interfaces import LeadingReplica
 from raftmq.v1 import mirrors_pb2
 
 
@@ -36,7 +36,7 @@ class MirrorLeader:
     are all that can precede its next entry, and an entry that it admits is valid on every replica.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: LeadingReplica) -> None:
         self._replica = replica
         self._proposed: MirrorState | None = None
         """The state after this term's proposals, or None if there were none."""

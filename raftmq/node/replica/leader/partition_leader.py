@@ -52,6 +52,7 @@ from raftmq.errors import (
     UnexpectedOffset,
     UnknownProducer,
 )
+from raftmq.node.replica.interfaces import LeadingReplica
 from raftmq.node.replica.leader.accumulator import LINGER_MAX, BatchAccumulator
 from raftmq.node.replica.leader.append import (
     Ack,
@@ -71,7 +72,6 @@ from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.leader.transactions import Enlistment, Enlistments, TransactionEnd
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import Proposal
-from raftmq.node.replica.replica import Replica
 
 Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
 """An effect that only one entry may have: settling a record under a lease, or marking a key as processed."""
@@ -99,7 +99,7 @@ class SettledBatches:
     that could change it. Other such batches may be in flight if they settle other records.
     """
 
-    def __init__(self, replica: Replica, machine: PartitionMachine | None) -> None:
+    def __init__(self, replica: LeadingReplica, machine: PartitionMachine | None) -> None:
         self._replica = replica
         self._machine = machine
         self._in_flight: deque[_InFlight] = deque()
@@ -189,7 +189,7 @@ class PartitionLeader:
     """
 
     def __init__(
-        self, replica: Replica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
+        self, replica: LeadingReplica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
     ) -> None:
         self.group = replica
         self.term: Term = replica.node.term

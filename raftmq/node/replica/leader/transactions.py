@@ -16,14 +16,11 @@ another term. So each batch either precedes its transaction's marker or is not i
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import ProducerId
-
-if TYPE_CHECKING:
-    from raftmq.core.partition.producer_state import ProducerState
-    from raftmq.core.records.batch import CheckedBatch
+from raftmq.core.partition.producer_state import ProducerState
+from raftmq.core.records.batch import CheckedBatch
 
 
 @frozen

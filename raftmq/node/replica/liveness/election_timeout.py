@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftmq.common.aligned_timers import turn_after
 from raftmq.common.ids import NodeId, ReplicaId, Tick
 from raftmq.core.raft.config import RaftConfig
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 
 DEVIATIONS = 4
 MEAN_RISES, DEVIATION_RISES = 8, 4

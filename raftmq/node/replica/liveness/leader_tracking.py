@@ -22,7 +22,7 @@ from raftmq.node.replica.leader.append import nodes_of
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 
 
 class Barriers:

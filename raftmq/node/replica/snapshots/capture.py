@@ -17,9 +17,7 @@ is sent (``CompactionState.held``), and an interrupted stream resumes only from 
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator
-from hashlib import blake2b
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex
@@ -27,14 +25,12 @@ from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import SnapshotMeta
 from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead, SnapshotState
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.stored_state import StateRow
+from raftmq.node.replica.stored_state import StateDigest, StateRow
 
 PART_BYTES = 256 * 1024
 """Approximate size of one part."""
 PART_ROWS = 1_024
 """Maximum number of state rows in one part, because sender and receiver process each of them."""
-
-_LENGTHS = struct.Struct(">BII")
 
 
 @frozen
@@ -94,18 +90,3 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
     # The metadata has no stored rows before cluster version 13.
     rows = replica.machine.all_rows() if isinstance(replica.machine, MetadataMachine) else replica.open_state()
     return OutgoingSnapshot(replica.generation, head, rows)
-
-
-class StateDigest:
-    """A 16-byte hash of a state machine's keys and values, computed part by part."""
-
-    def __init__(self) -> None:
-        self._total = blake2b(digest_size=16)
-
-    @property
-    def value(self) -> bytes:
-        return self._total.digest()
-
-    def add(self, rows: Iterable[StateRow]) -> None:
-        for kind, key, value in rows:
-            self._total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)

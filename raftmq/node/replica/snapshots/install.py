@@ -17,13 +17,11 @@ is then discarded and sent again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import TYPE_CHECKING
 
-from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Term
+from raftmq.common.ids import Generation, LogIndex, Term
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.log_terms import LogTerms
@@ -34,7 +32,6 @@ from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.core.records.state_machine import CorruptState, StateKind, TopicKind
 from raftmq.core.state_machine_factory import AnyMachine, new_machine
 from raftmq.node.io_interfaces import (
-    DiskLevel,
     DropState,
     PutEntries,
     PutHeld,
@@ -50,11 +47,7 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.replica.compaction.segment import IncomingSegment
 from raftmq.node.replica.log import Extents
-from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.snapshots.capture import StateDigest
-
-if TYPE_CHECKING:
-    from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.stored_state import StateDigest
 
 STEPS_PER_CALL = 32
 """The number of slices of ``StateMachine.finish_loading`` in one step of the event loop."""
@@ -261,113 +254,3 @@ def _as_corrupt_entry() -> Iterator[None]:
         yield
     except CorruptState as error:
         raise CorruptEntry(f"the snapshot's state cannot be read: {error}") from error
-
-
-@frozen
-class SnapshotFetch:
-    """A request to fetch a snapshot for a local replica from `node`. A `from_index` of 0 requests everything."""
-
-    group: GroupId
-    node: NodeId
-    from_index: LogIndex
-
-
-class SnapshotInstaller:
-    """Tracks and installs the snapshots that this node is receiving.
-
-    ``ReplicaEvents.snapshot_ordered`` says what to fetch. The fetching task passes the parts to ``take``, and calls
-    ``ended`` when no more will come, for whatever reason. The leader repeats its request for as long as necessary, and
-    the next fetch resumes where this one stopped.
-    """
-
-    def __init__(self, owner: ReplicaManager) -> None:
-        self._owner = owner
-        self._snapshots: dict[GroupId, IncomingSnapshot] = {}
-        self._fetching: set[GroupId] = set()
-
-    def order(self, replica: Replica) -> None:
-        """Start fetching a snapshot because the replica's leader has requested it. Nothing is fetched if the disk is
-        full; the leader repeats its request later."""
-        leader = replica.node.leader
-        if leader is None or replica.id in self._fetching or not self._has_room(replica.id):
-            return
-        self._fetching.add(replica.id)
-        known = self._snapshots.get(replica.id)
-        from_index = LogIndex(0) if known is None else known.next_index
-        self._owner.events.snapshot_ordered(SnapshotFetch(replica.id, leader.node, from_index))
-
-    def take(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
-        """Verify and write one received part of a snapshot. Return True if the snapshot is complete or no longer
-        needed.
-
-        On False, ``written`` is called once the part is written; wait for that before passing the next, or the
-        end again. Raises CorruptEntry if the part is invalid, and then discards the whole snapshot.
-        """
-        replica = self._owner.group(group_id)
-        if replica is None or replica.is_out_of_service:
-            return True
-        if isinstance(part, SnapshotHead) and not replica.node.wants_snapshot(part.meta):
-            return True  # it has caught up, or the source is behind
-        known = self._snapshots.get(group_id)
-        if (
-            isinstance(part, SnapshotHead)
-            and known
-            and not known.continues(part)
-            and part.first_index > part.raft_start
-        ):
-            self._discard(replica)
-            return True  # this source cannot resume the snapshot: the next fetch restarts it
-        if isinstance(part, SnapshotEntries) and not self._has_room(group_id):
-            return True  # the next fetch resumes here; the final parts are accepted, as they free space
-        try:
-            snapshot = self._expecting(replica, part)
-            ops = snapshot.take(part)
-        except CorruptEntry:
-            self._discard(replica)
-            raise
-        if not snapshot.is_whole:
-            self._owner.write(ops, written)
-            return False
-        assert not ops, "the end brings nothing to be written before the switch"
-        del self._snapshots[group_id]
-        replica.install(snapshot)
-        self._owner.touch(group_id)
-        return True
-
-    def ended(self, group_id: GroupId) -> None:
-        """Record that the snapshot transfer for a Raft group has ended, so that another one may start."""
-        self._fetching.discard(group_id)
-
-    def _has_room(self, group_id: GroupId) -> bool:
-        """Whether the disk has space for a snapshot of the Raft group. A full disk still accepts the metadata: it is
-        small, and it may tell the node to delete topics.
-        """
-        return group_id == CONTROLLER_GROUP or self._owner.heartbeats.disk is not DiskLevel.FULL
-
-    def sweep(self) -> None:
-        """Drop snapshots that are no longer fetched because their replica has caught up by appends."""
-        for group_id in sorted(self._snapshots.keys() - self._fetching):
-            group = self._owner.group(group_id)
-            if group is not None and not group.node.wants_snapshot(self._snapshots[group_id].meta):
-                self._discard(group)
-
-    def dropped(self, group_id: GroupId) -> None:
-        """Forget the snapshot of a replica that was removed with all its data."""
-        self._snapshots.pop(group_id, None)
-
-    def _discard(self, replica: Replica) -> None:
-        if self._snapshots.pop(replica.id, None) is not None:
-            self._owner.write(replica.set_installing(None))
-
-    def _expecting(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot:
-        known = self._snapshots.get(replica.id)
-        if isinstance(part, SnapshotHead):
-            if known is not None and known.continues(part):
-                return known
-            self._discard(replica)
-            kind = None if replica.id == CONTROLLER_GROUP else replica.row.kind
-            known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
-            self._owner.write(replica.set_installing(known.generation))
-        if known is None:
-            raise CorruptEntry("the first part of a snapshot must be its header")
-        return known

@@ -36,7 +36,7 @@ from raftmq.node.replica.compaction.segment import read_part
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 
 T = TypeVar("T")
 

@@ -29,7 +29,7 @@ from raftmq.node.controller.disk_rollback_detection import HistoryLost, lost_his
 from raftmq.node.io_interfaces import Channel, PeerInfo, ReplicaRow, StorageError
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
-from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.stored_metadata import may_rebuild
 from raftmq.node.storage.memory_store import Disk, MemoryStore
 from raftmq.node.storage.segments.store import SegmentedStore
