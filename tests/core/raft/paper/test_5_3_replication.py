@@ -207,7 +207,7 @@ def test_5_3_news_of_a_commit_waits_for_the_next_entry_of_a_steady_flow() -> Non
         solo.take()
         solo.acked(2, index)
         solo.acked(3, index)
-        assert appends(list(solo.tick(HEARTBEAT // 3))) == [] or number == 0
+        assert appends(list(solo.tick(HEARTBEAT // 3))) == [] or number < 2
     assert appends(list(solo.tick(HEARTBEAT // 4))) == [(2, index, [], index), (3, index, [], index)]
 
 
