@@ -174,6 +174,18 @@ class TopicSettings(_WithDepth):
         "", TEXT, high=65_536, since=12,
         help="Stores the [SQS queue attributes](sqs.md) that have no raftmq equivalent.",
     )  # fmt: skip
+    tiered: bool = setting(
+        False, BOOL, since=14,
+        help="Move old records to the cluster's object store. Excludes compaction.",
+    )  # fmt: skip
+    local_retention_ms: int = setting(
+        0, MILLISECONDS, high=AGE_MAX_MS, since=14,
+        help="With `tiered`: records older than this leave the disks. 0 means one day, or no limit if "
+        "`local_retention_bytes` is set.",
+    )  # fmt: skip
+    local_retention_bytes: int = setting(
+        0, BYTES, since=14, help="With `tiered`: size to keep on the disks per partition. 0 means no limit."
+    )
 
     @property
     def compacts(self) -> bool:
@@ -192,6 +204,10 @@ class MoreTopicSettings(TypedDict, total=False):
     """The fields of `TopicSettings` that ``create_topic`` and ``alter_topic`` take through ``**settings`` instead of
     named parameters, for type checkers. New settings go here.
     """
+
+    tiered: bool
+    local_retention_ms: int
+    local_retention_bytes: int
 
 
 @dataclass(frozen=True)

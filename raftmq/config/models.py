@@ -241,6 +241,28 @@ class Limits(Model):
     """The most partitions in the cluster. A large topic is rejected earlier if it would overload a node."""
 
 
+class TieredStorage(Model):
+    """The object store of tiered topics. Nodes read its keys from ``AWS_ACCESS_KEY_ID`` and
+    ``AWS_SECRET_ACCESS_KEY``."""
+
+    url: Annotated[str, Field(pattern=r"^(s3://|file:///)")]
+    """`s3://BUCKET/PREFIX`, or `file:///PATH` for a directory that all nodes share."""
+    endpoint: str = ""
+    """The URL of the server, unless it is Amazon S3. The default is `AWS_ENDPOINT_URL`."""
+    region: str = ""
+    """The region of the bucket. The default is `AWS_REGION`, or else `us-east-1`."""
+    cloud_credentials: bool = False
+    """Without keys, gets credentials from the cloud's metadata service."""
+    request_timeout_ms: Milliseconds = 60_000
+    """The deadline of each request to the store, including its retries."""
+    segment_bytes: Annotated[int, Field(ge=1, le=64 * MIB)] = 16 * MIB
+    """The size of an uploaded segment."""
+    segment_ms: Milliseconds = 600_000
+    """How old a record must be before it is uploaded in a segment that is not full."""
+    cache_bytes: Annotated[int, Field(ge=0)] = 48 * MIB
+    """Each process's memory for blocks that were read from the store."""
+
+
 class Tls(Model):
     """Certificates for the connections on all ports. Paths are relative to the file; ``{id}`` stands for the id of each
     node. Nodes load changed files without a restart."""
@@ -338,6 +360,8 @@ class ClusterConfig(Model):
     """Enables mutual TLS. The line `tls:` is enough. Without it, connections are not encrypted."""
     permissions: Permissions | None = None
     """Enables authentication and ACLs, and requires `tls`. Without it, every client may do everything."""
+    tiered_storage: TieredStorage | None = None
+    """The object store to which tiered topics move their old records."""
     insecure: bool = False
     """Allows listening beyond loopback without client certificates."""
 

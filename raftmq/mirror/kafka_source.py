@@ -31,6 +31,8 @@ CONNECT_POLL_S = 0.05
 DEFAULTS = {"client.id": "raftmq-mirror", "enable.metrics.push": False, "log_level": 0}
 REQUIRED = {"allow.auto.create.topics": False}
 _NOT_COPIED = (
+    topic_configs.TIERED,
+    *topic_configs.LOCAL_RETENTION,
     topic_configs.MIN_IN_SYNC,
     "follower.replication.throttled.replicas",
     "leader.replication.throttled.replicas",

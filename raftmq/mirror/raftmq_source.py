@@ -28,8 +28,8 @@ FETCH_BYTES_TOTAL = 64 * 1024 * 1024
 FETCH_BYTES = (16 * 1024, 2 * 1024 * 1024)
 POLL_MS = 5_000
 PEEK_MESSAGES = 1_000
-NOT_COPIED = ("min_in_sync_replicas", "unused_ms")
-"""The first depends on the cluster's size. The second would delete a standby topic, because it has no consumers."""
+NOT_COPIED = ("min_in_sync_replicas", "unused_ms", "tiered", "local_retention_ms", "local_retention_bytes")
+"""`unused_ms` would delete a standby topic, because it has no consumers. The others depend on the cluster."""
 APPEND_TIME = "message.timestamp.type=LogAppendTime"
 _UNACKNOWLEDGED = (
     queue_pb2.MESSAGE_STATE_DELAYED,

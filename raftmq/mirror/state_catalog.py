@@ -64,7 +64,8 @@ STATES = (
         "TopicRecord.settings TopicRecord.replication_factor",
         copied_by="topic_sync",
         compared_by="topic_sync",
-        limit="The replication factor, min_in_sync_replicas, unused_ms and LogAppendTime are not copied.",
+        limit="The replication factor, min_in_sync_replicas, unused_ms, LogAppendTime and the settings of tiered "
+        "storage are not copied.",
         applies_to_kafka=True,
         files=_ALL_FORMATS,
     ),
@@ -183,6 +184,9 @@ LOCAL: Mapping[str, str] = {
         "MetadataImage.nodes MetadataImage.groups MetadataImage.cluster_version MetadataImage.operations "
         "MetadataImage.removed PartitionRecord.group PartitionRecord.replicas PartitionRecord.move "
         "PartitionRecord.moves TopicRecord.kind TopicRecord.mirror_source"
+    ),
+    "It describes the cluster's own object store. A mirror reads offloaded records like any others.": (
+        "TopicRecord.was_tiered StateKind.REMOTE_SEGMENT"
     ),
     "It is the history of a copy.": (
         "TopicRecord.mirror_epoch TopicRecord.promoted_from TopicRecord.promoted_at StateKind.MIRROR_COMPARISON"

@@ -83,6 +83,7 @@ from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
+from raftmq.node.object_store.interface import ObjectStore
 from raftmq.node.peer_rpc_registry import PeerMethods
 from raftmq.node.replica.compaction.cleaner import LogCleaner
 from raftmq.node.replica.compaction.expiry import Expiry
@@ -100,6 +101,8 @@ from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
 from raftmq.node.replica.state_upkeep import StateUpkeep
+from raftmq.node.tiering.bucket import Bucket, Compute
+from raftmq.node.tiering.uploader import Uploader
 
 _log = structlog.get_logger(__name__)
 
@@ -193,6 +196,8 @@ class NodeCore(ReplicaEvents):
         security: Security = PLAIN_TEXT,
         probes: ProcessProbes = NO_PROBES,
         audit: AuditLog | None = None,
+        object_store: ObjectStore | None = None,
+        compute: Compute = asyncio.to_thread,
     ) -> None:
         cluster, limits, timeouts = config.cluster, config.cluster.limits, config.cluster.timeouts
         self.me = ReplicaId(config.node_id, store.identity.store_id)
@@ -401,6 +406,11 @@ class NodeCore(ReplicaEvents):
             ProcessAdmission(config.additional_processes, controller, self.operations, forward),
             self.scrubber,
         )
+        if object_store is not None and (tiering := cluster.tiered_storage) is not None:
+            bucket = local_partitions.remote = Bucket(object_store, formation.cluster_id, compute, tiering.cache_bytes)
+            uploader = Uploader(tiering, bucket, local_partitions, lambda: controller.image, clock, compute, entropy)
+            self._background_tasks += (uploader,)
+            controller.object_store = object_store
 
     async def _new_producer_id(self) -> ProducerId:
         return ProducerId(await self.controller.producer_ids.allocate(1, NEW_ID_WITHIN_MS))

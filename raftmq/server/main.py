@@ -71,6 +71,7 @@ from raftmq.node.wiring import NodeCore, ProcessProbes
 from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import Listener
 from raftmq.server.listeners import ClientListener, client_listeners
+from raftmq.server.object_store import open_tiered_store
 from raftmq.server.observe.http_listener import HttpFrontEnd
 from raftmq.server.observe.logs import LogSink, logging_to
 from raftmq.server.observe.node_components import NodeParts
@@ -324,6 +325,7 @@ class Node:
                 accepts=accepts_connections,
                 plain_text_clients=self._plain_text.hosts,
             ),
+            object_store=open_tiered_store(self._config.cluster.tiered_storage),
             audit=None if self._config.cluster.permissions is None else self._open_audit_log(store),
         )
         node_core = self._node_core = await self._load(build)

@@ -1194,6 +1194,9 @@ class TopicInfo(_message.Message):
     UNUSED_FIELD_NUMBER: _builtins.int
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
+    TIERED_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.int
     replication_factor: _builtins.int
@@ -1221,6 +1224,9 @@ class TopicInfo(_message.Message):
     """As in CreateTopicRequest."""
     mirror_source: _builtins.str
     """As in CreateTopicRequest. It is empty once the topic has been promoted."""
+    tiered: _builtins.bool
+    """As in CreateTopicRequest."""
+    local_retention_bytes: _builtins.int
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionInfo]: ...
     @_builtins.property
@@ -1245,6 +1251,8 @@ class TopicInfo(_message.Message):
     def unused(self) -> _duration_pb2.Duration:
         """Idle time after which the topic is deleted. If unset, it never is."""
 
+    @_builtins.property
+    def local_retention(self) -> _duration_pb2.Duration: ...
     def __init__(
         self,
         *,
@@ -1272,10 +1280,13 @@ class TopicInfo(_message.Message):
         unused: _duration_pb2.Duration | None = ...,
         sqs_settings: _builtins.str = ...,
         mirror_source: _builtins.str = ...,
+        tiered: _builtins.bool = ...,
+        local_retention: _duration_pb2.Duration | None = ...,
+        local_retention_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "unused", b"unused"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "local_retention", b"local_retention", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "local_retention", b"local_retention", "local_retention_bytes", b"local_retention_bytes", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "mirror_source", b"mirror_source", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015

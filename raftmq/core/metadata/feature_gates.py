@@ -63,7 +63,8 @@ VERSION_FEATURES = {
     12: "SQS queues, SNS topics, access keys",
     13: "virtual hosts, policies, mirrors, several processes per host, metadata snapshots, corrected queue rules",
     14: "records in segment files, compact storage of deduplication ids and dead letters, default queue types, routing "
-    "of delayed AMQP messages when they are due, mirroring of acknowledgements and dead letters, failback",
+    "of delayed AMQP messages when they are due, mirroring of acknowledgements and dead letters, failback, "
+    "tiered storage",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -115,6 +116,7 @@ PAGED_STATE = 14  # leaders may propose commands of version 11, after which a pa
 FAILBACK = 14  # a promotion records where the copy ended, and topics may be demoted with commands of version 12
 MIRRORED_QUEUES = 14  # leaders of mirrored topics may propose the queue op `Align`
 LEASE_GRACE = 14  # leaders lengthen the leases of AMQP consumers, and end them on time themselves
+TIERED_STORAGE = 14  # topics may be tiered, and their leaders may then propose commands of version 13
 SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older releases cannot read
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
@@ -157,7 +159,7 @@ def needed_for(event: Event) -> int:
     if isinstance(event, PartitionsAdded):
         return MORE_PARTITIONS
     if isinstance(event, TopicCreated | TopicAltered) and event.settings.max_batch_bytes > SMALL_BATCH_BYTES:
-        return LARGE_BATCHES
+        return max(LARGE_BATCHES, TOPIC_SETTINGS.since(event.settings))
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):

@@ -98,6 +98,8 @@ class TopicRecord:
     """The `mirror_source` that this writable topic had until its promotion, if that was recorded."""
     promoted_at: tuple[int, ...] = ()
     """The offset up to which each partition had been copied from there."""
+    was_tiered: bool = False
+    """Whether tiering was ever turned off for this topic, which may still have records in the object store."""
 
     @property
     def unused_ms(self) -> int:
@@ -359,6 +361,7 @@ class MetadataImage:
                 return self._create(event)
             case events.TopicAltered(topic_id, settings):
                 topic = self._topic(topic_id, "altered")
+                topic = replace(topic, was_tiered=topic.was_tiered or (topic.settings.tiered and not settings.tiered))
                 return self._with_topic(replace(topic, settings=settings, version=topic.version + 1))
             case events.MirrorSourceSet(topic_id, source):
                 topic = self._topic(topic_id, "mirrored")

@@ -241,6 +241,7 @@ def alter_topic(
         )
     changes: dict[str, Any] = {**request.changes}
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
+    _check_tiering_change(topic, settings)
     altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
     wanted = len(topic.partitions) if request.partitions is None else request.partitions
     return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable, request.assignments)
@@ -309,6 +310,8 @@ def with_defaults(
 
 def _check_cleanup(settings: TopicSettings) -> None:
     """Raise InvalidArgument for settings that contradict each other."""
+    if settings.tiered and settings.compacts:
+        raise InvalidArgument("a topic cannot be both tiered and compacted", field="tiered")
     if 0 < settings.max_compaction_lag_ms < settings.min_compaction_lag_ms:
         least = TOPIC_SETTINGS["min_compaction_lag_ms"].text(settings.min_compaction_lag_ms)
         raise InvalidArgument(
@@ -320,6 +323,17 @@ def _check_cleanup(settings: TopicSettings) -> None:
             "overflow policy",
             field="cleanup_policy",
         )
+
+
+def _check_tiering_change(topic: TopicRecord, settings: TopicSettings) -> None:
+    """Raise InvalidArgument if a topic would change from compaction to tiering, or the reverse."""
+    if settings.compacts and (topic.settings.tiered or topic.was_tiered):
+        raise InvalidArgument(
+            f"topic {topic.name} cannot be compacted, because it may have records in the object store",
+            field="cleanup_policy",
+        )
+    if settings.tiered and topic.settings.compacts:
+        raise InvalidArgument(f"topic {topic.name} cannot be tiered, because it is compacted", field="tiered")
 
 
 def delete_topic(image: MetadataImage, name: str) -> list[Event]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.command_codec import command_from_proto, command_to_proto
 from raftmq.core.partition.queues.commands import (
@@ -69,7 +70,9 @@ DEMOTE_VERSION = 12
 """`DemoteCommand`, `ComparisonCommand`, and a `FenceMirrorCommand` with an epoch. Allowed from
 ``metadata.feature_gates.FAILBACK`` on.
 """
-NEWEST_VERSION = DEMOTE_VERSION
+TIER_VERSION = 13
+"""Every `TierCommand`. They follow only from the topic setting `tiered`, which needs cluster version 14."""
+NEWEST_VERSION = TIER_VERSION
 
 
 @frozen
@@ -157,6 +160,21 @@ class PageCommand:
     """
 
 
+@frozen
+class OffloadCommand:
+    """Lists an uploaded segment in the manifest, if it continues it. See ``partition.manifest``."""
+
+    segment: RemoteSegment
+
+
+@frozen
+class EvictCommand:
+    """Lets the entries before `raft_start` leave the disks, as far as the manifest covers them."""
+
+    raft_start: LogIndex
+
+
+TierCommand = OffloadCommand | EvictCommand
 PartitionCommand = (
     TickCommand
     | TrimCommand
@@ -166,6 +184,7 @@ PartitionCommand = (
     | DemoteCommand
     | ComparisonCommand
     | PageCommand
+    | TierCommand
     | QueueCommand
 )
 
@@ -174,6 +193,8 @@ def version_of(command: PartitionCommand) -> int:
     """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     if isinstance(command, CompactCommand):
         return COMPACT_COMMAND_VERSION
+    if isinstance(command, TierCommand):
+        return TIER_VERSION
     if isinstance(command, PageCommand):
         return PAGE_VERSION
     if isinstance(command, DemoteCommand | ComparisonCommand) or (
@@ -256,6 +277,10 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(page=storage_pb2.PageCommand())
         case QueueCommand():
             message = storage_pb2.PartitionCommand(queue=command_to_proto(command))
+        case OffloadCommand():
+            message = storage_pb2.PartitionCommand(offload=to_fields(command))
+        case EvictCommand():
+            message = storage_pb2.PartitionCommand(evict=to_fields(command))
     return message.SerializeToString()
 
 
@@ -301,6 +326,10 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
             return PageCommand()
         case "queue":
             return command_from_proto(message.queue)
+        case "offload":
+            return OffloadCommand(from_message(RemoteSegment, message.offload.segment).checked())
+        case "evict":
+            return from_message(EvictCommand, message.evict)
         case _:
             raise ValueError("an empty command")
 

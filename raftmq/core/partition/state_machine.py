@@ -23,6 +23,7 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition import commands, producer_state
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import accepted
+from raftmq.core.partition.manifest import Manifest, RemoteSegment
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
@@ -117,6 +118,7 @@ class PartitionMachine(StateMachine):
         self.message_ids = MessageIdTable()
         self.transactions = Transactions()
         self.queues = Queues()
+        self.manifest = Manifest()
         self.is_paged = False
         """Whether a ``PageCommand`` was applied."""
         self.mirror = NO_MIRROR
@@ -153,7 +155,7 @@ class PartitionMachine(StateMachine):
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory that the state takes."""
-        parts = self.producers, self.message_ids, self.queues, self.transactions.aborted
+        parts = self.producers, self.message_ids, self.queues, self.transactions.aborted, self.manifest
         return sum(part.memory_bytes for part in parts)
 
     def needs_paging(self, at_least: int = PAGE_IDS) -> bool:
@@ -190,6 +192,8 @@ class PartitionMachine(StateMachine):
                 producer_id = ProducerId(*_PRODUCER_KEY.unpack(key))
                 if (state := self.producers.load(producer_id, value)) is not None:
                     self.transactions.load_producer(producer_id, state)
+            elif kind is StateKind.REMOTE_SEGMENT:
+                self.manifest.load(key, value)
             elif kind is StateKind.MIRROR_COMPARISON:
                 self.comparison = self._taken_comparison = value
             elif kind is StateKind.ABORTED:
@@ -201,6 +205,7 @@ class PartitionMachine(StateMachine):
     def _finish_loading(self) -> Iterator[None]:
         yield from self.producers.finish_loading()
         self.transactions.finish_loading()
+        self.manifest.check_loaded(self.log_start_offset)
         yield from self.queues.finish_loading(Now(self.log_tick, self.wall_ms))
 
     def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
@@ -259,6 +264,8 @@ class PartitionMachine(StateMachine):
             rows.append((StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if one is None else one.encode()))
         self._dirty_aborted.clear()
         rows += self.message_ids.pages.take_rows()
+        if self.manifest.changed:
+            rows += self.manifest.take_rows()
         if self.comparison != self._taken_comparison:
             self._taken_comparison = self.comparison
             rows.append((StateKind.MIRROR_COMPARISON, b"", self.comparison or None))
@@ -275,6 +282,7 @@ class PartitionMachine(StateMachine):
             *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
             *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
             *self.message_ids.pages.rows(),
+            *self.manifest.rows(),
             *([(StateKind.MIRROR_COMPARISON, b"", self.comparison)] if self.comparison else []),
             *self.queues.all_rows(),
         ]
@@ -301,6 +309,8 @@ class PartitionMachine(StateMachine):
             paging.queues_below, paging.ids_from, paging.has_orphans = queues.paged_below, ids.floor, queues.has_orphans
         if self.mirror is not NO_MIRROR:
             applied.mirror.CopyFrom(storage_pb2.MirrorState(**to_fields(self.mirror)))
+        if self.manifest.next_index:
+            applied.manifest.CopyFrom(self.manifest.header())
         return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
 
     def _restore_applied(self, row: storage_pb2.AppliedRow) -> None:
@@ -313,6 +323,7 @@ class PartitionMachine(StateMachine):
         window = Window(row.window.count, row.window.age_ms) if row.HasField("window") else DEFAULT_WINDOW
         self.message_ids = MessageIdTable(window, row.message_ids, row.ids_purged_below, row.paging.ids_from)
         self.transactions.began = Offset(row.transactions_from - 1) if row.transactions_from else None
+        self.manifest.load_header(row.manifest)
         self.is_paged = row.HasField("paging")
         self.queues.held.paged_below, self.queues.has_orphans = row.paging.queues_below, row.paging.has_orphans
         self.mirror = from_message(MirrorState, row.mirror) if row.HasField("mirror") else NO_MIRROR
@@ -534,11 +545,24 @@ class PartitionMachine(StateMachine):
                 self.mirror, self.comparison = self.mirror.demoted(epoch, self.next_offset), b""
             case commands.ComparisonCommand(comparison):
                 self.comparison = comparison
-            case CompactCommand():
+            case CompactCommand() if not self.manifest.next_index:
                 self.compaction_target = accepted(
                     self.compaction_target, command, self.compactable_before(), entry.index
                 )
+            case commands.OffloadCommand(segment) if self.may_offload(segment):
+                self.manifest.add(segment)
+            case commands.EvictCommand(index):
+                self.raft_start = max(self.raft_start, min(index, self.manifest.next_index))
         return ()
+
+    def may_offload(self, segment: RemoteSegment) -> bool:
+        """Return whether the manifest would list `segment`. It lists only decided records of an uncompacted log."""
+        return (
+            self.compaction_target is None
+            and segment.last_index <= self.applied_index
+            and segment.next_offset <= self.last_stable_offset
+            and self.manifest.accepts(segment, self.log_start_offset, self.raft_start)
+        )
 
     def compactable_before(self) -> Offset:
         """Return the highest offset up to which the log may be compacted."""

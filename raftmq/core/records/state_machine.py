@@ -35,6 +35,8 @@ class StateKind(IntEnum):
     """One row per aborted transaction; the key is the offset of its marker, 8 bytes big-endian."""
     MESSAGE_ID_PAGE = 5
     """One row per page of message ids; the key is its number, 8 bytes big-endian."""
+    REMOTE_SEGMENT = 6
+    """One row per segment in the object store; the key is its first index, 8 bytes big-endian."""
     MIRROR_COMPARISON = 9
     """The last comparison of a mirrored topic with its source. There is at most one row, with an empty key."""
     CONSUMER_GROUP = 16
@@ -72,7 +74,13 @@ class StateKind(IntEnum):
 
 
 VERSION_14_KINDS = frozenset(
-    {StateKind.MESSAGE_ID_PAGE, StateKind.QUEUE_PARKED_PAGE, StateKind.QUEUE_HELD_PAGE, StateKind.MIRROR_COMPARISON}
+    {
+        StateKind.MESSAGE_ID_PAGE,
+        StateKind.QUEUE_PARKED_PAGE,
+        StateKind.QUEUE_HELD_PAGE,
+        StateKind.MIRROR_COMPARISON,
+        StateKind.REMOTE_SEGMENT,
+    }
 )
 """The kinds that releases before cluster version 14 cannot read."""
 

@@ -162,6 +162,7 @@ class MetadataTopicRow(_message.Message):
     MIRROR_EPOCH_FIELD_NUMBER: _builtins.int
     PROMOTED_FROM_FIELD_NUMBER: _builtins.int
     PROMOTED_AT_FIELD_NUMBER: _builtins.int
+    WAS_TIERED_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -173,6 +174,8 @@ class MetadataTopicRow(_message.Message):
     mirror_epoch: _builtins.int
     """These three fields are set since cluster version 14."""
     promoted_from: _builtins.str
+    was_tiered: _builtins.bool
+    """Set since cluster version 14."""
     @_builtins.property
     def policy(self) -> _storage_pb2.AppliedPolicy:
         """Unset if no policy applies."""
@@ -193,10 +196,11 @@ class MetadataTopicRow(_message.Message):
         mirror_epoch: _builtins.int = ...,
         promoted_from: _builtins.str = ...,
         promoted_at: _abc.Iterable[_builtins.int] | None = ...,
+        was_tiered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_epoch", b"mirror_epoch", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "promoted_at", b"promoted_at", "promoted_from", b"promoted_from", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_epoch", b"mirror_epoch", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "promoted_at", b"promoted_at", "promoted_from", b"promoted_from", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version", "was_tiered", b"was_tiered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

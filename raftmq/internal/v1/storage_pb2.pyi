@@ -505,6 +505,7 @@ class AppliedRow(_message.Message):
     IDS_PURGED_BELOW_FIELD_NUMBER: _builtins.int
     PAGING_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
+    MANIFEST_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     next_offset: _builtins.int
     log_tick: _builtins.int
@@ -533,6 +534,10 @@ class AppliedRow(_message.Message):
     def mirror(self) -> Global___MirrorState:
         """Unset unless the partition was mirrored. Since cluster version 13."""
 
+    @_builtins.property
+    def manifest(self) -> Global___ManifestState:
+        """Unset until the first OffloadCommand. Since cluster version 14."""
+
     def __init__(
         self,
         *,
@@ -549,10 +554,11 @@ class AppliedRow(_message.Message):
         ids_purged_below: _builtins.int = ...,
         paging: Global___PagingState | None = ...,
         mirror: Global___MirrorState | None = ...,
+        manifest: Global___ManifestState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "mirror", b"mirror", "paging", b"paging", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fold", b"fold", "manifest", b"manifest", "mirror", b"mirror", "paging", b"paging", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "fold", b"fold", "ids_purged_below", b"ids_purged_below", "log_start_offset", b"log_start_offset", "log_tick", b"log_tick", "manifest", b"manifest", "message_ids", b"message_ids", "mirror", b"mirror", "next_offset", b"next_offset", "paging", b"paging", "raft_start", b"raft_start", "transactions_from", b"transactions_from", "wall_ms", b"wall_ms", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -738,6 +744,8 @@ class PartitionCommand(_message.Message):
     FENCE_MIRROR_FIELD_NUMBER: _builtins.int
     DEMOTE_FIELD_NUMBER: _builtins.int
     COMPARISON_FIELD_NUMBER: _builtins.int
+    OFFLOAD_FIELD_NUMBER: _builtins.int
+    EVICT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tick(self) -> Global___TickCommand:
         """Time passes without records: proposed only when something is due."""
@@ -774,6 +782,12 @@ class PartitionCommand(_message.Message):
     def comparison(self) -> Global___ComparisonCommand:
         """Version 12: how the mirror found the copy to differ from its source."""
 
+    @_builtins.property
+    def offload(self) -> Global___OffloadCommand:
+        """Version 13: the commands of tiered storage. See raftmq/core/partition/manifest.py."""
+
+    @_builtins.property
+    def evict(self) -> Global___EvictCommand: ...
     def __init__(
         self,
         *,
@@ -786,12 +800,14 @@ class PartitionCommand(_message.Message):
         fence_mirror: Global___FenceMirrorCommand | None = ...,
         demote: Global___DemoteCommand | None = ...,
         comparison: Global___ComparisonCommand | None = ...,
+        offload: Global___OffloadCommand | None = ...,
+        evict: Global___EvictCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "evict", b"evict", "fence_mirror", b"fence_mirror", "fold", b"fold", "offload", b"offload", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "fence_mirror", b"fence_mirror", "fold", b"fold", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "evict", b"evict", "fence_mirror", b"fence_mirror", "fold", b"fold", "offload", b"offload", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote", "comparison"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote", "comparison", "offload", "evict"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -1791,6 +1807,9 @@ class TopicCreated(_message.Message):
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
+    TIERED_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_MS_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -1815,6 +1834,9 @@ class TopicCreated(_message.Message):
     sqs_settings: _builtins.str
     kind: _builtins.int
     """A raftmq.core.records.state.TopicKind."""
+    tiered: _builtins.bool
+    local_retention_ms: _builtins.int
+    local_retention_bytes: _builtins.int
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionAssigned]: ...
     @_builtins.property
@@ -1845,10 +1867,13 @@ class TopicCreated(_message.Message):
         sqs_settings: _builtins.str | None = ...,
         depth: Global___DepthLimit | None = ...,
         kind: _builtins.int = ...,
+        tiered: _builtins.bool | None = ...,
+        local_retention_ms: _builtins.int | None = ...,
+        local_retention_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -1858,6 +1883,10 @@ class TopicCreated(_message.Message):
     _WhichOneofArgType__delete_retention_ms: _TypeAlias = _typing.Literal["_delete_retention_ms", b"_delete_retention_ms"]  # noqa: Y015
     _WhichOneofReturnType__kafka_settings: _TypeAlias = _typing.Literal["kafka_settings"]  # noqa: Y015
     _WhichOneofArgType__kafka_settings: _TypeAlias = _typing.Literal["_kafka_settings", b"_kafka_settings"]  # noqa: Y015
+    _WhichOneofReturnType__local_retention_bytes: _TypeAlias = _typing.Literal["local_retention_bytes"]  # noqa: Y015
+    _WhichOneofArgType__local_retention_bytes: _TypeAlias = _typing.Literal["_local_retention_bytes", b"_local_retention_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__local_retention_ms: _TypeAlias = _typing.Literal["local_retention_ms"]  # noqa: Y015
+    _WhichOneofArgType__local_retention_ms: _TypeAlias = _typing.Literal["_local_retention_ms", b"_local_retention_ms"]  # noqa: Y015
     _WhichOneofReturnType__max_compaction_lag_ms: _TypeAlias = _typing.Literal["max_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofArgType__max_compaction_lag_ms: _TypeAlias = _typing.Literal["_max_compaction_lag_ms", b"_max_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofReturnType__min_compaction_lag_ms: _TypeAlias = _typing.Literal["min_compaction_lag_ms"]  # noqa: Y015
@@ -1866,6 +1895,8 @@ class TopicCreated(_message.Message):
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
     _WhichOneofReturnType__sqs_settings: _TypeAlias = _typing.Literal["sqs_settings"]  # noqa: Y015
     _WhichOneofArgType__sqs_settings: _TypeAlias = _typing.Literal["_sqs_settings", b"_sqs_settings"]  # noqa: Y015
+    _WhichOneofReturnType__tiered: _TypeAlias = _typing.Literal["tiered"]  # noqa: Y015
+    _WhichOneofArgType__tiered: _TypeAlias = _typing.Literal["_tiered", b"_tiered"]  # noqa: Y015
     _WhichOneofReturnType__unused_ms: _TypeAlias = _typing.Literal["unused_ms"]  # noqa: Y015
     _WhichOneofArgType__unused_ms: _TypeAlias = _typing.Literal["_unused_ms", b"_unused_ms"]  # noqa: Y015
     @_typing.overload
@@ -1877,6 +1908,10 @@ class TopicCreated(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_settings) -> _WhichOneofReturnType__kafka_settings | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_bytes) -> _WhichOneofReturnType__local_retention_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_ms) -> _WhichOneofReturnType__local_retention_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_compaction_lag_ms) -> _WhichOneofReturnType__max_compaction_lag_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_compaction_lag_ms) -> _WhichOneofReturnType__min_compaction_lag_ms | None: ...
@@ -1884,6 +1919,8 @@ class TopicCreated(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sqs_settings) -> _WhichOneofReturnType__sqs_settings | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tiered) -> _WhichOneofReturnType__tiered | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
@@ -1988,6 +2025,9 @@ class TopicAltered(_message.Message):
     UNUSED_MS_FIELD_NUMBER: _builtins.int
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
+    TIERED_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_MS_FIELD_NUMBER: _builtins.int
+    LOCAL_RETENTION_BYTES_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     min_in_sync_replicas: _builtins.int
     max_batch_bytes: _builtins.int
@@ -2004,6 +2044,9 @@ class TopicAltered(_message.Message):
     amqp_settings: _builtins.str
     unused_ms: _builtins.int
     sqs_settings: _builtins.str
+    tiered: _builtins.bool
+    local_retention_ms: _builtins.int
+    local_retention_bytes: _builtins.int
     @_builtins.property
     def depth(self) -> Global___DepthLimit: ...
     def __init__(
@@ -2026,10 +2069,13 @@ class TopicAltered(_message.Message):
         unused_ms: _builtins.int | None = ...,
         sqs_settings: _builtins.str | None = ...,
         depth: Global___DepthLimit | None = ...,
+        tiered: _builtins.bool | None = ...,
+        local_retention_ms: _builtins.int | None = ...,
+        local_retention_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_local_retention_bytes", b"_local_retention_bytes", "_local_retention_ms", b"_local_retention_ms", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_tiered", b"_tiered", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "local_retention_bytes", b"local_retention_bytes", "local_retention_ms", b"local_retention_ms", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "tiered", b"tiered", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -2039,6 +2085,10 @@ class TopicAltered(_message.Message):
     _WhichOneofArgType__delete_retention_ms: _TypeAlias = _typing.Literal["_delete_retention_ms", b"_delete_retention_ms"]  # noqa: Y015
     _WhichOneofReturnType__kafka_settings: _TypeAlias = _typing.Literal["kafka_settings"]  # noqa: Y015
     _WhichOneofArgType__kafka_settings: _TypeAlias = _typing.Literal["_kafka_settings", b"_kafka_settings"]  # noqa: Y015
+    _WhichOneofReturnType__local_retention_bytes: _TypeAlias = _typing.Literal["local_retention_bytes"]  # noqa: Y015
+    _WhichOneofArgType__local_retention_bytes: _TypeAlias = _typing.Literal["_local_retention_bytes", b"_local_retention_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__local_retention_ms: _TypeAlias = _typing.Literal["local_retention_ms"]  # noqa: Y015
+    _WhichOneofArgType__local_retention_ms: _TypeAlias = _typing.Literal["_local_retention_ms", b"_local_retention_ms"]  # noqa: Y015
     _WhichOneofReturnType__max_compaction_lag_ms: _TypeAlias = _typing.Literal["max_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofArgType__max_compaction_lag_ms: _TypeAlias = _typing.Literal["_max_compaction_lag_ms", b"_max_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofReturnType__min_compaction_lag_ms: _TypeAlias = _typing.Literal["min_compaction_lag_ms"]  # noqa: Y015
@@ -2047,6 +2097,8 @@ class TopicAltered(_message.Message):
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
     _WhichOneofReturnType__sqs_settings: _TypeAlias = _typing.Literal["sqs_settings"]  # noqa: Y015
     _WhichOneofArgType__sqs_settings: _TypeAlias = _typing.Literal["_sqs_settings", b"_sqs_settings"]  # noqa: Y015
+    _WhichOneofReturnType__tiered: _TypeAlias = _typing.Literal["tiered"]  # noqa: Y015
+    _WhichOneofArgType__tiered: _TypeAlias = _typing.Literal["_tiered", b"_tiered"]  # noqa: Y015
     _WhichOneofReturnType__unused_ms: _TypeAlias = _typing.Literal["unused_ms"]  # noqa: Y015
     _WhichOneofArgType__unused_ms: _TypeAlias = _typing.Literal["_unused_ms", b"_unused_ms"]  # noqa: Y015
     @_typing.overload
@@ -2058,6 +2110,10 @@ class TopicAltered(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kafka_settings) -> _WhichOneofReturnType__kafka_settings | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_bytes) -> _WhichOneofReturnType__local_retention_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_retention_ms) -> _WhichOneofReturnType__local_retention_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__max_compaction_lag_ms) -> _WhichOneofReturnType__max_compaction_lag_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_compaction_lag_ms) -> _WhichOneofReturnType__min_compaction_lag_ms | None: ...
@@ -2065,6 +2121,8 @@ class TopicAltered(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sqs_settings) -> _WhichOneofReturnType__sqs_settings | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tiered) -> _WhichOneofReturnType__tiered | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
@@ -2813,3 +2871,148 @@ class BindingHeader(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BindingHeader: _TypeAlias = BindingHeader  # noqa: Y015
+
+@_typing.final
+class RemoteSegment(_message.Message):
+    """A row of a partition's manifest. See raftmq/core/partition/manifest.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HiddenRange(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        FIRST_FIELD_NUMBER: _builtins.int
+        END_FIELD_NUMBER: _builtins.int
+        RECORDS_FIELD_NUMBER: _builtins.int
+        SIZE_FIELD_NUMBER: _builtins.int
+        first: _builtins.int
+        end: _builtins.int
+        records: _builtins.int
+        size: _builtins.int
+        def __init__(
+            self,
+            *,
+            first: _builtins.int = ...,
+            end: _builtins.int = ...,
+            records: _builtins.int = ...,
+            size: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "first", b"first", "records", b"records", "size", b"size"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    FIRST_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    FIRST_OFFSET_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    RECORD_BYTES_FIELD_NUMBER: _builtins.int
+    FIRST_WALL_MS_FIELD_NUMBER: _builtins.int
+    LAST_WALL_MS_FIELD_NUMBER: _builtins.int
+    HIDDEN_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    OBJECT_BYTES_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    INDEX_CRC_FIELD_NUMBER: _builtins.int
+    first_index: _builtins.int
+    last_index: _builtins.int
+    first_offset: _builtins.int
+    next_offset: _builtins.int
+    size: _builtins.int
+    record_bytes: _builtins.int
+    first_wall_ms: _builtins.int
+    last_wall_ms: _builtins.int
+    nonce: _builtins.bytes
+    object_bytes: _builtins.int
+    blocks: _builtins.int
+    index_crc: _builtins.int
+    @_builtins.property
+    def hidden(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemoteSegment.HiddenRange]: ...
+    def __init__(
+        self,
+        *,
+        first_index: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        first_offset: _builtins.int = ...,
+        next_offset: _builtins.int = ...,
+        size: _builtins.int = ...,
+        record_bytes: _builtins.int = ...,
+        first_wall_ms: _builtins.int = ...,
+        last_wall_ms: _builtins.int = ...,
+        hidden: _abc.Iterable[Global___RemoteSegment.HiddenRange] | None = ...,
+        nonce: _builtins.bytes = ...,
+        object_bytes: _builtins.int = ...,
+        blocks: _builtins.int = ...,
+        index_crc: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "first_index", b"first_index", "first_offset", b"first_offset", "first_wall_ms", b"first_wall_ms", "hidden", b"hidden", "index_crc", b"index_crc", "last_index", b"last_index", "last_wall_ms", b"last_wall_ms", "next_offset", b"next_offset", "nonce", b"nonce", "object_bytes", b"object_bytes", "record_bytes", b"record_bytes", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoteSegment: _TypeAlias = RemoteSegment  # noqa: Y015
+
+@_typing.final
+class ManifestState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEXT_INDEX_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    next_index: _builtins.int
+    next_offset: _builtins.int
+    def __init__(
+        self,
+        *,
+        next_index: _builtins.int = ...,
+        next_offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_index", b"next_index", "next_offset", b"next_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ManifestState: _TypeAlias = ManifestState  # noqa: Y015
+
+@_typing.final
+class OffloadCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEGMENT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def segment(self) -> Global___RemoteSegment: ...
+    def __init__(
+        self,
+        *,
+        segment: Global___RemoteSegment | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OffloadCommand: _TypeAlias = OffloadCommand  # noqa: Y015
+
+@_typing.final
+class EvictCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RAFT_START_FIELD_NUMBER: _builtins.int
+    raft_start: _builtins.int
+    def __init__(
+        self,
+        *,
+        raft_start: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["raft_start", b"raft_start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EvictCommand: _TypeAlias = EvictCommand  # noqa: Y015

@@ -226,6 +226,8 @@ class PartitionParts:
             with _naming(self._name):
                 ops = self.snapshot.take(state)
             yield ops
+        if any(kind is StateKind.REMOTE_SEGMENT for state in self._state for kind, _, _ in state.rows):
+            raise DamagedBackup(f"{self._name}: the partition is tiered, and the backup lacks its offloaded records")
         with _naming(self._name):
             self.snapshot.take_end(self._end)
 

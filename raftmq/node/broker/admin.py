@@ -13,7 +13,7 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, Offset
 from raftmq.core.metadata.cross_protocol_queues import keeps_topic
-from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS
+from raftmq.core.metadata.feature_gates import AMQP, MIRRORS, REPLICA_ASSIGNMENTS, SHARED_QUEUES, SQS, TIERED_STORAGE
 from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.errors import InvalidArgument
@@ -46,6 +46,8 @@ class AdminService:
         alter = self._view.understood(alter, AMQP, _uses_version_11_settings)
         create = self._view.understood(create, REPLICA_ASSIGNMENTS, _assignments)
         create = self._view.understood(create, MIRRORS, lambda request: request.mirror_source)
+        create = self._view.understood(create, TIERED_STORAGE, lambda request: request.tiered)
+        alter = self._view.understood(alter, TIERED_STORAGE, lambda request: request.tiered)
         alter = self._view.understood(alter, REPLICA_ASSIGNMENTS, _assignments)
         return [
             self._view.understood(create, SQS, lambda request: request.sqs_settings),

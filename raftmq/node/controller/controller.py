@@ -37,6 +37,7 @@ from raftmq.errors import (
     NotLeader,
     NotReady,
     Outcome,
+    PreconditionFailed,
     RaftmqError,
     UnknownTopic,
 )
@@ -49,6 +50,8 @@ from raftmq.node.controller.proposal_batching import Decide, Decisions, too_late
 from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.io_interfaces import Forward
+from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
+from raftmq.node.object_store.opening import probe
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
@@ -96,6 +99,7 @@ class Controller:
     ) -> None:
         self._config = config
         self.cluster_id = cluster_id
+        self.object_store: ObjectStore | None = None
         self.cluster_name = config.cluster
         self._local_partitions = local_partitions
         self._replica_of = local_partitions.replicas.group
@@ -246,6 +250,8 @@ class Controller:
         With ``validate_only``, nothing is created, and the returned record is what would be created.
         """
         self._leading()
+        if spec.settings.tiered:
+            await self._expect_object_store()
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
 
         def create(image: MetadataImage) -> Sequence[Event]:
@@ -271,6 +277,8 @@ class Controller:
         raised, such as NotLeader or DeadlineExceeded.
         """
         self._leading()
+        if request.changes.get("tiered"):
+            await self._expect_object_store()
 
         def alter(image: MetadataImage) -> Sequence[Event]:
             return topics.alter_topic(
@@ -280,6 +288,15 @@ class Controller:
         known = self.image.topics.get(request.name)
         more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
         return await self._set_topic(request.name, alter, more, timeout_ms, validate_only)
+
+    async def _expect_object_store(self) -> None:
+        """Raise PreconditionFailed unless the cluster has an object store that it can write and read."""
+        if self.object_store is None:
+            raise PreconditionFailed("a tiered topic needs tiered_storage in cluster.yml", field="tiered")
+        try:
+            await probe(self.object_store, write=True)
+        except ObjectStoreError as error:
+            raise (NotReady if error.retriable else PreconditionFailed)(str(error), field="tiered") from error
 
     async def _set_topic(
         self, name: str, decide: Decide, more: int, timeout_ms: int, validate_only: bool

@@ -11,6 +11,7 @@ from typing import Protocol
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
+from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.raft.types import Entry, EntryKind
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
 from raftmq.core.records.raft_membership_codec import encode_membership
@@ -465,6 +466,34 @@ class Extents:
         if gone:
             self.hidden.drop_below(self._extents[gone - 1].next_offset)
         del self._extents[:gone]
+
+    def drop_unreadable(self, index: LogIndex, log_start: Offset) -> None:
+        """Like `drop_below`, but keep the summaries with readable records, which are in the object store."""
+        readable = next((extent.first_index for extent in self._extents if extent.next_offset > log_start), index)
+        self.drop_below(min(index, readable))
+
+    def size_from(self, index: LogIndex) -> int:
+        """Estimate the size of the entries from `index` on."""
+        return sum(
+            one.size * (one.last_index + 1 - max(index, one.first_index)) // (one.last_index + 1 - one.first_index)
+            for one in self._extents
+            if one.last_index >= index
+        )
+
+    def prepend(self, segments: Iterable[RemoteSegment]) -> None:
+        """Add the summaries of the offloaded `segments` that end before the first extent, or all if there is none."""
+        older = [one for one in segments if not self._extents or one.last_index < self._extents[0].first_index]
+        self._extents[:0] = [
+            Extent(
+                one.first_index, one.last_index, one.first_offset, one.next_offset, one.size, one.record_bytes,
+                one.first_wall_ms, one.last_wall_ms,
+            )
+            for one in older
+        ]  # fmt: skip
+        self.size += sum(map(_size_of, older))
+        self.record_bytes += sum(map(_record_bytes_of, older))
+        self.hidden.prepend([hidden for one in older for hidden in one.hidden])
+        self._join()
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
         """Return how many of the oldest ranges of log entries may be deleted from disk. `gone` is the number of ranges

@@ -161,7 +161,7 @@ class LogMaintenance:
         self._flush_interval = settings.flush_interval
         self._trim_interval = TRIM_INTERVAL * settings.raft.election_timeout
         self._waited_for = WAITED_FOR * settings.raft.election_timeout
-        self._held_bytes_max = settings.held_bytes_max
+        self.held_bytes_max = settings.held_bytes_max
         self._reclaim_bytes = RECLAIM_BYTES
         self._prepared: dict[GroupId, TrimCommand] = {}
         """The pending trims for which queue groups were last asked to copy the records that they still need."""
@@ -254,7 +254,7 @@ class LogMaintenance:
         self._changed.update(self._hosted)
         self._trim_interval = self._trim_interval if trim_interval is None else trim_interval
         self._waited_for = self._waited_for if waited_for is None else waited_for
-        self._held_bytes_max = self._held_bytes_max if held_bytes_max is None else held_bytes_max
+        self.held_bytes_max = self.held_bytes_max if held_bytes_max is None else held_bytes_max
         self._reclaim_bytes = self._reclaim_bytes if reclaim_bytes is None else reclaim_bytes
 
     def deadline(self) -> Tick:
@@ -373,7 +373,7 @@ class LogMaintenance:
         if replica.id not in self.compactor.settings or not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)
-        return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self._held_bytes_max)
+        return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self.held_bytes_max)
 
     def _in_force(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
         """Return a partition's effective retention: the topic's limits, adjusted for the records that its work queues
@@ -402,6 +402,7 @@ class LogMaintenance:
         retention = self._in_force(replica, retention, now)
         if retention is None:
             return False
+        replica.drop_expired_extents()
         stamp = replica.stamp(now, wall_ms)
         command = plan_trim(
             replica.extents,
@@ -410,7 +411,7 @@ class LogMaintenance:
             raft_start=replica.machine.raft_start,
             wall_ms=stamp[1],
             needed_from=self._needed_from(replica, now),
-            held_bytes_max=self._held_bytes_max,
+            held_bytes_max=self.held_bytes_max,
             reclaim_bytes=self._reclaim_bytes,
         )
         if command is None:
@@ -458,7 +459,7 @@ class LogMaintenance:
                     )
                 return None
         gone = sum(extent.next_offset <= before for extent in replica.extents)
-        kept_from, _ = _released(replica.extents, gone, self._needed_from(replica, now), self._held_bytes_max)
+        kept_from, _ = _released(replica.extents, gone, self._needed_from(replica, now), self.held_bytes_max)
         return _first_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
 
     def _released(

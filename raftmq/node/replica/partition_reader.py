@@ -7,10 +7,11 @@ from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum
 from functools import partial
 from operator import attrgetter
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, Offset, Term, Tick
+from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter, Transactions
 from raftmq.errors import (
@@ -115,6 +116,16 @@ BEHIND_MS = 1_000
 """The minimum time that a follower waits to catch up with an offset that its reader has already seen."""
 
 
+class RemoteLog(Protocol):
+    """Reads segments from the object store. Every failure is NotReady, which is retriable."""
+
+    async def batches(
+        self, group: GroupId, segment: RemoteSegment, offset: Offset, end: Offset, max_bytes: int
+    ) -> list[BatchRow]: ...
+
+    async def offset_at(self, group: GroupId, segment: RemoteSegment, wall_ms: int) -> Offset: ...
+
+
 class PartitionReader:
     """Fetches records and offsets from local replicas.
 
@@ -126,6 +137,7 @@ class PartitionReader:
         self.replicas = replicas
         self.traffic = Traffic()
         self.reader = reader
+        self.remote: RemoteLog | None = None
         self._clock = clock
         self._waits: dict[asyncio.Timeout, GroupId] = {}
         """The timeouts of the calls that are waiting for records."""
@@ -283,9 +295,14 @@ class PartitionReader:
                 return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
         generation = replica.generation
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
+            if (segment := _evicted(replica, offset)) is not None:
+                batches = await self._remote().batches(replica.id, segment, offset, end, max_bytes)
+                return _Part.of(batches, offset, began, aborted)
             try:
                 if not replica.is_compacted:
                     batches = await self.reader.read_batches(generation, offset, end, max_bytes)
+                    if not batches and _evicted(replica, offset) is not None:
+                        return await self._read(replica, offset, max_bytes, hold, sight)
                     return _Part.of(batches, offset, began, aborted)
                 compaction = self.replicas.maintenance.compactor.settings.get(replica.id)
                 work = partial(
@@ -299,11 +316,18 @@ class PartitionReader:
                     raise NotReady("this replica was replaced by a snapshot during the read") from None
                 # The topic may have been deleted under the read, or trimmed.
                 await self._readable(hold(replica.id), offset)
+                if _evicted(replica, offset) is not None:
+                    return await self._read(replica, offset, max_bytes, hold, sight)
                 if is_last:
                     if self.replicas.group(replica.id) is replica:
                         self.replicas.rebuilder.found(replica, loss.message)
                     raise
         raise AssertionError("unreachable: the last attempt must return or raise")
+
+    def _remote(self) -> RemoteLog:
+        if self.remote is None:
+            raise NotReady("the records are in the object store, but this node's cluster.yml has no tiered_storage")
+        return self.remote
 
     async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
         """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
@@ -356,6 +380,10 @@ class PartitionReader:
             work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
             found = await self.reader.read(work, group.generation, "the time index")
             found = oldest if found is None else found
+        if group.manifest is not None and wall_ms <= group.row.anchor.wall_ms:
+            segment = group.manifest.first_since(wall_ms)
+            if segment is not None and segment.next_offset > group.machine.log_start_offset:
+                found = await self._remote().offset_at(group_id, segment, wall_ms)
         bounds = self._bounds(self._led(group_id))
         wanted = bounds.high_watermark if found is None else found
         return max(bounds.log_start_offset, min(wanted, bounds.high_watermark))
@@ -384,6 +412,13 @@ class PartitionReader:
                 return await answer
         except TimeoutError:
             raise DeadlineExceeded(late, outcome=outcome) from None
+
+
+def _evicted(replica: Replica, offset: Offset) -> RemoteSegment | None:
+    """Return the segment that holds `offset`, if that record has left this replica's disk."""
+    if offset >= replica.row.anchor.offset or replica.manifest is None:
+        return None
+    return replica.manifest.holding(offset)
 
 
 def _end(replica: Replica, sight: Visibility) -> Offset:

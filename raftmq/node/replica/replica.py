@@ -23,6 +23,7 @@ from operator import attrgetter
 from typing import Protocol
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
+from raftmq.core.partition.manifest import Manifest
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -143,6 +144,7 @@ class Replica:
         """Whether this follower has put off applying entries until its last write is durable."""
         self._now = self._rows_due = Tick(0)
         self._rows_due_index = 0
+        self._add_offloaded_extents()
 
     # -- inputs ----------------------------------------------------------------------------------------------------
 
@@ -222,6 +224,8 @@ class Replica:
     @property
     def stored_bytes(self) -> int:
         """The size of the log and the compacted segment on this disk."""
+        if self.manifest is not None:
+            return self.extents.size_from(self.row.raft_start)
         return self.extents.size + (0 if self.compaction_state.segment is None else self.compaction_state.segment.size)
 
     @property
@@ -495,6 +499,7 @@ class Replica:
         if self._is_switching:
             return  # the state machine belongs to a deleted generation
         self._put_rows(outbox)
+        self.drop_expired_extents()
         if self.halted is None and self.extents and self.flushed - self._summarized >= self._owner.summary_every:
             self._summarized = self.flushed
             outbox.round.ops.append(put_summary(self.generation, self.node.term_runs, self.extents))
@@ -508,8 +513,10 @@ class Replica:
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or not self.compaction_state.lets_trim:
             return
+        if start < self.machine.raft_start and self.manifest is not None:
+            return  # remote segments are evicted whole
         last, log_start = self.header(LogIndex(start - 1)), self.machine.log_start_offset
-        if last.next_offset > log_start:
+        if last.next_offset > log_start and not self._may_evict(last):
             raise CorruptEntry(
                 f"removing old log entries would remove entry {last.index}, whose records must still be readable"
             )
@@ -545,7 +552,29 @@ class Replica:
         outbox.round.ops.extend(ops)
         self.node.compact(self.row.raft_start)
         self._end.trimmed(self.row.anchor)
-        self.extents.drop_below(self.row.raft_start)
+        if self.manifest is None:
+            self.extents.drop_below(self.row.raft_start)
+        self.drop_expired_extents()
+
+    @property
+    def manifest(self) -> Manifest | None:
+        """The segments in the object store, or None if the partition has never uploaded one."""
+        machine = self.machine
+        return machine.manifest if isinstance(machine, PartitionMachine) and machine.manifest.next_index else None
+
+    def _may_evict(self, last: LogEntry) -> bool:
+        return self.manifest is not None and last.index < self.manifest.next_index
+
+    def _add_offloaded_extents(self) -> None:
+        """Make the extents cover the readable records of both tiers, for retention and depth limits."""
+        if self.manifest is not None:
+            live = self.manifest.after_offset(self.machine.log_start_offset)
+            self.extents.prepend(one for one in live if one.last_index < self.row.raft_start)
+
+    def drop_expired_extents(self) -> None:
+        """Drop the extents of evicted entries that retention has removed since."""
+        if self.manifest is not None:
+            self.extents.drop_unreadable(self.row.raft_start, self.machine.log_start_offset)
 
     def header(self, index: LogIndex) -> LogEntry:
         """Return the entry at `index`, possibly without its payload. Unwritten entries are always in the cache."""
@@ -606,6 +635,7 @@ class Replica:
             CompactionState(snapshot.segment),
         )
         self.extents.restored_ms = self._owner.restored_ms
+        self._add_offloaded_extents()
         self.flushed = self._summarized = LogIndex(0)
         self._end = LogEnd(self.row.anchor, snapshot.end)
         self.tail = EntryCache(LogIndex(snapshot.meta.index + 1))

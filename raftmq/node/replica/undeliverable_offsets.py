@@ -106,6 +106,11 @@ class HiddenOffsets:
             batches = self._open.setdefault(header.producer_id, [])
             batches.append(batches.pop().joined(run) if batches and batches[-1].end == run.first else run)
 
+    def prepend(self, ranges: list[tuple[int, int, int, int]]) -> None:
+        """Add ranges that precede all others, each as its first offset, end, hidden records and their size."""
+        if ranges:
+            self._insert([_Run(*one) for one in ranges])
+
     def drop_below(self, offset: int) -> None:
         """Forget the ranges of undeliverable offsets that end at or before `offset`, where the log now begins."""
         del self._runs[: bisect_right(self._runs, offset, key=_END)]

@@ -63,8 +63,6 @@ STORED = {
     "follower.replication.throttled.replicas": _REPLICAS,
     "index.interval.bytes": _number(4096, ConfigType.INT),
     "leader.replication.throttled.replicas": _REPLICAS,
-    "local.retention.bytes": _number(-2),
-    "local.retention.ms": _number(-2),
     "max.decompressed.message.bytes": _number(2**31 - 9, ConfigType.INT),
     "message.downconversion.enable": _boolean(None),
     "message.format.version": StoredConfig(ConfigType.STRING, r"[\w.-]{1,20}", None),
@@ -77,7 +75,6 @@ STORED = {
     "remote.copy.lag.ms": _number(0),
     "remote.log.copy.disable": _boolean("false"),
     "remote.log.delete.on.disable": _boolean("false"),
-    "remote.storage.enable": _boolean("false"),
     "segment.bytes": _number(2**30, ConfigType.INT),
     "segment.index.bytes": _number(10 * 2**20, ConfigType.INT),
     "segment.jitter.ms": _number(0),
@@ -87,7 +84,6 @@ STORED = {
 """The configs that are kept in `TopicSettings.kafka_settings`. Only `TIMESTAMP_TYPE` and `TIMESTAMP_AHEAD` have an
 effect."""
 ALWAYS_FALSE = {
-    "remote.storage.enable": "raftmq has no tiered storage",
     "unclean.leader.election.enable": "a replica that lacks acknowledged records is never elected leader",
 }
 """The stored configs that cannot be enabled, each with the reason."""

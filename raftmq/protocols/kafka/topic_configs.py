@@ -42,6 +42,7 @@ from raftmq.v1 import admin_pb2, broker_pb2
 MIN_IN_SYNC, CLEANUP, DIRTY_RATIO = "min.insync.replicas", "cleanup.policy", "min.cleanable.dirty.ratio"
 LONGEST_LAG, BATCH_BYTES = "max.compaction.lag.ms", "max.message.bytes"
 RETENTION_MS, RETENTION_BYTES = "retention.ms", "retention.bytes"
+TIERED, LOCAL_RETENTION = "remote.storage.enable", ("local.retention.ms", "local.retention.bytes")
 NAMES = {
     RETENTION_MS: "retention_ms",
     RETENTION_BYTES: "retention_bytes",
@@ -52,6 +53,9 @@ NAMES = {
     "min.compaction.lag.ms": "min_compaction_lag_ms",
     LONGEST_LAG: "max_compaction_lag_ms",
     DIRTY_RATIO: "min_dirty_percent",
+    TIERED: "tiered",
+    "local.retention.ms": "local_retention_ms",
+    "local.retention.bytes": "local_retention_bytes",
 }
 OF_COMPACTION = ("delete.retention.ms", "min.compaction.lag.ms", LONGEST_LAG, DIRTY_RATIO)
 """These affect only compacted topics. Before cluster version 10 they were only stored."""
@@ -62,6 +66,7 @@ _TYPES = {
     DIRTY_RATIO: ConfigType.DOUBLE,
     BATCH_BYTES: ConfigType.INT,
     MIN_IN_SYNC: ConfigType.INT,
+    TIERED: ConfigType.BOOLEAN,
 }
 _OWN = {
     setting.name: setting
@@ -167,6 +172,10 @@ def _value(name: str, text: str, replicas: int) -> Value:
         return _policy(text)
     if name == DIRTY_RATIO:
         return _percent(text)
+    if name == TIERED:
+        if text.lower() not in ("true", "false"):
+            raise InvalidArgument(f"{TIERED} must be true or false, not {text[:50]!r}")
+        return text.lower() == "true"
     try:
         if name not in NAMES:
             return setting.parse(text)
@@ -174,7 +183,7 @@ def _value(name: str, text: str, replicas: int) -> Value:
     except ValueError as error:
         problem = f"{name} must be an integer, not {text[:50]!r}" if name in NAMES else str(error)
         raise InvalidArgument(problem) from None
-    if name in (RETENTION_MS, RETENTION_BYTES):
+    if name in (RETENTION_MS, RETENTION_BYTES, *LOCAL_RETENTION):
         return max(number, 1) if 0 <= number <= setting.high else 0
     if number < (least := 1 if name == LONGEST_LAG else 0):
         raise InvalidArgument(f"{name} must be at least {least}, not {number}")
@@ -208,6 +217,10 @@ def _text(name: str, value: Value) -> str:
         return next(text for text, policy in _POLICIES.items() if policy == value)
     if name == DIRTY_RATIO:
         return str(int(value) / 100)
+    if name == TIERED:
+        return str(value).lower()
+    if name in LOCAL_RETENTION and not value:
+        return "-2"
     if name == LONGEST_LAG and not value:
         return str(LONG_MAX)
     return "-1" if name in (RETENTION_MS, RETENTION_BYTES) and not value else str(value)
@@ -226,11 +239,12 @@ async def write(
     """
     if request.max_batch_bytes > (allowed := batch_bytes_max(session.calls.cluster_version)):
         request.max_batch_bytes = allowed
-    idle = [[TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
+    local_retention = [TOPIC_SETTINGS[NAMES[name]].path for name in LOCAL_RETENTION]
+    idle = [local_retention, [TOPIC_SETTINGS[NAMES[name]].path for name in OF_COMPACTION]]
     if not has_time_of_append(request.kafka_settings):
         idle.append(["kafka_settings"])
     if request.cleanup_policy > broker_pb2.CLEANUP_POLICY_DELETE:
-        idle.clear()
+        idle = [local_retention]
     while True:
         try:
             return await session.call(method, request, within_ms)

@@ -120,6 +120,8 @@ class Plan:
     compaction: CompactionPlan | None = None
     paged_from: int = PAGE_IDS
     """The number of ids or dead letters at which a partition moves its state into pages."""
+    has_bucket: bool = False
+    """Whether the cluster has an object store for tiered topics."""
     metadata_log_bytes: int = LOG_BYTES_MAX
     """The size at which the metadata log is truncated."""
     metadata_held_bytes: int = HELD_BYTES_MAX

@@ -101,7 +101,7 @@ def test_less_than_the_majority_is_the_majority() -> None:
         ("max.compaction.lag.ms", "0"),
         ("delete.retention.ms", "-1"),
         ("unclean.leader.election.enable", "true"),
-        ("remote.storage.enable", "true"),
+        ("remote.storage.enable", "maybe"),
         ("segment.ms", "1 preallocate=true"),
         ("kafka_settings", "a=b"),
     ],

@@ -51,6 +51,7 @@ from raftmq.node.replica.queues.driver import QueueDriver
 from raftmq.node.replica.queues.outputs import leadership_over
 from raftmq.node.replica.queues.pending_receives import Leased, PendingReceive
 from raftmq.node.replica.queues.request_types import (
+    Delivery,
     ExtendRequest,
     GroupDepth,
     PublishRequest,
@@ -109,7 +110,7 @@ class GroupCalls:
         try:
             acked = None if acks is None else await self.settle(acks, call)
             leased = _lease_of(await answer)
-            deliveries = await read_deliveries(leader, self.driver.records, leased, call.request.bytes)
+            deliveries = await self._deliveries(leased, call.request.bytes)
         except BaseException as error:
             if call.respond is respond:  # otherwise a retry has taken over the call
                 leader.abandon(call, has_failed=not isinstance(error, asyncio.CancelledError))
@@ -120,6 +121,19 @@ class GroupCalls:
         waited_ms = call.proposed - arrived  # below 0: the lease is older than this attempt
         lease_ms = max(0, call.request.lease_ms + min(0, waited_ms))
         return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked)
+
+    async def _deliveries(self, leased: Leased, max_bytes: int) -> list[Delivery]:
+        """Read the records of a lease. If the object store takes more than a quarter of the lease, raise NotReady, so
+        that the caller releases them as undelivered before the lease can expire."""
+        reading = read_deliveries(self.leader, self.driver.records, leased, max_bytes)
+        offloaded = self.driver.machine.manifest.next_offset
+        if not offloaded or min(leased.granted.offsets, default=offloaded) >= offloaded:
+            return await reading
+        try:
+            async with asyncio.timeout((leased.granted.deadline - self.driver.stamp()[0]) / 4000):
+                return await reading
+        except TimeoutError:
+            raise NotReady("the object store is slow: try again") from None
 
     # -- settle ------------------------------------------------------------------------------------------------------
 

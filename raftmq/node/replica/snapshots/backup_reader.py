@@ -102,6 +102,7 @@ class LogCopies:
                     raise NotReady(
                         f"this replica has not yet persisted and applied entry {last} of Raft group {group_id}"
                     )
+                _expect_local(replica)
                 expect_metadata_entry(replica.row, first)
                 if first < replica.row.raft_start:
                     return LogPart(SnapshotEntries(()), replica.row.raft_start)
@@ -129,6 +130,7 @@ class LogCopies:
                 cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
             except StorageError as error:
                 raise DataLoss(f"the log of Raft group {group_id} cannot be read on this node") from error
+            _expect_local(replica)
             if cut is not None:
                 return replica, cut
             await asyncio.sleep(CUT_PAUSE_S)
@@ -175,6 +177,12 @@ def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
             "that the nodes run",
             field="first_index",
         )
+
+
+def _expect_local(replica: Replica) -> None:
+    """Raise PreconditionFailed for a partition that has used the object store, which backups do not read."""
+    if replica.manifest is not None:
+        raise PreconditionFailed(f"Raft group {replica.id} is tiered, and backups do not support offloaded records")
 
 
 def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:

@@ -238,7 +238,8 @@ class IncomingSnapshot:
         """
         machine, segment = self.machine, self.segment
         if segment is None:
-            return machine.log_start_offset >= self._anchor.offset
+            offloaded = machine.manifest.next_offset if isinstance(machine, PartitionMachine) else 0
+            return max(machine.log_start_offset, offloaded) >= self._anchor.offset
         target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
         return (
             target is not None

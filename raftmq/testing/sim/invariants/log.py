@@ -156,7 +156,8 @@ class LogStart(Invariant):
         if log_start > self._newest.get(sight.group_id, 0):
             self._newest[sight.group_id] = log_start
             self._judge(sight, log_start)
-        if not (replica.row.anchor.offset <= machine.whole_from and log_start <= machine.next_offset):
+        offloaded = 0 if replica.manifest is None else replica.manifest.next_offset
+        if not (replica.row.anchor.offset <= max(machine.whole_from, offloaded) and log_start <= machine.next_offset):
             self.violated(
                 f"{sight}: inconsistent offsets: entries start at {replica.row.anchor.offset}, compaction ends at "
                 f"{machine.whole_from}, the log start is {log_start}, and the end is {machine.next_offset}"

@@ -30,6 +30,7 @@ from raftmq.testing.sim.world.client import SimChannel, sim_client
 from raftmq.testing.sim.world.disk import SimDriver
 from raftmq.testing.sim.world.network import Network
 from raftmq.testing.sim.world.node import CLIENT_PORT, FRONT_END_PORTS, PEER_PORT, NodeProcess, ObservedCore, SimNode
+from raftmq.testing.sim.world.object_store import SimObjectStore
 from raftmq.testing.sim.world.process import Agenda, Process, SimClock, Trace
 
 T = TypeVar("T")
@@ -62,6 +63,7 @@ class SimCluster:
         self.clients: dict[int, Process] = {}
         self.checker = Checker(self.nodes, lambda: self.agenda.now)
         self.network = Network(self)
+        self.bucket = SimObjectStore(Random(f"bucket {plan.seed}"), latency_s=0.005)
         self._rng = Random(f"cluster {plan.seed}")
         self.config = _config(plan, plan.nodes)
         self.machines: list[SimNode] = []
@@ -347,6 +349,7 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
         {
             "cluster": "sim",
             "nodes": nodes,
+            "tiered_storage": {"url": "s3://sim", "segment_bytes": 1_000} if plan.has_bucket else None,
             "defaults": {"replication_factor": min(3, plan.nodes)},
             "timeouts": {
                 "heartbeat_interval_ms": plan.heartbeat_ms,

@@ -366,6 +366,8 @@ class NodeProcess(Process):
             clock=self.clock,
             rng=Random(self.rng.getrandbits(64)),
             entropy=self._secrets.randbytes,
+            object_store=self._cluster.bucket,
+            compute=_compute_at_once,
         )
         node_core.touched = set(node_core.replicas.groups)
         self._cluster.plan.tune(node_core)
@@ -504,3 +506,7 @@ CLIENT_PORT = 10_000
 FRONT_END_PORTS = {"kafka_port": 11_000, "amqp_port": 12_000, "sqs_port": 13_000}
 """Node n listens at these ports plus n, if the plan has front ends."""
 CONNECTIONS_MAX = 1_000
+
+
+async def _compute_at_once(work: Callable[[], object]) -> object:
+    return work()

@@ -1,0 +1,197 @@
+"""The manifest of a tiered partition: the segments of its log that are in the object store.
+
+    entries    1 ..... log start ........ raft_start ........ manifest's end ........ applied
+    bucket     | expired  |  a  |  b  |  c  |  d  |  e  |  f  |
+    disk                                    |=======================================|
+
+Two rules, which every replica applies alike, keep each readable record in at least one place:
+
+1. A segment is listed only if it leaves no readable record between itself and the previous one.
+2. Readable entries leave the disks only up to the manifest's end.
+
+The manifest's end never falls, and no segment that begins before it is accepted. So an object that begins before the
+end and is not listed never will be, and whoever has applied any prefix of the log may delete it.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import LogIndex, Offset
+from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.records.state_machine import StateKind
+from raftmq.internal.v1 import storage_pb2
+
+NONCE_BYTES = 8
+_KEY = struct.Struct(">Q")
+_ROW_OVERHEAD_BYTES = 72
+
+
+class HiddenRange(NamedTuple):
+    """The offsets in [`first`, `end`), of which `records` are never delivered and take `size` bytes."""
+
+    first: int
+    end: int
+    records: int
+    size: int
+
+
+@frozen
+class RemoteSegment:
+    """A row of the manifest. It describes an immutable object with the entries `first_index` to `last_index`."""
+
+    first_index: LogIndex
+    last_index: LogIndex
+    first_offset: Offset
+    next_offset: Offset
+    size: int
+    """The bytes that the entries take in a log."""
+    record_bytes: int
+    first_wall_ms: int
+    last_wall_ms: int
+    hidden: tuple[HiddenRange, ...]
+    nonce: bytes
+    """Random for each upload, so that no two uploads write the same object."""
+    object_bytes: int
+    blocks: int
+    index_crc: int
+
+    @property
+    def name(self) -> str:
+        """The name of the object within its partition's folder."""
+        return f"{self.first_index:020d}-{self.nonce.hex()}"
+
+    def encode(self) -> bytes:
+        return storage_pb2.RemoteSegment(**to_fields(self)).SerializeToString()
+
+    @classmethod
+    def decode(cls, row: bytes) -> RemoteSegment:
+        return from_message(cls, storage_pb2.RemoteSegment.FromString(row))
+
+    def checked(self) -> RemoteSegment:
+        """Return this row. Raises ValueError if its fields contradict each other."""
+        ends = [self.first_offset, *(at for one in self.hidden for at in (one.first, one.end)), self.next_offset]
+        if not (
+            0 < self.first_index <= self.last_index
+            and ends == sorted(ends)
+            and all(0 < one.records <= one.end - one.first for one in self.hidden)
+            and self.first_wall_ms <= self.last_wall_ms
+            and self.record_bytes <= self.size < self.object_bytes < 2**32
+            and self.blocks > 0
+            and len(self.nonce) == NONCE_BYTES
+        ):
+            raise ValueError(f"a remote segment whose fields contradict each other: {self}")
+        return self
+
+
+class Manifest:
+    """The rows in log order. They stay encoded, at about 170 bytes each, and a lookup decodes one.
+
+    A segment is *live* while it ends after the log start, and *expired* from then on.
+    """
+
+    __slots__ = ("_indexes", "_offsets", "_rows", "changed", "next_index", "next_offset")
+
+    def __init__(self) -> None:
+        self.next_index = LogIndex(0)
+        """The index after the newest segment that was ever listed, or 0 if none was."""
+        self.next_offset = Offset(0)
+        self.changed: dict[LogIndex, bytes] = {}
+        """The rows that are not stored yet, by first index."""
+        self._rows: list[bytes] = []
+        self._indexes = array("Q")
+        """The last index of each row."""
+        self._offsets = array("Q")
+        """The next offset of each row."""
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    @property
+    def memory_bytes(self) -> int:
+        return len(self._rows) * (len(self._rows[-1]) + _ROW_OVERHEAD_BYTES) if self._rows else 0
+
+    # -- lookups -----------------------------------------------------------------------------------------------------
+
+    def after_offset(self, offset: int) -> Iterator[RemoteSegment]:
+        """Yield the segments that end after `offset`. The manifest must not change meanwhile."""
+        return self._from(bisect_right(self._offsets, offset))
+
+    def from_index(self, index: int) -> Iterator[RemoteSegment]:
+        """Yield the segments that end at `index` or later. The manifest must not change meanwhile."""
+        return self._from(bisect_left(self._indexes, index))
+
+    def holding(self, offset: int) -> RemoteSegment | None:
+        found = next(self.after_offset(offset), None)
+        return found if found is not None and found.first_offset <= offset else None
+
+    def first_since(self, wall_ms: int) -> RemoteSegment | None:
+        """Return the first segment with an entry that was appended at `wall_ms` or later."""
+        at = bisect_left(self._rows, wall_ms, key=lambda row: RemoteSegment.decode(row).last_wall_ms)
+        return next(self._from(at), None)
+
+    def _from(self, position: int) -> Iterator[RemoteSegment]:
+        return (RemoteSegment.decode(self._rows[at]) for at in range(position, len(self._rows)))
+
+    # -- commands ----------------------------------------------------------------------------------------------------
+
+    def end(self, raft_start: LogIndex) -> LogIndex:
+        """Return the lowest index at which a new segment may begin. Retention advances it too."""
+        return max(self.next_index, raft_start)
+
+    def accepts(self, segment: RemoteSegment, log_start: Offset, raft_start: LogIndex) -> bool:
+        """Return whether `segment` is live and continues the manifest (rule 1)."""
+        if segment.first_index < self.end(raft_start) or segment.next_offset <= log_start:
+            return False
+        if self.next_offset > log_start:
+            return (segment.first_index, segment.first_offset) == (self.next_index, self.next_offset)
+        return self.next_offset <= segment.first_offset <= log_start
+
+    def add(self, segment: RemoteSegment) -> None:
+        self.changed[segment.first_index] = row = segment.encode()
+        self._append(segment, row)
+        self.next_index, self.next_offset = LogIndex(segment.last_index + 1), segment.next_offset
+
+    def _append(self, segment: RemoteSegment, row: bytes) -> None:
+        self._rows.append(row)
+        self._indexes.append(segment.last_index)
+        self._offsets.append(segment.next_offset)
+
+    # -- storage -----------------------------------------------------------------------------------------------------
+
+    def header(self) -> storage_pb2.ManifestState:
+        return storage_pb2.ManifestState(next_index=self.next_index, next_offset=self.next_offset)
+
+    def load_header(self, header: storage_pb2.ManifestState) -> None:
+        self.next_index, self.next_offset = LogIndex(header.next_index), Offset(header.next_offset)
+
+    def load(self, key: bytes, row: bytes) -> None:
+        """Restore the next row, after the header. Raises ValueError or DecodeError."""
+        segment = RemoteSegment.decode(row).checked()
+        follows = not self._rows or (
+            self._indexes[-1] < segment.first_index and self._offsets[-1] <= segment.first_offset
+        )
+        if key != _KEY.pack(segment.first_index) or not follows or segment.last_index >= self.next_index:
+            raise ValueError(f"the remote segment {segment.name} is out of place in the manifest")
+        self._append(segment, row)
+
+    def check_loaded(self, log_start: Offset) -> None:
+        """Raise ValueError if the rows do not reach from the log start to the manifest's end."""
+        if self.next_offset > log_start and (self.holding(log_start) is None or self._offsets[-1] != self.next_offset):
+            raise ValueError("the manifest lacks remote segments")
+
+    def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
+        changed, self.changed = self.changed, {}
+        return [(StateKind.REMOTE_SEGMENT, _KEY.pack(index), changed[index]) for index in sorted(changed)]
+
+    def rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        return [(StateKind.REMOTE_SEGMENT, _KEY.pack(_first_index(row)), row) for row in self._rows]
+
+
+def _first_index(row: bytes) -> LogIndex:
+    return LogIndex(storage_pb2.RemoteSegment.FromString(row).first_index)
