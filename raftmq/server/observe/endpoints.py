@@ -123,7 +123,7 @@ class Pages:
 
     async def _readyz(self, request: web.Request) -> web.Response:
         """Report readiness. Unauthorized clients do not get the reasons, which name partitions and nodes."""
-        report = health.ready(self._observed.state())
+        report = self._observed.readiness()
         if await self._rejection(request) is None:
             return _response(report)
         text = "ok\n" if report.is_well else "not ok: the details require the same access as /metrics\n"

@@ -1,7 +1,7 @@
 """Liveness and readiness checks, as pure functions from a `NodeState` to a `HealthReport`.
 
-*Live* means that a restart would not help, and *ready* that the node can serve clients. A node that reaches no quorum
-is live but not ready, because restarting it would only make things worse.
+*Live* means that a restart would not help, and *ready* that the node can serve clients and gives no reason against
+stopping another one. A node without a quorum is live but not ready, because restarting it would make things worse.
 """
 
 from __future__ import annotations
@@ -54,6 +54,8 @@ class NodeState:
     stalled: str = ""
     """Why the current write could not start."""
     disk: DiskLevel = DiskLevel.AMPLE
+    behind: int = 0
+    """The number of replicas that are not in sync, if this node is to be unready for that (``catching_up``)."""
 
 
 @frozen
@@ -99,6 +101,8 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     known = state.controller is not None
     unknown = f"no leader is known{': ' if state.missing else ''}{state.missing}"
     yield "controller", known, f"led by node {state.controller}" if known else unknown
+    if state.behind:
+        yield "in sync", False, f"{state.behind} replicas are catching up: stop no other node until they have"
     if state.processes_down:
         yield "processes", False, f"down on this host: {', '.join(map(str, state.processes_down))}"
     hangs = state.busy_s > SYNC_TIMEOUT_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from raftmq.common.ids import CONTROLLER_GROUP
@@ -19,7 +19,8 @@ from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.node.wiring import NodeCore
-from raftmq.server.observe.health import NodeState, ready
+from raftmq.server.observe.catching_up import CatchUp
+from raftmq.server.observe.health import HealthReport, NodeState, ready
 from raftmq.server.observe.monotonic_counters import MonotonicCounters
 
 if TYPE_CHECKING:
@@ -54,6 +55,8 @@ class NodeParts:
     is_stopping: bool = False
     failure: str = ""
     counters: MonotonicCounters = field(default_factory=MonotonicCounters)
+    _catch_up: CatchUp = field(default_factory=CatchUp)
+    _serving_since: float | None = None
 
     @property
     def busy_s(self) -> float:
@@ -82,8 +85,22 @@ class NodeParts:
             disk=DiskLevel.AMPLE if self.space is None else self.space.level,
         )
 
+    def readiness(self) -> HealthReport:
+        """Return the report for /readyz."""
+        core, state, now = self.node_core, self.state(), time.monotonic()
+        if core is None or not state.serving:
+            return ready(state)
+        self._serving_since = since = self._serving_since or now
+        replicas, metadata = core.replicas, core.replicas.group(CONTROLLER_GROUP)
+        controllers = () if metadata is None else tuple(voter.node for voter in metadata.voters())
+        behind = self._catch_up.behind(
+            replicas.me.node, core.controller.image, controllers, replicas.leaders,
+            lambda node: min(replicas.silence(node) / 1000, now - since),
+        )  # fmt: skip
+        return ready(replace(state, behind=behind))
+
     def unready(self) -> list[str]:
-        """Return the reasons why this node is not ready, as /readyz shows them. The result is empty if it is ready."""
+        """Return the reasons why this node cannot serve clients, as /readyz shows them."""
         return [f"{name}: {details}" for name, well, details in ready(self.state()).findings if not well]
 
 
