@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
@@ -422,6 +422,10 @@ STATE_ATTEMPTS = 3
 """How often each node is tried for a snapshot that any node can send. Log truncation can interrupt such a read."""
 
 
+LOG_ENDS_AT_ONCE = 1_000
+"""The most partitions that one ListLogEnds request may name."""
+
+
 class Backups(ClientPart):
     """Reads logs by Raft group id (``PartitionDescription.group_id``, or 0 for the controller), as ``client.backups``.
 
@@ -434,6 +438,18 @@ class Backups(ClientPart):
         response: backup_pb2.GetLogEndResponse = await self._read(rpc_methods.GET_LOG_END, request, TIMEOUT_MS)
         return response.last_index
 
+    async def log_ends(self, group_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
+        """Return what `log_end` returns for many partitions, each with the log's running checksum at that index.
+
+        Partitions that do not exist, or whose leader does not answer soon, are left out.
+        """
+        ends: dict[int, tuple[int, bytes]] = {}
+        for first in range(0, len(group_ids), LOG_ENDS_AT_ONCE):
+            request = backup_pb2.ListLogEndsRequest(group_ids=group_ids[first : first + LOG_ENDS_AT_ONCE])
+            response = await self._read(rpc_methods.LIST_LOG_ENDS, request, TIMEOUT_MS)
+            ends |= {end.group_id: (end.last_index, end.checksum) for end in response.ends}
+        return ends
+
     async def read_log(self, group_id: int, first: int, last: int, max_bytes: int = 0) -> tuple[bytes, int]:
         """Read the entries of a Raft log from index `first` on, and return them with the log's start index.
 
@@ -445,7 +461,7 @@ class Backups(ClientPart):
         )
         return response.part, response.start_index
 
-    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes, None]:
         """Stream a snapshot of a Raft group's state from one node, in parts, as of log index `min_index` or later.
 
         The request is not retried. Raises UnknownNode, and NotReady if the node has no replica that has reached

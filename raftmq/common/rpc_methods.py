@@ -238,7 +238,8 @@ DELETE_CONSUMER_GROUP = Method(groups_pb2.DeleteConsumerGroupRequest, groups_pb2
 # -- Backup ------------------------------------------------------------------------------------------------------------
 
 GET_LOG_END = Method(backup_pb2.GetLogEndRequest, backup_pb2.GetLogEndResponse, _ADMINISTER, reads=True)
-# A backup makes thousands of these calls, each after a GetLogEnd, which is audited.
+LIST_LOG_ENDS = Method(backup_pb2.ListLogEndsRequest, backup_pb2.ListLogEndsResponse, _ADMINISTER, reads=True)
+# A backup makes thousands of these calls, each after a request for the log's end, which is audited.
 READ_LOG = Method(backup_pb2.ReadLogRequest, backup_pb2.ReadLogResponse,
     _ADMINISTER, reads=True, frequent=True, fetches=True)
 READ_STATE = StreamMethod(backup_pb2.ReadStateRequest, backup_pb2.ReadStateResponse, _ADMINISTER, fetches=True)

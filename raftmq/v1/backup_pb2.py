@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raftmq/v1/backup.proto\x12\traftmq.v1\x1a\x15raftmq/v1/types.proto\"$\n\x10GetLogEndRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\"R\n\x11GetLogEndResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x12\n\nlast_index\x18\x02 \x01(\x04\"^\n\x0eReadLogRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x11\n\tmax_bytes\x18\x04 \x01(\r\"_\n\x0fReadLogResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0c\n\x04part\x18\x02 \x01(\x0c\x12\x13\n\x0bstart_index\x18\x03 \x01(\x04\"7\n\x10ReadStateRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x11\n\tmin_index\x18\x02 \x01(\x04\"!\n\x11ReadStateResponse\x12\x0c\n\x04part\x18\x01 \x01(\x0c\x32\xde\x01\n\x06\x42\x61\x63kup\x12\x46\n\tGetLogEnd\x12\x1b.raftmq.v1.GetLogEndRequest\x1a\x1c.raftmq.v1.GetLogEndResponse\x12@\n\x07ReadLog\x12\x19.raftmq.v1.ReadLogRequest\x1a\x1a.raftmq.v1.ReadLogResponse\x12J\n\tReadState\x12\x1b.raftmq.v1.ReadStateRequest\x1a\x1c.raftmq.v1.ReadStateResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raftmq/v1/backup.proto\x12\traftmq.v1\x1a\x15raftmq/v1/types.proto\"$\n\x10GetLogEndRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\"R\n\x11GetLogEndResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x12\n\nlast_index\x18\x02 \x01(\x04\"\'\n\x12ListLogEndsRequest\x12\x11\n\tgroup_ids\x18\x01 \x03(\x04\"a\n\x13ListLogEndsResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x1f\n\x04\x65nds\x18\x02 \x03(\x0b\x32\x11.raftmq.v1.LogEnd\"@\n\x06LogEnd\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x12\n\nlast_index\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\x0c\"^\n\x0eReadLogRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x11\n\tmax_bytes\x18\x04 \x01(\r\"_\n\x0fReadLogResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0c\n\x04part\x18\x02 \x01(\x0c\x12\x13\n\x0bstart_index\x18\x03 \x01(\x04\"7\n\x10ReadStateRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x11\n\tmin_index\x18\x02 \x01(\x04\"!\n\x11ReadStateResponse\x12\x0c\n\x04part\x18\x01 \x01(\x0c\x32\xac\x02\n\x06\x42\x61\x63kup\x12\x46\n\tGetLogEnd\x12\x1b.raftmq.v1.GetLogEndRequest\x1a\x1c.raftmq.v1.GetLogEndResponse\x12L\n\x0bListLogEnds\x12\x1d.raftmq.v1.ListLogEndsRequest\x1a\x1e.raftmq.v1.ListLogEndsResponse\x12@\n\x07ReadLog\x12\x19.raftmq.v1.ReadLogRequest\x1a\x1a.raftmq.v1.ReadLogResponse\x12J\n\tReadState\x12\x1b.raftmq.v1.ReadStateRequest\x1a\x1c.raftmq.v1.ReadStateResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,14 +36,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETLOGENDREQUEST']._serialized_end=96
   _globals['_GETLOGENDRESPONSE']._serialized_start=98
   _globals['_GETLOGENDRESPONSE']._serialized_end=180
-  _globals['_READLOGREQUEST']._serialized_start=182
-  _globals['_READLOGREQUEST']._serialized_end=276
-  _globals['_READLOGRESPONSE']._serialized_start=278
-  _globals['_READLOGRESPONSE']._serialized_end=373
-  _globals['_READSTATEREQUEST']._serialized_start=375
-  _globals['_READSTATEREQUEST']._serialized_end=430
-  _globals['_READSTATERESPONSE']._serialized_start=432
-  _globals['_READSTATERESPONSE']._serialized_end=465
-  _globals['_BACKUP']._serialized_start=468
-  _globals['_BACKUP']._serialized_end=690
+  _globals['_LISTLOGENDSREQUEST']._serialized_start=182
+  _globals['_LISTLOGENDSREQUEST']._serialized_end=221
+  _globals['_LISTLOGENDSRESPONSE']._serialized_start=223
+  _globals['_LISTLOGENDSRESPONSE']._serialized_end=320
+  _globals['_LOGEND']._serialized_start=322
+  _globals['_LOGEND']._serialized_end=386
+  _globals['_READLOGREQUEST']._serialized_start=388
+  _globals['_READLOGREQUEST']._serialized_end=482
+  _globals['_READLOGRESPONSE']._serialized_start=484
+  _globals['_READLOGRESPONSE']._serialized_end=579
+  _globals['_READSTATEREQUEST']._serialized_start=581
+  _globals['_READSTATEREQUEST']._serialized_end=636
+  _globals['_READSTATERESPONSE']._serialized_start=638
+  _globals['_READSTATERESPONSE']._serialized_end=671
+  _globals['_BACKUP']._serialized_start=674
+  _globals['_BACKUP']._serialized_end=974
 # @@protoc_insertion_point(module_scope)

@@ -43,6 +43,11 @@ class BackupStub:
                 request_serializer=raftmq_dot_v1_dot_backup__pb2.GetLogEndRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_backup__pb2.GetLogEndResponse.FromString,
                 _registered_method=True)
+        self.ListLogEnds = channel.unary_unary(
+                '/raftmq.v1.Backup/ListLogEnds',
+                request_serializer=raftmq_dot_v1_dot_backup__pb2.ListLogEndsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_backup__pb2.ListLogEndsResponse.FromString,
+                _registered_method=True)
         self.ReadLog = channel.unary_unary(
                 '/raftmq.v1.Backup/ReadLog',
                 request_serializer=raftmq_dot_v1_dot_backup__pb2.ReadLogRequest.SerializeToString,
@@ -64,6 +69,14 @@ class BackupServicer:
 
     def GetLogEnd(self, request, context):
         """Returns the end of a log. Everything acknowledged before the call is at or before that entry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListLogEnds(self, request, context):
+        """Returns the ends of many partitions' logs, as GetLogEnd does. It leaves out the partitions that
+        do not exist or whose leader does not answer within three seconds. GetLogEnd tells why.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -91,6 +104,11 @@ def add_BackupServicer_to_server(servicer, server):
                     servicer.GetLogEnd,
                     request_deserializer=raftmq_dot_v1_dot_backup__pb2.GetLogEndRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_backup__pb2.GetLogEndResponse.SerializeToString,
+            ),
+            'ListLogEnds': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLogEnds,
+                    request_deserializer=raftmq_dot_v1_dot_backup__pb2.ListLogEndsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_backup__pb2.ListLogEndsResponse.SerializeToString,
             ),
             'ReadLog': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadLog,
@@ -134,6 +152,33 @@ class Backup:
             '/raftmq.v1.Backup/GetLogEnd',
             raftmq_dot_v1_dot_backup__pb2.GetLogEndRequest.SerializeToString,
             raftmq_dot_v1_dot_backup__pb2.GetLogEndResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListLogEnds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Backup/ListLogEnds',
+            raftmq_dot_v1_dot_backup__pb2.ListLogEndsRequest.SerializeToString,
+            raftmq_dot_v1_dot_backup__pb2.ListLogEndsResponse.FromString,
             options,
             channel_credentials,
             insecure,

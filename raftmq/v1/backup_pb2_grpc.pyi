@@ -39,6 +39,10 @@ class BackupStub:
     def __new__(cls, channel: _aio.Channel) -> BackupAsyncStub: ...
     GetLogEnd: _grpc.UnaryUnaryMultiCallable[_backup_pb2.GetLogEndRequest, _backup_pb2.GetLogEndResponse]
     """Returns the end of a log. Everything acknowledged before the call is at or before that entry."""
+    ListLogEnds: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ListLogEndsRequest, _backup_pb2.ListLogEndsResponse]
+    """Returns the ends of many partitions' logs, as GetLogEnd does. It leaves out the partitions that
+    do not exist or whose leader does not answer within three seconds. GetLogEnd tells why.
+    """
     ReadLog: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ReadLogRequest, _backup_pb2.ReadLogResponse]
     """Reads committed log entries from any in-sync replica."""
     ReadState: _grpc.StreamStreamMultiCallable[_backup_pb2.ReadStateRequest, _backup_pb2.ReadStateResponse]
@@ -57,6 +61,10 @@ class BackupAsyncStub(BackupStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetLogEnd: _aio.UnaryUnaryMultiCallable[_backup_pb2.GetLogEndRequest, _backup_pb2.GetLogEndResponse]  # type: ignore[assignment]
     """Returns the end of a log. Everything acknowledged before the call is at or before that entry."""
+    ListLogEnds: _aio.UnaryUnaryMultiCallable[_backup_pb2.ListLogEndsRequest, _backup_pb2.ListLogEndsResponse]  # type: ignore[assignment]
+    """Returns the ends of many partitions' logs, as GetLogEnd does. It leaves out the partitions that
+    do not exist or whose leader does not answer within three seconds. GetLogEnd tells why.
+    """
     ReadLog: _aio.UnaryUnaryMultiCallable[_backup_pb2.ReadLogRequest, _backup_pb2.ReadLogResponse]  # type: ignore[assignment]
     """Reads committed log entries from any in-sync replica."""
     ReadState: _aio.StreamStreamMultiCallable[_backup_pb2.ReadStateRequest, _backup_pb2.ReadStateResponse]  # type: ignore[assignment]
@@ -78,6 +86,16 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.GetLogEndResponse, _abc.Awaitable[_backup_pb2.GetLogEndResponse]]:
         """Returns the end of a log. Everything acknowledged before the call is at or before that entry."""
+
+    @_abc_1.abstractmethod
+    def ListLogEnds(
+        self,
+        request: _backup_pb2.ListLogEndsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.ListLogEndsResponse, _abc.Awaitable[_backup_pb2.ListLogEndsResponse]]:
+        """Returns the ends of many partitions' logs, as GetLogEnd does. It leaves out the partitions that
+        do not exist or whose leader does not answer within three seconds. GetLogEnd tells why.
+        """
 
     @_abc_1.abstractmethod
     def ReadLog(

@@ -1457,6 +1457,7 @@ class GetServerInfoResponse(_message.Message):
       DescribeLineage, DemoteTopic, DemotePartition, ReplaceTopic,
       `AppendMirroredRequest.mirror_source`, `FenceMirrorRequest.epoch`;
       ListQueuePages, ReadQueueRange, BeginQueueCopy, WriteQueueRange;
+      ListLogEnds;
       VerifySeals, SignRecords, `ReportSourceRequest.comparison`,
       `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`,
       `MirroredPartition.inherited_comparison`, `CreateAccessKeyRequest.copy`,

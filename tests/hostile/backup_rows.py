@@ -16,6 +16,8 @@ FAR = 2**64 - 1
 def backup_rows() -> Iterator[Row]:
     unknown = backup_pb2.GetLogEndRequest(group_id=FAR)
     yield row(f"{BACKUP}/GetLogEnd", "of no partition", unknown, UNKNOWN, "group_id")
+    too_many = backup_pb2.ListLogEndsRequest(group_ids=range(1_001))
+    yield row(f"{BACKUP}/ListLogEnds", "of too many partitions", too_many, INVALID, "group_ids")
     for what, field, reason, request in (
         ("of no partition", "group_id", UNKNOWN, backup_pb2.ReadLogRequest(group_id=FAR, first_index=1, last_index=1)),
         ("from before the log", "first_index", INVALID, backup_pb2.ReadLogRequest(last_index=1)),

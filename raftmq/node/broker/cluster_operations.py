@@ -13,10 +13,13 @@ from raftmq.core.metadata.move_estimates import Outlook
 from raftmq.errors import InvalidArgument, NotReady, UnknownPartition
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out
 from raftmq.node.broker.dispatch.method_table import (
     DECISION_LIMIT_MS,
+    FanOut,
     MethodHandler,
     StreamHandler,
+    SubRequest,
     Target,
     by_controller,
     unary,
@@ -25,6 +28,7 @@ from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.controller.reassignment_driver import DryRunOperation, Operations
 from raftmq.node.controller.recovery import LostGroup, Recovery
+from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.transport.codec import NUMBER_MAX
 from raftmq.node.transport.snapshot_codec import encode_part
@@ -205,6 +209,9 @@ def _move_target(request: cluster_pb2.MoveReplicaRequest) -> Target:
 
 
 LIMIT_MS = 30_000
+LOG_ENDS_MAX = 1_000
+LOG_ENDS_LIMIT_MS, QUORUM_LIMIT_MS = 3_000, 2_000
+"""How long ListLogEnds waits for a leader's answer, and how long that leader waits for its followers."""
 PART_BYTES = 1024 * 1024
 PART_BYTES_MAX = 8 * 1024 * 1024
 
@@ -217,6 +224,7 @@ class BackupService:
     def entries(self) -> list[MethodHandler | StreamHandler]:
         return [
             unary(rpc_methods.GET_LOG_END, self.get_log_end, target=self._end_target),
+            unary(rpc_methods.LIST_LOG_ENDS, self.list_log_ends, target=self._ends_target),
             unary(rpc_methods.READ_LOG, self.read_log, target=self._log_target),
             StreamHandler(rpc_methods.READ_STATE, self.read_state),
         ]
@@ -235,6 +243,46 @@ class BackupService:
             raise NotReady("the replica has just been removed from this node")
         header = self._view.header(group_id, bounds.term)
         return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
+
+    def _ends_target(self, request: backup_pb2.ListLogEndsRequest) -> FanOut:
+        if len(request.group_ids) > LOG_ENDS_MAX:
+            raise InvalidArgument(f"group_ids must have at most {LOG_ENDS_MAX} elements", field="group_ids")
+        led: dict[NodeId, list[GroupId]] = {}
+        for group_id in map(GroupId, sorted(set(request.group_ids))):
+            if group_id in self._view.controller.image.groups and (
+                leader := self._view.local_partitions.leader_of(group_id)
+            ):
+                led.setdefault(leader[0], []).append(group_id)
+        parts = [
+            SubRequest(backup_pb2.ListLogEndsRequest(group_ids=groups), target=Target(groups[0], LOG_ENDS_LIMIT_MS))
+            for groups in led.values()
+        ]
+
+        def merge(answers: Answers[Any, backup_pb2.ListLogEndsResponse]) -> backup_pb2.ListLogEndsResponse:
+            ends = [end for response in answered(answers) for end in response.ends]
+            return backup_pb2.ListLogEndsResponse(header=self._view.header(), ends=ends)
+
+        return FanOut(parts, merge, LOG_ENDS_LIMIT_MS)
+
+    async def list_log_ends(
+        self, request: backup_pb2.ListLogEndsRequest, context: CallContext
+    ) -> backup_pb2.ListLogEndsResponse:
+        """Return the ends of those requested logs that this node leads. Each read is linearizable."""
+        local_partitions = self._view.local_partitions
+
+        async def end_of(group_id: GroupId) -> backup_pb2.LogEnd:
+            await local_partitions.bounds(group_id, context.within(QUORUM_LIMIT_MS))
+            replica = local_partitions.replicas.group(group_id)
+            if replica is None:
+                raise NotReady("the replica has just been removed from this node")
+            try:
+                last = replica.header(replica.machine.applied_index)
+            except StorageError as error:
+                raise NotReady("the end of the log cannot be read") from error
+            return backup_pb2.LogEnd(group_id=group_id, last_index=last.index, checksum=last.chain)
+
+        ends = await fan_out([GroupId(number) for number in request.group_ids], end_of, answered)
+        return backup_pb2.ListLogEndsResponse(header=self._view.header(), ends=ends)
 
     def _log_target(self, request: backup_pb2.ReadLogRequest) -> Target:
         group_id = self._group(request.group_id)

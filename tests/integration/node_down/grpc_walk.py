@@ -301,5 +301,6 @@ async def _mirrors(call: Caller) -> None:
 async def _backup(call: Caller) -> None:
     for replica in (await call("Cluster.ListReplicas", topics=["of-3"])).replicas:
         end = (await call("Backup.GetLogEnd", group_id=replica.group_id)).last_index
+        await call("Backup.ListLogEnds", group_ids=[replica.group_id])
         await call("Backup.ReadLog", group_id=replica.group_id, first_index=1, last_index=end)
         await call("Backup.ReadState", group_id=replica.group_id, min_index=end)

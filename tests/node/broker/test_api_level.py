@@ -34,7 +34,8 @@ LEVELS = {
     14: "Admin: CreateVirtualHost DeleteVirtualHost ListVirtualHosts SetPolicy DeletePolicy ListPolicies; "
     "Connections: ListConnections CloseConnection; Queue: MoveBack; Access: AlterScramCredentials; "
     "Mirrors: AppendMirrored ReportSource DescribeMirror FenceMirror PromoteTopic",
-    15: "Admin: AlterVirtualHost; Mirrors: VerifySeals SignRecords DescribeLineage DemoteTopic DemotePartition "
+    15: "Backup: ListLogEnds; "
+    "Admin: AlterVirtualHost; Mirrors: VerifySeals SignRecords DescribeLineage DemoteTopic DemotePartition "
     "ReplaceTopic ListQueuePages ReadQueueRange BeginQueueCopy WriteQueueRange",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
