@@ -2,6 +2,8 @@
 
 ``file_format``           the file formats: one file per partition, the metadata log, and a manifest
 ``job``                   reads the data from a running cluster, checks it and writes the backup
+``destination``           what the job writes to: a directory, or a bucket
+``bucket/``               continuous backup: restore points in an object store
 ``transaction_progress``  orders the steps of a transactional producer across all logs (no I/O)
 ``consistent_cut``        finds the index in each log at which all transactions are complete (no I/O)
 ``offline_reader``        reads the data from the disk of one stopped node instead
@@ -10,6 +12,8 @@
 ``transaction_outcomes``  decides which of the transactions that are open in a backup are committed
 ``restore_log_fixups``    ends open transactions and removes group members in the restored logs
 ``restore_writer``        writes data directories for the nodes of the new cluster, while they are stopped
+``committed_records``     reads the records that a consumer would see from a backup
+``parquet_export``        writes them to a Parquet file
 
     running cluster ── raftmq.v1.Backup ───> job ──> files ──> backup_reader ──> restore_writer ──> data directories
                                                                restore_plan ────────┘

@@ -10,6 +10,9 @@ again.
 
 If a partition cannot be read because its disks are lost or damaged, the other partitions are still backed up, and the
 manifest lists it as missing.
+
+If the destination has an earlier copy of a partition, the backup reads nothing of an unchanged partition, and only the
+state and the new entries of a changed one. The log's running checksum proves that they continue the earlier copy.
 """
 
 from __future__ import annotations
@@ -17,7 +20,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -30,10 +34,10 @@ from raftmq.core.records.log_entry import CorruptEntry, chain_follows
 from raftmq.core.records.state_machine import VERSION_14_KINDS, PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.backup import file_format
 from raftmq.node.backup.backup_reader import NOT_THERE, MetadataLog, read_state
 from raftmq.node.backup.consistent_cut import ConsistentCut, Tail
-from raftmq.node.backup.file_format import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
+from raftmq.node.backup.destination import Copy, Destination, DirectoryDestination, EarlierCopy
+from raftmq.node.backup.file_format import FileEntry, Manifest, MissingPartition, NoBackup
 from raftmq.node.backup.offline_reader import DiskSource
 from raftmq.node.io_interfaces import (
     SnapshotEnd,
@@ -70,8 +74,9 @@ class Source(Protocol):
     `node_id` 0 means any node."""
 
     async def log_end(self, group_id: int) -> int: ...
+    async def log_ends(self, group_ids: Sequence[int]) -> Mapping[int, tuple[int, bytes]]: ...
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]: ...
-    def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]: ...
+    def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes, None]: ...
     async def learn(self, node_ids: Sequence[int]) -> None: ...
 
 
@@ -100,12 +105,18 @@ class _PartitionTask:
     stage: int = 0
     end: LogIndex = LogIndex(0)
     """The end of the log when the backup requested it. The state is at least that recent."""
-    file: PartFile | None = None
+    end_chain: bytes = b""
+    """The log's running checksum at `end`, or empty if it is not known."""
+    earlier: EarlierCopy | None = None
+    """The copy that `file` extends, if any."""
+    must_start_over: bool = False
+    """Whether the destination's earlier copy has turned out to be useless."""
+    file: Copy | None = None
     head: SnapshotHead | None = None
     entry: FileEntry | None = None
     tail: Tail | None = None
     """The entries after the state. They are read only if the cluster uses transactions."""
-    tail_file: PartFile | None = None
+    tail_file: Copy | None = None
     tail_chain: bytes = b""
     """The log's running checksum at the last entry that was read."""
     is_counted: bool = False
@@ -130,10 +141,11 @@ class _PartitionTask:
 
 @dataclass(slots=True)
 class BackupJob:
-    """A backup in progress, written to an empty directory. `on_progress` is called with each update of the progress."""
+    """A backup in progress, written to an empty directory or another `Destination`. `on_progress` is called with each
+    update of the progress."""
 
     source: Source
-    directory: Path
+    destination: Path | Destination
     now_ms: Callable[[], int]
     on_progress: Callable[[BackupProgress], None] = lambda _: None
     progress: BackupProgress = field(default_factory=BackupProgress)
@@ -141,16 +153,20 @@ class BackupJob:
     _has_paged_state: bool = False
     _cut_ms: int = 0
     _cut: ConsistentCut = field(default_factory=ConsistentCut)
+    _out: Destination = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._out = DirectoryDestination(self.destination) if isinstance(self.destination, Path) else self.destination
 
     async def run(self, cluster_name: str, cluster_id: str) -> Manifest:
         """Make the backup. The manifest names the partitions that could not be read.
 
-        Raises NoBackup if the directory is not empty, and RaftmqError or OSError. After an error the directory holds no
-        valid backup, and readers refuse it.
+        Raises NoBackup if the directory is not empty, RaftmqError, and the errors of the destination. After an error
+        the destination holds no new backup that readers would accept.
         """
-        file_format.begin(self.directory)
+        self._out.begin()
         began_ms = self.now_ms()
-        metadata = PartFile(self.directory, CONTROLLER_GROUP)
+        metadata = self._out.create(CONTROLLER_GROUP)
         metadata = await self._read_metadata(metadata)
         stages = in_stages(self._metadata.image)
         wanted = [partition for stage in stages for partition in stage]
@@ -181,7 +197,7 @@ class BackupJob:
             has_metadata_snapshot=self._metadata.snapshot is not None,
             has_paged_state=self._has_paged_state,
         )
-        file_format.end(self.directory, manifest)
+        await self._out.end(manifest)
         return manifest
 
     async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
@@ -202,7 +218,7 @@ class BackupJob:
 
     # -- metadata ----------------------------------------------------------------------------------------------------
 
-    async def _read_metadata(self, file: PartFile) -> PartFile:
+    async def _read_metadata(self, file: Copy) -> Copy:
         """Append the entries of the metadata log that have not been read yet to `file`. If some of them were truncated,
         start the file again with a snapshot. Returns the file that holds the metadata."""
         last = LogIndex(await self.source.log_end(CONTROLLER_GROUP))
@@ -211,24 +227,24 @@ class BackupJob:
                 part, _ = await self._read(CONTROLLER_GROUP, first, last)
             except PreconditionFailed:
                 return await self._read_metadata_snapshot(last)
-            self._add_metadata(file, part)
+            await self._add_metadata(file, part)
         return file
 
-    async def _read_metadata_snapshot(self, at_least: LogIndex) -> PartFile:
-        file, self._metadata = PartFile(self.directory, CONTROLLER_GROUP), MetadataLog()
+    async def _read_metadata_snapshot(self, at_least: LogIndex) -> Copy:
+        file, self._metadata = self._out.create(CONTROLLER_GROUP), MetadataLog()
         async for data in self.source.read_state(CONTROLLER_GROUP, at_least, 0):
-            self._add_metadata(file, _decoded(data))
+            await self._add_metadata(file, _decoded(data))
             self._read_bytes(len(data))
         if self._metadata.next_index <= at_least:
             raise Unavailable("a node sent an incomplete snapshot of the metadata")
         return file
 
-    def _add_metadata(self, file: PartFile, part: SnapshotPart) -> None:
+    async def _add_metadata(self, file: Copy, part: SnapshotPart) -> None:
         try:
             self._metadata.take(part)
         except CorruptEntry as error:
             raise DataLoss(f"a node sent damaged metadata: {error}") from error
-        file.append([part])
+        await file.add(part)
 
     def _settle(self, wanted: Iterable[_PartitionTask]) -> tuple[MissingPartition, ...]:
         """Discard the backup files of partitions that were deleted during the backup or could not be read, and return
@@ -244,7 +260,7 @@ class BackupJob:
                 missing.append(MissingPartition(group, one.topic.name, one.partition.partition, problem))
             if group not in image.groups or one.entry is None:
                 one.entry = None
-                file_format.discard(self.directory, group)
+                self._out.discard(group)
         return tuple(sorted(missing, key=lambda partition: partition.group))
 
     # -- partitions --------------------------------------------------------------------------------------------------
@@ -258,7 +274,7 @@ class BackupJob:
             for one in left:
                 self.progress.done -= one.is_counted
                 one.entry, one.is_counted = None, False
-            await _each(left, self._find_end, ENDS_AT_ONCE)
+            await self._find_ends(left)
             await _each([one for one in left if not one.problem], self._take_state)
             left = [one for one in left if one.problem]
             self.progress.waiting_for = left[0].name if left else ""
@@ -267,11 +283,19 @@ class BackupJob:
                 return
             await asyncio.sleep(STATE_PAUSE_S)
 
-    async def _find_end(self, one: _PartitionTask) -> None:
+    async def _find_ends(self, stage: Sequence[_PartitionTask]) -> None:
+        """Request the log ends in bulk, and then separately for each partition that the answer leaves out."""
+        ends: Mapping[int, tuple[int, bytes]] = {}
+        with suppress(RaftmqError):  # Older nodes lack the method. Other errors recur in the separate requests.
+            ends = await self.source.log_ends([one.partition.group for one in stage])
+        await _each(stage, lambda one: self._find_end(one, ends.get(one.partition.group)), ENDS_AT_ONCE)
+
+    async def _find_end(self, one: _PartitionTask, known: tuple[int, bytes] | None) -> None:
         one.problem = ""
         try:
             async with asyncio.timeout(END_WITHIN_S):
-                one.end = LogIndex(await self.source.log_end(one.partition.group))
+                end, one.end_chain = known or (await self.source.log_end(one.partition.group), b"")
+            one.end = LogIndex(end)
             await self.source.learn(one.nodes)
         except NotFound:
             one.is_gone = True
@@ -285,43 +309,56 @@ class BackupJob:
         is asked last."""
         if one.is_gone:
             return
+        earlier = None if one.must_start_over else self._out.earlier(one.partition.group)
+        if earlier is not None and _is_unchanged(earlier, one):
+            file = earlier.reuse()
+            self._took_state(one, file, earlier.head)
+            one.entry = file.finish(one.topic.name, one.partition.partition, one.end)
+            return
         for node in [*one.nodes[1:], one.nodes[0]]:
             try:
-                await self._state_from(one, node)
+                await self._state_from(one, node, earlier)
             except RaftmqError as error:
                 one.problem = error.message
             else:
                 one.problem = ""
                 return
 
-    async def _state_from(self, one: _PartitionTask, node: NodeId) -> None:
-        group, least = one.partition.group, one.end
-        file = PartFile(self.directory, group)
-        one.tail = one.tail_file = None
-        head: SnapshotHead | None = None
+    async def _state_from(self, one: _PartitionTask, node: NodeId, earlier: EarlierCopy | None) -> None:
+        group, digest = one.partition.group, StateDigest()
         end: SnapshotEnd | None = None
-        digest = StateDigest()
-        log: IncomingSnapshot | None = None
-        async for data in self.source.read_state(group, least, node):
-            match part := _decoded(data):
-                case SnapshotHead():
-                    head = part
-                    log = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS) if head.base else None
-                case SnapshotSegment() | SnapshotEntries() if log is not None:
-                    _checked(log, part)
-                case SnapshotState():
-                    digest.add(part.rows)
-                    self._has_paged_state |= any(kind in VERSION_14_KINDS for kind, _, _ in part.rows)
-                case SnapshotEnd():
-                    end = part
-            file.append([part])
-            self._read_bytes(len(data))
-        if head is None or end is None or head.meta.index < least or digest.value != end.digest:
+        async with aclosing(self.source.read_state(group, one.end, node)) as stream:
+            first = await anext(stream, None)
+            if first is None or not isinstance(head := _decoded(first), SnapshotHead):
+                raise Unavailable(f"node {node} sent a snapshot without a header")
+            one.earlier = earlier if earlier is not None and _can_extend(earlier, head) else None
+            file = self._out.create(group) if one.earlier is None else one.earlier.extend()
+            # A compacted partition arrives whole, with its log.
+            log = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS) if head.base and not one.earlier else None
+            await file.add(head)
+            self._read_bytes(len(first))
+            async for data in stream:
+                match part := _decoded(data):
+                    case SnapshotSegment() | SnapshotEntries() if log is not None:
+                        _checked(log, part)
+                    case SnapshotState():
+                        digest.add(part.rows)
+                        self._has_paged_state |= any(kind in VERSION_14_KINDS for kind, _, _ in part.rows)
+                    case SnapshotEnd():
+                        end = part
+                await file.add(part)
+                self._read_bytes(len(data))
+                if end is not None and head.base and one.earlier:
+                    break  # The earlier copy has the compacted segment that would follow.
+        if end is None or head.meta.index < one.end or digest.value != end.digest:
             raise Unavailable(f"node {node} sent an incomplete snapshot")
-        self.progress.states += one.head is None
-        one.file, one.head = file, head
-        if log is not None:  # a compacted partition arrives whole, with its log
+        self._took_state(one, file, head)
+        if log is not None:
             self._finish(one, log)
+
+    def _took_state(self, one: _PartitionTask, file: Copy, head: SnapshotHead) -> None:
+        self.progress.states += one.head is None
+        one.file, one.head, one.tail, one.tail_file = file, head, None, None
         self._cut_ms = max(self._cut_ms, self.now_ms())
         self.on_progress(self.progress)
 
@@ -355,14 +392,38 @@ class BackupJob:
         head, file = one.head, one.file
         assert head is not None
         assert file is not None
+        if one.earlier is not None:
+            return await self._copy_new_entries(one, one.earlier.head, head, file)
         log, last = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS), head.meta.index
         while log.next_index <= last:
             part, start = await self._read(one.partition.group, log.next_index, last)
             if start > log.next_index:
                 return False
             _checked(log, part)
-            file.append([part])
+            await file.add(part)
         self._finish(one, log)
+        return True
+
+    async def _copy_new_entries(self, one: _PartitionTask, old: SnapshotHead, head: SnapshotHead, file: Copy) -> bool:
+        """Copy the entries between an earlier copy's state and the new state. Returns False if they were removed, or if
+        they do not continue that copy, as after a recovery from a lost quorum.
+        """
+        index, chain = old.meta.index, old.chain
+        while index < head.meta.index:
+            part, start = await self._read(one.partition.group, LogIndex(index + 1), head.meta.index)
+            if start > index + 1:
+                one.must_start_over = bool(head.base)  # Only a whole copy holds back compaction.
+                return False
+            for entry in part.entries:
+                if not chain_follows(chain, entry):
+                    one.must_start_over = True
+                    return False
+                index, chain = entry.index, entry.chain
+            await file.add(part)
+        if chain != head.chain:
+            one.must_start_over = True
+            return False
+        one.entry = file.finish(one.topic.name, one.partition.partition, index)
         return True
 
     def _finish(self, one: _PartitionTask, log: IncomingSnapshot) -> None:
@@ -426,7 +487,7 @@ class BackupJob:
         """Read the new entries of these partitions, up to the current end of each log. If that fails for a partition,
         for example because its log was truncated past the entries read so far, start it over with a new state snapshot.
         """
-        await _each(stage, self._find_end, ENDS_AT_ONCE)
+        await self._find_ends(stage)
         copied = await _each(stage, self._copy_tail)
         failed = [one for one, is_copied in zip(stage, copied, strict=True) if not is_copied]
         for one in failed:
@@ -459,8 +520,8 @@ class BackupJob:
                 except PoisonEntry as error:
                     raise NoBackup(f"this raftmq cannot read {one.name}, and may be too old: {error}") from error
                 one.tail_chain = entry.chain
-            one.tail_file = one.tail_file or PartFile(self.directory, group, is_tail=True)
-            one.tail_file.append([part])
+            one.tail_file = one.tail_file or self._out.create(group, is_tail=True)
+            await one.tail_file.add(part)
         return True
 
     def _finish_tails(self, wanted: Iterable[_PartitionTask]) -> tuple[FileEntry, ...]:
@@ -472,7 +533,7 @@ class BackupJob:
             if one.entry and one.tail and one.tail_file and one.tail.cut > one.tail.start:
                 kept.append(one.tail_file.finish(one.topic.name, one.partition.partition, one.tail.cut))
             else:
-                file_format.discard(self.directory, one.partition.group, is_tail=True)
+                self._out.discard(one.partition.group, is_tail=True)
         return tuple(kept)
 
     # -- reading -----------------------------------------------------------------------------------------------------
@@ -567,6 +628,17 @@ def _with_added(
             elif with_new_topics or one.topic.topic_id in topics:
                 stages[-1].append(one)
     return [stage for stage in stages if stage]
+
+
+def _is_unchanged(earlier: EarlierCopy, one: _PartitionTask) -> bool:
+    """Return whether the log still ends at the same entry. After a recovery, another entry may have the same index."""
+    return (earlier.head.meta.index, earlier.head.chain) == (one.end, one.end_chain)
+
+
+def _can_extend(earlier: EarlierCopy, head: SnapshotHead) -> bool:
+    """Return whether an earlier copy has the compacted segment and the start of the log that belong to `head`."""
+    overlaps = earlier.first_index <= head.raft_start <= earlier.head.meta.index <= head.meta.index
+    return overlaps and earlier.head.base == head.base
 
 
 def _has_all_coordinators(wanted: Iterable[_PartitionTask]) -> bool:

@@ -7,7 +7,7 @@ acknowledged yet. The backup contains the log of this disk up to its end, unackn
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -67,13 +67,17 @@ class DiskSource:
         """
         return self._end(self._row(group_id)).index
 
+    async def log_ends(self, group_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
+        """Return nothing, because separate calls of `log_end` cost no more."""
+        return {}
+
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:
         row = self._row(group_id)
         expect_metadata_entry(row, LogIndex(first))
         entries = self._logs.read_entries(row.generation, LogIndex(first), LogIndex(last), PART_BYTES)
         return encode_part(SnapshotEntries(tuple(entries))).SerializeToString(), row.raft_start
 
-    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncGenerator[bytes, None]:
         """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
         For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
         row = self._row(group_id)

@@ -103,6 +103,12 @@ class Running:
             raise UnknownPartition(f"no group {group_id}")
         return self.world.group(self.world.elect()).machine.applied_index
 
+    async def log_ends(self, group_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
+        """Subclasses get no answer, so that their `log_end` is called."""
+        replica = self.world.group(self.world.elect())
+        end = replica.header(replica.machine.applied_index)
+        return {GROUP: (end.index, end.chain)} if type(self) is Running else {}
+
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:
         if group_id == CONTROLLER_GROUP:
             return _encoded(self.metadata.entries[first - 1 : last][:2]), 1

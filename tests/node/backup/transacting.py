@@ -240,6 +240,11 @@ class TransactingCluster:
 
     # -- taking.Source -----------------------------------------------------------------------------------------------
 
+    async def log_ends(self, group_ids: Sequence[int]) -> dict[int, tuple[int, bytes]]:
+        self.run(self.rng.randint(0, self.steps_max))
+        ends = {group: self.logs[group].entries[-1] for group in group_ids if self.rng.random() < 0.7}
+        return {group: (end.index, end.chain) for group, end in ends.items()}
+
     async def log_end(self, group_id: int) -> int:
         self.run(self.rng.randint(0, self.steps_max))
         return len(self.metadata.entries if group_id == CONTROLLER_GROUP else self.logs[group_id].entries)

@@ -1,0 +1,109 @@
+"""Adds up the manifests of a chain, from its first restore point to a given one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from raftmq.internal.v1.restore_point_pb2 import RestorePoint, StoredBlock, StoredGroup
+from raftmq.node.backup.bucket import layout
+from raftmq.node.backup.bucket.layout import Point
+from raftmq.node.backup.bucket.objects import ChainObjects, list_points, pipelined, retried
+from raftmq.node.backup.file_format import DamagedBackup
+from raftmq.node.object_store.interface import ObjectMissing
+
+
+@dataclass(slots=True)
+class Chain:
+    """What a writer must know of a chain to add a restore point after `last`. It does not include the log's blocks."""
+
+    objects: ChainObjects
+    last: Point | None = None
+    groups: dict[int, StoredGroup] = field(default_factory=dict)
+    """The latest record of each Raft group. It includes the groups that `last` could not read."""
+    states: dict[int, list[bytes]] = field(default_factory=dict)
+    """The compressed frames of each group's state. The search for a consistent cut needs those of idle groups too."""
+    sizes: dict[str, int] = field(default_factory=dict)
+    """The size of each object that `last` depends on."""
+
+    def apply(self, point: Point, manifest: RestorePoint, manifest_bytes: int) -> None:
+        self.last = point
+        self.sizes[point.key] = manifest_bytes
+        self.sizes |= {layout.pack_key(point.chain, name): size for name, size in manifest.packs.items()}
+        for group in manifest.removed:
+            self.groups.pop(group, None)
+            self.states.pop(group, None)
+        for record in manifest.changed:
+            kept = self.groups[record.group] = StoredGroup()  # A reference would keep the whole manifest in memory.
+            kept.CopyFrom(record)
+            kept.ClearField("log")
+
+    async def load_states(self, groups: Iterable[int]) -> None:
+        states = {group: [b""] * len(self.groups[group].state) for group in groups}
+        places = [(group, number) for group, frames in states.items() for number in range(len(frames))]
+        blocks = [self.groups[group].state[number] for group, number in places]
+        async with aclosing(self.objects.frames(blocks)) as frames:
+            async for at, frame in frames:
+                group, number = places[at]
+                states[group][number] = frame
+        self.states |= states
+
+    async def check_present(self) -> None:
+        """Raise DamagedBackup if an object has been removed or truncated, for example by a lifecycle rule."""
+        store = self.objects.store
+        listed = {info.key: info.size for info in await retried(lambda: store.list(self.objects.chain))}
+
+        async def look_for(key: str) -> None:
+            with suppress(ObjectMissing):
+                if len(await store.get(key, self.sizes[key] - 1)) == 1:
+                    return
+            raise DamagedBackup(f"{store.url}/{key} is missing or has another size")
+
+        for key, size in self.sizes.items():
+            if listed.get(key) != size:  # The listing may be out of date.
+                await retried(partial(look_for, key))
+
+
+@dataclass(slots=True)
+class Contents:
+    """All that the manifests say about one restore point."""
+
+    chain: Chain
+    manifest: RestorePoint
+    logs: dict[int, list[StoredBlock]]
+    """The blocks of each group's compacted segment and log, in order."""
+
+
+async def read_contents(objects: ChainObjects, point: Point) -> Contents:
+    """Read the manifests of `point` and its ancestors. Raises DamagedBackup, NoBackup and ObjectStoreError."""
+    lineage = await _lineage(objects, point)
+    contents = Contents(Chain(objects), lineage[-1][1], {})
+    for one, manifest, size in lineage:
+        contents.chain.apply(one, manifest, size)
+        for record in manifest.changed:
+            if not record.continues:
+                contents.logs[record.group] = []
+            contents.logs.setdefault(record.group, []).extend(record.log)
+    return contents
+
+
+async def _lineage(objects: ChainObjects, point: Point) -> list[tuple[Point, RestorePoint, int]]:
+    """Return `point` and its ancestors, oldest first. The listing only serves to read their manifests in parallel."""
+    lineage = [(point, *await objects.manifest(point.key))]
+    earlier = [one.key for one in await list_points(objects.store, f"{point.chain}/points") if one.id < point.id]
+    fetched: dict[str, tuple[RestorePoint, int]] = {}
+
+    async def fetch(key: str) -> None:
+        with suppress(DamagedBackup):  # It may be no ancestor.
+            fetched[key] = await objects.manifest(key)
+
+    async for _ in pipelined(earlier, fetch):
+        pass
+    while key := lineage[-1][1].parent:
+        parents = layout.points_in([key])
+        if not parents or parents[0].chain != point.chain or parents[0].id >= lineage[-1][0].id:
+            raise DamagedBackup(f"{objects.store.url}/{lineage[-1][0].key} names an invalid parent")
+        lineage.append((parents[0], *(fetched.get(key) or await objects.manifest(key))))
+    return lineage[::-1]

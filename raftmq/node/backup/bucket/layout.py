@@ -1,0 +1,145 @@
+"""The keys of a bucket's objects. A listing alone tells which restore points exist, without the encryption key.
+
+::
+
+    chains/<cluster id>/<chain>/points/<id>.<duration in ms>[.incomplete]    the manifest of a restore point
+    chains/<cluster id>/<chain>/packs/<id>.<number>                          the blocks that it has added
+
+An id consists of the time at which the restore point began and a random number. A chain has the id of its first restore
+point. Keys of any other form are ignored, and never deleted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from random import Random
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.node.backup.file_format import NoBackup
+
+CHAINS = "chains"
+_ID = r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}"
+_CHAIN = rf"{CHAINS}/[0-9A-Za-z_-]+/({_ID})"
+_POINT = re.compile(rf"({_CHAIN})/points/({_ID})\.(0|[1-9][0-9]{{0,10}})(\.incomplete)?")
+_PACK = re.compile(rf"({_CHAIN})/packs/{_ID}\.[0-9]{{8}}")
+_EPOCH, _MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
+
+
+class AmbiguousPoint(NoBackup):
+    """Several restore points could be meant, and the wrong one would lose data. `choices` has them."""
+
+    def __init__(self, message: str, choices: Sequence[Point]) -> None:
+        super().__init__(message)
+        self.choices = tuple(choices)
+
+
+@frozen
+class Point:
+    """A restore point, as its key describes it. Times are by the clock of the machine that made it."""
+
+    chain: str
+    """The folder of its chain."""
+    id: str
+    duration_ms: int
+    is_complete: bool = True
+    """Whether all partitions could be read."""
+
+    @property
+    def key(self) -> str:
+        return f"{self.chain}/points/{self.id}.{self.duration_ms}{'' if self.is_complete else '.incomplete'}"
+
+    @property
+    def cluster_id(self) -> str:
+        return self.chain.split("/")[1]
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it is the first of its chain."""
+        return self.chain.endswith(self.id)
+
+    @property
+    def began_ms(self) -> int:
+        """It contains everything that was acknowledged before this time."""
+        return time_of(self.id)
+
+    @property
+    def ended_ms(self) -> int:
+        """It contains nothing that happened after this time."""
+        return self.began_ms + self.duration_ms
+
+
+def new_id(now_ms: int, rng: Random) -> str:
+    return f"{_EPOCH + now_ms * _MILLISECOND:%Y%m%dT%H%M%S}.{now_ms % 1000:03}Z-{rng.getrandbits(32):08x}"
+
+
+def time_of(name: str) -> int:
+    """Return the time in the id of a restore point, or in the folder of a chain. Raises ValueError."""
+    return (datetime.fromisoformat(name.rpartition("/")[2].partition("-")[0]) - _EPOCH) // _MILLISECOND
+
+
+def cluster_folder(cluster_id: str) -> str:
+    return f"{CHAINS}/{cluster_id}"
+
+
+def pack_name(point_id: str, number: int) -> str:
+    """Return the name of a pack. The packs of a restore point and its ancestors sort in the order of writing."""
+    return f"{point_id}.{number:08}"
+
+
+def pack_key(chain: str, name: str) -> str:
+    return f"{chain}/packs/{name}"
+
+
+def chain_of_pack(key: str) -> str | None:
+    """Return the folder of a pack's chain, or None if `key` is not that of a pack."""
+    match = _PACK.fullmatch(key)
+    return match[1] if match and _has_time(match[2]) else None
+
+
+def points_in(keys: Iterable[str]) -> list[Point]:
+    """Return the restore points among `keys`, oldest first."""
+    points = (
+        Point(match[1], match[3], int(match[4]), not match[5])
+        for match in map(_POINT.fullmatch, keys)
+        if match and _has_time(match[2]) and _has_time(match[3])
+    )
+    return sorted(points, key=lambda point: point.id)
+
+
+def choose(points: Sequence[Point], at_ms: int | None = None, point_id: str | None = None) -> Point:
+    """Return the point with `point_id`, or else the newest one that had ended by `at_ms`. `points` is oldest first.
+
+    Raises NoBackup, or AmbiguousPoint if several clusters have such a point or if it lacks partitions that an earlier
+    one has.
+    """
+    if not points:
+        raise NoBackup("there is no restore point at this location: check the bucket and the prefix")
+    if point_id is not None:
+        if named := [point for point in points if point.id == point_id]:
+            return named[0]
+        raise NoBackup(f"there is no restore point {point_id!r}: 'raftmq restore --list' shows those that exist")
+    candidates = [point for point in points if at_ms is None or point.ended_ms <= at_ms]
+    if not candidates:
+        earliest = shown_time(min(point.ended_ms for point in points))
+        raise NoBackup(f"there is no restore point that old: the earliest time that can be restored is {earliest}")
+    newest = list({point.cluster_id: point for point in candidates}.values())
+    if len(newest) > 1:
+        raise AmbiguousPoint("this location has restore points of several clusters", newest)
+    complete = [point for point in candidates if point.is_complete]
+    if complete and not newest[0].is_complete:
+        raise AmbiguousPoint("the newest restore point lacks partitions, unlike an older one", [complete[-1], *newest])
+    return newest[0]
+
+
+def shown_time(ended_ms: int) -> str:
+    """Format the end of a restore point. It is rounded up to the second, so that `choose` accepts the point at it."""
+    return f"{_EPOCH + timedelta(seconds=-(-ended_ms // 1000)):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _has_time(name: str) -> bool:
+    try:
+        return 0 <= time_of(name) < 2**47
+    except ValueError:
+        return False

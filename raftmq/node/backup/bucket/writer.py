@@ -1,0 +1,168 @@
+"""Writes one restore point: first its packs, as they fill up, and then its manifest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId
+from raftmq.internal.v1.restore_point_pb2 import RestorePoint, StoredBlock, StoredGroup, StoredTail
+from raftmq.node.backup.bucket import layout
+from raftmq.node.backup.bucket.chain import Chain
+from raftmq.node.backup.bucket.encoding import digest_of, frame_of, part_of
+from raftmq.node.backup.bucket.layout import Point
+from raftmq.node.backup.bucket.objects import ChainObjects
+from raftmq.node.backup.file_format import FileEntry, Manifest
+from raftmq.node.io_interfaces import SnapshotEntries, SnapshotHead, SnapshotPart, SnapshotSegment
+from raftmq.node.object_store.interface import ObjectStoreError
+
+PACK_BYTES = 16 * 1024 * 1024
+
+
+class _Packs:
+    """Concatenates blocks into packs. A caller that fills a pack uploads it, while other callers fill the next."""
+
+    def __init__(self, objects: ChainObjects, point_id: str, pack_bytes: int) -> None:
+        self._objects, self._point_id, self._pack_bytes = objects, point_id, pack_bytes
+        self._buffer = bytearray()
+        self.sizes: dict[str, int] = {}
+        """The packs whose upload has begun."""
+
+    async def add(self, frame: bytes, last_index: int = 0) -> StoredBlock:
+        name, offset = self._name, len(self._buffer)
+        self._buffer += self._objects.codec.seal(frame, name)
+        length = len(self._buffer) - offset
+        if len(self._buffer) >= self._pack_bytes:
+            await self.flush()
+        return StoredBlock(pack=name, offset=offset, length=length, digest=digest_of(frame), last_index=last_index)
+
+    async def flush(self) -> None:
+        if self._buffer:
+            name, data, self._buffer = self._name, bytes(self._buffer), bytearray()
+            self.sizes[name] = len(data)
+            await self._objects.put(layout.pack_key(self._objects.chain, name), data)
+
+    @property
+    def _name(self) -> str:
+        return layout.pack_name(self._point_id, len(self.sizes))
+
+
+class _Copy:
+    """A ``destination.Copy``. The log goes to the packs at once. The state stays in memory until the backup ends,
+    because it may be read again."""
+
+    def __init__(self, packs: _Packs, group: GroupId, earlier: StoredGroup | None = None) -> None:
+        self._packs = packs
+        self.record = StoredGroup(group=group, continues=earlier is not None)
+        self.record.first_index = 0 if earlier is None else earlier.first_index
+        self.state: list[bytes] = []
+
+    async def add(self, part: SnapshotPart) -> None:
+        if isinstance(part, SnapshotHead) and not self.record.continues:
+            self.record.first_index = part.raft_start
+        if self.record.group != CONTROLLER_GROUP and isinstance(part, SnapshotEntries | SnapshotSegment):
+            last_index = part.entries[-1].index if isinstance(part, SnapshotEntries) else 0
+            self.record.log.append(await self._packs.add(frame_of(part), last_index))
+        else:
+            self.state.append(frame_of(part))
+
+    def parts(self) -> Iterator[SnapshotPart]:
+        return map(part_of, self.state)
+
+    def finish(self, topic: str, partition: int, last_index: int) -> FileEntry:
+        self.record.topic, self.record.partition, self.record.last_index = topic, partition, last_index
+        return FileEntry(self.record.group, topic, partition, last_index, bytes=0, digest="")
+
+
+class _EarlierCopy:
+    """A ``destination.EarlierCopy``."""
+
+    def __init__(self, writer: PointWriter, record: StoredGroup, state: list[bytes]) -> None:
+        self._writer, self._record, self._state = writer, record, state
+        self.first_index = record.first_index
+
+    @cached_property
+    def head(self) -> SnapshotHead:
+        head = part_of(self._state[0])
+        assert isinstance(head, SnapshotHead)
+        return head
+
+    def reuse(self) -> _Copy:
+        copy = self.extend()
+        copy.state = self._state
+        return copy
+
+    def extend(self) -> _Copy:
+        return self._writer.create(GroupId(self._record.group), earlier=self._record)
+
+
+class PointWriter:
+    """The ``destination.Destination`` that adds a restore point to `chain`. Only a successful `end` changes `chain`."""
+
+    def __init__(self, chain: Chain, point_id: str, pack_bytes: int = PACK_BYTES) -> None:
+        self._chain, self._id = chain, point_id
+        self._packs = _Packs(chain.objects, point_id, pack_bytes)
+        self._copies: dict[tuple[int, bool], _Copy] = {}
+        self._may_be_listed = False
+        self.stored_bytes = 0
+
+    def begin(self) -> None:
+        pass
+
+    def earlier(self, group: GroupId) -> _EarlierCopy | None:
+        record = self._chain.groups.get(group)
+        return None if record is None else _EarlierCopy(self, record, self._chain.states[group])
+
+    def create(self, group: GroupId, *, is_tail: bool = False, earlier: StoredGroup | None = None) -> _Copy:
+        copy = self._copies[group, is_tail] = _Copy(self._packs, group, earlier)
+        return copy
+
+    def discard(self, group: GroupId, *, is_tail: bool = False) -> None:
+        self._copies.pop((group, is_tail), None)
+
+    async def end(self, manifest: Manifest) -> None:
+        chain, objects = self._chain, self._chain.objects
+        copies = [self._copies[file.group, False] for file in manifest.files]
+        changed = [copy for copy in copies if self._has_changed(copy)]
+        for copy in changed:
+            await self._store_state(copy)
+        await self._packs.flush()
+        existing = {file.group for file in manifest.files} | {missing.group for missing in manifest.missing}
+        summary = replace(manifest, backup_id=digest_of(self._id.encode()).hex(), files=(), tails=())
+        record = RestorePoint(
+            parent=chain.last.key if chain.last else "",
+            summary=summary.encode(),
+            packs=self._packs.sizes,
+            changed=[copy.record for copy in changed],
+            removed=sorted(chain.groups.keys() - existing),
+            tails=[
+                StoredTail(group=tail.group, last_index=tail.last_index, log=self._copies[tail.group, True].record.log)
+                for tail in manifest.tails
+            ],
+        )
+        duration_ms = max(0, manifest.ended_ms - layout.time_of(self._id))
+        point = Point(objects.chain, self._id, duration_ms, is_complete=not manifest.missing)
+        data = objects.codec.encode_manifest(record, point.key)
+        self._may_be_listed = True
+        await objects.put(point.key, data)
+        chain.apply(point, record, len(data))
+        chain.states |= {copy.record.group: copy.state for copy in changed}
+        self.stored_bytes = len(data) + sum(self._packs.sizes.values())
+
+    async def abandon(self) -> None:
+        """Try to delete the packs of a failed attempt, unless its manifest may still appear."""
+        with suppress(ObjectStoreError):
+            for name in () if self._may_be_listed else self._packs.sizes:
+                await self._chain.objects.store.delete(layout.pack_key(self._chain.objects.chain, name))
+
+    def _has_changed(self, copy: _Copy) -> bool:
+        return bool(copy.record.log) or copy.state != self._chain.states.get(copy.record.group)
+
+    async def _store_state(self, copy: _Copy) -> None:
+        """Store the frames of a state, except for those that the group's previous state has too."""
+        previous = self._chain.groups.get(copy.record.group, StoredGroup())
+        known = {block.digest: block for block in previous.state}
+        for frame in copy.state:
+            copy.record.state.append(known.get(digest_of(frame)) or await self._packs.add(frame))

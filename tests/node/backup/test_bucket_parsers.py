@@ -1,0 +1,54 @@
+"""Arbitrary keys, key files and objects are ignored or rejected with the errors of a backup."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+import zstandard
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftmq.node.backup.bucket import layout
+from raftmq.node.backup.bucket.encoding import ChainCodec, Key, digest_of, part_of
+from raftmq.node.backup.bucket.expiry import expired_chains
+from raftmq.node.backup.file_format import DamagedBackup, NoBackup
+
+ID = layout.new_id(1_800_000_000_123, Random(1))
+KEYS = (f"chains/a/{ID}/points/{ID}.25.incomplete", f"chains/a/{ID}/packs/{ID}.00000001")
+KEY = Key(bytes(32))
+
+
+@given(st.sampled_from(KEYS), st.integers(0, 100), st.text("0123456789./TZ-a\n", max_size=3))
+def test_a_mutated_key_is_ignored_or_round_trips(valid: str, at: int, text: str) -> None:
+    key = valid[:at] + text + valid[at + len(text) :]
+    for point in layout.points_in([key]):
+        assert point.key == key
+        layout.shown_time(point.ended_ms)
+    assert expired_chains([key], 2**60) == set()
+
+
+@given(st.binary(max_size=60), st.booleans(), st.sampled_from([None, KEY]))
+def test_any_content_with_a_valid_checksum_decodes_or_is_damaged(data: bytes, framed: bool, key: Key | None) -> None:
+    data = zstandard.compress(data) if framed else data
+    body = b"RMQP\0\1" + (key.id if key else bytes(8)) + data
+    with suppress(DamagedBackup):
+        ChainCodec("chain", key).decode_manifest(body + digest_of(body), "name")
+    with suppress(DamagedBackup):
+        part_of(data)
+
+
+def test_a_later_format_is_not_taken_for_damage() -> None:
+    body = b"RMQP\0\2" + bytes(8)
+    with pytest.raises(NoBackup):
+        ChainCodec("chain", None).decode_manifest(body + digest_of(body), "name")
+
+
+@pytest.mark.parametrize("content", [b"", b"password", b"00" * 31, b"00" * 33, b"\xff" * 32, None])
+def test_an_invalid_key_file_is_rejected(tmp_path: Path, content: bytes | None) -> None:
+    if content is not None:
+        (tmp_path / "key").write_bytes(content)
+    with pytest.raises(NoBackup):
+        Key.read(tmp_path / "key")

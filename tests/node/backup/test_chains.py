@@ -1,0 +1,180 @@
+"""Chains start and expire, and every listed restore point is usable wherever the backup is killed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from itertools import count
+from random import Random
+
+import pytest
+
+from raftmq.node.backup.bucket import layout
+from raftmq.node.backup.bucket.expiry import expired_chains
+from raftmq.node.backup.bucket.layout import AmbiguousPoint, Point, choose
+from raftmq.node.backup.file_format import NoBackup
+from raftmq.node.object_store.interface import StoreUnavailable
+from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
+from tests.node.backup.cluster import NOW_MS, running
+from tests.support.backup.backup import produce
+from tests.support.backup.bucket import CLUSTER_ID, MINUTE_MS, Bucket
+
+
+class Killed(BaseException):
+    """Ends the backup without giving it a chance to clean up."""
+
+
+class KillingStore(SimObjectStore):
+    """Kills its user before a write or deletion, once `changes_left` of them have happened."""
+
+    changes_left = -1
+
+    async def _request(self, method: str, key: str) -> None:
+        if method in ("put", "delete"):
+            if self.changes_left == 0:
+                raise Killed
+            self.changes_left -= 1
+        await super()._request(method, key)
+
+
+async def test_a_backup_that_is_killed_at_any_step_leaves_only_usable_points(bucket: Bucket) -> None:
+    options = {"keep_ms": MINUTE_MS, "full_every_ms": 3 * MINUTE_MS, "pack_bytes": 400}
+    for step in count():
+        source, store = running(), KillingStore(Random(1))
+        bucket.store, store.changes_left, written = store, step, dict[str, bytes]()
+        backup = bucket.process(source, **options)
+        with suppress(Killed):
+            for number in range(5):
+                produce(source, value := b"value %d" % number)
+                written[(await bucket.take(backup)).id] = value
+                await backup.expire()
+        was_killed, store.changes_left = store.changes_left == 0, -1
+        points = await bucket.points()
+        assert [point.id for point in points][-2:] == list(written)[-2:], "the retention period is covered"
+        for point in points:
+            assert written[point.id] in await bucket.payloads(point)
+
+        bucket.now_ms += 3 * MINUTE_MS
+        backup = bucket.process(source, **options)
+        _, last = await bucket.take(backup), await bucket.take(backup)
+        await backup.expire()
+        assert value in await bucket.payloads(last)
+        assert all(key.startswith(last.chain) for key in store.objects), "nothing is left behind"
+        if not was_killed:
+            assert len(points) == 2, "the steps included the expiry of a chain"
+            break
+
+
+async def test_a_faulty_store_never_lists_an_unusable_point(bucket: Bucket) -> None:
+    source = running()
+    backup, written = bucket.process(source, pack_bytes=400), dict[str, bytes]()
+    bucket.store.faults = StoreFaults(throttled=0.1, late_puts=0.2, lost_puts=0.3, short_reads=0.1, stale_listings=0.3)
+    for number in range(20):
+        produce(source, value := b"value %d" % number)
+        with suppress(StoreUnavailable):
+            written[(await bucket.take(backup)).id] = value
+    bucket.store.faults = StoreFaults(altered_reads=0.02)
+    points = await bucket.points()
+    assert 0 < len(written) < 20
+    assert written.keys() <= {point.id for point in points}
+    for point in points:
+        assert written.get(point.id, b"") in await bucket.payloads(point)
+
+
+async def test_a_manifest_that_appears_after_its_timeout_is_usable(bucket: Bucket, monkeypatch) -> None:
+    source, store, late = running(), bucket.store, dict[str, bytes]()
+    backup, put = bucket.process(source), store.put
+
+    async def delay_manifests(key: str, data: bytes) -> None:
+        if layout.points_in([key]):
+            late[key] = data
+            raise StoreUnavailable("timed out")
+        await put(key, data)
+
+    await bucket.take(backup)
+    produce(source, b"value")
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "put", delay_manifests)
+        with pytest.raises(StoreUnavailable):
+            await bucket.take(backup)
+    await bucket.take(backup)
+    store.objects |= late
+    assert [b"value" in await bucket.payloads(point) for point in await bucket.points()] == [False, True, True]
+
+
+async def test_a_cluster_deletes_only_its_own_chains(bucket: Bucket) -> None:
+    source = running()
+    await bucket.take(bucket.process(source, "original"))
+    bucket.store.objects[f"chains/{CLUSTER_ID}/notes.txt"] = b"not a part of any chain"
+    others = set(bucket.store.objects)
+    backup = bucket.process(source, keep_ms=1, full_every_ms=1)
+    _, last = await bucket.take(backup), await bucket.take(backup)
+    bucket.now_ms += 1_000 * MINUTE_MS
+    await backup.expire()
+    assert {key for key in bucket.store.objects if not key.startswith(last.chain)} == others
+    await bucket.payloads(last)
+
+
+async def test_points_continue_while_a_new_chain_is_written(bucket: Bucket, monkeypatch) -> None:
+    backup, put = bucket.process(running(), keep_ms=1), bucket.store.put
+    first, taken, may_finish = await bucket.take(backup), asyncio.Queue[Point](), asyncio.Event()
+
+    async def hold_new_chain(key: str, data: bytes) -> None:
+        if not key.startswith(first.chain) and layout.points_in([key]):
+            await may_finish.wait()
+        await put(key, data)
+
+    async def next_point() -> Point:
+        bucket.now_ms += 1_000
+        return await taken.get()
+
+    monkeypatch.setattr(bucket.store, "put", hold_new_chain)
+    bucket.now_ms += backup.full_every_ms
+    backup.on_point = lambda one: taken.put_nowait(one.point)
+    running_backup = asyncio.create_task(backup.run(1))
+    assert {(await next_point()).chain for _ in range(10)} == {first.chain}
+    may_finish.set()
+    while not (full := await next_point()).is_full:
+        pass
+    while (last := await next_point()).chain != full.chain:
+        pass
+    running_backup.cancel()
+    await asyncio.wait([running_backup])
+    await bucket.payloads(last)
+    assert bucket.problems == []
+
+
+async def test_a_clock_that_is_set_back_starts_a_new_chain(bucket: Bucket) -> None:
+    backup = bucket.process(running())
+    await bucket.take(backup)
+    bucket.now_ms -= 60 * MINUTE_MS
+    point = await bucket.take(backup)
+    assert (point.is_full, point.began_ms) == (True, bucket.now_ms)
+
+
+def point(minute: int, chain_minute: int = 0, cluster: str = "a", *, minutes: int = 0, complete: bool = True) -> Point:
+    chain, name = (layout.new_id(NOW_MS + one * MINUTE_MS, Random(1)) for one in (chain_minute, minute))
+    return Point(f"chains/{cluster}/{chain}", name, minutes * MINUTE_MS, complete)
+
+
+def test_a_chain_expires_only_if_a_complete_later_point_is_old_enough() -> None:
+    points = [point(0), point(1), point(2, 2, complete=False), point(3, 2, minutes=1)]
+    keys = [one.key for one in points]
+    assert [len(expired_chains(keys, NOW_MS + minute * MINUTE_MS)) for minute in range(6)] == [0, 0, 0, 0, 1, 1]
+    assert expired_chains(keys, 2 * NOW_MS) == {points[0].chain}
+
+
+def test_a_time_chooses_the_newest_point_that_has_nothing_later() -> None:
+    points = [point(0), point(1, 1, minutes=5), point(2, minutes=1)]
+    assert [choose(points, NOW_MS + minute * MINUTE_MS) for minute in (0, 2, 3, 9)] == [points[n] for n in (0, 0, 2, 2)]
+    for at_ms, point_id in ((NOW_MS - 1, None), (None, "unknown")):
+        with pytest.raises(NoBackup):
+            choose(points, at_ms, point_id)
+
+
+@pytest.mark.parametrize("newest", [point(1, complete=False), point(1, 1, "b")], ids=["incomplete", "other cluster"])
+def test_a_choice_that_could_lose_data_is_left_to_the_user(newest: Point) -> None:
+    with pytest.raises(AmbiguousPoint) as caught:
+        choose([point(0), newest])
+    assert caught.value.choices == (point(0), newest)
+    assert choose([point(0), newest], point_id=newest.id) == newest
