@@ -50,6 +50,7 @@ SECTIONS = {
         "backup": "Back up a running cluster: topics, records, consumer offsets, queues, exchanges and quotas.",
         "restore": "Create the data directories of a new cluster from a backup. No node needs to be running.",
         "verify": "Check a stopped node's data directory, or a backup, for lost or damaged data.",
+        "export": "Write the committed records of a backed-up topic to a Parquet file. No node needs to be running.",
         "mirror": "Copy topics with their offsets from Kafka or another raftmq cluster, and promote the copies to make "
         "them writable.",
         "rabbitmq": "Migrate from RabbitMQ: import definitions and move messages.",

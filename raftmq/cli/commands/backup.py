@@ -1,10 +1,9 @@
-"""``raftmq backup`` writes the data of a running cluster to files, and ``raftmq verify`` checks those files."""
+"""``raftmq backup`` writes the data of a running cluster to files or a bucket, and ``raftmq verify`` checks it."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,7 +14,10 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
+from raftmq.cli.backup_location import LocalBackup, command_errors, is_bucket
 from raftmq.cli.command_runner import JsonOption, Target, client_command
+from raftmq.cli.commands import backup_bucket
+from raftmq.cli.commands.backup_bucket import BucketOptions
 from raftmq.cli.exit_codes import CommandError, ExitCode
 
 if TYPE_CHECKING:
@@ -30,14 +32,16 @@ COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
 @client_command
 async def backup(
     target: Target,
-    directory: Annotated[
-        Path,
+    location: Annotated[
+        str,
         typer.Argument(
-            metavar="DIRECTORY",
-            help="The directory to write the backup to. It must be empty or not exist yet.",
+            metavar="DESTINATION",
+            help="A new or empty directory for a single backup, or s3://BUCKET/PREFIX or file:///PATH for restore "
+            "points, each of which stores only what is new.",
             show_default=False,
         ),
     ],
+    bucket: BucketOptions,
     data: Annotated[
         Path | None,
         typer.Option(
@@ -54,7 +58,21 @@ async def backup(
     The cluster stays available. The backup contains everything that was acknowledged before the command started.
     'raftmq restore' and 'raftmq verify' reject a backup that was interrupted. If some partitions cannot be read because
     their disks are lost, the others are backed up and the exit code is 1.
+
+    With --every, the command keeps running and takes restore points. A bucket's address and keys come from
+    AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     """
+    if bucket == BucketOptions() and not is_bucket(location):
+        await _to_directory(target, Path(location), data, as_json=as_json)
+    elif data is not None:
+        raise typer.BadParameter(
+            "it writes a single backup to a new directory, not restore points", param_hint="--data"
+        )
+    elif missing := (await backup_bucket.back_up(target, location, bucket, as_json=as_json)).manifest.missing:
+        raise _incomplete(missing)
+
+
+async def _to_directory(target: Target, directory: Path, data: Path | None, *, as_json: bool) -> None:
     with command_errors(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.backup_reader import open_backup
@@ -79,7 +97,7 @@ async def backup(
                 manifest = await taking.run(described.name, described.cluster_id)
             outcomes = Outcomes()
     if as_json:
-        output.show_json(document(manifest, directory) | transactions_document(outcomes))
+        output.show_json({"directory": str(directory)} | document(manifest) | transactions_document(outcomes))
     else:
         output.console.print(_summary(manifest, directory, data), markup=False, soft_wrap=True)
     for line in transaction_lines(outcomes):
@@ -87,15 +105,19 @@ async def backup(
     if manifest.missing:
         for line in missing_lines(manifest.missing):
             output.notice(line)
-        raise CommandError(
-            f"the backup is incomplete: {output.plural(len(manifest.missing), 'partition')} could not be read",
-            hint="the rest is intact and can be restored; run 'raftmq cluster status' to find the cause",
-        )
+        raise _incomplete(manifest.missing)
     if outcomes.partial:
         raise CommandError(
             "the backup is incomplete: this node's data directory holds only part of some committed transactions",
             hint="the backup can be restored, but the disk of another node may be more complete",
         )
+
+
+def _incomplete(missing: Sequence[MissingPartition]) -> CommandError:
+    return CommandError(
+        f"the backup is incomplete: {output.plural(len(missing), 'partition')} could not be read",
+        hint="the rest is intact and can be restored; run 'raftmq cluster status' to find the cause",
+    )
 
 
 def transaction_lines(outcomes: Outcomes) -> list[str]:
@@ -126,45 +148,27 @@ def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
     ]
 
 
-@contextmanager
-def command_errors() -> Iterator[None]:
-    """Convert backup and storage errors that are raised in this context to CommandError."""
-    from raftmq.node.backup.file_format import DamagedBackup, NoBackup
-    from raftmq.node.io_interfaces import StorageError, StorageRefused
-
-    try:
-        yield
-    except (NoBackup, StorageRefused) as rejection:
-        raise CommandError(str(rejection), code=ExitCode.USAGE) from rejection
-    except DamagedBackup as damage:
-        raise CommandError(
-            f"the backup is damaged: {damage}", hint=("take a new backup, or use another copy of this one")
-        ) from damage
-    except StorageError as failure:
-        raise CommandError(str(failure)) from failure
-
-
-def verify(directory: Path, *, as_json: bool) -> None:
+def verify(local: LocalBackup, *, as_json: bool) -> None:
     """Check a backup for damaged or missing data, and print the result. Raises CommandError or typer.Exit."""
     from raftmq.node.backup.backup_reader import check, open_backup
     from raftmq.node.backup.transaction_outcomes import Outcomes, resolve
 
-    with command_errors(), output.notices.status(escape(f"reading {directory}")) as status:
-        checked = check(directory, lambda done: status.update(escape(f"reading {directory}: {output.size(done)}")))
-        outcomes = Outcomes() if checked.is_damaged else resolve(open_backup(directory))
+    with command_errors(), output.notices.status(escape(f"reading {local}")) as status:
+        checked = check(local.directory, lambda done: status.update(escape(f"reading {local}: {output.size(done)}")))
+        outcomes = Outcomes() if checked.is_damaged else resolve(open_backup(local.directory))
     is_sound = checked.is_sound and not outcomes.partial
     if as_json:
         partitions = [_partition(partition) for partition in checked.partitions]
         state = "sound" if is_sound else "damaged" if checked.is_damaged else "incomplete"
-        described = document(checked.manifest, directory) | transactions_document(outcomes)
+        described = local.document() | document(checked.manifest) | transactions_document(outcomes)
         output.show_json({"verdict": state, **described, "partitions": partitions})
     else:
-        _show(checked, outcomes, directory)
+        _show(checked, outcomes, local)
     if not is_sound:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _show(verdict: BackupCheck, outcomes: Outcomes, directory: Path) -> None:
+def _show(verdict: BackupCheck, outcomes: Outcomes, local: LocalBackup) -> None:
     rows = [
         (
             result.held.partition.group,
@@ -191,16 +195,15 @@ def _show(verdict: BackupCheck, outcomes: Outcomes, directory: Path) -> None:
     elif verdict.is_sound:
         output.show(Text("sound: nothing is lost or damaged", style="bold green"))
     elif verdict.is_damaged:
-        output.show(Text(f"damaged: {directory} cannot be restored", style="bold red"))
+        output.show(Text(f"damaged: {local} cannot be restored", style="bold red"))
     else:
         lacks = output.plural(len(verdict.missing), "partition")
         output.show(Text(f"incomplete: {lacks} could not be read; the rest is intact", style="bold red"))
 
 
-def document(manifest: Manifest, directory: Path) -> dict[str, object]:
+def document(manifest: Manifest) -> dict[str, object]:
     """Describe a backup for ``--json``."""
     return {
-        "directory": str(directory),
         "backup_id": manifest.backup_id,
         "cluster": manifest.cluster_name,
         "cluster_id": manifest.cluster_id,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -12,8 +14,20 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
-from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
-from raftmq.cli.commands.backup import command_errors, missing_lines, transaction_lines, transactions_document, when
+from raftmq.cli.backup_location import (
+    AtOption,
+    BackupArgument,
+    BackupLocation,
+    KeyFileOption,
+    LocalBackup,
+    PointOption,
+    ScratchOption,
+    command_errors,
+    is_bucket,
+)
+from raftmq.cli.command_runner import DEFAULT_CONFIG, ConfigOption, JsonOption, edge, run
+from raftmq.cli.commands.backup import missing_lines, transaction_lines, transactions_document, when
+from raftmq.cli.commands.backup_bucket import show_points
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.time_options import span
 from raftmq.common.ids import NodeId
@@ -27,9 +41,12 @@ if TYPE_CHECKING:
 
 @edge()
 def restore(
-    backup: Annotated[
-        Path, typer.Argument(metavar="BACKUP", help="The directory that 'raftmq backup' wrote.", show_default=False)
-    ],
+    backup: BackupArgument,
+    at: AtOption = None,
+    point: PointOption = None,
+    list_points: Annotated[bool, typer.Option("--list", help="List the restore points, and restore nothing.")] = False,
+    key_file: KeyFileOption = None,
+    scratch: ScratchOption = None,
     node: Annotated[
         int | None,
         typer.Option(
@@ -52,10 +69,21 @@ def restore(
     """Create the data directories of a new cluster from a backup. No node needs to be running.
 
     The nodes are those in cluster.yml. Their number and addresses can differ from the original cluster. Nothing is
-    overwritten: the data directories must be empty or not exist yet.
+    overwritten: the data directories must be empty or not exist yet. From a bucket, the newest restore point is
+    restored unless --at or --point chooses another.
     """
+    location = BackupLocation(backup, at, point, key_file, scratch)
+    if list_points:
+        at_ms = location.at_ms()
+        run(lambda: show_points(backup, at_ms, as_json=as_json))
+        return
+    if restore_id and point is None and is_bucket(backup):
+        raise typer.BadParameter(
+            "it needs the --point that the first host printed, because all hosts must restore the same restore point",
+            param_hint="--restore-id",
+        )
     cluster = load(config)
-    with command_errors(), output.notices.status(escape(f"reading {backup}")) as status:
+    with command_errors(), ExitStack() as stack:
         # Import lazily, so that other commands start without loading the storage engine.
         from raftmq.node.backup.backup_reader import open_backup
         from raftmq.node.backup.restore_writer import (
@@ -71,7 +99,9 @@ def restore(
             check_restore_id(restore_id, datetime.now(UTC))
         for node_id in nodes:
             check_vacant(cluster.node(node_id).data_directory)
-        opened = open_backup(backup)
+        local = stack.enter_context(location.opened())
+        status = stack.enter_context(output.notices.status(escape(f"reading {local}")))
+        opened = open_backup(local.directory)
         used_id = restore_id or new_restore_id()
         plan = plan_restore(opened, cluster, used_id)
         done: list[RestoredNode] = []
@@ -85,13 +115,13 @@ def restore(
 
             done.append(restore_node(opened, plan, node_id, cluster.node(node_id).data_directory, progress))
     if as_json:
-        output.show_json(_document(opened, plan, used_id, done))
+        output.show_json(_document(opened, plan, used_id, done) | ({"point": local.point.id} if local.point else {}))
     else:
         for line in transaction_lines(plan.transactions):
             output.notice(line)
         _show(opened, done)
         if not restore_id:
-            _show_other_nodes(cluster, used_id, done, backup)
+            _show_other_nodes(cluster, used_id, done, local, key_file)
 
 
 def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
@@ -138,14 +168,19 @@ def _retained(backup: Backup) -> Iterator[str]:
         )
 
 
-def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[RestoredNode], path: Path) -> None:
+def _show_other_nodes(
+    cluster: ClusterConfig, restore_id: str, done: list[RestoredNode], local: LocalBackup, key_file: Path | None
+) -> None:
     """Print the command to run on the other hosts to restore their nodes."""
     others = sorted({entry.id for entry in cluster.nodes} - {restored.node for restored in done})
     if others:
         which = ", ".join(map(str, others))
+        source = [local.location]
+        source += ["--point", local.point.id] if local.point else []
+        source += ["--key-file", str(key_file)] if key_file else []
         output.notice(
             f"on the hosts of the other nodes ({which}), run this within a day, with copies of the same backup and "
-            f"cluster.yml:\n  raftmq restore {path} --node {others[0]} --restore-id {restore_id}"
+            f"cluster.yml:\n  raftmq restore {shlex.join(source)} --node {others[0]} --restore-id {restore_id}"
         )
 
 

@@ -10,6 +10,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
+from raftmq.cli.backup_location import AtOption, BackupLocation, KeyFileOption, PointOption, ScratchOption, is_bucket
 from raftmq.cli.command_runner import JsonOption, edge
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.common.process_layout import process_directories
@@ -26,18 +27,25 @@ REPLICA_FIELDS = (
 
 @edge()
 def verify(
-    directory: Annotated[
-        Path,
+    location: Annotated[
+        str,
         typer.Argument(
-            metavar="DIRECTORY", help="The data directory of a stopped node, or a backup directory.", show_default=False
+            metavar="LOCATION",
+            help="The data directory of a stopped node, a backup directory, or s3://BUCKET/PREFIX.",
+            show_default=False,
         ),
     ],
+    at: AtOption = None,
+    point: PointOption = None,
+    key_file: KeyFileOption = None,
+    scratch: ScratchOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Check a stopped node's data directory, or a backup, for lost or damaged data.
 
     The check reads everything, including the data of the host's additional processes, and changes nothing. The exit
-    code is 0 if the data is intact, 1 if something is lost or damaged, and 2 if the directory cannot be checked.
+    code is 0 if the data is intact, 1 if something is lost or damaged, and 2 if the directory cannot be checked. In a
+    bucket, it checks the newest restore point unless --at or --point chooses another.
     """
     # Import lazily, so that other commands start without loading the storage engine.
     from raftmq.cli.commands import backup
@@ -45,8 +53,10 @@ def verify(
     from raftmq.node.io_interfaces import StorageRefused
     from raftmq.node.storage.verify import verify as check
 
-    if is_backup(directory):
-        backup.verify(directory, as_json=as_json)
+    directory, named = Path(location), BackupLocation(location, at, point, key_file, scratch)
+    if named.needs_bucket or is_bucket(location) or is_backup(directory):
+        with named.opened() as local:
+            backup.verify(local, as_json=as_json)
         return
     try:
         with output.notices.status(escape(f"reading {directory}")):

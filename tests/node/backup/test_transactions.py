@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import typer
 
+from raftmq.cli.backup_location import LocalBackup
 from raftmq.cli.commands.backup import verify
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.queue_groups import QueueGroupSet
@@ -279,7 +280,7 @@ async def test_verify_fails_for_a_partial_transaction(tmp_path: Path, capsys: py
         commit(cluster, "a", row, *LEDGER)
     await back_up(cluster, tmp_path)
     with pytest.raises(typer.Exit):
-        verify(tmp_path, as_json=True)
+        verify(LocalBackup(tmp_path, str(tmp_path)), as_json=True)
     report = json.loads(capsys.readouterr().out)
     assert (report["verdict"], report["partial_transactions"]) == ("incomplete", ["a"])
 

@@ -1,0 +1,159 @@
+"""The parts of ``raftmq backup`` and ``raftmq restore`` that write and list the restore points in a bucket."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.backup_location import KeyFileOption, command_errors, open_bucket, read_key
+from raftmq.cli.command_runner import Target
+from raftmq.cli.duration_options import duration_option
+from raftmq.cli.exit_codes import CommandError, ExitCode
+from raftmq.config import Address
+
+if TYPE_CHECKING:
+    from raftmq.node.backup.bucket.continuous import Taken
+    from raftmq.node.backup.bucket.layout import Point
+
+_SECOND_MS, _CENTURY_MS = 1_000, 36_500 * 86_400_000
+
+
+@dataclass(frozen=True)
+class BucketOptions:
+    """The options of ``raftmq backup`` that make it write restore points."""
+
+    every_ms: Annotated[
+        int | None,
+        duration_option(
+            "--every", "Keep running, and take a restore point at this interval.", low=_SECOND_MS, high=_CENTURY_MS
+        ),
+    ] = None
+    keep_ms: Annotated[
+        int | None,
+        duration_option(
+            "--keep",
+            "Delete what is not needed to restore any time within this period. By default, nothing is deleted.",
+            low=_SECOND_MS,
+            high=_CENTURY_MS,
+        ),
+    ] = None
+    full_every_ms: Annotated[
+        int | None,
+        duration_option(
+            "--full-every",
+            "Store everything anew at this interval, so that older restore points can expire. The default is 1d.",
+            low=_SECOND_MS,
+            high=_CENTURY_MS,
+        ),
+    ] = None
+    key_file: KeyFileOption = None
+    metrics: Annotated[
+        str | None,
+        typer.Option("--metrics", metavar="HOST:PORT", help="With --every, serve Prometheus metrics at this address."),
+    ] = None
+
+    def metrics_address(self) -> Address | None:
+        if self.metrics is None:
+            return None
+        if self.every_ms is None:
+            raise typer.BadParameter("it needs --every", param_hint="--metrics")
+        try:
+            return Address.parse(self.metrics)
+        except ValueError as error:
+            raise typer.BadParameter(str(error), param_hint="--metrics") from None
+
+
+async def back_up(target: Target, location: str, options: BucketOptions, *, as_json: bool) -> Taken:
+    """Take one restore point and return it or, with --every, take them until cancelled."""
+    from raftmq.node.backup.bucket.continuous import DAY_MS, ContinuousBackup
+    from raftmq.node.backup.bucket.metrics import BackupMetrics, serving
+    from raftmq.node.backup.file_format import is_backup
+    from raftmq.node.object_store.opening import probe
+
+    address = options.metrics_address()
+    if is_backup(Path(location.removeprefix("file://"))):
+        raise CommandError(f"{location} holds a single backup: choose another directory", code=ExitCode.USAGE)
+    with command_errors(), ExitStack() as stack:
+        key, store = read_key(options.key_file), open_bucket(location, create=True)
+        await probe(store, write=True)
+        async with target.client() as client:
+            described = await client.cluster.describe()
+            backup = ContinuousBackup(
+                client.backups,
+                store,
+                described.name,
+                described.cluster_id,
+                lambda: time.time_ns() // 1_000_000,
+                key,
+                keep_ms=options.keep_ms or 0,
+                full_every_ms=options.full_every_ms or DAY_MS,
+                on_point=lambda taken: _report(taken, store.url, as_json=as_json),
+                on_problem=output.notice,
+            )
+            if options.every_ms is None:
+                taken = await backup.take()
+                await backup.expire()
+                return taken
+            if address is not None:
+                try:
+                    stack.enter_context(serving(BackupMetrics(backup, options.every_ms), address.host, address.port))
+                except OSError as error:
+                    message = f"the metrics cannot be served at {address}: {error.strerror}"
+                    raise CommandError(message, code=ExitCode.USAGE) from error
+            return await backup.run(options.every_ms)
+
+
+def _report(taken: Taken, url: str, *, as_json: bool) -> None:
+    from raftmq.cli.commands.backup import missing_lines
+
+    manifest, point = taken.manifest, taken.point
+    if as_json:
+        sizes = {"partition_count": len(manifest.files) - 1, "stored_bytes": taken.stored_bytes}
+        missing = [asdict(one) for one in manifest.missing]
+        line = json.dumps({"url": url, **_document(point), **sizes, "missing": missing})
+    else:
+        line = (
+            f"restore point {point.id} ({'full' if point.is_full else 'incremental'}): "
+            f"{output.plural(len(manifest.files) - 1, 'partition')}, {output.size(taken.stored_bytes)} stored in "
+            f"{point.duration_ms / 1000:.1f} s"
+        )
+    print(line, flush=True)
+    for line in missing_lines(manifest.missing):
+        output.notice(line)
+
+
+async def show_points(location: str, at_ms: int | None, *, as_json: bool) -> None:
+    """List the restore points that had ended by `at_ms`, oldest first."""
+    from raftmq.node.backup.bucket.layout import shown_time
+    from raftmq.node.backup.bucket.objects import list_points
+
+    with command_errors():
+        points = [one for one in await list_points(open_bucket(location)) if at_ms is None or one.ended_ms <= at_ms]
+    if as_json:
+        output.show_json([_document(point) for point in points])
+        return
+    # A table of ten thousand rows would take seconds to lay out.
+    lines = [
+        f"{point.id}  {shown_time(point.ended_ms)}  cluster {point.cluster_id}  "
+        f"{'full' if point.is_full else 'incremental'}{'' if point.is_complete else ', incomplete'}"
+        for point in points
+    ]
+    print("\n".join(lines) or f"there are no restore points in {location}")
+
+
+def _document(point: Point) -> dict[str, object]:
+    return {
+        "point": point.id,
+        "cluster_id": point.cluster_id,
+        "began_ms": point.began_ms,
+        "ended_ms": point.ended_ms,
+        "full": point.is_full,
+        "complete": point.is_complete,
+    }
