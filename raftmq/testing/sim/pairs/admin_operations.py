@@ -13,11 +13,12 @@ from typing import Any
 
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
 from raftmq.node.backup.job import BackupJob
-from raftmq.testing.sim.pairs import policies
+from raftmq.testing.sim.pairs import continuous_backup, policies
 from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.feature_catalog import (
     ADDED_PARTITIONS,
     BACKUP,
+    CONTINUOUS_BACKUP,
     DEPTH_LIMIT,
     POLICIES,
     RECREATION,
@@ -37,18 +38,19 @@ class Operator:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._scratch: TemporaryDirectory[str] | None = None
-        self.backup: tuple[Request, Path] | None = None
-        """When the backup was taken, and its directory."""
+        self.backups: dict[Feature, tuple[Request, Path]] = {}
+        """When each kind of backup was taken, and its directory."""
         self.operations: dict[Feature, Callable[[Task], Awaitable[None]]] = {
             ADDED_PARTITIONS: self._add_partitions,
             RECREATION: self._recreate,
             REPLICA_MOVES: self._move_replica,
             BACKUP: self._back_up,
             POLICIES: partial(policies.change, context),
+            CONTINUOUS_BACKUP: self._back_up_continuously,
         }
 
     def close(self) -> None:
-        """Remove the backup."""
+        """Remove the backups."""
         if self._scratch is not None:
             self._scratch.cleanup()
 
@@ -144,13 +146,20 @@ class Operator:
     async def _back_up(self, task: Task) -> None:
         """Take backups, with the code of ``raftmq backup``, until one is complete."""
         context, client = self._context, task.client
-        self._scratch = TemporaryDirectory(prefix="raftmq-sim-")
         for attempt in count():
-            backup, directory = Request(invoked=context.now()), Path(self._scratch.name, str(attempt))
+            backup, directory = Request(invoked=context.now()), self._directory(str(attempt))
             with context.tolerating_errors():
                 taking = BackupJob(client.backups, directory, context.wall_ms)
                 if not (await taking.run("sim", client.cluster_id)).missing:
                     backup.succeeded(context.now())
-                    self.backup = backup, directory
+                    self.backups[BACKUP] = backup, directory
                     return
             await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _back_up_continuously(self, task: Task) -> None:
+        directory = self._directory("restore point")
+        self.backups[CONTINUOUS_BACKUP] = await continuous_backup.run(self._context, task, directory), directory
+
+    def _directory(self, name: str) -> Path:
+        self._scratch = self._scratch or TemporaryDirectory(prefix="raftmq-sim-")
+        return Path(self._scratch.name, name)

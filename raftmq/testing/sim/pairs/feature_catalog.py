@@ -77,6 +77,7 @@ ADDED_PARTITIONS = Feature("added partitions", ("records in added partitions",))
 RECREATION = Feature("delete and recreate", ("records in deleted topics",))
 REPLICA_MOVES = Feature("replica moves", ("replicas of the topic moved",))
 BACKUP = Feature("backup and restore", ("records restored",))
+CONTINUOUS_BACKUP = Feature("continuous backup", ("records restored from a bucket", "incremental restore points"))
 POLICIES = Feature("policies", ("partitions that follow a policy",), needs_one_of=QUEUE_GROUPS)
 MIRROR = Feature("mirror", ("records mirrored",))
 
@@ -97,6 +98,7 @@ FEATURES = (
     BACKUP,
     POLICIES,
     MIRROR,
+    CONTINUOUS_BACKUP,
 )
 
 Pair = tuple[Feature, Feature]

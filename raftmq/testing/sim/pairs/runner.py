@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import TypeVar
 
@@ -22,6 +23,7 @@ from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.pairs import feature_catalog, policies
 from raftmq.testing.sim.pairs.admin_operations import Operator
+from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs, topic_logs
 from raftmq.testing.sim.pairs.consumers import Member, TokenWorker, message_of, work_in_transactions
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC, PairPlan
@@ -81,8 +83,8 @@ class PairRun:
         self._expect(self._operating, "P8 progress: an operation does not finish")
         logs = self._drain_and_check(())
         self._count_evidence(logs)
-        if self._operator.backup is not None:
-            self._check_restore(logs)
+        for feature, (backup, directory) in self._operator.backups.items():
+            context.counts[feature.evidence[0]] += self._check_restore(logs, backup, directory)
         acted = [feature for feature in context.features if all(context.counts[name] for name in feature.evidence)]
         context.counts.update(
             feature_catalog.pair_state(pair)
@@ -249,10 +251,12 @@ class PairRun:
 
     # -- backup and evidence -----------------------------------------------------------------------------------------
 
-    def _check_restore(self, original: Sequence[TopicLogs]) -> None:
-        """Restore the backup into a new cluster, run clients on it briefly, and check the same properties again."""
-        assert self._operator.backup is not None
-        context, (backup, directory) = self._context, self._operator.backup
+    def _check_restore(self, original: Sequence[TopicLogs], backup: Request, directory: Path) -> int:
+        """Restore a backup into a new cluster, run clients on it briefly, and check the same properties again.
+
+        Returns the number of restored records.
+        """
+        context = self._context
         cluster = restored_cluster(self._cluster, directory, context.plan.restored_nodes)
         journal = context.journal.restored_from(backup)
         run = PairRun(Context(cluster, context.plan, context.features, journal, "restored-"))
@@ -264,13 +268,11 @@ class PairRun:
                     for recreation in context.journal.recreations
                 )
                 if overlaps:
-                    return  # a backup leaves out a topic that is deleted or created while it runs
+                    return 0  # a backup leaves out a topic that is deleted or created while it runs
                 raise Violated("P1 writes: the topic is missing from the restored backup")
             run._start_clients()
             *_, live = run._drain_and_check(original)
-            context.counts["records restored"] += sum(
-                journal.writes[record.message.id].invoked < backup.returned for record in live.visible
-            )
+            return sum(journal.writes[record.message.id].invoked < backup.returned for record in live.visible)
         except AssertionError as error:
             raise type(error)(f"{error} (in the restored cluster)") from error
         finally:

@@ -1,0 +1,48 @@
+"""Takes restore points in a faulty object store, with the code of ``raftmq backup``, and downloads the last one."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+from raftmq.node.backup.bucket.continuous import DAY_MS, ContinuousBackup, Taken
+from raftmq.node.backup.bucket.download import download
+from raftmq.node.backup.bucket.encoding import Key
+from raftmq.node.object_store.interface import StoreUnavailable
+from raftmq.testing.sim.pairs.client_history import Request
+from raftmq.testing.sim.pairs.shared_state import Context
+from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
+
+PACK_BYTES = 1_000
+PAUSE_S = 0.15
+RESTART_SHARE = 0.3
+"""The share of restore points that a new process takes, which knows only what the store holds."""
+
+
+async def run(context: Context, task: Task, directory: Path) -> Request:
+    """Download a complete, incremental restore point to `directory`, and return when it was taken."""
+    rng, client = task.rng, task.client
+    store = SimObjectStore(rng, latency_s=0.001, timeout_s=0.05)
+    store.faults = StoreFaults.all_at(rng.choice((0.0, 0.01, 0.03)))
+    key = rng.choice((None, Key(bytes(32))))
+    backup: ContinuousBackup | None = None
+    points_left = rng.randint(2, 5)
+    while True:
+        if backup is None or rng.random() < RESTART_SHARE:
+            backup = ContinuousBackup(client.backups, store, "sim", client.cluster_id, context.wall_ms, key, rng=rng)
+            backup.keep_ms, backup.pack_bytes = 1, PACK_BYTES
+        backup.full_every_ms = 0 if rng.random() < 0.1 else DAY_MS
+        request, taken = Request(invoked=context.now()), list[Taken]()
+        with context.tolerating_errors(), suppress(StoreUnavailable):
+            taken.append(await backup.take())
+            request.succeeded(context.now())
+            await backup.expire()
+        points_left -= len(taken)
+        if points_left <= 0 and taken and (point := taken[0].point).is_complete and not point.is_full:
+            context.counts["incremental restore points"] += 1
+            store.faults = StoreFaults(stale_listings=0.5)
+            await download(store, point, key, directory)
+            return request
+        await asyncio.sleep(PAUSE_S)
