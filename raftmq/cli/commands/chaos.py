@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from enum import IntEnum
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated
 
@@ -26,12 +27,13 @@ from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load as load_config
-from raftmq.testing.chaos import engine, experiment, mirror_failover, proxies, template, verdict
+from raftmq.testing.chaos import bucket_restore, engine, experiment, mirror_failover, proxies, template, verdict
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
+from raftmq.testing.history import seaweedfs
 
 RUNS = Path("data/chaos")
 
@@ -222,6 +224,38 @@ def run_failover(
             ) from None
         violations = history.violations()
         is_valid = history.round_trip_ms >= mirror_failover.ROUND_TRIP_MS
+        result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
+        output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
+        raise typer.Exit(result)
+
+    run(command)
+
+
+@app.command("restore", epilog=EXITS_HELP)
+def run_restore(
+    directory: Annotated[
+        Path | None,
+        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
+    ] = None,
+) -> None:
+    """Test continuous backup: delete all disks under load, and restore the cluster from the bucket alone."""
+
+    async def command() -> None:
+        if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
+            output.complain(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
+            raise typer.Exit(ChaosExit.UNAVAILABLE)
+        folder = directory or RUNS / f"restore-{datetime.now():%Y%m%d-%H%M%S}"
+        if folder.exists():
+            raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
+        try:
+            history = await bucket_restore.run(folder.absolute(), sys.executable, weed, LocalCluster, output.notice)
+        except (TimeoutError, bucket_restore.CommandFailed) as error:
+            raise CommandError(
+                f"FAIL: {str(error) or 'the restore experiment timed out before it finished'}",
+                hint=f"the experiment's logs are in {folder}",
+            ) from None
+        violations = history.violations()
+        is_valid = history.committed and history.acknowledged
         result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
         output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)

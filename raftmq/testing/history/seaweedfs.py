@@ -72,7 +72,8 @@ def running_seaweedfs(weed: str, directory: Path, ports: Sequence[int]) -> Itera
         "-s3.config=s3.json", "-s3.port.iceberg=0",
         *(f"{option}={port}" for option, port in zip(port_options, ports, strict=True)),
     ]  # fmt: skip
-    environment = {"HOME": str(directory), "AWS_EC2_METADATA_DISABLED": "true"}
+    # A new master delays the creation of further volumes by 15 s, and writes would wait for them.
+    environment = {"HOME": str(directory), "AWS_EC2_METADATA_DISABLED": "true", "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
     with (
         (directory / "log").open("ab") as log,
         subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log) as process,  # noqa: S603
