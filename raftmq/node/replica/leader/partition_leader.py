@@ -19,7 +19,7 @@ from typing import NamedTuple, cast
 from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, ReplicaId, Term, Tick, WallMs
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_deduplication import NamedBatch, Overlay, Window
-from raftmq.core.partition.producer_state import Duplicate, LogPosition, joined, knows_end
+from raftmq.core.partition.producer_state import Duplicate, LogPosition, joined, needs_marker
 from raftmq.core.partition.queues.command_codec import add_settles
 from raftmq.core.partition.queues.commands import Reserve, Settle
 from raftmq.core.partition.state_machine import PartitionMachine
@@ -52,6 +52,7 @@ from raftmq.errors import (
     UnexpectedOffset,
     UnknownProducer,
 )
+from raftmq.node.replica.interfaces import LeadingReplica
 from raftmq.node.replica.leader.accumulator import LINGER_MAX, BatchAccumulator
 from raftmq.node.replica.leader.append import (
     Ack,
@@ -71,7 +72,6 @@ from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.leader.transactions import Enlistment, Enlistments, TransactionEnd
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import Proposal
-from raftmq.node.replica.replica import Replica
 
 Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
 """An effect that only one entry may have: settling a record under a lease, or marking a key as processed."""
@@ -99,7 +99,7 @@ class SettledBatches:
     that could change it. Other such batches may be in flight if they settle other records.
     """
 
-    def __init__(self, replica: Replica, machine: PartitionMachine | None) -> None:
+    def __init__(self, replica: LeadingReplica, machine: PartitionMachine | None) -> None:
         self._replica = replica
         self._machine = machine
         self._in_flight: deque[_InFlight] = deque()
@@ -189,7 +189,7 @@ class PartitionLeader:
     """
 
     def __init__(
-        self, replica: Replica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
+        self, replica: LeadingReplica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
     ) -> None:
         self.group = replica
         self.term: Term = replica.node.term
@@ -436,11 +436,9 @@ class PartitionLeader:
         self.flush(now, wall_ms)
         self.enlistments.void(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
-        known = self._overlay.producer(end.producer_id, log_tick)
-        if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
+        known, is_demoted = self._overlay.producer(end.producer_id, log_tick), self.mirror.is_demoted
+        if not needs_marker(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_demoted=is_demoted):
             return False
-        if self.mirror.is_demoted and (known is None or known.transaction is None):
-            return False  # the marker would take an offset that belongs to the mirror's source
         marker = transaction_end(
             end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number
         )

@@ -55,10 +55,13 @@ class ReadAges(NamedTuple):
 
 
 class Outputs:
-    """The pending ops and reads of one partition's queue leader. `wake` asks the driver for a pass."""
+    """The pending ops and reads of one partition's queue leader. `wake` asks the driver for a pass, and
+    `is_last` says whether an op must end its entry.
+    """
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None], is_last: Callable[[QueueOp], bool]) -> None:
         self.wake = wake
+        self._is_last = is_last
         self.reads: list[ReadRecords | ReadAges] = []
         self.due: float = inf
         """The tick by which the pending ops are to be proposed. It is infinite exactly if there are none."""
@@ -139,6 +142,8 @@ class Outputs:
             if count and size > ENTRY_BYTES:
                 break
             count += 1
+            if op is not None and self._is_last(op):
+                break
         assert count > 0
         return count
 
