@@ -72,6 +72,14 @@ class SearchResult:
     """Whether more records match, or the search ran out of time."""
 
 
+@dataclass(frozen=True, slots=True)
+class TopicSize:
+    """The bytes that one replica of each partition takes on disk, and the bytes in the object store."""
+
+    local_bytes: int
+    remote_bytes: int
+
+
 class Monitoring(ClientPart):
     """Diagnoses problems, and traces and searches records, as ``client.monitoring``.
 
@@ -109,6 +117,13 @@ class Monitoring(ClientPart):
         level = monitoring_pb2.HealthLevel.Name(response.level).removeprefix("HEALTH_LEVEL_").lower()
         steps = tuple(NextStep(step.text, step.command) for step in response.steps)
         return Explanation(level, response.cause, tuple(response.evidence), steps)
+
+    async def topic_size(self, topic: str) -> TopicSize | None:
+        """Return the size of a topic, or None if it is unknown because a partition's leader did not respond."""
+        request = monitoring_pb2.ListTopicActivityRequest(topics=[topic])
+        response = await self._read(rpc_methods.LIST_TOPIC_ACTIVITY, request, TIMEOUT_MS)
+        whole = (one for one in response.topics if one.counted_partitions == one.partitions)
+        return next((TopicSize(one.stored_bytes, one.remote_bytes) for one in whole), None)
 
     async def trace_record(self, topic: str, partition: int, offset: int) -> RecordTrace:
         """Return a record's delivery history in all queues and consumer groups. Raises UnknownTopic, UnknownPartition

@@ -261,6 +261,12 @@ class TieredStorage(Model):
     """How old a record must be before it is uploaded in a segment that is not full."""
     cache_bytes: Annotated[int, Field(ge=0)] = 48 * MIB
     """Each process's memory for blocks that were read from the store."""
+    read_bytes_per_s: Annotated[int, Field(ge=0)] = 0
+    """Each process's limit on reads from the store. 0 means no limit."""
+    delete_delay_ms: Annotated[int, Field(ge=1, le=365 * 86_400_000)] = 86_400_000
+    """How long an object stays at least after its records have expired or its topic was deleted."""
+    sweep_interval_ms: Annotated[int, Field(ge=10, le=86_400_000)] = 3_600_000
+    """How often each process lists the cluster's objects, to delete those that are no longer needed."""
 
 
 class Tls(Model):

@@ -186,7 +186,7 @@ LOCAL: Mapping[str, str] = {
         "PartitionRecord.moves TopicRecord.kind TopicRecord.mirror_source"
     ),
     "It describes the cluster's own object store. A mirror reads offloaded records like any others.": (
-        "TopicRecord.was_tiered StateKind.REMOTE_SEGMENT"
+        "TopicRecord.was_tiered TopicRecord.was_compacted StateKind.REMOTE_SEGMENT"
     ),
     "It is the history of a copy.": (
         "TopicRecord.mirror_epoch TopicRecord.promoted_from TopicRecord.promoted_at StateKind.MIRROR_COMPARISON"

@@ -101,8 +101,8 @@ from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
 from raftmq.node.replica.state_upkeep import StateUpkeep
-from raftmq.node.tiering.bucket import Bucket, Compute
-from raftmq.node.tiering.uploader import Uploader
+from raftmq.node.tiering.bucket import Compute
+from raftmq.node.tiering.service import Tiering
 
 _log = structlog.get_logger(__name__)
 
@@ -217,7 +217,7 @@ class NodeCore(ReplicaEvents):
         forward = self.forward = forwarder.own
 
         # Replicas: the Raft groups on this disk, and the partitions and queues in them.
-        replica_settings = settings(config, formation.restored_ms)
+        replica_settings = settings(config, formation.restored_ms, formation.cluster_id)
         replicas = self.replicas = ReplicaManager(
             self.me, replica_settings, store, links, clock, rng, wake, self, rearm=rearm
         )
@@ -330,7 +330,7 @@ class NodeCore(ReplicaEvents):
             dispatcher,
             self.view,
             store=store,
-            copies=LogCopies(replicas, reader, limits.snapshot_bytes_per_s),
+            copies=LogCopies(replicas, reader, limits.snapshot_bytes_per_s, local_partitions.remote_log),
             operations=self.operations,
             recovery=self.recovery,
             rollout=rollout,
@@ -406,10 +406,13 @@ class NodeCore(ReplicaEvents):
             ProcessAdmission(config.additional_processes, controller, self.operations, forward),
             self.scrubber,
         )
-        if object_store is not None and (tiering := cluster.tiered_storage) is not None:
-            bucket = local_partitions.remote = Bucket(object_store, formation.cluster_id, compute, tiering.cache_bytes)
-            uploader = Uploader(tiering, bucket, local_partitions, lambda: controller.image, clock, compute, entropy)
-            self._background_tasks += (uploader,)
+        self.tiering: Tiering | None = None
+        if object_store is not None and cluster.tiered_storage is not None:
+            self.tiering = Tiering(
+                cluster.tiered_storage, object_store, formation.cluster_id, store.identity, local_partitions,
+                lambda: controller.image, clock, compute, entropy,
+            )  # fmt: skip
+            self._background_tasks += (self.tiering,)
             controller.object_store = object_store
 
     async def _new_producer_id(self) -> ProducerId:
@@ -729,7 +732,7 @@ class NodeCore(ReplicaEvents):
             await asyncio.sleep(0.05)
 
 
-def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
+def settings(config: NodeConfig, restored_ms: int = 0, cluster_id: str = "") -> ReplicaSettings:
     """Return the replica settings that follow from a node's configuration."""
     timeouts, limits = config.cluster.timeouts, config.cluster.limits
     return ReplicaSettings(
@@ -742,6 +745,7 @@ def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
         replica_lag_max=timeouts.replica_lag_max_ms,
         tail_bytes=limits.tail_cache_bytes,
         restored_ms=restored_ms,
+        cluster_id=cluster_id,
         downgrade_window_ms=timeouts.downgrade_window_ms,
         kafka_address=config.kafka_address(config.node_id),
         listener_addresses=config.listener_addresses,

@@ -546,6 +546,7 @@ class TopicActivity(_message.Message):
     STORED_BYTES_FIELD_NUMBER: _builtins.int
     COUNTED_PARTITIONS_FIELD_NUMBER: _builtins.int
     DECLARED_NAME_FIELD_NUMBER: _builtins.int
+    REMOTE_BYTES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partitions: _builtins.int
     replication_factor: _builtins.int
@@ -562,13 +563,15 @@ class TopicActivity(_message.Message):
     """The consumer group that is furthest behind; empty: none is."""
     lag: _builtins.int
     stored_bytes: _builtins.int
-    """Size of one replica of its logs."""
+    """Size of one replica of its logs on disk."""
     counted_partitions: _builtins.int
     """Number of partitions whose leaders responded. If it is below `partitions`, the totals above are
     partial.
     """
     declared_name: _builtins.str
     """Its queue name for AMQP clients, if they declared it."""
+    remote_bytes: _builtins.int
+    """Size of its segments in the object store."""
     @_builtins.property
     def lag_time(self) -> _duration_pb2.Duration: ...
     def __init__(
@@ -590,10 +593,11 @@ class TopicActivity(_message.Message):
         stored_bytes: _builtins.int = ...,
         counted_partitions: _builtins.int = ...,
         declared_name: _builtins.str = ...,
+        remote_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lag_time", b"lag_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_in_per_s", b"bytes_in_per_s", "bytes_out_per_s", b"bytes_out_per_s", "counted_partitions", b"counted_partitions", "declared_name", b"declared_name", "lag", b"lag", "lag_time", b"lag_time", "leaderless", b"leaderless", "partitions", b"partitions", "records", b"records", "records_in_per_s", b"records_in_per_s", "records_out_per_s", b"records_out_per_s", "replication_factor", b"replication_factor", "slowest_group", b"slowest_group", "stored_bytes", b"stored_bytes", "topic", b"topic", "under_replicated", b"under_replicated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_in_per_s", b"bytes_in_per_s", "bytes_out_per_s", b"bytes_out_per_s", "counted_partitions", b"counted_partitions", "declared_name", b"declared_name", "lag", b"lag", "lag_time", b"lag_time", "leaderless", b"leaderless", "partitions", b"partitions", "records", b"records", "records_in_per_s", b"records_in_per_s", "records_out_per_s", b"records_out_per_s", "remote_bytes", b"remote_bytes", "replication_factor", b"replication_factor", "slowest_group", b"slowest_group", "stored_bytes", b"stored_bytes", "topic", b"topic", "under_replicated", b"under_replicated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

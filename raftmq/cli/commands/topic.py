@@ -221,8 +221,10 @@ async def describe(
         # Only leaders know offsets.
         led = [described.partition for described in topic.partitions if described.leader is not None]
         offsets = {o.partition: o for o in await client.list_offsets(name, led)}
+        is_tiered = topic.tiered or bool(topic.local_retention_ms or topic.local_retention_bytes)
+        size = await client.monitoring.topic_size(name) if is_tiered else None
     if as_json:
-        document = asdict(topic)
+        document = asdict(topic) | (asdict(size) if size else {})
         for partition in document["partitions"]:
             bounds = offsets.get(partition["partition"])
             partition["offsets"] = asdict(bounds) if bounds is not None else None
@@ -234,6 +236,8 @@ async def describe(
         span = f"{bounds.log_start_offset} to {bounds.high_watermark}" if bounds is not None else "?"
         rows.append((*status_formatting.partition_row(topic, partition, snapshot)[1:], span))
     output.show(output.table(_summary(topic), (*status_formatting.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True))
+    if size is not None:
+        output.show(f"{output.size(size.local_bytes)} local, {output.size(size.remote_bytes)} in the object store")
 
 
 @app.command()

@@ -43,6 +43,9 @@ from raftmq.core.metadata.virtual_hosts import (
 from raftmq.core.records.state_machine import PoisonEntry, TopicKind
 from raftmq.settings import TopicSettings
 
+COMPACTION_HISTORY = 14
+"""The cluster version from which `TopicRecord.was_compacted` is set."""
+
 FIRST_PRODUCER_ID = ProducerId(1)
 OPERATIONS_KEPT = 100
 """How many ended operations stay in the image."""
@@ -100,6 +103,8 @@ class TopicRecord:
     """The offset up to which each partition had been copied from there."""
     was_tiered: bool = False
     """Whether tiering was ever turned off for this topic, which may still have records in the object store."""
+    was_compacted: bool = False
+    """Whether compaction was ever turned off for this topic, since cluster version 14."""
 
     @property
     def unused_ms(self) -> int:
@@ -361,7 +366,10 @@ class MetadataImage:
                 return self._create(event)
             case events.TopicAltered(topic_id, settings):
                 topic = self._topic(topic_id, "altered")
-                topic = replace(topic, was_tiered=topic.was_tiered or (topic.settings.tiered and not settings.tiered))
+                if topic.settings.tiered and not settings.tiered:
+                    topic = replace(topic, was_tiered=True)
+                if topic.settings.compacts and not settings.compacts and self.cluster_version >= COMPACTION_HISTORY:
+                    topic = replace(topic, was_compacted=True)
                 return self._with_topic(replace(topic, settings=settings, version=topic.version + 1))
             case events.MirrorSourceSet(topic_id, source):
                 topic = self._topic(topic_id, "mirrored")

@@ -311,7 +311,7 @@ def with_defaults(
 def _check_cleanup(settings: TopicSettings) -> None:
     """Raise InvalidArgument for settings that contradict each other."""
     if settings.tiered and settings.compacts:
-        raise InvalidArgument("a topic cannot be both tiered and compacted", field="tiered")
+        raise InvalidArgument("a topic cannot be tiered if its cleanup_policy includes compaction", field="tiered")
     if 0 < settings.max_compaction_lag_ms < settings.min_compaction_lag_ms:
         least = TOPIC_SETTINGS["min_compaction_lag_ms"].text(settings.min_compaction_lag_ms)
         raise InvalidArgument(
@@ -332,8 +332,12 @@ def _check_tiering_change(topic: TopicRecord, settings: TopicSettings) -> None:
             f"topic {topic.name} cannot be compacted, because it may have records in the object store",
             field="cleanup_policy",
         )
-    if settings.tiered and topic.settings.compacts:
-        raise InvalidArgument(f"topic {topic.name} cannot be tiered, because it is compacted", field="tiered")
+    if settings.tiered and (topic.settings.compacts or topic.was_compacted):
+        raise InvalidArgument(
+            f"topic {topic.name} cannot be tiered, because its cleanup_policy has included compaction: copy its "
+            "records to a new topic",
+            field="tiered",
+        )
 
 
 def delete_topic(image: MetadataImage, name: str) -> list[Event]:

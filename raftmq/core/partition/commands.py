@@ -165,6 +165,8 @@ class OffloadCommand:
     """Lists an uploaded segment in the manifest, if it continues it. See ``partition.manifest``."""
 
     segment: RemoteSegment
+    cluster_id: str
+    """The cluster in whose folder the object is."""
 
 
 @frozen
@@ -174,7 +176,21 @@ class EvictCommand:
     raft_start: LogIndex
 
 
-TierCommand = OffloadCommand | EvictCommand
+@frozen
+class ExpireSegmentsCommand:
+    """Drops the segments that were marked as expired at least `delay_ms` ago, and marks those that are expired now."""
+
+    delay_ms: int
+
+
+@frozen
+class ResetManifestCommand:
+    """Empties the manifest of a restored partition, whose disks have all entries from `raft_start` on."""
+
+    raft_start: LogIndex
+
+
+TierCommand = OffloadCommand | EvictCommand | ExpireSegmentsCommand | ResetManifestCommand
 PartitionCommand = (
     TickCommand
     | TrimCommand
@@ -281,6 +297,10 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(offload=to_fields(command))
         case EvictCommand():
             message = storage_pb2.PartitionCommand(evict=to_fields(command))
+        case ExpireSegmentsCommand():
+            message = storage_pb2.PartitionCommand(expire_segments=to_fields(command))
+        case ResetManifestCommand():
+            message = storage_pb2.PartitionCommand(reset_manifest=to_fields(command))
     return message.SerializeToString()
 
 
@@ -327,9 +347,15 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
         case "queue":
             return command_from_proto(message.queue)
         case "offload":
-            return OffloadCommand(from_message(RemoteSegment, message.offload.segment).checked())
+            return OffloadCommand(
+                from_message(RemoteSegment, message.offload.segment).checked(), message.offload.cluster_id
+            )
         case "evict":
             return from_message(EvictCommand, message.evict)
+        case "expire_segments":
+            return from_message(ExpireSegmentsCommand, message.expire_segments)
+        case "reset_manifest":
+            return from_message(ResetManifestCommand, message.reset_manifest)
         case _:
             raise ValueError("an empty command")
 

@@ -11,6 +11,11 @@ Two rules, which every replica applies alike, keep each readable record in at le
 
 The manifest's end never falls, and no segment that begins before it is accepted. So an object that begins before the
 end and is not listed never will be, and whoever has applied any prefix of the log may delete it.
+
+An expired row stays for a while, and its object with it, because reads and backups may still be under way.
+
+A restore is the one exception to all this. It writes every readable record to the disks, and appends a command that
+resets the manifest. Until a replica has applied that, its manifest names another cluster, and it evicts nothing.
 """
 
 from __future__ import annotations
@@ -22,14 +27,16 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import LogIndex, Offset
+from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.records.state_machine import StateKind
 from raftmq.internal.v1 import storage_pb2
 
 NONCE_BYTES = 8
+DROPPED_MAX = 1_024
+"""The maximum number of rows that one command drops, so that applying it takes little time."""
 _KEY = struct.Struct(">Q")
-_ROW_OVERHEAD_BYTES = 72
+_ROW_OVERHEAD_BYTES = 80
 
 
 class HiddenRange(NamedTuple):
@@ -60,6 +67,11 @@ class RemoteSegment:
     object_bytes: int
     blocks: int
     index_crc: int
+    previous_term: Term
+    """The `previous_` fields describe the entry before the first, so that a backup can begin its log here."""
+    previous_chain: bytes
+    previous_log_tick: int
+    previous_wall_ms: int
 
     @property
     def name(self) -> str:
@@ -90,19 +102,28 @@ class RemoteSegment:
 
 
 class Manifest:
-    """The rows in log order. They stay encoded, at about 170 bytes each, and a lookup decodes one.
+    """The rows in log order. They stay encoded, at about 200 bytes each, and a lookup decodes one.
 
     A segment is *live* while it ends after the log start, and *expired* from then on.
     """
 
-    __slots__ = ("_indexes", "_offsets", "_rows", "changed", "next_index", "next_offset")
+    __slots__ = (
+        "_indexes", "_offsets", "_rows", "changed", "cluster_id", "marked_ms", "marked_offset", "next_index",
+        "next_offset", "object_bytes",
+    )  # fmt: skip
 
     def __init__(self) -> None:
+        self.cluster_id = ""
+        """The cluster that uploaded the segments."""
+        self.marked_offset, self.marked_ms = Offset(0), 0
+        """The log start at the last `expire`, and the time of that."""
+        self.object_bytes = 0
+        """The size of all listed objects."""
         self.next_index = LogIndex(0)
         """The index after the newest segment that was ever listed, or 0 if none was."""
         self.next_offset = Offset(0)
-        self.changed: dict[LogIndex, bytes] = {}
-        """The rows that are not stored yet, by first index."""
+        self.changed: dict[LogIndex, bytes | None] = {}
+        """The changes that are not stored yet, by first index. None stands for a dropped row."""
         self._rows: list[bytes] = []
         self._indexes = array("Q")
         """The last index of each row."""
@@ -135,6 +156,15 @@ class Manifest:
         at = bisect_left(self._rows, wall_ms, key=lambda row: RemoteSegment.decode(row).last_wall_ms)
         return next(self._from(at), None)
 
+    def covers(self, log_start: Offset, disk_start: Offset) -> bool:
+        """Return whether the rows hold every readable record before `disk_start`."""
+        return log_start >= disk_start or (self.holding(log_start) is not None and self._offsets[-1] >= disk_start)
+
+    def is_garbage(self, first_index: int, name: str, raft_start: LogIndex) -> bool:
+        """Return whether the object `name`, which begins at `first_index`, is not listed and never will be."""
+        row = next(self.from_index(first_index), None)
+        return first_index < self.end(raft_start) and (row is None or row.name != name)
+
     def _from(self, position: int) -> Iterator[RemoteSegment]:
         return (RemoteSegment.decode(self._rows[at]) for at in range(position, len(self._rows)))
 
@@ -152,12 +182,39 @@ class Manifest:
             return (segment.first_index, segment.first_offset) == (self.next_index, self.next_offset)
         return self.next_offset <= segment.first_offset <= log_start
 
-    def add(self, segment: RemoteSegment) -> None:
+    def add(self, segment: RemoteSegment, cluster_id: str) -> None:
+        self.cluster_id = cluster_id
         self.changed[segment.first_index] = row = segment.encode()
         self._append(segment, row)
         self.next_index, self.next_offset = LogIndex(segment.last_index + 1), segment.next_offset
 
+    def can_expire(self, log_start: Offset, wall_ms: int, delay_ms: int) -> bool:
+        """Return whether `expire` would drop or mark a row."""
+        if not self._rows or self._offsets[0] > log_start:
+            return False
+        return self._offsets[0] > self.marked_offset or wall_ms >= self.marked_ms + delay_ms
+
+    def expire(self, log_start: Offset, wall_ms: int, delay_ms: int) -> None:
+        """Drop the marked rows once `delay_ms` have passed, and then mark the expired ones."""
+        if not self.can_expire(log_start, wall_ms, delay_ms):
+            return
+        marked = bisect_right(self._offsets, self.marked_offset)
+        self._drop(min(marked, DROPPED_MAX))
+        if marked <= DROPPED_MAX:
+            self.marked_offset, self.marked_ms = log_start, wall_ms
+
+    def reset(self) -> None:
+        self._drop(len(self._rows))
+        self.load_header(storage_pb2.ManifestState())
+
+    def _drop(self, count: int) -> None:
+        for row in map(storage_pb2.RemoteSegment.FromString, self._rows[:count]):
+            self.changed[LogIndex(row.first_index)] = None
+            self.object_bytes -= row.object_bytes
+        del self._rows[:count], self._indexes[:count], self._offsets[:count]
+
     def _append(self, segment: RemoteSegment, row: bytes) -> None:
+        self.object_bytes += segment.object_bytes
         self._rows.append(row)
         self._indexes.append(segment.last_index)
         self._offsets.append(segment.next_offset)
@@ -165,10 +222,21 @@ class Manifest:
     # -- storage -----------------------------------------------------------------------------------------------------
 
     def header(self) -> storage_pb2.ManifestState:
-        return storage_pb2.ManifestState(next_index=self.next_index, next_offset=self.next_offset)
+        return storage_pb2.ManifestState(
+            next_index=self.next_index,
+            next_offset=self.next_offset,
+            cluster_id=self.cluster_id,
+            marked_offset=self.marked_offset,
+            marked_ms=self.marked_ms,
+        )
 
     def load_header(self, header: storage_pb2.ManifestState) -> None:
         self.next_index, self.next_offset = LogIndex(header.next_index), Offset(header.next_offset)
+        self.cluster_id, self.marked_offset, self.marked_ms = (
+            header.cluster_id,
+            Offset(header.marked_offset),
+            header.marked_ms,
+        )
 
     def load(self, key: bytes, row: bytes) -> None:
         """Restore the next row, after the header. Raises ValueError or DecodeError."""
@@ -179,11 +247,6 @@ class Manifest:
         if key != _KEY.pack(segment.first_index) or not follows or segment.last_index >= self.next_index:
             raise ValueError(f"the remote segment {segment.name} is out of place in the manifest")
         self._append(segment, row)
-
-    def check_loaded(self, log_start: Offset) -> None:
-        """Raise ValueError if the rows do not reach from the log start to the manifest's end."""
-        if self.next_offset > log_start and (self.holding(log_start) is None or self._offsets[-1] != self.next_offset):
-            raise ValueError("the manifest lacks remote segments")
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
         changed, self.changed = self.changed, {}

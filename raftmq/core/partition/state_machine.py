@@ -205,7 +205,6 @@ class PartitionMachine(StateMachine):
     def _finish_loading(self) -> Iterator[None]:
         yield from self.producers.finish_loading()
         self.transactions.finish_loading()
-        self.manifest.check_loaded(self.log_start_offset)
         yield from self.queues.finish_loading(Now(self.log_tick, self.wall_ms))
 
     def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
@@ -549,8 +548,13 @@ class PartitionMachine(StateMachine):
                 self.compaction_target = accepted(
                     self.compaction_target, command, self.compactable_before(), entry.index
                 )
-            case commands.OffloadCommand(segment) if self.may_offload(segment):
-                self.manifest.add(segment)
+            case commands.OffloadCommand(segment, cluster_id) if self.may_offload(segment):
+                self.manifest.add(segment, cluster_id)
+            case commands.ExpireSegmentsCommand(delay_ms) if self.manifest.next_index:
+                self.manifest.expire(self.log_start_offset, entry.wall_ms, delay_ms)
+            case commands.ResetManifestCommand(index):
+                self.manifest.reset()
+                self.raft_start = min(self.raft_start, index)
             case commands.EvictCommand(index):
                 self.raft_start = max(self.raft_start, min(index, self.manifest.next_index))
         return ()

@@ -163,6 +163,7 @@ class MetadataTopicRow(_message.Message):
     PROMOTED_FROM_FIELD_NUMBER: _builtins.int
     PROMOTED_AT_FIELD_NUMBER: _builtins.int
     WAS_TIERED_FIELD_NUMBER: _builtins.int
+    WAS_COMPACTED_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
     replication_factor: _builtins.int
@@ -176,6 +177,7 @@ class MetadataTopicRow(_message.Message):
     promoted_from: _builtins.str
     was_tiered: _builtins.bool
     """Set since cluster version 14."""
+    was_compacted: _builtins.bool
     @_builtins.property
     def policy(self) -> _storage_pb2.AppliedPolicy:
         """Unset if no policy applies."""
@@ -197,10 +199,11 @@ class MetadataTopicRow(_message.Message):
         promoted_from: _builtins.str = ...,
         promoted_at: _abc.Iterable[_builtins.int] | None = ...,
         was_tiered: _builtins.bool = ...,
+        was_compacted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_epoch", b"mirror_epoch", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "promoted_at", b"promoted_at", "promoted_from", b"promoted_from", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version", "was_tiered", b"was_tiered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "mirror_epoch", b"mirror_epoch", "mirror_source", b"mirror_source", "name", b"name", "policy", b"policy", "promoted_at", b"promoted_at", "promoted_from", b"promoted_from", "replication_factor", b"replication_factor", "settings", b"settings", "topic_id", b"topic_id", "version", b"version", "was_compacted", b"was_compacted", "was_tiered", b"was_tiered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -746,6 +746,8 @@ class PartitionCommand(_message.Message):
     COMPARISON_FIELD_NUMBER: _builtins.int
     OFFLOAD_FIELD_NUMBER: _builtins.int
     EVICT_FIELD_NUMBER: _builtins.int
+    EXPIRE_SEGMENTS_FIELD_NUMBER: _builtins.int
+    RESET_MANIFEST_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tick(self) -> Global___TickCommand:
         """Time passes without records: proposed only when something is due."""
@@ -788,6 +790,10 @@ class PartitionCommand(_message.Message):
 
     @_builtins.property
     def evict(self) -> Global___EvictCommand: ...
+    @_builtins.property
+    def expire_segments(self) -> Global___ExpireSegmentsCommand: ...
+    @_builtins.property
+    def reset_manifest(self) -> Global___ResetManifestCommand: ...
     def __init__(
         self,
         *,
@@ -802,12 +808,14 @@ class PartitionCommand(_message.Message):
         comparison: Global___ComparisonCommand | None = ...,
         offload: Global___OffloadCommand | None = ...,
         evict: Global___EvictCommand | None = ...,
+        expire_segments: Global___ExpireSegmentsCommand | None = ...,
+        reset_manifest: Global___ResetManifestCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "evict", b"evict", "fence_mirror", b"fence_mirror", "fold", b"fold", "offload", b"offload", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "evict", b"evict", "expire_segments", b"expire_segments", "fence_mirror", b"fence_mirror", "fold", b"fold", "offload", b"offload", "page", b"page", "queue", b"queue", "reset_manifest", b"reset_manifest", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "evict", b"evict", "fence_mirror", b"fence_mirror", "fold", b"fold", "offload", b"offload", "page", b"page", "queue", b"queue", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "comparison", b"comparison", "demote", b"demote", "evict", b"evict", "expire_segments", b"expire_segments", "fence_mirror", b"fence_mirror", "fold", b"fold", "offload", b"offload", "page", b"page", "queue", b"queue", "reset_manifest", b"reset_manifest", "tick", b"tick", "trim", b"trim", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote", "comparison", "offload", "evict"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["tick", "trim", "window", "fold", "queue", "page", "fence_mirror", "demote", "comparison", "offload", "evict", "expire_segments", "reset_manifest"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -2917,6 +2925,10 @@ class RemoteSegment(_message.Message):
     OBJECT_BYTES_FIELD_NUMBER: _builtins.int
     BLOCKS_FIELD_NUMBER: _builtins.int
     INDEX_CRC_FIELD_NUMBER: _builtins.int
+    PREVIOUS_TERM_FIELD_NUMBER: _builtins.int
+    PREVIOUS_CHAIN_FIELD_NUMBER: _builtins.int
+    PREVIOUS_LOG_TICK_FIELD_NUMBER: _builtins.int
+    PREVIOUS_WALL_MS_FIELD_NUMBER: _builtins.int
     first_index: _builtins.int
     last_index: _builtins.int
     first_offset: _builtins.int
@@ -2929,6 +2941,10 @@ class RemoteSegment(_message.Message):
     object_bytes: _builtins.int
     blocks: _builtins.int
     index_crc: _builtins.int
+    previous_term: _builtins.int
+    previous_chain: _builtins.bytes
+    previous_log_tick: _builtins.int
+    previous_wall_ms: _builtins.int
     @_builtins.property
     def hidden(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemoteSegment.HiddenRange]: ...
     def __init__(
@@ -2947,10 +2963,14 @@ class RemoteSegment(_message.Message):
         object_bytes: _builtins.int = ...,
         blocks: _builtins.int = ...,
         index_crc: _builtins.int = ...,
+        previous_term: _builtins.int = ...,
+        previous_chain: _builtins.bytes = ...,
+        previous_log_tick: _builtins.int = ...,
+        previous_wall_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "first_index", b"first_index", "first_offset", b"first_offset", "first_wall_ms", b"first_wall_ms", "hidden", b"hidden", "index_crc", b"index_crc", "last_index", b"last_index", "last_wall_ms", b"last_wall_ms", "next_offset", b"next_offset", "nonce", b"nonce", "object_bytes", b"object_bytes", "record_bytes", b"record_bytes", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "first_index", b"first_index", "first_offset", b"first_offset", "first_wall_ms", b"first_wall_ms", "hidden", b"hidden", "index_crc", b"index_crc", "last_index", b"last_index", "last_wall_ms", b"last_wall_ms", "next_offset", b"next_offset", "nonce", b"nonce", "object_bytes", b"object_bytes", "previous_chain", b"previous_chain", "previous_log_tick", b"previous_log_tick", "previous_term", b"previous_term", "previous_wall_ms", b"previous_wall_ms", "record_bytes", b"record_bytes", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2962,17 +2982,26 @@ class ManifestState(_message.Message):
 
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
     NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    MARKED_OFFSET_FIELD_NUMBER: _builtins.int
+    MARKED_MS_FIELD_NUMBER: _builtins.int
     next_index: _builtins.int
     next_offset: _builtins.int
+    cluster_id: _builtins.str
+    marked_offset: _builtins.int
+    marked_ms: _builtins.int
     def __init__(
         self,
         *,
         next_index: _builtins.int = ...,
         next_offset: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
+        marked_offset: _builtins.int = ...,
+        marked_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_index", b"next_index", "next_offset", b"next_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "marked_ms", b"marked_ms", "marked_offset", b"marked_offset", "next_index", b"next_index", "next_offset", b"next_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2983,20 +3012,61 @@ class OffloadCommand(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SEGMENT_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
     @_builtins.property
     def segment(self) -> Global___RemoteSegment: ...
     def __init__(
         self,
         *,
         segment: Global___RemoteSegment | None = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["segment", b"segment"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "segment", b"segment"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OffloadCommand: _TypeAlias = OffloadCommand  # noqa: Y015
+
+@_typing.final
+class ExpireSegmentsCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    delay_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        delay_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_ms", b"delay_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpireSegmentsCommand: _TypeAlias = ExpireSegmentsCommand  # noqa: Y015
+
+@_typing.final
+class ResetManifestCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RAFT_START_FIELD_NUMBER: _builtins.int
+    raft_start: _builtins.int
+    def __init__(
+        self,
+        *,
+        raft_start: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["raft_start", b"raft_start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResetManifestCommand: _TypeAlias = ResetManifestCommand  # noqa: Y015
 
 @_typing.final
 class EvictCommand(_message.Message):

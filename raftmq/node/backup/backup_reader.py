@@ -205,6 +205,7 @@ class PartitionParts:
             self._state.append(part)
         else:
             raise DamagedBackup(f"{self._name} has no complete snapshot")
+        self._head = head
         with _naming(self._name):
             self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
 
@@ -226,10 +227,10 @@ class PartitionParts:
             with _naming(self._name):
                 ops = self.snapshot.take(state)
             yield ops
-        if any(kind is StateKind.REMOTE_SEGMENT for state in self._state for kind, _, _ in state.rows):
-            raise DamagedBackup(f"{self._name}: the partition is tiered, and the backup lacks its offloaded records")
         with _naming(self._name):
             self.snapshot.take_end(self._end)
+        if not self._head.base and self.snapshot.machine.log_start_offset < self._head.anchor.offset:
+            raise DamagedBackup(f"{self._name}: the backup lacks the records that were in the object store")
 
 
 def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:

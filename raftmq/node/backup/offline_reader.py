@@ -17,7 +17,7 @@ from raftmq.core.raft.types import SnapshotMeta
 from raftmq.core.records.compacted_segment import ROW
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.state_machine_factory import AnyMachine
-from raftmq.errors import UnknownPartition
+from raftmq.errors import PreconditionFailed, UnknownPartition
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
 from raftmq.node.io_interfaces import (
     ReplicaRow,
@@ -87,6 +87,10 @@ class DiskSource:
         _, membership = row.memberships[-1]
         meta = SnapshotMeta(end.index, end.term, membership)
         (base,) = self._logs.held_values(row.generation, [ROW])
+        if base is None and machine.log_start_offset < row.anchor.offset:
+            raise PreconditionFailed(
+                f"its records before offset {row.anchor.offset} are in the object store, which only nodes can read"
+            )
         head = SnapshotHead(meta, end.chain, row.raft_start, row.anchor, row.raft_start, base or b"")
         yield encode_part(head).SerializeToString()
         for part in OutgoingSnapshot(row.generation, head, self._rows_of(machine, row)).ending():

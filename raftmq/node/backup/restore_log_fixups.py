@@ -101,6 +101,15 @@ def match_promotion(log: LogAppender, machine: LogMachine, topic: TopicRecord) -
         log.add(EntryKind.COMMAND, partitions.version_of(fence), partitions.encode(fence))
 
 
+def reset_manifest(log: LogAppender, machine: LogMachine, raft_start: LogIndex) -> None:
+    """Make a tiered partition forget the old cluster's objects. Its restored log, from `raft_start` on, has all their
+    readable records, and the new cluster uploads them to its own folder.
+    """
+    if isinstance(machine, PartitionMachine) and machine.manifest.next_index:
+        reset = partitions.ResetManifestCommand(raft_start)
+        log.add(EntryKind.COMMAND, partitions.version_of(reset), partitions.encode(reset))
+
+
 def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> Iterator[tuple[str, transactions.Change]]:
     """Yield the commands that reset a restored transaction coordinator: abort open transactions, and forget each
     transactional id whose state disagrees with its participants.

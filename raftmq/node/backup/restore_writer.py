@@ -28,7 +28,7 @@ from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionParts, read_tail
 from raftmq.node.backup.file_format import NoBackup
-from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, match_promotion
+from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, match_promotion, reset_manifest
 from raftmq.node.backup.restore_plan import RestorePlan, plan
 from raftmq.node.backup.transaction_outcomes import resolve
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY
@@ -188,6 +188,7 @@ def fill(
         adapt(log, machine, ends, plan.transactions, partition.key)
         match_promotion(log, machine, partition.topic)
         old = ReplicaRow(group, snapshot.generation, HardState(), (), kind=partition.topic.kind)
+        reset_manifest(log, machine, snapshot.row(old).raft_start)
         row = _row(snapshot.row(old), configured, members, log)
         writer.write([PutEntries(snapshot.generation, tuple(log.added)), *snapshot.last_ops(), PutReplica(row)])
     writer.write([PutNode(FORMATION_KEY, plan.formation.encode())])

@@ -119,6 +119,9 @@ class Offsets:
             last_stable_offset=bounds.last_stable_offset,
         )
         if position is not None and (first := max(position, bounds.log_start_offset)) < bounds.high_watermark:
+            if (about_ms := self._view.local_partitions.evicted_at(partition.group, Offset(first))) is not None:
+                offsets.position_appended_at.FromMilliseconds(about_ms)
+                return offsets
             fetched = await self._view.local_partitions.fetch(
                 partition.group, Offset(first), 1, 1, 0, Visibility.ALL, is_traffic=False
             )

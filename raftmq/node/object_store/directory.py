@@ -6,6 +6,7 @@ import asyncio
 import os
 import secrets
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -22,6 +23,7 @@ from raftmq.node.storage.atomic_file import open_private
 from raftmq.node.storage.sync_checkpoint import sync_directory
 
 T = TypeVar("T")
+THREADS = 8
 
 
 class DirectoryStore:
@@ -33,6 +35,8 @@ class DirectoryStore:
 
     def __init__(self, root: Path, timeout_s: float = 60.0) -> None:
         self._root, self._timeout_s = root, timeout_s
+        self._threads = ThreadPoolExecutor(THREADS, "object-store")
+        """A mount that hangs must not use up the threads of the event loop, which also resolve the peers' names."""
 
     @property
     def url(self) -> str:
@@ -104,7 +108,7 @@ class DirectoryStore:
     async def _run(self, key: str, work: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(self._timeout_s):
-                return await asyncio.to_thread(self._translated, key, work)
+                return await asyncio.get_running_loop().run_in_executor(self._threads, self._translated, key, work)
         except TimeoutError:
             raise StoreUnavailable(f"{self._root} did not respond within {self._timeout_s:g} s", key) from None
 

@@ -62,10 +62,19 @@ def put_summary(generation: Generation, terms: TermRuns, extents: Extents) -> Pu
     return PutState(generation, LogRowKind.SUMMARY, b"", message.SerializeToString())
 
 
-def read_log(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> LogSummary:
-    """Read a log's stored summary, and read and verify the entries after it. Raises StorageError."""
+def read_log(
+    store: StoreReader, row: ReplicaRow, applied: LogIndex, offloaded_from: Offset | None = None
+) -> LogSummary:
+    """Read a log's stored summary, and read and verify the entries after it. Raises StorageError.
+
+    The extents of a tiered partition are kept from the offset `offloaded_from` on, even if they have left the disk.
+    """
     if (stored := _stored(store, row, applied)) is not None:
         terms, extents = stored
+        if offloaded_from is None:
+            extents.drop_below(row.raft_start)
+        else:
+            extents.drop_unreadable(row.raft_start, offloaded_from)
         index = extents[-1].last_index
         entries = store.scan_headers(row.generation, index)
         last = next(entries, None)
@@ -99,7 +108,7 @@ def _add(entries: Iterable[LogEntry], terms: TermRuns, extents: Extents, applied
 
 
 def _stored(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> tuple[TermRuns, Extents] | None:
-    """Return the stored summary without the entries that were trimmed since, or None if there is no usable one."""
+    """Return the stored summary without the terms that were trimmed since, or None if there is no usable one."""
     (value,) = store.state_values(row.generation, LogRowKind.SUMMARY, [b""])
     if value is None:
         return None
@@ -114,7 +123,6 @@ def _stored(store: StoreReader, row: ReplicaRow, applied: LogIndex) -> tuple[Ter
         return None
     if not extents[0].first_index <= row.raft_start <= extents[-1].last_index <= applied:
         return None
-    extents.drop_below(row.raft_start)
     return [(trimmed[-1], row.raft_start), *terms[len(trimmed) :]], extents
 
 

@@ -122,7 +122,7 @@ class ReplicaManager:
             kafka_address=settings.kafka_address,
             listener_addresses=settings.listener_addresses,
         )
-        self.restored_ms = settings.restored_ms
+        self.restored_ms, self.cluster_id = settings.restored_ms, settings.cluster_id
         self.summary_every = SUMMARY_EVERY_ENTRIES
         """The least number of entries between two stored summaries of a log. Simulations lower it."""
         self._settings, self._store, self._transport = settings, store, transport

@@ -6,14 +6,16 @@ import asyncio
 from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum
 from functools import partial
+from itertools import islice
 from operator import attrgetter
-from typing import Protocol, TypeVar
+from typing import NoReturn, Protocol, TypeVar
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import GroupId, Offset, Term, Tick
+from raftmq.common.ids import GroupId, LogIndex, Offset, Term, Tick
 from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter, Transactions
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import (
     DataLoss,
     DeadlineExceeded,
@@ -120,10 +122,16 @@ class RemoteLog(Protocol):
     """Reads segments from the object store. Every failure is NotReady, which is retriable."""
 
     async def batches(
-        self, group: GroupId, segment: RemoteSegment, offset: Offset, end: Offset, max_bytes: int
+        self, group: GroupId, segments: Sequence[RemoteSegment], offset: Offset, end: Offset, max_bytes: int
     ) -> list[BatchRow]: ...
 
+    async def entries(self, group: GroupId, segments: Sequence[RemoteSegment], first: LogIndex) -> list[LogEntry]: ...
+
     async def offset_at(self, group: GroupId, segment: RemoteSegment, wall_ms: int) -> Offset: ...
+
+
+def no_remote_log() -> NoReturn:
+    raise NotReady("the records are in the object store, but this node's cluster.yml has no tiered_storage")
 
 
 class PartitionReader:
@@ -295,13 +303,13 @@ class PartitionReader:
                 return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
         generation = replica.generation
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
-            if (segment := _evicted(replica, offset)) is not None:
-                batches = await self._remote().batches(replica.id, segment, offset, end, max_bytes)
+            if segments := _evicted(replica, offset):
+                batches = await self.remote_log().batches(replica.id, segments, offset, end, max_bytes)
                 return _Part.of(batches, offset, began, aborted)
             try:
                 if not replica.is_compacted:
                     batches = await self.reader.read_batches(generation, offset, end, max_bytes)
-                    if not batches and _evicted(replica, offset) is not None:
+                    if not batches and _evicted(replica, offset):
                         return await self._read(replica, offset, max_bytes, hold, sight)
                     return _Part.of(batches, offset, began, aborted)
                 compaction = self.replicas.maintenance.compactor.settings.get(replica.id)
@@ -316,7 +324,7 @@ class PartitionReader:
                     raise NotReady("this replica was replaced by a snapshot during the read") from None
                 # The topic may have been deleted under the read, or trimmed.
                 await self._readable(hold(replica.id), offset)
-                if _evicted(replica, offset) is not None:
+                if _evicted(replica, offset):
                     return await self._read(replica, offset, max_bytes, hold, sight)
                 if is_last:
                     if self.replicas.group(replica.id) is replica:
@@ -324,10 +332,17 @@ class PartitionReader:
                     raise
         raise AssertionError("unreachable: the last attempt must return or raise")
 
-    def _remote(self) -> RemoteLog:
-        if self.remote is None:
-            raise NotReady("the records are in the object store, but this node's cluster.yml has no tiered_storage")
-        return self.remote
+    def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
+        """Estimate the append time of a record that is only in the object store, without reading it. Return None for
+        any other record."""
+        for one in _evicted(self._led(group_id), offset)[:1]:
+            span_ms = one.last_wall_ms - one.first_wall_ms
+            return one.first_wall_ms + span_ms * (offset - one.first_offset) // (one.next_offset - one.first_offset)
+        return None
+
+    def remote_log(self) -> RemoteLog:
+        """Raises NotReady if this node has no object store."""
+        return self.remote or no_remote_log()
 
     async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
         """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
@@ -380,10 +395,11 @@ class PartitionReader:
             work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
             found = await self.reader.read(work, group.generation, "the time index")
             found = oldest if found is None else found
-        if group.manifest is not None and wall_ms <= group.row.anchor.wall_ms:
-            segment = group.manifest.first_since(wall_ms)
-            if segment is not None and segment.next_offset > group.machine.log_start_offset:
-                found = await self._remote().offset_at(group_id, segment, wall_ms)
+        start = group.machine.log_start_offset
+        if group.manifest is not None and start < group.evicted_below and wall_ms <= group.row.anchor.wall_ms:
+            segment, found = group.manifest.first_since(wall_ms), start
+            if segment is not None and segment.next_offset > start:
+                found = await self.remote_log().offset_at(group_id, segment, wall_ms)
         bounds = self._bounds(self._led(group_id))
         wanted = bounds.high_watermark if found is None else found
         return max(bounds.log_start_offset, min(wanted, bounds.high_watermark))
@@ -414,11 +430,14 @@ class PartitionReader:
             raise DeadlineExceeded(late, outcome=outcome) from None
 
 
-def _evicted(replica: Replica, offset: Offset) -> RemoteSegment | None:
-    """Return the segment that holds `offset`, if that record has left this replica's disk."""
+def _evicted(replica: Replica, offset: Offset) -> list[RemoteSegment]:
+    """If the record at `offset` has left this replica's disk, return its segment, and the next if that has left too."""
     if offset >= replica.row.anchor.offset or replica.manifest is None:
-        return None
-    return replica.manifest.holding(offset)
+        return []
+    found = [
+        one for one in islice(replica.manifest.after_offset(offset), 2) if one.first_index < replica.row.raft_start
+    ]
+    return found if found and found[0].first_offset <= offset else []
 
 
 def _end(replica: Replica, sight: Visibility) -> Offset:

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, ReplicaId, Term, Tick
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
@@ -58,7 +59,7 @@ class ReplicaOpener:
         StorageError if the log is damaged.
         """
         machine = load_machine(row, self.store)
-        log = read_log(self.store, row, machine.applied_index)
+        log = read_log(self.store, row, machine.applied_index, _offloaded_from(row, machine))
         return self._assemble(row, machine, log, _compacted_segment(row, self.store))
 
     def open_or_replace(self, row: ReplicaRow) -> Replica:
@@ -122,6 +123,15 @@ class ReplicaOpener:
         # A cycle would keep a removed replica's state forever: the collector skips what was loaded at the start.
         reference = weakref.ref(opened)
         return opened
+
+
+def _offloaded_from(row: ReplicaRow, machine: AnyMachine) -> Offset | None:
+    """Return the log start of a partition that has uploaded segments. Raises StorageError if its manifest has a gap."""
+    if not isinstance(machine, PartitionMachine) or not machine.manifest.next_index:
+        return None
+    if not machine.manifest.covers(machine.log_start_offset, row.anchor.offset):
+        raise StorageError(f"Raft group {row.group}: the manifest lacks records before offset {row.anchor.offset}")
+    return machine.log_start_offset
 
 
 def _compacted_segment(row: ReplicaRow, store: Store) -> SegmentRow | None:

@@ -75,6 +75,7 @@ class ReplicaOwner(Rounds, Protocol):
 
     summary_every: int
     restored_ms: int
+    cluster_id: str
 
     def wall_ms(self, now: Tick) -> int: ...
     def takes_records(self, node: NodeId) -> bool: ...
@@ -513,10 +514,13 @@ class Replica:
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or not self.compaction_state.lets_trim:
             return
-        if start < self.machine.raft_start and self.manifest is not None:
-            return  # remote segments are evicted whole
+        if (manifest := self.manifest) is not None:
+            if manifest.cluster_id != self._owner.cluster_id:
+                return  # this log was restored, and a later entry resets the manifest
+            if start < self.machine.raft_start:
+                return  # remote segments are evicted whole
         last, log_start = self.header(LogIndex(start - 1)), self.machine.log_start_offset
-        if last.next_offset > log_start and not self._may_evict(last):
+        if last.next_offset > log_start and (manifest is None or last.index >= manifest.next_index):
             raise CorruptEntry(
                 f"removing old log entries would remove entry {last.index}, whose records must still be readable"
             )
@@ -562,8 +566,15 @@ class Replica:
         machine = self.machine
         return machine.manifest if isinstance(machine, PartitionMachine) and machine.manifest.next_index else None
 
-    def _may_evict(self, last: LogEntry) -> bool:
-        return self.manifest is not None and last.index < self.manifest.next_index
+    @property
+    def evicted_below(self) -> Offset:
+        """The offset below which readable records are only in the object store."""
+        return Offset(0) if self.manifest is None else self.row.anchor.offset
+
+    @property
+    def remote_bytes(self) -> int:
+        """The size of the partition's segments in the object store."""
+        return 0 if self.manifest is None else self.manifest.object_bytes
 
     def _add_offloaded_extents(self) -> None:
         """Make the extents cover the readable records of both tiers, for retention and depth limits."""
@@ -654,7 +665,7 @@ class Replica:
         machine = self.machine
         commit = until = self._commit_seen = self.node.commit_index
         self._is_apply_deferred = False
-        if machine.is_busy:
+        if self.machine.is_busy:
             machine.work()
             self._owner.touch(self.id)
             return False

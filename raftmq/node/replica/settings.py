@@ -24,6 +24,7 @@ class ReplicaSettings:
     """How often derived state is flushed when it is not written along with entries."""
     held_bytes_max: int = 64 * 1024 * 1024
     """How much a log keeps below its first record for lagging replicas. Beyond that they need a snapshot."""
+    cluster_id: str = ""
     restored_ms: int = 0
     """Wall time at which the cluster was restored from a backup, or 0 if it never was. See ``Extents.age_ms``."""
     downgrade_window_ms: int = 0

@@ -2,137 +2,245 @@
 
 The store is not trusted. The manifest has the checksum of a segment's index, the index those of the blocks' rows, and
 each row that of its payload.
+
+Each index and block is loaded once for all its readers, in a task that outlives them. So a store that is slower than
+any reader's patience still makes progress: a retry finds the result in the cache.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from bisect import bisect_right
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Protocol, TypeVar
 
 import structlog
 
-from raftmq.common.ids import GroupId, Offset
+from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
 from raftmq.errors import NotReady
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
+from raftmq.node.object_store.interface import ObjectMissing, ObjectStore, ObjectStoreError
 from raftmq.node.replica.log import ENTRY_OVERHEAD_BYTES
 from raftmq.node.storage.segments.file_format import Block, decode_index, index_bytes, split_rows
+from raftmq.node.tiering import layout
 
 _log = structlog.get_logger(__name__)
 
-Compute = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a function off the event loop."""
+T = TypeVar("T")
 
-LOADS_MAX = 16
-"""The maximum number of blocks that are being loaded at once."""
-INDEXES_MAX = 256
+REQUESTS_MAX = 16
+"""The maximum number of reads in flight."""
+LOADS_MAX = 1_024
+"""The maximum number of loads that are in flight or waiting for their turn."""
+AHEAD = 6
+"""The number of blocks that are loaded ahead of a sequential reader."""
+UNREAD_S = 30.0
+"""How long such a block is expected to be read."""
 WAIT_S = 5.0
-"""How long a reader waits for a block. The load goes on, so that a retry finds the block in the cache."""
+"""How long a reader waits for a block."""
+LOG_EVERY_S = 10.0
+_INDEX_RECORD_BYTES = 320
+"""The memory that a decoded record of an index takes."""
+_NEXT_OFFSET = attrgetter("next_offset")
+
+_Place = tuple[str, int]
+"""The key of an object, and the position of a block or of the index in it."""
+
+
+class Compute(Protocol):
+    """Runs a function off the event loop."""
+
+    def __call__(self, work: Callable[[], T], /) -> Awaitable[T]: ...
 
 
 class Bucket:
-    """The segments of one cluster, as ``CLUSTER_ID/GROUP/FIRST_INDEX-NONCE``. Reads fail only with NotReady."""
+    """The segments of one cluster. Reads fail only with NotReady.
 
-    def __init__(self, store: ObjectStore, cluster_id: str, compute: Compute, cache_bytes: int) -> None:
-        self._store, self._cluster_id, self._compute, self._cache_bytes = store, cluster_id, compute, cache_bytes
-        self._indexes: dict[str, list[Block]] = {}
-        self._blocks: OrderedDict[tuple[str, int], tuple[list[LogEntry], int]] = OrderedDict()
-        self._cached_bytes = 0
-        self._loads: dict[tuple[str, int], asyncio.Task[list[LogEntry] | NotReady]] = {}
+    They take the segment to read from and, if it is known, the next one, which is used only to read ahead.
+    """
+
+    def __init__(
+        self, store: ObjectStore, cluster_id: str, compute: Compute, cache_bytes: int, bytes_per_s: int = 0
+    ) -> None:
+        self.cluster_id = cluster_id
+        self._store, self._compute, self._cache_bytes, self._bytes_per_s = store, compute, cache_bytes, bytes_per_s
+        self._cache: OrderedDict[_Place, tuple[list[Any], int]] = OrderedDict()
+        """The decoded blocks and indexes with their sizes, least recently used first."""
+        self._loads: dict[_Place, asyncio.Task[list[Any] | NotReady]] = {}
+        self._unread: dict[_Place, tuple[int, float]] = {}
+        """The size and the expiry time of each block that was requested ahead and has not been read yet. These leave
+        the cache last, and may fill half of it."""
+        self._requests = asyncio.Semaphore(REQUESTS_MAX)
+        self._throttled_until = 0.0
+        self._quiet_until: dict[str, float] = {}
+        self.cached_bytes = self.read_bytes = 0
+        self.failures = Counter[str]()
+        """The number of failed loads, by cause."""
+
+    def close(self) -> None:
+        for task in self._loads.values():
+            task.cancel()
 
     async def put(self, group: GroupId, segment: RemoteSegment, content: bytes) -> None:
         """Store a segment and read its index back. Raises ObjectStoreError or CorruptEntry."""
-        key = self._key(group, segment)
+        key, index = self._index_place(group, segment)
         await self._store.put(key, content)
-        await self._read_index(key, segment)
+        decode_index(await self._store.get(key, index, index_bytes(segment.blocks)), segment.index_crc)
 
     async def batches(
-        self, group: GroupId, segment: RemoteSegment, offset: Offset, end: Offset, max_bytes: int
+        self, group: GroupId, segments: Sequence[RemoteSegment], offset: Offset, end: Offset, max_bytes: int
     ) -> list[BatchRow]:
-        """Return batches from the one that holds `offset` on, out of one block. The first may exceed `max_bytes`."""
+        """Return batches from the one that holds `offset` on, out of one block. The first may exceed `max_bytes`.
+
+        A caller that asks for a single byte wants a single batch, and nothing is read ahead for it.
+        """
+        entries = await self._read(group, segments, lambda block: block.next_offset > offset, ahead=max_bytes > 1)
         found: list[BatchRow] = []
-        for entry in await self._entries(group, segment, lambda block: block.next_offset > offset):
-            if entry.count and entry.next_offset > offset:
+        for entry in islice(entries, bisect_right(entries, offset, key=_NEXT_OFFSET), None):
+            if entry.count:
                 max_bytes -= len(entry.inline) + len(entry.payload)
                 if entry.base_offset >= end or (found and max_bytes < 0):
                     break
                 found.append(BatchRow.of(entry))
         return found
 
+    async def entries(self, group: GroupId, segments: Sequence[RemoteSegment], first: LogIndex) -> list[LogEntry]:
+        """Return the entries from `first` to the end of its block."""
+        entries = await self._read(group, segments, lambda block: block.next_index > first, ahead=True)
+        return entries[first - entries[0].index :]
+
     async def offset_at(self, group: GroupId, segment: RemoteSegment, wall_ms: int) -> Offset:
         """Return the first offset appended at `wall_ms` or later, given the first segment that reaches that time."""
         if segment.first_wall_ms >= wall_ms:
             return segment.first_offset
-        entries = await self._entries(group, segment, lambda block: block.last_wall_ms >= wall_ms)
+        entries = await self._read(group, [segment], lambda block: block.last_wall_ms >= wall_ms, ahead=False)
         return next(entry.base_offset for entry in entries if entry.wall_ms >= wall_ms)
 
-    def _key(self, group: GroupId, segment: RemoteSegment) -> str:
-        return f"{self._cluster_id}/{group}/{segment.name}"
-
-    async def _read_index(self, key: str, segment: RemoteSegment) -> list[Block]:
-        size = index_bytes(segment.blocks)
-        return decode_index(await self._store.get(key, segment.object_bytes - size, size), segment.index_crc)
-
-    async def _entries(
-        self, group: GroupId, segment: RemoteSegment, reaches: Callable[[Block], bool]
+    async def _read(
+        self, group: GroupId, segments: Sequence[RemoteSegment], reaches: Callable[[Block], bool], *, ahead: bool
     ) -> list[LogEntry]:
         """Return the entries of the first block for which `reaches` is true."""
-        key = self._key(group, segment)
+        key, _ = index_place = self._index_place(group, segments[0])
         try:
             async with asyncio.timeout(WAIT_S):
-                if (index := self._indexes.get(key)) is None:
-                    index = self._indexes[key] = await self._read_index(key, segment)
-                    if len(self._indexes) > INDEXES_MAX:
-                        del self._indexes[next(iter(self._indexes))]
-                found = await self._block(key, next(filter(reaches, index)))
+                self._load_index(index_place, segments[0])
+                index: list[Block] = await self._loaded(index_place)
+                at = next(at for at, block in enumerate(index) if reaches(block))
+                self._load_block(key, index[at])
+                self._unread.pop((key, index[at].position), None)
+                if ahead:
+                    self._read_ahead(group, key, index[at + 1 :], segments[1:])
+                return await self._loaded((key, index[at].position))
         except TimeoutError:
             raise NotReady("the object store is slow: try again", metadata={"object": key}) from None
-        except (ObjectStoreError, CorruptEntry) as error:
-            raise _unreadable(key, error) from error
+
+    def _read_ahead(self, group: GroupId, key: str, rest: Sequence[Block], later: Sequence[RemoteSegment]) -> None:
+        if len(self._loads) >= REQUESTS_MAX:
+            return
+        blocks = [(key, block) for block in rest[:AHEAD]]
+        if later and len(rest) < 2 * AHEAD:
+            place = self._index_place(group, later[0])
+            self._load_index(place, later[0])
+            blocks += [(place[0], block) for block in self._cache.get(place, ((), 0))[0][: AHEAD - len(blocks)]]
+        now = asyncio.get_running_loop().time()
+        self._unread = {place: unread for place, unread in self._unread.items() if unread[1] > now}
+        room = self._cache_bytes // 2 - sum(size for size, _ in self._unread.values())
+        for of, block in blocks:
+            if (place := (of, block.position)) not in self._cache and place not in self._loads:
+                size = block.rows_bytes + block.payload_bytes
+                if (room := room - size) < 0:
+                    return
+                self._load_block(of, block)
+                self._unread[place] = size, now + UNREAD_S
+
+    # -- loads and the cache -----------------------------------------------------------------------------------------
+
+    def _index_place(self, group: GroupId, segment: RemoteSegment) -> _Place:
+        return layout.segment_key(self.cluster_id, group, segment.name), segment.object_bytes - index_bytes(
+            segment.blocks
+        )
+
+    def _load_index(self, place: _Place, segment: RemoteSegment) -> None:
+        decoder = partial(decode_index, expected_crc=segment.index_crc)
+        self._start(place, index_bytes(segment.blocks), decoder, _INDEX_RECORD_BYTES)
+
+    def _load_block(self, key: str, block: Block) -> None:
+        size = block.rows_bytes + block.payload_bytes
+        self._start((key, block.position), size, partial(_decode_block, block), ENTRY_OVERHEAD_BYTES)
+
+    def _start(self, place: _Place, size: int, decoder: Callable[[bytes], list[Any]], item_bytes: int) -> None:
+        if place not in self._cache and place not in self._loads:
+            if len(self._loads) >= LOADS_MAX:
+                raise NotReady("too many reads are waiting for the object store: try again")
+            self._loads[place] = asyncio.create_task(self._load(place, size, decoder, item_bytes))
+
+    async def _loaded(self, place: _Place) -> list[Any]:
+        """Return what is at `place`, whose load was just started if it is not in the cache."""
+        if place in self._cache:
+            self._cache.move_to_end(place)
+            return self._cache[place][0]
+        found = await asyncio.shield(self._loads[place])
         if isinstance(found, NotReady):
             raise found.copy()
         return found
 
-    async def _block(self, key: str, block: Block) -> list[LogEntry] | NotReady:
-        place = key, block.position
-        if place in self._blocks:
-            self._blocks.move_to_end(place)
-            return self._blocks[place][0]
-        if place not in self._loads:
-            if len(self._loads) >= LOADS_MAX:
-                return NotReady("too many reads are waiting for the object store: try again")
-            self._loads[place] = asyncio.create_task(self._load(key, block))
-        return await asyncio.shield(self._loads[place])
-
-    async def _load(self, key: str, block: Block) -> list[LogEntry] | NotReady:
+    async def _load(
+        self, place: _Place, size: int, decoder: Callable[[bytes], list[Any]], item_bytes: int
+    ) -> list[Any] | NotReady:
         try:
-            content = await self._store.get(key, block.position, block.rows_bytes + block.payload_bytes)
-            entries: list[LogEntry] = await self._compute(partial(_decode_block, block, content))
+            async with self._requests:
+                try:
+                    items = await self._get(place, size, decoder)
+                except CorruptEntry:  # damage persists, but an error in transit does not
+                    items = await self._get(place, size, decoder)
         except (ObjectStoreError, CorruptEntry) as error:
-            return _unreadable(key, error)
+            self._unread.pop(place, None)
+            return self._failed(place[0], error)
         finally:
-            del self._loads[key, block.position]
-        size = len(content) + ENTRY_OVERHEAD_BYTES * len(entries)
-        self._blocks[key, block.position] = entries, size
-        self._cached_bytes += size
-        while self._cached_bytes > self._cache_bytes and len(self._blocks) > 1:
-            self._cached_bytes -= self._blocks.popitem(last=False)[1][1]
-        return entries
+            del self._loads[place]
+        size += item_bytes * len(items)
+        self._cache[place] = items, size
+        self.cached_bytes += size
+        while self.cached_bytes > self._cache_bytes and len(self._cache) > 2:  # a block and its index always fit
+            read = (one for one in self._cache if one not in self._unread and one != place)
+            self.cached_bytes -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
+            self._unread.pop(oldest, None)
+        return items
+
+    async def _get(self, place: _Place, size: int, decoder: Callable[[bytes], list[Any]]) -> list[Any]:
+        if self._bytes_per_s:
+            now = asyncio.get_running_loop().time()
+            turn = max(now, self._throttled_until)
+            self._throttled_until = turn + size / self._bytes_per_s
+            await asyncio.sleep(turn - now)
+        content = await self._store.get(*place, size)
+        self.read_bytes += len(content)
+        return await self._compute(partial(decoder, content))
+
+    def _failed(self, key: str, error: ObjectStoreError | CorruptEntry) -> NotReady:
+        cause = (
+            "damaged"
+            if isinstance(error, CorruptEntry)
+            else "missing"
+            if isinstance(error, ObjectMissing)
+            else "unavailable"
+        )
+        self.failures[cause] += 1
+        if (now := asyncio.get_running_loop().time()) >= self._quiet_until.get(cause, 0):
+            self._quiet_until[cause] = now + LOG_EVERY_S
+            _log.warning("an object cannot be read", object=key, cause=cause, error=str(error))
+        return NotReady(f"the records are in an object that is {cause}: try again", metadata={"object": key})
 
 
-def _decode_block(block: Block, content: bytes) -> Sequence[LogEntry]:
+def _decode_block(block: Block, content: bytes) -> list[LogEntry]:
     """Raises CorruptEntry."""
     return [
         decode(stored.row, content[(at := stored.payload_at - block.position) : at + stored.payload_bytes])
         for stored in split_rows(block, content[: block.rows_bytes], 0)
     ]
-
-
-def _unreadable(key: str, error: Exception) -> NotReady:
-    _log.warning("an object cannot be read", object=key, error=str(error))
-    return NotReady("the records cannot be read from the object store now: try again", metadata={"object": key})

@@ -3,7 +3,8 @@
     read committed entries ──> PUT ──> read the index back ──> OffloadCommand ──> EvictCommand
 
 Any step may fail, or be repeated by another leader. That leaves at most an unlisted object, because every attempt has a
-new name, and the state machine evicts only what its manifest lists.
+new name, and the state machine evicts only what its manifest lists. The uploader also drops expired segments from the
+manifest, but it never deletes an object.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 
 import structlog
 
@@ -23,20 +24,23 @@ from raftmq.core.partition.manifest import NONCE_BYTES, HiddenRange, RemoteSegme
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.errors import RaftmqError
-from raftmq.node.io_interfaces import Clock
+from raftmq.node.io_interfaces import Anchor, Clock
 from raftmq.node.object_store.interface import ObjectStoreError
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 from raftmq.node.storage.segments.file_format import encode_append
 from raftmq.node.tiering.bucket import Bucket, Compute
+from raftmq.node.tiering.ownership import Ownership
 from raftmq.settings import TopicSettings
 
 _log = structlog.get_logger(__name__)
 
-INTERVAL_S = 1.0
+IDLE_TURNS = 10
+"""A partition whose log and settings have not changed is visited only in one of this many turns."""
 AT_ONCE = 2
-"""The maximum number of partitions that upload or evict at the same time."""
+"""The maximum number of segments that are in memory or being uploaded."""
+BACKOFF_TURNS_MAX = 30
 BLOCK_BYTES = 1024 * 1024
 EVICTED_MAX = 64
 COMMAND_MS = 10_000
@@ -48,102 +52,173 @@ class Uploader:
         self,
         config: TieredStorage,
         bucket: Bucket,
+        ownership: Ownership,
         partitions: LocalPartitions,
         image: Callable[[], MetadataImage],
         clock: Clock,
         compute: Compute,
         entropy: Callable[[int], bytes],
     ) -> None:
-        self._config, self._bucket, self._partitions, self._image = config, bucket, partitions, image
-        self._clock, self._compute, self._entropy = clock, compute, entropy
-        self._working: dict[GroupId, asyncio.Task[None]] = {}
-        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._config, self._bucket, self._ownership, self._partitions = config, bucket, ownership, partitions
+        self._image, self._clock, self._compute, self._entropy = image, clock, compute, entropy
+        self._working: set[GroupId] = set()
+        self._uploads = asyncio.Semaphore(AT_ONCE)
+        self._backoff_turns = 0
+        self.interval_s = 1.0
+        self.uploaded_bytes = self.failures = 0
+        self.compacted: set[GroupId] = set()
+        """The partitions that this node leads and cannot upload, because they were compacted before their metadata
+        recorded that."""
 
     async def run(self) -> None:
         """Run until cancelled."""
+        visited: dict[GroupId, tuple[LogIndex, TopicSettings]] = {}
         async with asyncio.TaskGroup() as tasks:
-            while True:
-                await asyncio.sleep(INTERVAL_S)
-                for group in sorted(self._partitions.replicas.led.keys() - self._working.keys()):
-                    if self._tiered(group) is not None:
-                        self._working[group] = tasks.create_task(self._work(group))
+            for turn in count():
+                await asyncio.sleep(self.interval_s)
+                before, visited, led = visited, {}, self._partitions.replicas.led
+                self.compacted &= led.keys()
+                for group in sorted(led.keys() - self._working):
+                    if (found := self._led(group)) is not None:
+                        visited[group] = found[1].applied_index, found[2]
+                        if visited[group] != before.get(group) or (turn + group) % IDLE_TURNS == 0:
+                            self._working.add(group)
+                            tasks.create_task(self._work(group))
 
-    def _tiered(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
+    def _led(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
+        """Return a partition that this node leads, if it is or was tiered."""
         replica, found = self._partitions.replicas.led.get(group), self._image().partition(group)
-        if replica is None or found is None or not found[0].settings.tiered or not replica.can_serve():
+        if replica is None or found is None or not (found[0].settings.tiered or found[0].was_tiered):
             return None
-        machine = replica.machine
-        if not isinstance(machine, PartitionMachine) or replica.is_compacted:
+        if not replica.can_serve() or not isinstance(machine := replica.machine, PartitionMachine):
             return None
-        return replica, machine, found[0].settings
+        if machine.compaction_target is None:
+            return replica, machine, found[0].settings
+        if not found[0].settings.tiered:
+            self.compacted.discard(group)
+        elif group not in self.compacted:
+            self.compacted.add(group)
+            _log.error("a partition that was compacted cannot be tiered", topic=found[0].name, group=group)
+        return None
 
     async def _work(self, group: GroupId) -> None:
         try:
-            while True:
-                async with self._turns:
-                    if (led := self._tiered(group)) is None or not (
-                        await self._evict(*led) or await self._upload(*led)
-                    ):
-                        return
-        except (ObjectStoreError, CorruptEntry) as error:
-            _log.warning("an upload failed", group=group, error=str(error))
+            while (led := self._led(group)) is not None and await self._step(*led):
+                pass
         except RaftmqError:
-            pass  # leadership was lost, or the entries were trimmed: the next run starts over
+            pass  # leadership was lost, or the entries were trimmed: the next visit starts over
         finally:
-            del self._working[group]
+            self._working.remove(group)
 
-    async def _evict(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> bool:
-        """Evict the listed segments that exceed local retention, and return whether there were any."""
-        extents, wall_ms = replica.extents, self._clock.wall_ms()
+    async def _step(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> bool:
+        """Do the next thing that is due, and return whether there was one."""
+        delay_ms = self._config.delete_delay_ms
+        if machine.manifest.can_expire(machine.log_start_offset, self._stamp(replica)[1], delay_ms):
+            await self._propose(replica, commands.ExpireSegmentsCommand(delay_ms))
+            return True
+        if not settings.tiered:
+            return False
+        if (index := self._evictable(replica, machine, settings)) is not None:
+            await self._propose(replica, commands.EvictCommand(index))
+            return True
+        if self._next_upload(replica, machine, settings) is None:
+            return False
+        async with self._uploads:
+            try:
+                segment = await self._upload(replica.id)
+            except (ObjectStoreError, CorruptEntry) as error:
+                self.failures += 1
+                _log.warning("an upload failed", group=replica.id, error=str(error))
+                # The pause keeps its slot, so that an outage costs little CPU time however many partitions wait.
+                self._backoff_turns = min(2 * self._backoff_turns or 1, BACKOFF_TURNS_MAX)
+                await asyncio.sleep(self._backoff_turns * self.interval_s)
+                return False
+        if segment is None:
+            return False
+        self._backoff_turns = 0
+        self.uploaded_bytes += segment.object_bytes
+        await self._propose(replica, commands.OffloadCommand(segment, self._bucket.cluster_id))
+        return machine.manifest.next_index > segment.first_index
+
+    def _evictable(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> LogIndex | None:
+        """Return the end of the listed segments that exceed local retention and that no follower waits for."""
+        extents, wall_ms, maintenance = replica.extents, self._clock.wall_ms(), self._partitions.replicas.maintenance
 
         def is_due(one: RemoteSegment) -> bool:
             return _exceeds(settings, wall_ms - one.last_wall_ms, extents.size_from(LogIndex(one.last_index + 1)))
 
         due = list(takewhile(is_due, islice(machine.manifest.from_index(machine.raft_start), EVICTED_MAX)))
         if not due:
-            return False
-        kept_from, _ = self._partitions.replicas.maintenance.removable(
-            replica, self._clock.tick(), self._partitions.replicas.maintenance.held_bytes_max
-        )
-        ends = [LogIndex(one.last_index + 1) for one in due if one.last_index < kept_from]
-        if ends:
-            await self._propose(replica, commands.EvictCommand(ends[-1]))
-        return bool(ends)
+            return None
+        kept_from, _ = maintenance.removable(replica, self._clock.tick(), maintenance.held_bytes_max)
+        return max((LogIndex(one.last_index + 1) for one in due if one.last_index < kept_from), default=None)
 
-    async def _upload(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> bool:
-        """Upload the next segment if one is due, and return whether the manifest lists it."""
+    def _next_upload(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> LogIndex | None:
+        """Return the index from which to read the next segment, if one is due."""
         extents, manifest, config = replica.extents, machine.manifest, self._config
-        offset, stable = max(manifest.next_offset, machine.log_start_offset), machine.last_stable_offset
+        offset = max(manifest.next_offset, machine.log_start_offset)
+        if offset >= machine.last_stable_offset:
+            return None
         oldest = next((extent for extent in extents if extent.next_offset > offset), None)
-        if oldest is None or offset >= stable:
-            return False
-        first = manifest.end(machine.raft_start)
+        if oldest is None:
+            return None
+        first = max(manifest.end(machine.raft_start), replica.row.raft_start)
         if manifest.next_offset <= machine.log_start_offset:
             first = max(first, oldest.first_index)
-        age_ms, size = extents.age_ms(oldest, self._clock.wall_ms()), extents.size_from(first)
-        if not _exceeds(settings, age_ms, size) or (size < config.segment_bytes and age_ms < config.segment_ms):
-            return False
-        last = LogIndex(min(machine.applied_index, replica.node.persisted_index))
-        if first > last:
-            return False
-        read = await self._partitions.reader.read_entries(replica.generation, first, last, config.segment_bytes)
-        entries = [entry for entry in read if entry.next_offset <= stable]
+        age_ms, size = self._clock.wall_ms() - oldest.last_wall_ms, extents.size_from(first)
+        is_worthwhile = size >= config.segment_bytes or age_ms >= config.segment_ms
+        return first if is_worthwhile and _exceeds(settings, age_ms, size) else None
+
+    async def _upload(self, group: GroupId) -> RemoteSegment | None:
+        """Store the next segment, if it is still due. Raises ObjectStoreError, CorruptEntry and RaftmqError."""
+        if (led := self._led(group)) is None or (first := self._next_upload(*led)) is None:
+            return None
+        replica, machine, _ = led
+        await self._ownership.expect_shared([voter.store for voter in replica.node.membership.voters - {replica.me}])
+        previous, entries = await self._read(replica, machine, first)
         if not entries:
-            return False
+            return None
         begin, end = entries[0].base_offset, entries[-1].next_offset
-        records, hidden_bytes = extents.hidden.between(begin, end)
-        hidden = (HiddenRange(begin, end, records, hidden_bytes),) if records else ()
-        segment, content = await self._compute(partial(_encode, entries, hidden, self._entropy(NONCE_BYTES)))
+        records, hidden_bytes = replica.extents.hidden.between(begin, end)
+        hidden = (HiddenRange(begin, end, min(records, end - begin), hidden_bytes),) if records else ()
+        segment, content = await self._compute(partial(_encode, previous, entries, hidden, self._entropy(NONCE_BYTES)))
         if not machine.may_offload(segment):
-            return False
-        await self._bucket.put(replica.id, segment, content)
-        await self._propose(replica, commands.OffloadCommand(segment))
-        return manifest.next_index > first
+            return None
+        await self._bucket.put(group, segment, content)
+        return segment
+
+    async def _read(
+        self, replica: Replica, machine: PartitionMachine, index: LogIndex
+    ) -> tuple[Anchor, list[LogEntry]]:
+        """Return the entries of the segment that begins at `index` or, if retention has overtaken the manifest, at the
+        log start. Also return what precedes them. The reads are small, so that they do not hold up consumers.
+        """
+        read = partial(self._partitions.reader.read_entries, replica.generation)
+        last, stable = LogIndex(min(machine.applied_index, replica.node.persisted_index)), machine.last_stable_offset
+        start = machine.log_start_offset if machine.manifest.next_offset <= machine.log_start_offset else None
+        previous, entries, room = replica.row.anchor, list[LogEntry](), self._config.segment_bytes
+        if not replica.row.raft_start <= index <= last:
+            return previous, entries
+        if index > replica.row.raft_start:
+            previous = _anchor(*await read(LogIndex(index - 1), LogIndex(index - 1), 1))
+        while index <= last:
+            for entry in await read(index, last, min(room, BLOCK_BYTES)):
+                if entry.next_offset > stable or (entries and entry.size > room):
+                    return previous, entries
+                if entries or start is None or entry.next_offset > start:
+                    entries.append(entry)
+                    room = max(1, room - entry.size)
+                else:
+                    previous = _anchor(entry)
+                index = LogIndex(entry.index + 1)
+        return previous, entries
+
+    def _stamp(self, replica: Replica) -> tuple[int, int]:
+        return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
     async def _propose(self, replica: Replica, command: commands.TierCommand) -> None:
         if self._partitions.replicas.led.get(replica.id) is replica and replica.can_serve():
-            stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
-            draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+            draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=self._stamp(replica))
             await self._partitions.command(replica.id, draft, COMMAND_MS)
 
 
@@ -154,12 +229,18 @@ def _exceeds(settings: TopicSettings, age_ms: int, newer_bytes: int) -> bool:
     return 0 < most_ms <= age_ms or 0 < most_bytes <= newer_bytes
 
 
-def _encode(entries: Sequence[LogEntry], hidden: tuple[HiddenRange, ...], nonce: bytes) -> tuple[RemoteSegment, bytes]:
+def _anchor(entry: LogEntry) -> Anchor:
+    return Anchor(entry.term, entry.chain, entry.next_offset, entry.log_tick, entry.wall_ms)
+
+
+def _encode(
+    previous: Anchor, entries: Sequence[LogEntry], hidden: tuple[HiddenRange, ...], nonce: bytes
+) -> tuple[RemoteSegment, bytes]:
     first, last = entries[0], entries[-1]
     content, blocks, crc = encode_append((), 0, entries, block_bytes=BLOCK_BYTES, page_bytes=1)
     size, record_bytes = sum(entry.size for entry in entries), sum(entry.size for entry in entries if entry.count)
     segment = RemoteSegment(
         first.index, last.index, first.base_offset, last.next_offset, size, record_bytes, first.wall_ms, last.wall_ms,
-        hidden, nonce, len(content), blocks, crc,
+        hidden, nonce, len(content), blocks, crc, previous.term, previous.chain, previous.log_tick, previous.wall_ms,
     )  # fmt: skip
     return segment.checked(), content

@@ -209,6 +209,26 @@ ADVICE = {
         "The node is close to limits.memory_bytes, and rejects calls to stay below it. Send less at once, or raise the "
         "limit."
     ),
+    # -- tiered storage
+    "an upload failed": (
+        "The records stay on the disks, which fill up until uploads succeed again. Fix the cause that 'error' names, "
+        "and watch the free disk space."
+    ),
+    "an object cannot be read": (
+        "Readers of its records wait and retry, and nothing is skipped. If it is missing or damaged, put it back from "
+        "the bucket's versions and remove any lifecycle rule, or delete its records from the topic."
+    ),
+    "the object store cannot be swept": (
+        "Objects that are no longer needed stay until a sweep succeeds. Check 'tiered_storage' in cluster.yml, and "
+        "that this node's keys may list, write and delete."
+    ),
+    "another cluster uses the same objects": (
+        "A cluster that was started from copies of these disks shares the bucket, or a disk was rolled back. No object "
+        "is deleted. Stop the copy for good, and then delete the objects in 'folder' to resume."
+    ),
+    "a partition that was compacted cannot be tiered": (
+        "Its records stay on the disks. Turn off 'tiered' for the topic, and copy its records to a new tiered topic."
+    ),
     # -- records and queues
     "partition is full": (
         "Records are rejected, blocked or dropped, according to the topic's overflow policy. 'behind' names the "

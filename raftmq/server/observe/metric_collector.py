@@ -18,7 +18,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.transport.server import InboundStats
 from raftmq.node.transport.transport import GrpcTransport
 from raftmq.node.wiring import NodeCore
-from raftmq.server.observe import metrics, mirror_metrics, queue_metrics
+from raftmq.server.observe import metrics, mirror_metrics, queue_metrics, tiering_metrics
 from raftmq.server.observe.health import ready
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.monotonic_counters import MonotonicCounters
@@ -54,6 +54,7 @@ def collect(observed: NodeParts) -> Readings:
         _replicas(readings, observed.node_core, observed.counters)
         queue_metrics.collect(readings, observed.node_core, observed.counters.outcomes)
         mirror_metrics.collect(readings, observed.node_core)
+        tiering_metrics.collect(readings, observed.node_core)
         _snapshots(readings, observed.node_core)
         _cluster(readings, observed.node_core)
         _groups(readings, observed.node_core)

@@ -228,6 +228,19 @@ STORAGE_LEVEL = _gauge(
 )
 TAIL_CACHE = _gauge("tail_cache_bytes", "Size of the newest log entries cached in memory.")
 
+# -- tiered storage
+TIER_LOCAL = _gauge("tier_local_bytes", "Size on disk of a tiered topic's partitions that this node leads.", "topic")
+TIER_REMOTE = _gauge("tier_remote_bytes", "Size in the object store of the partitions that this node leads.", "topic")
+TIER_UPLOADED = _counter("tier_uploaded_bytes_total", "Size of the segments that this node has uploaded.")
+TIER_READ = _counter("tier_read_bytes_total", "Size of what this node has read from the object store.")
+TIER_DELETED = _counter("tier_deleted_objects_total", "Objects that this node has deleted from the object store.")
+TIER_CACHE = _gauge("tier_cache_bytes", "Memory of the blocks that were read from the object store.")
+TIER_FAILURES = _counter("tier_failures_total", "Failed uploads and sweeps.", "operation")
+TIER_READ_FAILURES = _counter(
+    "tier_read_failures_total", "Failed reads of objects, which were unavailable, missing or damaged.", "cause"
+)
+TIER_CONFLICT = _gauge("tier_conflict", "1 if nothing is deleted because a clone of this cluster uses its objects.")
+
 # -- replicas of this node
 REPLICAS = _gauge("replicas", "Replicas on this node, by their Raft role.", "role")
 REPLICAS_SUSPECT = _gauge(

@@ -15,6 +15,7 @@ from random import Random
 
 from raftmq.client.types import Acks
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.config.models import TieredStorage
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.node.controller.metadata_log_truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
 from raftmq.node.wiring import NodeCore
@@ -22,7 +23,8 @@ from raftmq.testing.sim import queue_workload
 from raftmq.testing.sim.client_history import Partition
 from raftmq.testing.sim.compaction_workload import CompactionPlan, draw_compaction
 from raftmq.testing.sim.consumer_group_scenario import GroupPlan, draw_group
-from raftmq.testing.sim.pairs.feature_catalog import TRANSACTIONS
+from raftmq.testing.sim.pairs import tiering
+from raftmq.testing.sim.pairs.feature_catalog import TIERED, TRANSACTIONS
 from raftmq.testing.sim.pairs.feature_selection import PairPlan, draw_pairs
 from raftmq.testing.sim.queue_workload import LETTERS, QueuePlan, WorkerFault, draw_worker_faults
 from raftmq.testing.sim.retention_scenario import DepthPlan, RetentionPlan, draw_depth, draw_group_limit, draw_retention
@@ -120,8 +122,8 @@ class Plan:
     compaction: CompactionPlan | None = None
     paged_from: int = PAGE_IDS
     """The number of ids or dead letters at which a partition moves its state into pages."""
-    has_bucket: bool = False
-    """Whether the cluster has an object store for tiered topics."""
+    bucket: TieredStorage | None = None
+    """The configuration of tiered storage, for scenarios that do not get it from `pairs`."""
     metadata_log_bytes: int = LOG_BYTES_MAX
     """The size at which the metadata log is truncated."""
     metadata_held_bytes: int = HELD_BYTES_MAX
@@ -137,6 +139,9 @@ class Plan:
     @property
     def partitions(self) -> list[Partition]:
         return [Partition(topic, number) for topic, count in sorted(self.topics.items()) for number in range(count)]
+
+    def tiered_storage(self) -> TieredStorage | None:
+        return self.bucket or (tiering.CONFIG if self.pairs and TIERED in self.pairs.features else None)
 
     def tune(self, node_core: NodeCore) -> None:
         """Apply this simulation's settings to a node that is about to start."""

@@ -44,6 +44,9 @@ LATER_EVENTS: list[Event] = [
     BindingRemoved("late", FIRST),
     events.TopicDemoted(3, "another cluster", 2),
     events.TopicPromoted(3, (7,)),
+    events.TopicAltered(3, TopicSettings(cleanup_policy="compact")),
+    events.TopicAltered(3, TopicSettings(tiered=True)),
+    events.TopicAltered(3, TopicSettings()),
 ]
 """Events that follow `HISTORY`, whose rows are frozen."""
 

@@ -44,7 +44,7 @@ SCHEDULED = types_pb2.Record(key=b"k", deliver_at_ms=10**12)
 class Partition:
     """A partition with `count` equal records on disk, in batches of `batch`. It is also its leader's driver."""
 
-    id, term, mean_record_bytes = PARTITION, 3, 1
+    id, term, mean_record_bytes, evicted_below = PARTITION, 3, 1, 0
 
     def __init__(self, count, record=PLAIN, batch=None, added_from=0, **settings):
         self.queues, self.extents = Queues(), Extents()

@@ -1,57 +1,203 @@
-"""A tiered topic in a simulated cluster."""
+"""A tiered topic in a simulated cluster, whose invariants also compare the bucket with the committed log."""
 
-from collections.abc import Iterator
+import asyncio
+from contextlib import suppress
+from random import Random
 
 import pytest
 
-from raftmq.errors import InvalidArgument
-from raftmq.testing.sim.scenario_generator import Plan
-from raftmq.testing.sim.world.cluster import SimCluster
-from raftmq.testing.sim.world.object_store import StoreFaults
-
-VALUES = [b"%0200d" % number for number in range(40)]
+from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
+from tests.support.tiering import VALUES, TieredCluster, new_cluster
 
 
-@pytest.fixture
-def cluster() -> Iterator[SimCluster]:
-    plan = Plan(1, 3, 3, 50, 500)
-    plan.tail_bytes, plan.has_bucket = 0, True
-    cluster = SimCluster(plan)
-    cluster.start()
-    cluster.run(3_000_000)
-    yield cluster
-    cluster.close()
+@pytest.mark.parametrize("fault_rate", [0, 0.1])
+def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredCluster, fault_rate: float) -> None:
+    three.create()
+    three.store.faults = StoreFaults.all_at(fault_rate)
+    three.write()
+    three.until_evicted()
+    sizes = [replica.extents.record_bytes for replica in three.replicas]
+    three.restart()
+    assert [replica.extents.record_bytes for replica in three.replicas] == sizes
+    assert three.read() == VALUES
+    assert not any(core.elections.started_over for core in three.cluster.assemblies)
+    size = three.do(three.client.monitoring.topic_size("t"))
+    assert size.remote_bytes == sum(len(data) for key, data in three.store.objects.items() if key[-37:] in three.listed)
+    assert 0 < size.local_bytes < sizes[0]
 
 
-@pytest.mark.parametrize("fault_rate", [0, 0.05])
-def test_evicted_records_are_read_from_the_bucket_after_a_restart(cluster: SimCluster, fault_rate: float) -> None:
-    cluster.bucket.faults = StoreFaults.all_at(fault_rate)
-    process, client = cluster.client()
+def test_a_restart_keeps_the_size_of_a_log_whose_extents_were_merged(one: TieredCluster) -> None:
+    one.create(local_retention_bytes=40_000)
+    one.write(VALUES * 12)
+    one.until_evicted(200)
+    one.wait(2)
+    before = one.leader.extents.record_bytes
+    assert all(extent.first_index != one.leader.row.raft_start for extent in one.leader.extents), "one straddles it"
+    one.restart()
+    assert one.leader.extents.record_bytes == before
 
-    async def write() -> None:
-        await client.__aenter__()
-        await client.admin.create_topic("t", partitions=1, tiered=True, local_retention_bytes=500)
-        with pytest.raises(InvalidArgument):
-            await client.admin.alter_topic("t", tiered=False, cleanup_policy="compact")
-        async with client.producer("t") as producer:
-            for value in VALUES:
-                await producer.send(value)
-                await producer.flush()
 
-    async def read() -> list[bytes | None]:
-        async with client.consumer("t", start="earliest", until="high_watermark") as consumer:
-            return [record.value async for record in consumer]
+@pytest.mark.parametrize("faults", [StoreFaults(is_down=True), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
+def test_nothing_leaves_the_disks_while_uploads_fail(three: TieredCluster, faults: StoreFaults) -> None:
+    three.create()
+    three.store.faults, term = faults, three.leader.node.term
+    three.write()
+    three.wait(10)
+    assert three.read() == VALUES
+    assert [(replica.evicted_below, replica.node.term) for replica in three.replicas] == [(0, term)] * 3
+    three.store.faults = StoreFaults()
+    three.until_evicted()
 
-    cluster.finish(process, write())
-    cluster.run(20_000_000)
-    for node in cluster.nodes.values():
-        node.kill()
-        node.store.kill()
-        node.boot()
-    cluster.run(5_000_000)
-    for core in cluster.assemblies:
-        replica = core.replicas.groups[core.controller.image.topics["t"].partitions[0].group]
-        assert replica.row.anchor.offset > len(VALUES) // 2
-        assert replica.extents[0].first_offset == 0
-    assert cluster.finish(process, read()) == VALUES
-    assert not any(core.elections.started_over for core in cluster.assemblies)
+
+@pytest.mark.parametrize("cause", ["missing", "damaged"])
+def test_a_reader_waits_at_a_bad_object_and_skips_nothing(one: TieredCluster, cause: str) -> None:
+    one.create()
+    one.write()
+    one.until_evicted()
+    (core,), key = one.cluster.assemblies, next(key for key in one.store.objects if key.endswith(sorted(one.listed)[2]))
+    one.cluster.checker.mute()
+    intact = one.store.objects.pop(key)
+    if cause == "damaged":
+        one.store.objects[key] = intact[:500] + b"x" + intact[501:]
+    reading = one.cluster.spawn(one.process, one.reading())
+    one.wait(5)
+    assert not reading.done()
+    assert core.tiering.bucket.failures[cause]
+    one.store.objects[key] = intact
+    one.until(reading.done)
+    assert (reading.result(), core.elections.started_over) == (VALUES, 0)
+
+
+def test_a_new_replica_copies_no_history(start) -> None:
+    four = start(new_cluster(4))
+    four.create()
+    four.write(VALUES * 3)
+    four.until_evicted(len(VALUES) * 3 - 8)
+    four.wait(2)
+    holders, old = {replica.me.node for replica in four.replicas}, four.leader
+    (target,), gets = set(four.cluster.nodes) - holders, four.store.requests["get"]
+    four.do(four.client.cluster.move_replica("t", 0, old.me.node, target))
+    four.until(lambda: {replica.me.node for replica in four.replicas} == holders - {old.me.node} | {target})
+    core = four.cluster.nodes[target].core
+    new = core.replicas.group(four.group)
+    assert (new.machine.log_start_offset, new.extents.record_bytes) == (0, old.extents.record_bytes)
+    assert core.received.stats.bytes < old.extents.size / 3
+    assert four.store.requests["get"] == gets
+    four.do(four.client.cluster.transfer_leader("t", 0, target))
+    assert four.read() == VALUES * 3
+    assert core.tiering.bucket.read_bytes
+
+
+def test_uploads_and_reads_go_on_with_the_leader_down(three: TieredCluster) -> None:
+    three.create()
+    three.write()
+    three.until_evicted()
+    node = three.cluster.nodes[three.leader.me.node]
+    node.kill()
+    node.store.kill()
+    three.write()
+    three.until_evicted(2 * len(VALUES) - 8)
+    assert three.read() == VALUES * 2
+    node.boot()
+    three.until(lambda: len(three.replicas) == 3)
+    three.until_evicted(2 * len(VALUES) - 8)
+
+
+def test_several_processes_tier_a_topic_of_a_virtual_host(start) -> None:
+    several = start(new_cluster(3, processes=2), "shop:t")
+    several.do(several.client.admin.create_virtual_host("shop"))
+    several.create(partitions=2)
+    several.write(options=lambda _: {"partition": 0})
+    several.until_evicted()
+    assert several.read() == VALUES
+    assert not any(core.tiering.ownership.has_conflict for core in several.cluster.assemblies)
+
+
+def test_an_open_transaction_stays_on_the_disks_and_an_aborted_one_stays_hidden(one: TieredCluster) -> None:
+    one.create()
+
+    async def abort() -> None:
+        with suppress(ZeroDivisionError):
+            async with one.client.transaction("a") as transaction:
+                for value in VALUES:
+                    await (await transaction.send("t", value))
+                await asyncio.sleep(3)
+                assert not one.segments
+                raise ZeroDivisionError
+
+    one.do(abort())
+    one.write()
+    one.until_evicted(len(VALUES) + 10)
+    one.restart()
+    assert one.read() == VALUES
+    assert one.leader.extents.hidden.visible(0, one.leader.machine.next_offset) == len(VALUES)
+
+
+def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
+    one.create()
+    one.write()
+    one.until_evicted()
+    history = one.cluster.checker.histories.of(one.group)
+    times = [history.holding(offset).wall_ms for offset in range(len(VALUES))]
+    one.do(one.client.admin.delete_records("t", {0: 10}))
+    for wall_ms in (1, times[3], times[14], times[15] + 1, times[-1]):
+        (found,) = one.do(one.client.list_offsets("t", appended_at_ms=wall_ms))
+        assert found.offset_appended_at == max(10, sum(time < wall_ms for time in times))
+
+
+def test_uploads_begin_at_a_log_start_that_is_far_inside_an_extent(one: TieredCluster) -> None:
+    one.create(tiered=False)
+    one.write(VALUES * 12)
+    extent = one.leader.extents[1]
+    assert extent.size > 2_000
+    one.do(one.client.admin.delete_records("t", {0: extent.next_offset - 1}))
+    one.do(one.client.admin.alter_topic("t", tiered=True))
+    one.until_evicted(300)
+    assert one.read() == (VALUES * 12)[extent.next_offset - 1 :]
+
+
+def test_turning_tiering_off_stops_uploads_and_keeps_segments_readable(one: TieredCluster) -> None:
+    one.create()
+    one.write()
+    one.until_evicted()
+    one.do(one.client.admin.alter_topic("t", tiered=False))
+    one.wait(1)
+    before = one.segments
+    one.write()
+    one.wait(3)
+    assert (one.segments, one.read()) == (before, VALUES * 2)
+
+
+def test_compaction_and_tiering_exclude_each_other_for_good(one: TieredCluster) -> None:
+    admin = one.client.admin
+    with pytest.raises(InvalidArgument):
+        one.create(cleanup_policy="compact")
+    one.create()
+    one.do(admin.alter_topic("t", tiered=False))
+    one.do(admin.create_topic("table", cleanup_policy="compact"))
+    one.do(admin.alter_topic("table", cleanup_policy="delete"))
+    for topic, change in (("t", {"cleanup_policy": "compact"}), ("table", {"tiered": True})):
+        with pytest.raises(InvalidArgument) as refused:
+            one.do(admin.alter_topic(topic, **change))
+        assert refused.value.field in change
+
+
+def test_a_topic_is_not_tiered_without_a_store_that_works(one: TieredCluster, start) -> None:
+    one.store.faults = StoreFaults(denies_access=True)
+    for cluster in (one, start(new_cluster(1, None))):
+        with pytest.raises(PreconditionFailed) as refused:
+            cluster.create()
+        assert refused.value.field == "tiered"
+
+
+def test_nothing_is_uploaded_to_a_store_that_the_replicas_do_not_share(start, monkeypatch: pytest.MonkeyPatch) -> None:
+    stores = {number: SimObjectStore(Random(number)) for number in (1, 2, 3)}
+    own = property(lambda process: stores[process.number])
+    monkeypatch.setattr("raftmq.testing.sim.world.node.NodeProcess.object_store", own)
+    three = start(new_cluster(3))
+    three.create()
+    three.write()
+    three.wait(5)
+    assert any(core.tiering.uploader.failures for core in three.cluster.assemblies)
+    assert not three.listed

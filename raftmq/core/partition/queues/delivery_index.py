@@ -20,7 +20,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import NamedTuple
 
 from raftmq.core.partition.queues.offset_set import OffsetSet
@@ -130,6 +130,12 @@ class OffsetsByHash:
             return self._packed.get(number) if self._packed.count else None
         return line.lowest if isinstance(line, Line) else line
 
+    def offsets(self, number: int) -> Iterator[int]:
+        line = self._lines.get(number)
+        if isinstance(line, Line):
+            return iter(line)
+        return iter(() if (only := self.head(number)) is None else (only,))
+
     def add(self, number: int, offset: int) -> None:
         """Add `offset` to the offsets with the hash `number`, which must not include it yet."""
         line = self._lines.get(number)
@@ -223,6 +229,19 @@ class _Lanes(OffsetsByHash):
                 return lane, offset
             at = at + 1 if at < len(self._order) else 1
 
+    def upcoming(self, cursor: int) -> Iterator[tuple[int, int]]:
+        """Yield what repeated calls of `take` would return."""
+        order, at = self._order, bisect_right(self._order, cursor)
+        lanes = (order[(at + step) % len(order)] for step in range(len(order)))
+        turn: Iterable[tuple[int, Iterator[int]]] = ((lane, self.offsets(lane)) for lane in lanes)
+        while turn:
+            served = []
+            for lane, offsets in turn:
+                if (offset := next(offsets, None)) is not None:
+                    served.append((lane, offsets))
+                    yield lane, offset
+            turn = served
+
 
 class Dispatch:
     """The records of a queue group that are ready for delivery, and the order in which to deliver them."""
@@ -287,6 +306,16 @@ class Dispatch:
         if not self.is_fair and len(taken) < most:
             taken.extend(self.ready.take_lowest(most - len(taken)))
         return taken
+
+    def upcoming(self) -> Iterator[int]:
+        """Yield the ready records in the order of `take`, without removing them."""
+        cursor, seen = self.cursor, set[int]()
+        for priority in sorted(self._lanes, reverse=True):
+            for lane, offset in self._lanes[priority].upcoming(cursor):
+                cursor = lane
+                seen.add(offset)
+                yield offset
+        yield from filterfalse(seen.__contains__, self.ready.offsets(0))
 
 
 # -- times -------------------------------------------------------------------------------------------------------------

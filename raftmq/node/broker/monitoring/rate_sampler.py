@@ -248,6 +248,7 @@ class Activity:
                 topic=name,
                 records=sum(replica.machine.next_offset - replica.machine.log_start_offset for replica in led),
                 stored_bytes=sum(group.stored_bytes for group in led),
+                remote_bytes=sum(group.remote_bytes for group in led),
                 counted_partitions=len(led),
                 records_in_per_s=rates.records_in,
                 bytes_in_per_s=rates.bytes_in,

@@ -563,6 +563,7 @@ def _add_topic(row: monitoring_pb2.TopicActivity, part: monitoring_pb2.TopicActi
         "bytes_out_per_s",
         "under_replicated",
         "stored_bytes",
+        "remote_bytes",
         "counted_partitions",
     ):
         setattr(row, column, getattr(row, column) + getattr(part, column))

@@ -8,6 +8,7 @@ The queue leader is a synchronous state machine: events go in, and log entries a
     └ group_leader            one group: serves receive calls and grants leases
       ├ pending_receives      waiting receive calls, and those that a client may retry
       ├ read_ahead            enqueues new records into the group
+      ├ preloader             loads records from the object store before they are leased
       ├ expiry_sweeper        removes records that expire or overflow
       ├ single_active_worker  chooses the worker of a group with a single active worker
       ├ lease_grace           keeps the leases of AMQP consumers while the cluster is overloaded

@@ -125,6 +125,14 @@ class QueueDriver:
     def mean_record_bytes(self) -> int:
         return self.records.mean_bytes
 
+    @property
+    def evicted_below(self) -> Offset:
+        return self._replica.evicted_below
+
+    def cached_until(self, offset: Offset) -> Offset:
+        batch = self.records.known(offset)
+        return Offset(0) if batch is None else batch.next_offset
+
     def stamp(self) -> tuple[int, int]:
         return self._replica.stamp(self.tick(), self._clock.wall_ms())
 

@@ -123,8 +123,9 @@ class GroupCalls:
         return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked)
 
     async def _deliveries(self, leased: Leased, max_bytes: int) -> list[Delivery]:
-        """Read the records of a lease. If the object store takes more than a quarter of the lease, raise NotReady, so
-        that the caller releases them as undelivered before the lease can expire."""
+        """Read the records of a lease. It may have one that the ``preloader`` did not foresee. If the object store then
+        takes a quarter of the lease, raise NotReady, so that the caller releases all as undelivered before it expires.
+        """
         reading = read_deliveries(self.leader, self.driver.records, leased, max_bytes)
         offloaded = self.driver.machine.manifest.next_offset
         if not offloaded or min(leased.granted.offsets, default=offloaded) >= offloaded:

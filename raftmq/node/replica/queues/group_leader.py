@@ -49,6 +49,7 @@ from raftmq.node.replica.queues.pending_receives import (
     ReceiveRetries,
     Respond,
 )
+from raftmq.node.replica.queues.preloader import Preloader
 from raftmq.node.replica.queues.read_ahead import Lookahead
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 from raftmq.node.replica.queues.settings import acks_are_awaited, age_of, settings_of
@@ -88,9 +89,10 @@ class GroupLeader:
         """Number of records that the grants in flight may take."""
         self.lookahead = Lookahead(self)
         self.sweeper = Sweeper(self, self.lookahead)
+        self._preloader = Preloader(self)
         self._line: WorkerLine | None = None
         self._is_held = False
-        """Whether the first call that could be served is waiting for an enqueue or a sweep."""
+        """Whether the first call that could be served is waiting for an enqueue, a sweep or the object store."""
         self._told = (0, 0)
         """How many records had been parked, and the version of the settings, when dead letters were last reported."""
         self._is_configuring = False
@@ -306,6 +308,11 @@ class GroupLeader:
             fitting = max(1, pending.request.bytes // self.partition.mean_record_bytes)
             run_max = self._run_max(pending) or 1
             count = min(pending.request.messages, fitting, share(pending.request) * run_max, GRANT_MAX)
+            if self.partition.evicted_below:
+                count = self._preloader.allowed(state, self._granting, count, self.lookahead.arriving)
+                if not count:
+                    self._is_held = True
+                    return
             left -= -(-count // run_max)
             self.sweeper.before_grant(state, pending)
             self._grant(pending, count)

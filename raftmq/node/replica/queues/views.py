@@ -33,6 +33,13 @@ class PartitionView(Protocol):
     @property
     def mean_record_bytes(self) -> int: ...
 
+    @property
+    def evicted_below(self) -> Offset:
+        """The offset below which the log's records are only in the object store."""
+
+    def cached_until(self, offset: Offset) -> Offset:
+        """Return the end of the batch that contains `offset` if it is in memory, and otherwise 0."""
+
     def tick(self) -> Tick: ...
 
     def stamp(self) -> tuple[int, int]:

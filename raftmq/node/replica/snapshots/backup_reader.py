@@ -4,19 +4,33 @@ These are the same parts as in a snapshot for another replica (``capture.py``), 
 partitions is captured almost at once, and their logs, which never change, are read slowly afterwards. Neither replicas
 that need a snapshot nor producers wait behind backups: logs are read off the event loop, at no more than `bytes_per_s`
 in total.
+
+A tiered partition is served as if its disk still had all readable records, so a backup does not depend on its bucket.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager
+from dataclasses import replace
+from itertools import islice
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, NotReady, Overloaded, PreconditionFailed
-from raftmq.node.io_interfaces import ReplicaRow, SnapshotEntries, SnapshotPart, SnapshotSegment, StorageError
+from raftmq.node.io_interfaces import (
+    Anchor,
+    ReplicaRow,
+    SnapshotEntries,
+    SnapshotHead,
+    SnapshotPart,
+    SnapshotSegment,
+    StorageError,
+)
 from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.partition_reader import RemoteLog, no_remote_log
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of, state_parts
@@ -41,7 +55,14 @@ class LogPart:
 class LogCopies:
     """Serves the state and log reads of backup clients."""
 
-    def __init__(self, replicas: ReplicaManager, reader: LogReader, bytes_per_s: int) -> None:
+    def __init__(
+        self,
+        replicas: ReplicaManager,
+        reader: LogReader,
+        bytes_per_s: int,
+        remote: Callable[[], RemoteLog] = no_remote_log,
+    ) -> None:
+        self._remote = remote
         self._replicas = replicas
         self._reader = reader
         self._bytes_per_s = bytes_per_s
@@ -61,7 +82,7 @@ class LogCopies:
         with self._states.taken():
             replica, cut = await self._cut(group_id, at_least)
             with replica.compaction_state.held():
-                yield cut.head
+                yield _with_evicted(replica, cut.head)
                 async with aclosing(state_parts(self._replicas, self._reader, replica, cut, PART_BYTES)) as state:
                     async for part in state:
                         yield part
@@ -102,20 +123,34 @@ class LogCopies:
                     raise NotReady(
                         f"this replica has not yet persisted and applied entry {last} of Raft group {group_id}"
                     )
-                _expect_local(replica)
                 expect_metadata_entry(replica.row, first)
                 if first < replica.row.raft_start:
-                    return LogPart(SnapshotEntries(()), replica.row.raft_start)
+                    return await self._evicted(replica, first, last, max_bytes)
                 try:
                     entries = await self._reader.read_entries(replica.generation, first, last, max_bytes)
                 except DataLoss as loss:
                     self._judge(replica, first, loss, is_last)
                 else:
                     await self._throttle(sum(entry.size for entry in entries))
-                    return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
+                    start = replica.row.raft_start if replica.manifest is None else min(first, replica.row.raft_start)
+                    return LogPart(SnapshotEntries(tuple(entries)), start)
         raise NotReady(
             f"the log of Raft group {group_id} was truncated or replaced by a snapshot during the backup read"
         )
+
+    async def _evicted(self, replica: Replica, first: LogIndex, last: LogIndex, max_bytes: int) -> LogPart:
+        """Read entries that have left the disk from the object store, or return none if it does not have them."""
+        segments = [] if replica.manifest is None else list(islice(replica.manifest.from_index(first), 2))
+        if not segments or segments[0].first_index > first:
+            return LogPart(SnapshotEntries(()), replica.row.raft_start)
+        entries, size = list[LogEntry](), 0
+        for entry in await self._remote().entries(replica.id, segments, first):
+            if entry.index > last or (entries and size + entry.size > max_bytes):
+                break
+            entries.append(entry)
+            size += entry.size
+        await self._throttle(size)
+        return LogPart(SnapshotEntries(tuple(entries)), segments[0].first_index)
 
     async def _throttle(self, size: int) -> None:
         """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
@@ -130,7 +165,6 @@ class LogCopies:
                 cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
             except StorageError as error:
                 raise DataLoss(f"the log of Raft group {group_id} cannot be read on this node") from error
-            _expect_local(replica)
             if cut is not None:
                 return replica, cut
             await asyncio.sleep(CUT_PAUSE_S)
@@ -179,10 +213,17 @@ def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
         )
 
 
-def _expect_local(replica: Replica) -> None:
-    """Raise PreconditionFailed for a partition that has used the object store, which backups do not read."""
-    if replica.manifest is not None:
-        raise PreconditionFailed(f"Raft group {replica.id} is tiered, and backups do not support offloaded records")
+def _with_evicted(replica: Replica, head: SnapshotHead) -> SnapshotHead:
+    """Return the head of a snapshot that was just captured, with a log that begins at the first readable record."""
+    log_start = replica.machine.log_start_offset
+    if replica.manifest is None or log_start >= head.anchor.offset:
+        return head
+    first = replica.manifest.holding(log_start)
+    assert first is not None, "every readable record is on the disk or in the manifest"
+    anchor = Anchor(
+        first.previous_term, first.previous_chain, first.first_offset, first.previous_log_tick, first.previous_wall_ms
+    )
+    return replace(head, raft_start=first.first_index, first_index=first.first_index, anchor=anchor)
 
 
 def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:

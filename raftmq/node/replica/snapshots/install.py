@@ -230,16 +230,17 @@ class IncomingSnapshot:
         self.is_whole = True
 
     def _covers_log_start(self) -> bool:
-        """Return whether the snapshot's log and compacted segment hold every record from its state machine's log start
-        offset on.
+        """Return whether the snapshot's log, compacted segment and remote segments hold every record from its state
+        machine's log start offset on.
 
         This needs checking because the state may come from a replica that is behind the one that sent the compacted
         segment.
         """
         machine, segment = self.machine, self.segment
         if segment is None:
-            offloaded = machine.manifest.next_offset if isinstance(machine, PartitionMachine) else 0
-            return max(machine.log_start_offset, offloaded) >= self._anchor.offset
+            if isinstance(machine, PartitionMachine):
+                return machine.manifest.covers(machine.log_start_offset, self._anchor.offset)
+            return machine.log_start_offset >= self._anchor.offset
         target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
         return (
             target is not None

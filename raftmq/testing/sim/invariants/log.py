@@ -13,6 +13,7 @@ from raftmq.core.records.mirrored_batch import fits_entry
 from raftmq.errors import OverflowDropped
 from raftmq.testing.sim.client_history import Operation, OutOfRange, Partition, Send
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
+from raftmq.testing.sim.invariants.tiering import EvictedRecords
 from raftmq.testing.sim.retention_scenario import DepthPlan, Histories, History, too_deep
 from raftmq.testing.sim.world.node import SimNode
 from raftmq.v1 import types_pb2
@@ -132,6 +133,8 @@ class LogStart(Invariant):
     one with a size limit keeps that many bytes. Any other removal must have been requested by an operator. A read below
     the start returns both bounds and never other records.
 
+    A readable entry may leave a disk only if the bucket has it, in an object that the committed manifest names.
+
     Exceptions: a snapshot may bring back entries that were removed from a disk, but not for readers. When a full
     partition drops its oldest records, or queue groups remove acknowledged ones, ``WithinDepth`` and
     ``queues.NoVanish`` check the removal instead.
@@ -141,6 +144,7 @@ class LogStart(Invariant):
 
     def __init__(self, histories: Histories) -> None:
         self._histories = histories
+        self._evicted = EvictedRecords(histories)
         self._newest: dict[GroupId, Offset] = {}
         self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
         """The index up to which retention entries were checked, and the highest log start that they request."""
@@ -156,8 +160,10 @@ class LogStart(Invariant):
         if log_start > self._newest.get(sight.group_id, 0):
             self._newest[sight.group_id] = log_start
             self._judge(sight, log_start)
-        offloaded = 0 if replica.manifest is None else replica.manifest.next_offset
-        if not (replica.row.anchor.offset <= max(machine.whole_from, offloaded) and log_start <= machine.next_offset):
+        has_evicted = replica.row.anchor.offset > machine.whole_from
+        if has_evicted and replica.manifest is not None:
+            self._expect_in_bucket(sight)
+        if (has_evicted and replica.manifest is None) or log_start > machine.next_offset:
             self.violated(
                 f"{sight}: inconsistent offsets: entries start at {replica.row.anchor.offset}, compaction ends at "
                 f"{machine.whole_from}, the log start is {log_start}, and the end is {machine.next_offset}"
@@ -166,6 +172,16 @@ class LogStart(Invariant):
             self.violated(
                 f"{sight}: the log begins at index {sight.start}, but the applied index is only {machine.applied_index}"
             )
+
+    def surveyed(self, sight: ReplicaObservation) -> None:
+        if sight.group.manifest is not None:
+            self._expect_in_bucket(sight)
+
+    def _expect_in_bucket(self, sight: ReplicaObservation) -> None:
+        """Check that the bucket has every readable record that has left the replica's disk."""
+        exists = sight.group_id in self._histories.metadata().groups
+        if exists and (problem := self._evicted.problem(sight, self._newest.get(sight.group_id, Offset(0)))):
+            self.violated(f"{sight}: {problem}")
 
     def ended(self, operation: Operation) -> None:
         if isinstance(operation, OutOfRange):

@@ -14,5 +14,6 @@ A run of this workload is called a *pair run*, because its seed draws at least o
 ``mirror``             mirrors the topic, promotes the copy, and checks the property P9
 ``runner``             the phases of a run, in the original cluster and in a restored one
 ``continuous_backup``  takes restore points in a faulty object store, and downloads one
+``tiering``            the configuration and the faults of a tiered topic's object store
 ``restore``            builds a simulated cluster from a backup
 """

@@ -45,6 +45,7 @@ class TopicLogs:
     """When retention last deleted records from each partition, by its log's clock; 0 if it never did."""
     partition_bytes: list[int] = field(default_factory=list)
     compactions: int = 0
+    evictions: int = 0
     moves: int = 0
 
     @property
@@ -73,6 +74,7 @@ def topic_logs(histories: Histories, name: str = TOPIC) -> list[TopicLogs]:
             logs.trimmed_ms.append(max((entry.wall_ms for entry in entries if _is_trim(entry)), default=0))
             logs.partition_bytes.append(sum(entry.stored_bytes for entry in entries))
             logs.compactions += sum(map(_is_compaction, entries))
+            logs.evictions += sum(map(_is_eviction, entries))
     return list(found.values())
 
 
@@ -98,6 +100,11 @@ def _entries(histories: Histories, group: GroupId) -> list[LogEntry]:
 def _is_trim(entry: LogEntry) -> bool:
     is_command = entry.kind is EntryKind.COMMAND
     return is_command and isinstance(commands.decode(entry.inline, entry.version), commands.TrimCommand)
+
+
+def _is_eviction(entry: LogEntry) -> bool:
+    is_of_tiering = entry.kind is EntryKind.COMMAND and entry.version == commands.TIER_VERSION
+    return is_of_tiering and isinstance(commands.decode(entry.inline, entry.version), commands.EvictCommand)
 
 
 def _is_compaction(entry: LogEntry) -> bool:

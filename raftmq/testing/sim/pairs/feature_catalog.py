@@ -80,6 +80,7 @@ BACKUP = Feature("backup and restore", ("records restored",))
 CONTINUOUS_BACKUP = Feature("continuous backup", ("records restored from a bucket", "incremental restore points"))
 POLICIES = Feature("policies", ("partitions that follow a policy",), needs_one_of=QUEUE_GROUPS)
 MIRROR = Feature("mirror", ("records mirrored",))
+TIERED = Feature("tiered storage", ("evictions committed",), {"tiered": True, "local_retention_bytes": 100})
 
 FEATURES = (
     COMPACT,
@@ -98,13 +99,14 @@ FEATURES = (
     BACKUP,
     POLICIES,
     MIRROR,
+    TIERED,
     CONTINUOUS_BACKUP,
 )
 
 Pair = tuple[Feature, Feature]
 """Two features, in the order of `FEATURES`."""
 
-REJECTED: tuple[Pair, ...] = ((COMPACT, DROP_OLDEST),)
+REJECTED: tuple[Pair, ...] = ((COMPACT, DROP_OLDEST), (COMPACT, TIERED), (COMPACT_DELETE, TIERED))
 """The pairs that raftmq rejects. Seeds still ask for the settings of the second feature on a topic that has the
 first. If the cluster accepts them, the run uses both features and is judged as usual."""
 

@@ -50,6 +50,8 @@ class PairPlan:
         node_core.replicas.maintenance.compactor.little_ms = 300
         node_core.controller.internal_partitions = 1
         node_core._expiry.INTERVAL_S = 0.5
+        if node_core.tiering is not None:
+            node_core.tiering.uploader.interval_s = 0.03
 
 
 def draw_pairs(rng: Random, plan: Plan) -> PairPlan | None:

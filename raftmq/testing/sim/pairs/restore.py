@@ -27,7 +27,9 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int) -> SimCl
     plan = Plan(old.seed, nodes, min(nodes, old.replication_factor), old.heartbeat_ms, old.election_ms)
     plan.conditions, plan.pairs = NetworkConditions(latency=(100, 1_500)), old.pairs
     plan.front_ends = old.front_ends
+    plan.bucket = old.bucket
     cluster = SimCluster(plan)
+    cluster.bucket = original.bucket
     cluster.checker.mute()
     cluster.run(original.agenda.now)
     backup = open_backup(directory)

@@ -21,7 +21,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import QueueFull
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.pairs import feature_catalog, policies
+from raftmq.testing.sim.pairs import feature_catalog, policies, tiering
 from raftmq.testing.sim.pairs.admin_operations import Operator
 from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs, topic_logs
@@ -73,6 +73,9 @@ class PairRun:
     def start(self) -> None:
         """Start the clients, and schedule the operations for random times during the faults."""
         self._start_clients()
+        if feature_catalog.TIERED in self._context.features:
+            cluster, plan = self._cluster, self._cluster.plan
+            tiering.schedule_faults(cluster.bucket, cluster.agenda, Random(f"store faults {plan.seed}"), plan.safety)
         for feature, operation in self._operator.operations.items():
             if feature in self._context.features:
                 self._operating.append(self._spawn(feature.name, partial(self._operate, operation)))
@@ -289,6 +292,7 @@ class PairRun:
                 counts["records dropped for newer ones"] += dropped.total()
         for one in logs:
             counts["compactions committed"] += one.compactions
+            counts["evictions committed"] += one.evictions
             counts["replicas of the topic moved"] += one.moves
             limit = one.topic.settings.retention_bytes
             counts["partitions above their retention size"] += sum(0 < limit < size for size in one.partition_bytes)

@@ -349,7 +349,7 @@ def _config(plan: Plan, count: int) -> ClusterConfig:
         {
             "cluster": "sim",
             "nodes": nodes,
-            "tiered_storage": {"url": "s3://sim", "segment_bytes": 1_000} if plan.has_bucket else None,
+            "tiered_storage": plan.tiered_storage(),
             "defaults": {"replication_factor": min(3, plan.nodes)},
             "timeouts": {
                 "heartbeat_interval_ms": plan.heartbeat_ms,

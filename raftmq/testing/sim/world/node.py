@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftmq.common import grpc_status
 from raftmq.common.auth.principals import ANONYMOUS
@@ -38,6 +38,7 @@ from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import FrontEnd
 from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver
 from raftmq.testing.sim.world.network import Stream
+from raftmq.testing.sim.world.object_store import SimObjectStore
 from raftmq.testing.sim.world.peer_connections import Links
 from raftmq.testing.sim.world.process import Process, SimClock
 from raftmq.testing.sim.world.segment_mover import SimMover
@@ -324,6 +325,10 @@ class NodeProcess(Process):
         self._seed = known_formation(node.store, node.config.cluster.cluster)
 
     @property
+    def object_store(self) -> SimObjectStore:
+        return self._cluster.bucket
+
+    @property
     def core(self) -> ObservedCore:
         """The broker core (``NodeCore``) of this process, which must belong to a cluster."""
         assert self.node_core is not None, f"{self.name} is in no cluster"
@@ -366,7 +371,7 @@ class NodeProcess(Process):
             clock=self.clock,
             rng=Random(self.rng.getrandbits(64)),
             entropy=self._secrets.randbytes,
-            object_store=self._cluster.bucket,
+            object_store=self.object_store,
             compute=_compute_at_once,
         )
         node_core.touched = set(node_core.replicas.groups)
@@ -506,7 +511,8 @@ CLIENT_PORT = 10_000
 FRONT_END_PORTS = {"kafka_port": 11_000, "amqp_port": 12_000, "sqs_port": 13_000}
 """Node n listens at these ports plus n, if the plan has front ends."""
 CONNECTIONS_MAX = 1_000
+T = TypeVar("T")
 
 
-async def _compute_at_once(work: Callable[[], object]) -> object:
+async def _compute_at_once(work: Callable[[], T]) -> T:
     return work()

@@ -45,6 +45,9 @@ export function TopicPage() {
     activity?.declaredName && `AMQP queue ${activity.declaredName}`,
     activity?.countedPartitions === known.partitions.length &&
       `${count(activity.records, "record")} · ${size(activity.storedBytes)}`,
+    activity?.countedPartitions === known.partitions.length &&
+      (known.tiered || activity.remoteBytes > 0) &&
+      `${size(activity.remoteBytes)} in the object store`,
     `${count(known.partitions.length, "partition")} · replication factor ${known.replicationFactor}`,
     retentionOf(known),
     known.mirrorSource && "read-only mirror",

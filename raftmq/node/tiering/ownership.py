@@ -1,0 +1,72 @@
+"""Checks who else uses the cluster's folder in the bucket.
+
+A restored cluster and a standby have ids of their own. But a cluster that was started from copies of another's disks
+has the same id, and each would delete objects that the other needs.
+
+So every process stores a *claim* with the id of its disk, its boot count and a random number. A claim for the same disk
+that is not from an earlier boot proves that the disk runs twice. Of two such processes, the one with the lower boot
+count finds the other's claim, and both do if the counts are equal. The finder stores a conflict marker, which stops all
+deletion in both clusters. A new claim permits deletion only after the others have had time to see it.
+
+Claims also show that other replicas reach the same bucket. A directory that each host has for itself would otherwise
+hold the only copy of the evicted records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+import structlog
+
+from raftmq.node.object_store.interface import ObjectStore, StoreMisconfigured
+from raftmq.node.tiering import layout
+from raftmq.node.tiering.layout import Claim
+
+_log = structlog.get_logger(__name__)
+
+
+class Ownership:
+    """`grace_s` must exceed the time between two checks of any process. All methods raise ObjectStoreError."""
+
+    def __init__(self, store: ObjectStore, cluster_id: str, claim: Claim, grace_s: float) -> None:
+        self._store, self._cluster_id, self._claim, self._grace_s = store, cluster_id, claim, grace_s
+        self._claimed_at: float | None = None
+        self._disks: set[int] = set()
+        """The disks whose claims were ever seen."""
+        self.has_conflict = False
+
+    async def check(self) -> bool:
+        """Store this process's claim if it is missing, and return whether objects may be deleted now."""
+        store, mine, now = self._store, self._claim, asyncio.get_running_loop().time
+        keys, claims = await self._list()
+        if mine not in claims or self._claimed_at is None:
+            self._claimed_at = None
+            await store.put(layout.claim_key(self._cluster_id, mine), b"")
+            self._claimed_at = now()
+        others = [claim for claim in claims if claim.store_id == mine.store_id and claim != mine]
+        conflict = layout.conflict_key(self._cluster_id)
+        self.has_conflict = conflict in keys or any(claim.boot_count >= mine.boot_count for claim in others)
+        if self.has_conflict:
+            _log.error("another cluster uses the same objects", folder=layout.owners_folder(self._cluster_id))
+            if conflict not in keys:
+                await store.put(conflict, b"")
+            return False
+        for claim in others:
+            await store.delete(layout.claim_key(self._cluster_id, claim))
+        return now() >= self._claimed_at + self._grace_s
+
+    async def expect_shared(self, disks: Collection[int]) -> None:
+        """Raise StoreMisconfigured unless one of a partition's other `disks`, if it has any, has used this bucket."""
+        if disks and self._disks.isdisjoint(disks):
+            await self._list()
+            if self._disks.isdisjoint(disks):
+                raise StoreMisconfigured(
+                    f"no other replica has reached {self._store.url} yet: all nodes need the same bucket or directory"
+                )
+
+    async def _list(self) -> tuple[list[str], list[Claim]]:
+        keys = [info.key for info in await self._store.list(layout.owners_folder(self._cluster_id))]
+        claims = layout.claims_in(keys)
+        self._disks.update(claim.store_id for claim in claims)
+        return keys, claims

@@ -1,0 +1,52 @@
+"""The tiered storage of one process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftmq.config.models import TieredStorage
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.partition.manifest import NONCE_BYTES
+from raftmq.node.io_interfaces import Clock, StoreIdentity
+from raftmq.node.object_store.interface import ObjectStore
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.tiering.bucket import Bucket, Compute
+from raftmq.node.tiering.layout import Claim
+from raftmq.node.tiering.ownership import Ownership
+from raftmq.node.tiering.sweeper import Sweeper
+from raftmq.node.tiering.uploader import Uploader
+
+GRACE_SWEEPS = 2
+"""The number of sweep intervals for which a process deletes nothing after it has started."""
+
+
+class Tiering:
+    def __init__(
+        self,
+        config: TieredStorage,
+        store: ObjectStore,
+        cluster_id: str,
+        disk: StoreIdentity,
+        partitions: LocalPartitions,
+        image: Callable[[], MetadataImage],
+        clock: Clock,
+        compute: Compute,
+        entropy: Callable[[int], bytes],
+    ) -> None:
+        claim = Claim(disk.store_id, disk.boot_count, entropy(NONCE_BYTES).hex())
+        self.ownership = Ownership(store, cluster_id, claim, GRACE_SWEEPS * config.sweep_interval_ms / 1000)
+        self.bucket = partitions.remote = Bucket(
+            store, cluster_id, compute, config.cache_bytes, config.read_bytes_per_s
+        )
+        self.uploader = Uploader(config, self.bucket, self.ownership, partitions, image, clock, compute, entropy)
+        self.sweeper = Sweeper(config, store, cluster_id, self.ownership, partitions.replicas, image, clock, compute)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self.uploader.run())
+                tasks.create_task(self.sweeper.run())
+        finally:
+            self.bucket.close()

@@ -1,0 +1,112 @@
+"""Deletes the objects of expired segments, failed uploads and deleted topics.
+
+The listing only proposes objects, so it may be out of date. Each deletion rests on a fact that no later log entry can
+undo, so even a deposed leader may sweep: the manifest has passed the object without listing it, or the metadata has
+passed the group's id without listing the group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import structlog
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId
+from raftmq.config.models import TieredStorage
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.tiering import layout
+from raftmq.node.tiering.bucket import Compute
+from raftmq.node.tiering.layout import Folder
+from raftmq.node.tiering.ownership import Ownership
+
+_log = structlog.get_logger(__name__)
+
+RETRY_S = 10.0
+STEP = 256
+"""The number of objects that are compared with a manifest before other tasks get a turn."""
+
+
+class Sweeper:
+    def __init__(
+        self,
+        config: TieredStorage,
+        store: ObjectStore,
+        cluster_id: str,
+        ownership: Ownership,
+        replicas: ReplicaManager,
+        image: Callable[[], MetadataImage],
+        clock: Clock,
+        compute: Compute,
+    ) -> None:
+        self._config, self._store, self._cluster_id, self._ownership = config, store, cluster_id, ownership
+        self._replicas, self._image, self._clock, self._compute = replicas, image, clock, compute
+        self._may_delete = False
+        self.deleted = self.failures = 0
+
+    async def run(self) -> None:
+        """Run until cancelled. Ownership is checked apart from the sweeps, so that a long one does not delay that."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._repeat(self._check))
+            tasks.create_task(self._repeat(self._sweep))
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            pause_s = self._config.sweep_interval_ms / 1000
+            try:
+                await work()
+            except ObjectStoreError as error:
+                self.failures += 1
+                _log.warning("the object store cannot be swept", error=str(error))
+                pause_s = min(pause_s, RETRY_S)
+            await asyncio.sleep(pause_s)
+
+    async def _check(self) -> None:
+        try:
+            self._may_delete = await self._ownership.check()
+        except ObjectStoreError:
+            self._may_delete = False
+            raise
+
+    async def _sweep(self) -> None:
+        if not (self._may_delete and self._replicas.led):
+            return
+        listed = await self._store.list(self._cluster_id)
+        folders = await self._compute(partial(layout.folders_in, (one.key for one in listed)))
+        for group, folder in sorted(folders.items()):
+            image = self._image()
+            if group in image.groups or group >= image.next_group_id:
+                await self._sweep_partition(group, folder)
+            elif CONTROLLER_GROUP in self._replicas.led:
+                await self._sweep_deleted(group, folder)
+
+    async def _sweep_partition(self, group: GroupId, folder: Folder) -> None:
+        for number, (first_index, name) in enumerate(folder.segments):
+            if number % STEP == 0:
+                await asyncio.sleep(0)
+            replica = self._replicas.led.get(group)
+            if replica is None or not replica.can_serve() or not isinstance(replica.machine, PartitionMachine):
+                return
+            if replica.machine.manifest.is_garbage(first_index, name, replica.machine.raft_start):
+                await self._delete(layout.segment_key(self._cluster_id, group, name))
+
+    async def _sweep_deleted(self, group: GroupId, folder: Folder) -> None:
+        """The tombstone keeps the start of the delay across restarts and changes of the controller."""
+        wall_ms = self._clock.wall_ms()
+        if not folder.deleted_ms:
+            await self._store.put(layout.tombstone_key(self._cluster_id, group, wall_ms), b"")
+        elif wall_ms >= max(folder.deleted_ms) + self._config.delete_delay_ms:
+            for _, name in folder.segments:
+                await self._delete(layout.segment_key(self._cluster_id, group, name))
+            for deleted_ms in folder.deleted_ms:
+                await self._delete(layout.tombstone_key(self._cluster_id, group, deleted_ms))
+
+    async def _delete(self, key: str) -> None:
+        if self._may_delete:
+            await self._store.delete(key)
+            self.deleted += 1

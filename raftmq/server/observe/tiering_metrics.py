@@ -1,0 +1,27 @@
+"""Collects the metrics of tiered storage. They are absent unless the node has an object store."""
+
+from __future__ import annotations
+
+from raftmq.node.wiring import NodeCore
+from raftmq.server.observe import metrics
+from raftmq.server.observe.metrics import Readings
+
+
+def collect(readings: Readings, node_core: NodeCore) -> None:
+    tiering, led = node_core.tiering, node_core.replicas.led
+    if tiering is None:
+        return
+    for topic in node_core.controller.image.topics.values():
+        is_tiered = topic.settings.tiered or topic.was_tiered
+        if is_tiered and (replicas := [led[one.group] for one in topic.partitions if one.group in led]):
+            readings.put(metrics.TIER_LOCAL, sum(replica.stored_bytes for replica in replicas), topic.name)
+            readings.put(metrics.TIER_REMOTE, sum(replica.remote_bytes for replica in replicas), topic.name)
+    readings.put(metrics.TIER_UPLOADED, tiering.uploader.uploaded_bytes)
+    readings.put(metrics.TIER_READ, tiering.bucket.read_bytes)
+    readings.put(metrics.TIER_DELETED, tiering.sweeper.deleted)
+    readings.put(metrics.TIER_CACHE, tiering.bucket.cached_bytes)
+    readings.put(metrics.TIER_FAILURES, tiering.uploader.failures, "upload")
+    readings.put(metrics.TIER_FAILURES, tiering.sweeper.failures, "sweep")
+    for cause in ("unavailable", "missing", "damaged"):
+        readings.put(metrics.TIER_READ_FAILURES, tiering.bucket.failures[cause], cause)
+    readings.put(metrics.TIER_CONFLICT, tiering.ownership.has_conflict)

@@ -1,0 +1,81 @@
+"""Compares the objects in the bucket with the committed logs, for the invariant on the log start."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import GroupId, LogIndex, Offset
+from raftmq.core.partition import commands
+from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.core.records.log_entry import CorruptEntry, decode
+from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
+from raftmq.node.tiering import layout
+from raftmq.testing.sim.invariants.base import ReplicaObservation
+from raftmq.testing.sim.retention_scenario import Histories, History
+
+
+class EvictedRecords:
+    def __init__(self, histories: Histories) -> None:
+        self._histories = histories
+        self._verified: dict[str, tuple[RemoteSegment, bytes]] = {}
+        self._passed: dict[tuple[int, GroupId], tuple[object, ...]] = {}
+        """What the last successful check of each replica depended on."""
+
+    def problem(self, sight: ReplicaObservation, newest_start: Offset) -> str:
+        """Describe a record that the replica has evicted and cannot read back, or return an empty string.
+
+        The replica's manifest must name an object for each record from its log start on. From `newest_start` on, which
+        is the highest log start of any replica, the object must exist and hold the committed entries.
+        """
+        replica, objects = sight.group, sight.process.object_store.objects
+        manifest, offset, end = replica.manifest, sight.log_start, replica.row.anchor.offset
+        assert manifest is not None
+        inputs = (
+            replica,
+            offset,
+            end,
+            len(manifest),
+            manifest.next_index,
+            sight.process.object_store.requests["delete"],
+            len(objects),
+        )
+        if self._passed.get(place := (sight.process.number, sight.group_id)) == inputs:
+            return ""
+        for segment in manifest.after_offset(offset):
+            if offset >= end or segment.first_offset > offset:
+                break
+            key = layout.segment_key(sight.process.core.controller.cluster_id, sight.group_id, segment.name)
+            if segment.next_offset > newest_start and self._verified.get(key) != (segment, objects.get(key)):
+                if key not in objects:
+                    return f"offset {offset} was evicted, but the bucket has no object {key}"
+                if problem := _difference(self._histories.of(sight.group_id), segment, objects[key]):
+                    return f"offset {offset} was evicted, but {key} {problem}"
+                self._verified[key] = segment, objects[key]
+            offset = segment.next_offset
+        if offset < end:
+            return f"offset {offset} was evicted, but the manifest has no segment for it"
+        self._passed[place] = inputs
+        return ""
+
+
+def _difference(history: History, segment: RemoteSegment, content: bytes) -> str:
+    later = (history.entry(LogIndex(index)) for index in range(segment.last_index + 1, len(history.chains)))
+    proposed = (
+        commands.decode(one.inline, one.version)
+        for one in later
+        if not one.count and one.version == commands.TIER_VERSION
+    )
+    if not any(isinstance(one, commands.OffloadCommand) and one.segment == segment for one in proposed):
+        return "is not named by a committed entry"
+    try:
+        stored = [
+            decode(one.row, content[one.payload_at : one.payload_at + one.payload_bytes])
+            for block in decode_index(content[-index_bytes(segment.blocks) :], segment.index_crc)
+            for one in split_rows(block, content[block.position : block.position + block.rows_bytes], 0)
+        ]
+    except CorruptEntry as error:
+        return f"is damaged: {error}"
+    committed = [history.entry(LogIndex(index)) for index in range(segment.first_index, segment.last_index + 1)]
+    if [(one.row, one.payload) for one in stored] != [(one.row, one.payload) for one in committed]:
+        return "differs from the committed entries"
+    if (stored[0].base_offset, stored[-1].next_offset) != (segment.first_offset, segment.next_offset):
+        return "has other offsets than its row in the manifest"
+    return ""

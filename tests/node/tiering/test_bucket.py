@@ -1,0 +1,68 @@
+"""The cache and the read-ahead of cold reads."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import GroupId, LogIndex, Offset, Term
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.log_entry import seal
+from raftmq.node.io_interfaces import Anchor
+from raftmq.node.tiering import uploader
+from raftmq.node.tiering.bucket import AHEAD, Bucket
+from raftmq.testing.sim.world.object_store import SimObjectStore
+
+GROUP, BLOCKS, BLOCK_BYTES = GroupId(1), 16, 10_000
+
+
+async def at_once(work):
+    return work()
+
+
+async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
+    """Return a bucket with two segments, in which each block is one record."""
+    patch.setattr(uploader, "BLOCK_BYTES", 1)
+    store = SimObjectStore(Random(0))
+    bucket, segments = Bucket(store, "c", at_once, cache_bytes), []
+    for first in (0, BLOCKS):
+        entries = [
+            seal(
+                previous_chain=Anchor().chain, index=LogIndex(at + 1), term=Term(1), kind=EntryKind.DATA, version=1,
+                base_offset=Offset(at), count=1, log_tick=0, wall_ms=0, inline=b"", payload=bytes([at]) * BLOCK_BYTES,
+            )
+            for at in range(first, first + BLOCKS)
+        ]  # fmt: skip
+        segment, content = uploader._encode(Anchor(), entries, (), bytes(8))
+        await bucket.put(GROUP, segment, content)
+        segments.append(segment)
+    store.requests.clear()
+
+    async def read(offset: int, max_bytes: int) -> None:
+        (batch,) = await bucket.batches(GROUP, segments[offset // BLOCKS :], Offset(offset), Offset(99), max_bytes)
+        assert batch.payload == bytes([offset]) * BLOCK_BYTES
+        await asyncio.gather(*bucket._loads.values())
+
+    return store, bucket, read
+
+
+async def test_a_sequential_reader_finds_its_blocks_loaded_and_gets_each_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, bucket, read = await filled(30 * BLOCK_BYTES, monkeypatch)
+    for offset in range(2 * BLOCKS):
+        await read(offset, 1_000)
+        indexes = 1 + (offset >= BLOCKS - 2 * AHEAD)
+        assert store.requests["get"] == min(offset + 1 + AHEAD, 2 * BLOCKS) + indexes
+        assert bucket.cached_bytes <= 30 * BLOCK_BYTES
+
+
+async def test_read_ahead_does_not_push_itself_out_of_a_small_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, _, read = await filled(7 * BLOCK_BYTES, monkeypatch)
+    for offset in range(2 * BLOCKS):
+        await read(offset, 1_000)
+    assert store.requests["get"] <= 2 * BLOCKS + 2
+
+
+async def test_readers_of_one_record_share_one_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, _, read = await filled(30 * BLOCK_BYTES, monkeypatch)
+    await asyncio.gather(*(read(3, 1) for _ in range(5)))
+    assert store.requests["get"] == 2

@@ -1,0 +1,126 @@
+"""What is deleted from the bucket, and when."""
+
+import asyncio
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftmq.node.backup.backup_reader import check, open_backup
+from raftmq.node.backup.committed_records import committed_records
+from raftmq.node.backup.job import BackupJob
+from raftmq.node.backup.transaction_outcomes import Outcomes
+from raftmq.node.tiering import layout
+from raftmq.node.tiering.layout import Claim
+from raftmq.node.tiering.ownership import Ownership
+from raftmq.testing.sim.pairs.restore import restored_cluster
+from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
+from tests.support.tiering import DELAY_S, SWEEP_S, VALUES, TieredCluster
+
+
+def fill(one: TieredCluster) -> set[str]:
+    one.create()
+    one.write()
+    one.until_evicted()
+    one.wait(2)
+    return one.segments
+
+
+def test_retention_covers_both_tiers_and_objects_outlive_it_by_the_delay(one: TieredCluster) -> None:
+    before = fill(one)
+    one.do(one.client.admin.alter_topic("t", retention_bytes=5_000))
+    one.until(lambda: one.leader.machine.log_start_offset)
+    one.wait(DELAY_S - 1)
+    assert one.segments >= before
+    one.restart()
+    one.until(lambda: min(before) not in one.segments and one.segments == one.listed)
+    start = one.leader.machine.log_start_offset
+    assert start < one.leader.evicted_below
+    assert one.read() == VALUES[start:]
+
+
+def test_the_objects_of_failed_uploads_are_deleted_and_foreign_ones_are_not(one: TieredCluster) -> None:
+    one.create()
+    folder = f"{one.client.cluster_id}/{one.group}"
+    foreign = [f"{folder}/notes", f"{folder}/{10**9:020d}-{0:016x}", f"other/{one.group}/{1:020d}-{0:016x}"]
+    foreign.append(f"{one.client.cluster_id}/999/{1:020d}-{0:016x}")
+    one.store.objects |= dict.fromkeys(foreign, b"")
+    others, one.store.faults = one.segments, StoreFaults(late_puts=1.0)
+    one.write()
+    one.wait(8)
+    assert one.segments > others
+    one.store.faults = StoreFaults()
+    one.until_evicted()
+    one.wait(2 * SWEEP_S)
+    assert one.segments == one.listed | others
+    assert one.store.objects.keys() >= set(foreign)
+
+
+def test_a_sweep_spares_an_upload_that_is_not_listed_yet(one: TieredCluster) -> None:
+    one.create()
+    one.store.latency_s = 0.7
+    one.write()
+    one.until_evicted()
+    assert one.read() == VALUES
+
+
+def test_the_objects_of_a_deleted_topic_go_after_the_delay_even_across_a_restart(one: TieredCluster) -> None:
+    old, old_folder = fill(one), f"{one.client.cluster_id}/{one.group}/"
+    one.do(one.client.admin.delete_topic("t"))
+    one.wait(2 * SWEEP_S)
+    one.restart()
+    assert one.segments == old
+    fill(one)
+    one.until(lambda: not any(key.startswith(old_folder) for key in one.store.objects), DELAY_S)
+    assert one.read() == VALUES
+
+
+def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster) -> None:
+    before, (core,) = fill(one), one.cluster.assemblies
+    (claim,) = layout.claims_in(one.store.objects)
+    one.store.objects[layout.claim_key(one.client.cluster_id, claim._replace(boot_count=9))] = b""
+    one.do(one.client.admin.delete_topic("t"))
+    one.wait(3 * DELAY_S)
+    assert (one.segments, core.tiering.ownership.has_conflict) == (before, True)
+    for key in [key for key in one.store.objects if "/owners/" in key]:
+        del one.store.objects[key]
+    one.until(lambda: not one.segments)
+
+
+@pytest.mark.parametrize("boots", [(5, 6), (6, 6), (7, 6)])
+def test_neither_copy_of_a_disk_may_delete(boots: tuple[int, int]) -> None:
+    async def run() -> None:
+        store = SimObjectStore(Random(0))
+        original = Ownership(store, "c", Claim(1, boots[0], "a" * 16), grace_s=0)
+        neighbour = Ownership(store, "c", Claim(2, 1, "b" * 16), grace_s=0)
+        assert [await original.check(), await neighbour.check()] == [True, True]
+        clone = Ownership(store, "c", Claim(1, boots[1], "c" * 16), grace_s=3_600)
+        assert not await clone.check()
+        assert [await original.check(), await neighbour.check(), await clone.check()] == [False] * 3
+        assert clone.has_conflict
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("log_start", [0, 10])
+def test_a_backup_has_the_evicted_records_and_its_restore_shares_the_bucket_safely(
+    one: TieredCluster, start, tmp_path: Path, log_start: int
+) -> None:
+    original = fill(one)
+    one.do(one.client.admin.delete_records("t", {0: log_start}))
+    job = BackupJob(one.client.backups, tmp_path / "b", lambda: one.leader.machine.wall_ms)
+    assert not one.do(job.run("sim", one.client.cluster_id)).missing
+    assert check(tmp_path / "b").is_sound
+    backup = open_backup(tmp_path / "b")
+    exported = committed_records(backup, backup.partitions[0], Outcomes(), pytest.fail)
+    assert [record.value for _, _, record in exported] == VALUES[log_start:]
+
+    restored = start(restored_cluster(one.cluster, tmp_path / "b", 3))
+    restored.until_evicted()
+    restored.restart()
+    assert restored.listed.isdisjoint(original)
+    assert restored.read() == VALUES[log_start:]
+    restored.do(restored.client.admin.delete_topic("t"))
+    restored.until(lambda: not restored.segments)
+    assert one.segments == original
+    assert one.read() == VALUES[log_start:]

@@ -1,0 +1,91 @@
+"""Queues whose backlog is in a store that is slow, down or wrong."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.settings import QueueSettings
+from raftmq.testing.sim.world.object_store import StoreFaults
+from tests.support.tiering import VALUES, TieredCluster
+
+LEASE_MS = 300
+KINDS: dict[str, tuple[dict[str, Any], Callable[[int], dict[str, Any]]]] = {
+    "plain": ({}, lambda _: {}),
+    "fair": ({"fair_by": "key"}, lambda number: {"key": b"%d" % (number // 10)}),
+    "priorities": ({}, lambda number: {"priority": number % 3}),
+    "ordered": ({"ordered_by_key": True}, lambda number: {"key": b"%d" % (number % 4)}),
+    "delayed": ({"delay_ms": 15_000}, lambda _: {}),
+}
+
+
+def cold_queue(one: TieredCluster, settings: dict[str, Any], options: Callable[[int], dict[str, Any]]) -> None:
+    """Make a queue whose messages are enqueued, evicted and in no cache. A second delivery makes a dead letter."""
+    one.create()
+    group = QueueSettings(start="earliest", deliveries_max=1, max_value_bytes=10**6, **settings)
+    one.do(one.client.queues.set_group("t", "q", group))
+    one.write(options=options)
+    one.until_evicted()
+    one.until(lambda: state_of(one).frontier == len(VALUES))
+    one.restart()
+
+
+def state_of(one: TieredCluster):
+    (state,) = one.leader.machine.queues.groups.values()
+    return state
+
+
+def drain(one: TieredCluster, **options: Any) -> asyncio.Task[list[tuple[bytes, int]]]:
+    async def work() -> list[tuple[bytes, int]]:
+        received = []
+        async with one.client.queue("t", "q", lease_ms=LEASE_MS, unavailable_timeout_ms=900_000, **options) as worker:
+            while len(received) < len(VALUES):
+                if (message := await worker.get(1_000)) is not None:
+                    received.append((message.value, message.attempt))
+                    await message.ack()
+        return received
+
+    return one.cluster.spawn(one.process, work())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_messages_are_loaded_from_a_slow_store_before_they_are_leased(one: TieredCluster, kind: str) -> None:
+    cold_queue(one, *KINDS[kind])
+    one.store.latency_s = 6 if kind == "plain" else 1
+    draining = drain(one, prefetch=4)
+    one.until(draining.done, 300)
+    assert sorted(draining.result()) == [(value, 1) for value in VALUES]
+    assert state_of(one).counters[QueueCounter.DELIVERED] == len(VALUES), "no lease was given back"
+
+
+@pytest.mark.parametrize(
+    ("faults", "seconds"),
+    [(StoreFaults(is_down=True), 600), (StoreFaults(hangs=1.0), 20), (StoreFaults(altered_reads=1.0), 20)],
+)
+def test_an_outage_costs_no_delivery_attempt(one: TieredCluster, faults: StoreFaults, seconds: int) -> None:
+    cold_queue(one, *KINDS["plain"])
+    one.store.faults = faults
+    draining = drain(one)
+    one.wait(seconds)
+    assert state_of(one).counters[QueueCounter.DELIVERED] == 0
+    one.store.faults = StoreFaults()
+    one.until(draining.done)
+    assert draining.result() == [(value, 1) for value in VALUES]
+
+
+def test_a_lease_with_an_unforeseen_record_is_given_back_as_undelivered(one: TieredCluster) -> None:
+    cold_queue(one, {"ordered_by_key": True}, lambda _: {"key": b"k"})
+    one.store.latency_s = 1
+    draining = drain(one, key_run_max=10, prefetch=10)
+    one.until(draining.done, 300)
+    assert draining.result() == [(value, 1) for value in VALUES]
+    assert state_of(one).counters[QueueCounter.RELEASED]
+
+
+def test_the_objects_of_a_consumed_backlog_are_deleted(one: TieredCluster) -> None:
+    cold_queue(one, {"retention": "delete_on_ack"}, lambda _: {})
+    assert one.segments
+    one.until(drain(one).done)
+    one.until(lambda: not one.segments)
