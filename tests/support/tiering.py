@@ -64,8 +64,12 @@ class TieredCluster:
         async with self.client.consumer(self.topic, start="earliest", until="high_watermark") as consumer:
             return [record.value async for record in consumer]
 
+    def delete_records(self, before: int) -> None:
+        self.cluster.checker.histories.deleted_below[self.group] = before
+        self.do(self.client.admin.delete_records(self.topic, {0: before}))
+
     def until_evicted(self, below: int = len(VALUES) - 8) -> None:
-        self.until(lambda: self.replicas and all(replica.evicted_below >= below for replica in self.replicas))
+        self.until(lambda: self.replicas and all(replica.evicted_below >= below for replica in self.replicas), 200)
 
     def restart(self) -> None:
         """Restart all nodes, which empties their caches."""

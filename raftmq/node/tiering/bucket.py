@@ -175,7 +175,9 @@ class Bucket:
         self._start((key, block.position), size, partial(_decode_block, block), ENTRY_OVERHEAD_BYTES)
 
     def _start(self, place: _Place, size: int, decoder: Callable[[bytes], list[Any]], item_bytes: int) -> None:
-        if place not in self._cache and place not in self._loads:
+        if place in self._cache:
+            self._cache.move_to_end(place)
+        elif place not in self._loads:
             if len(self._loads) >= LOADS_MAX:
                 raise NotReady("too many reads are waiting for the object store: try again")
             self._loads[place] = asyncio.create_task(self._load(place, size, decoder, item_bytes))
@@ -183,7 +185,6 @@ class Bucket:
     async def _loaded(self, place: _Place) -> list[Any]:
         """Return what is at `place`, whose load was just started if it is not in the cache."""
         if place in self._cache:
-            self._cache.move_to_end(place)
             return self._cache[place][0]
         found = await asyncio.shield(self._loads[place])
         if isinstance(found, NotReady):

@@ -23,7 +23,7 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
-from raftmq.errors import RaftmqError
+from raftmq.errors import DataLoss, RaftmqError
 from raftmq.node.io_interfaces import Anchor, Clock
 from raftmq.node.object_store.interface import ObjectStoreError
 from raftmq.node.replica.local_partitions import LocalPartitions
@@ -200,7 +200,12 @@ class Uploader:
         if not replica.row.raft_start <= index <= last:
             return previous, entries
         if index > replica.row.raft_start:
-            previous = _anchor(*await read(LogIndex(index - 1), LogIndex(index - 1), 1))
+            try:
+                previous = _anchor(*await read(LogIndex(index - 1), LogIndex(index - 1), 1))
+            except DataLoss:
+                if index != replica.row.raft_start:
+                    raise
+                previous = replica.row.anchor  # that entry has just been evicted
         while index <= last:
             for entry in await read(index, last, min(room, BLOCK_BYTES)):
                 if entry.next_offset > stable or (entries and entry.size > room):

@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from raftmq.common.ids import GroupId, LeaseId, Offset, QueueId
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.manifest import Manifest
 from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, Granted, QueueCommand, Settle, SettleKind
 from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
@@ -48,7 +49,7 @@ class Partition:
 
     def __init__(self, count, record=PLAIN, batch=None, added_from=0, **settings):
         self.queues, self.extents = Queues(), Extents()
-        self.machine = SimpleNamespace(queues=self.queues, prioritized_below=0, next_offset=count)
+        self.machine = SimpleNamespace(queues=self.queues, prioritized_below=0, next_offset=count, manifest=Manifest())
         self.next_offset, self.now = Offset(count), 1
         self.context = SettingsContext(1, CLUSTER_VERSION)
         self._record, self._batch = record, batch or count

@@ -107,7 +107,7 @@ def test_a_backup_has_the_evicted_records_and_its_restore_shares_the_bucket_safe
     one: TieredCluster, start, tmp_path: Path, log_start: int
 ) -> None:
     original = fill(one)
-    one.do(one.client.admin.delete_records("t", {0: log_start}))
+    one.delete_records(log_start)
     job = BackupJob(one.client.backups, tmp_path / "b", lambda: one.leader.machine.wall_ms)
     assert not one.do(job.run("sim", one.client.cluster_id)).missing
     assert check(tmp_path / "b").is_sound

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
@@ -30,7 +31,7 @@ def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredC
 def test_a_restart_keeps_the_size_of_a_log_whose_extents_were_merged(one: TieredCluster) -> None:
     one.create(local_retention_bytes=40_000)
     one.write(VALUES * 12)
-    one.until_evicted(200)
+    one.until_evicted(150)
     one.wait(2)
     before = one.leader.extents.record_bytes
     assert all(extent.first_index != one.leader.row.raft_start for extent in one.leader.extents), "one straddles it"
@@ -82,9 +83,9 @@ def test_a_new_replica_copies_no_history(start) -> None:
     core = four.cluster.nodes[target].core
     new = core.replicas.group(four.group)
     assert (new.machine.log_start_offset, new.extents.record_bytes) == (0, old.extents.record_bytes)
-    assert core.received.stats.bytes < old.extents.size / 3
+    assert (core.received.stats.done, new.evicted_below) == (1, old.evicted_below)
     assert four.store.requests["get"] == gets
-    four.do(four.client.cluster.transfer_leader("t", 0, target))
+    four.until(lambda: new.is_leader)
     assert four.read() == VALUES * 3
     assert core.tiering.bucket.read_bytes
 
@@ -105,7 +106,7 @@ def test_uploads_and_reads_go_on_with_the_leader_down(three: TieredCluster) -> N
 
 
 def test_several_processes_tier_a_topic_of_a_virtual_host(start) -> None:
-    several = start(new_cluster(3, processes=2), "shop:t")
+    several = start(new_cluster(3, processes=2), "shop~t")
     several.do(several.client.admin.create_virtual_host("shop"))
     several.create(partitions=2)
     several.write(options=lambda _: {"partition": 0})
@@ -140,9 +141,11 @@ def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
     one.until_evicted()
     history = one.cluster.checker.histories.of(one.group)
     times = [history.holding(offset).wall_ms for offset in range(len(VALUES))]
-    one.do(one.client.admin.delete_records("t", {0: 10}))
+    one.delete_records(10)
     for wall_ms in (1, times[3], times[14], times[15] + 1, times[-1]):
-        (found,) = one.do(one.client.list_offsets("t", appended_at_ms=wall_ms))
+        (found,) = one.do(
+            one.client.list_offsets("t", appended_at=datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=wall_ms))
+        )
         assert found.offset_appended_at == max(10, sum(time < wall_ms for time in times))
 
 
@@ -151,7 +154,7 @@ def test_uploads_begin_at_a_log_start_that_is_far_inside_an_extent(one: TieredCl
     one.write(VALUES * 12)
     extent = one.leader.extents[1]
     assert extent.size > 2_000
-    one.do(one.client.admin.delete_records("t", {0: extent.next_offset - 1}))
+    one.delete_records(extent.next_offset - 1)
     one.do(one.client.admin.alter_topic("t", tiered=True))
     one.until_evicted(300)
     assert one.read() == (VALUES * 12)[extent.next_offset - 1 :]

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Granted, Settle, SettleKind
-from raftmq.errors import NotLeader, OffsetOutOfRange
+from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange
 from raftmq.node.replica.queues.group_leader import GroupLeader
 from raftmq.node.replica.queues.pending_receives import Leased
-from raftmq.node.replica.queues.record_cache import Records
+from raftmq.node.replica.queues.record_cache import DecodedBatch, Records
 from raftmq.node.replica.queues.request_types import Delivery, first_deliveries
 from raftmq.v1 import types_pb2
 
@@ -23,6 +24,9 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
     Messages beyond `max_bytes` are released. Those in an unreadable batch are parked, because redelivery would not
     help. A record that is no longer in the log has left the lease, through a seek or because the lease ended;
     otherwise it would be held outside the log.
+
+    The lease may have records in the object store that the ``preloader`` did not foresee. Those that have not arrived
+    after a quarter of the lease are released as undelivered, and in an ordered group all later ones too.
     """
     granted = leased.granted
     if (whole := _cached_deliveries(records, granted, max_bytes)) is not None:
@@ -32,12 +36,21 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
     offsets = iter(granted.offsets)
     again, lease = granted.again, granted.lease
     batch, base, after = None, 0, 0
+    offloaded_below, late = group.partition.machine.manifest.next_offset, list[int]()
+    until = _quarter_of_lease(group, granted) if offloaded_below else 0.0
     for offset in offsets:
         if batch is None or not base <= offset < after:
             try:
-                batch = await records.at(Offset(offset))
+                at = Offset(offset)
+                batch = await (_read_by(records, at, until) if at < offloaded_below else records.at(at))
             except OffsetOutOfRange:
                 batch = None
+                continue
+            except TimeoutError:
+                batch, until = None, 0.0
+                late.append(offset)
+                if group.state is None or group.state.is_ordered:
+                    break
                 continue
             if batch is None:
                 raise NotLeader(
@@ -58,8 +71,22 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
     if unreadable:
         park = Settle(group.queue, lease, leased.secret, SettleKind.PARK, unreadable)
         group.outputs.submit(replace(park, reason=UNREADABLE, error="the batch is broken"))
-    group.release(leased, list(offsets))
+    group.release(leased, [*late, *offsets])
     return deliveries
+
+
+def _quarter_of_lease(group: GroupLeader, granted: Granted) -> float:
+    """Return the time of the event loop at which a quarter of what is left of the lease has passed."""
+    return asyncio.get_running_loop().time() + (granted.deadline - group.partition.stamp()[0]) / 4000
+
+
+async def _read_by(records: Records, offset: Offset, until: float) -> DecodedBatch | None:
+    """Raises TimeoutError if the record cannot be read by the loop time `until`."""
+    try:
+        async with asyncio.timeout_at(until):
+            return await records.at(offset)
+    except NotReady:
+        raise TimeoutError from None
 
 
 def _cached_deliveries(cache: Records, granted: Granted, max_bytes: int) -> list[Delivery] | None:

@@ -29,7 +29,7 @@ from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Que
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.records.batch import MIRRORED_VERSION, TRANSACTION_VERSION
-from raftmq.errors import DeadlineExceeded, LeadershipLost, MessageTooLarge, NotLeader, Outcome, RaftmqError
+from raftmq.errors import DeadlineExceeded, LeadershipLost, MessageTooLarge, NotLeader, NotReady, Outcome, RaftmqError
 from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.replica.clock_checkpoints import tick_draft
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed, PartitionLeader
@@ -56,6 +56,8 @@ _log = structlog.get_logger(__name__)
 
 OP_BYTES_MAX = MESSAGE_BYTES_MAX // 2
 """The hard limit on an entry, which must fit in a message between nodes."""
+REMOTE_RETRIES_S, REMOTE_PAUSE_S = 30.0, 0.5
+"""How long a read from the object store is retried before the waiting calls get its error, and the pause in between."""
 _MAY_BE_HIDDEN = (TRANSACTION_VERSION, MIRRORED_VERSION)
 """The versions of the entries that may hold something other than messages."""
 
@@ -94,6 +96,8 @@ class QueueDriver:
         self.records = Records(self._read, self.held.get, cache)
         self.leader = QueueLeader(self, self.wake)
         self.is_closed = False
+        self.remote_reads = 0
+        """The number of the leader's reads that are waiting for the object store."""
         self._replica, self._clock = replica, clock
         self._on_parked, self._on_closed = on_parked, on_closed
         self._barriers = partitions.replicas.barriers
@@ -328,13 +332,25 @@ class QueueDriver:
     # -- reads -------------------------------------------------------------------------------------------------------
 
     async def _serve_read(self, read: ReadRecords | ReadAges) -> None:
+        """To the leader, a failing object store looks like a slow one, so that its calls wait instead of failing."""
+        is_remote, until = read.first < self.evicted_below, self._loop.time() + REMOTE_RETRIES_S
+        self.remote_reads += is_remote
         try:
-            if isinstance(read, ReadRecords):
-                read.done(await self.records.batches(read.first, read.end))
-            else:
-                read.done(await self._ages(read.first, read.until_ms))
+            while True:
+                try:
+                    if isinstance(read, ReadRecords):
+                        read.done(await self.records.batches(read.first, read.end))
+                    else:
+                        read.done(await self._ages(read.first, read.until_ms))
+                    break
+                except NotReady:
+                    if not is_remote or self._loop.time() >= until:
+                        raise
+                await asyncio.sleep(REMOTE_PAUSE_S)
         except RaftmqError as error:
             read.done(error)
+        finally:
+            self.remote_reads -= is_remote
         self.wake()
 
     async def _ages(self, first: Offset, until_ms: int) -> Ages:

@@ -51,7 +51,6 @@ from raftmq.node.replica.queues.driver import QueueDriver
 from raftmq.node.replica.queues.outputs import leadership_over
 from raftmq.node.replica.queues.pending_receives import Leased, PendingReceive
 from raftmq.node.replica.queues.request_types import (
-    Delivery,
     ExtendRequest,
     GroupDepth,
     PublishRequest,
@@ -109,8 +108,10 @@ class GroupCalls:
             leader.end_wait(call)
         try:
             acked = None if acks is None else await self.settle(acks, call)
+            if acks is not None and self.driver.remote_reads:
+                leader.give_up(call)  # a worker that waits for the results of its acks lets its other leases run out
             leased = _lease_of(await answer)
-            deliveries = await self._deliveries(leased, call.request.bytes)
+            deliveries = await read_deliveries(leader, self.driver.records, leased, call.request.bytes)
         except BaseException as error:
             if call.respond is respond:  # otherwise a retry has taken over the call
                 leader.abandon(call, has_failed=not isinstance(error, asyncio.CancelledError))
@@ -121,20 +122,6 @@ class GroupCalls:
         waited_ms = call.proposed - arrived  # below 0: the lease is older than this attempt
         lease_ms = max(0, call.request.lease_ms + min(0, waited_ms))
         return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked)
-
-    async def _deliveries(self, leased: Leased, max_bytes: int) -> list[Delivery]:
-        """Read the records of a lease. It may have one that the ``preloader`` did not foresee. If the object store then
-        takes a quarter of the lease, raise NotReady, so that the caller releases all as undelivered before it expires.
-        """
-        reading = read_deliveries(self.leader, self.driver.records, leased, max_bytes)
-        offloaded = self.driver.machine.manifest.next_offset
-        if not offloaded or min(leased.granted.offsets, default=offloaded) >= offloaded:
-            return await reading
-        try:
-            async with asyncio.timeout((leased.granted.deadline - self.driver.stamp()[0]) / 4000):
-                return await reading
-        except TimeoutError:
-            raise NotReady("the object store is slow: try again") from None
 
     # -- settle ------------------------------------------------------------------------------------------------------
 

@@ -164,6 +164,11 @@ class GroupLeader:
         self._pending.mark_due(call)
         self.outputs.wake()
 
+    def give_up(self, call: PendingReceive) -> None:
+        """End a call without messages, unless a grant for it is in flight or was applied."""
+        if call in self._pending:
+            self._end(call, NOTHING)
+
     def end_waits(self) -> None:
         for call in self._pending:
             self.end_wait(call)

@@ -4,8 +4,8 @@ A lease that ran out during a slow read would count as a delivery, and turn a he
 grant is limited to the records that are on this disk or in memory.
 
 A grant names only a number, and takes whichever records are next when it is applied. The forecast is therefore wrong if
-an older record comes back in between, or for priority turns and runs of one key. ``GroupCalls`` then releases the lease
-as undelivered if the store is slow, which costs no delivery attempt either.
+an older record comes back in between, or for priority turns and runs of one key. ``deliveries`` then releases the
+record as undelivered if the store is slow, which costs no delivery attempt either.
 """
 
 from __future__ import annotations
