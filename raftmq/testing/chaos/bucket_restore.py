@@ -17,7 +17,7 @@ import shutil
 import signal
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -189,9 +189,16 @@ async def _run_until_loss(
             await asyncio.gather(*map(cluster.kill, cluster.running))
             history.lost_at = time.monotonic()
         finally:
-            for task in applications:
-                task.cancel()
-            await asyncio.gather(*applications, return_exceptions=True)
+            await _stop(applications)
+
+
+async def _stop(tasks: Collection[asyncio.Task[None]]) -> None:
+    """Cancel tasks until they have ended, because their clean-up would wait minutes for a cluster that is gone."""
+    while running := [task for task in tasks if not task.done()]:
+        for task in running:
+            task.cancel()
+        await asyncio.wait(running, timeout=0.1)
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _await_points(output: asyncio.StreamReader, number: int) -> None:

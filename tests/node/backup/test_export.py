@@ -57,9 +57,9 @@ async def test_a_compacted_topic_has_its_surviving_records_and_its_newest(tmp_pa
 
     for node in world.nodes.values():
         node.replicas.maintenance.compactor.little_ms = 0
-    world.compact(Compaction(delete_retention_ms=60_000, max_lag_ms=1))
     for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
         write(key, value)
+    world.compact(Compaction(includes_newest=True))
     assert world.run(8 * TRIM_INTERVAL, lambda: settled(world) and world.group(2).compaction_state.segment is not None)
     write(b"b", b"4")
     assert (await back_up(source, tmp_path / "b")).has_bases

@@ -37,7 +37,7 @@ async def test_each_point_has_its_own_records_and_stores_them_once(bucket: Bucke
         found = await bucket.payloads(point)
         assert [value for value in values if value in found] == values[:number]
     world = started(restored(await bucket.download(points[-1]), config(1, 2, 3)))
-    assert world.records(world.elect()) == [[value] for value in values]
+    assert [value for _, value in Table(world).read(world.elect()).values()] == values
 
 
 async def test_an_unchanged_partition_is_not_read(bucket: Bucket) -> None:
