@@ -116,3 +116,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run 'raftmq certs renew'."
+
+  # These rules expect a scrape job named "raftmq-backup" for 'raftmq backup --every --metrics'.
+  - name: raftmq-backup
+    rules:
+      - alert: RaftmqRestorePointOld
+        expr: raftmq_backup_restore_point_age_seconds > 2 * raftmq_backup_interval_seconds
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup on {{ $labels.instance }} has no recent, complete restore point. See its output."
+
+      - alert: RaftmqBackupDown
+        expr: up{job="raftmq-backup"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot scrape the backup on {{ $labels.instance }}, so it may have stopped."
