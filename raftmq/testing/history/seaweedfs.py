@@ -72,7 +72,7 @@ def running_seaweedfs(weed: str, directory: Path, ports: Sequence[int]) -> Itera
         "-s3.config=s3.json", "-s3.port.iceberg=0",
         *(f"{option}={port}" for option, port in zip(port_options, ports, strict=True)),
     ]  # fmt: skip
-    # A new master delays the creation of further volumes by 15 s, and writes would wait for them.
+    # Tests store so little that one volume is enough.
     environment = {"HOME": str(directory), "AWS_EC2_METADATA_DISABLED": "true", "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
     with (
         (directory / "log").open("ab") as log,
@@ -91,7 +91,7 @@ def running_seaweedfs(weed: str, directory: Path, ports: Sequence[int]) -> Itera
 
 
 def _accepts_writes(server: SeaweedFs) -> bool:
-    """Try a write, which also makes SeaweedFS create the bucket."""
+    """Try two writes. The first makes SeaweedFS create the bucket, and later ones wait until it has run for 15 s."""
     from obstore.exceptions import BaseError
     from obstore.store import S3Store
 
@@ -104,7 +104,8 @@ def _accepts_writes(server: SeaweedFs) -> bool:
         retry_config={"max_retries": 0},
     )
     try:
-        store.put("ready", b"ready")
+        for _ in range(2):
+            store.put("ready", b"ready")
         store.delete("ready")
     except (BaseError, OSError):
         return False

@@ -1,0 +1,97 @@
+"""The commands back up real nodes to a bucket, and list, verify, restore and export its restore points."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import sys
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+import duckdb
+import pytest
+from aiohttp import ClientSession
+
+import raftmq
+from raftmq.cli.exit_codes import ExitCode
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
+from tests.cli.conftest import Command, raftmq_command
+from tests.integration.clusters import free_ports
+from tests.support.integration.processes import configuration, started
+from tests.support.mirrors import read, write
+
+__all__ = ["raftmq_command"]
+pytestmark = pytest.mark.integration
+
+TOPIC = "live~orders"
+
+
+@pytest.mark.parametrize("kind", ["directory", "s3"])
+async def test_a_point_in_time_is_restored_and_exported_from_the_bucket_alone(
+    raftmq_command: Command, tmp_path: Path, request: pytest.FixtureRequest, kind: str
+) -> None:
+    """The original host runs two processes, and its topic is in a virtual host."""
+    url, command = f"file://{tmp_path}/bucket", raftmq_command
+    if kind == "s3":
+        url = f"s3://{BUCKET}/{secrets.token_hex(4)}"
+        command = partial(raftmq_command, **request.getfixturevalue("seaweedfs").environment)
+    (tmp_path / "key").write_text(secrets.token_hex(32))
+    key, points = ("--key-file", "key"), []
+    async with started(configuration(tmp_path / "old", 2, hosts=1)) as old, raftmq.connect(old.bootstrap) as client:
+        await client.admin.create_virtual_host("live")
+        await client.admin.create_topic(TOPIC, partitions=2)
+        for number, value in enumerate((b"first", b"second", b"mistake")):
+            await write(client, value, topic=TOPIC, partition=number % 2)
+            points.append((await command("backup", url, *key, "--bootstrap", old.bootstrap, "--json")).document)
+    listed = (await command("restore", url, "--list", "--json")).document
+    assert [(one["point"], one["full"]) for one in listed] == [(one["point"], one is points[0]) for one in points]
+    assert (await command("verify", url, *key, "--json")).document["verdict"] == "sound"
+    assert (await command("verify", url)).code == ExitCode.USAGE
+
+    at = ("--at", datetime.fromtimestamp((points[1]["ended_ms"] + 1) / 1000, UTC).isoformat(timespec="milliseconds"))
+    assert (await command("export", url, TOPIC, "orders.parquet", *key, *at)).code == 0
+    with duckdb.connect(config={"autoinstall_known_extensions": False}) as database:
+        query = 'SELECT "partition", "offset", decode(value) FROM read_parquet(?)'
+        rows = database.execute(query, [str(tmp_path / "orders.parquet")]).fetchall()
+    assert rows == [(0, 0, "first"), (1, 0, "second")]
+
+    new = configuration(tmp_path / "new", 1, hosts=1)
+    ended = await command("restore", url, *key, *at, "--config", str(LocalCluster(new).config_file), "--json")
+    assert ended.document["point"] == points[1]["point"]
+    async with started(new) as cluster, raftmq.connect(cluster.bootstrap) as client:
+        assert sorted(await read(client, TOPIC)) == [(0, b"first"), (0, b"second")]
+
+
+async def test_a_running_backup_takes_points_and_serves_their_age(cluster: LocalCluster, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "raftmq", "backup", str(tmp_path / "bucket"), "--every", "1s", "--metrics", address,
+        "--bootstrap", cluster.bootstrap, "--json", stdout=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    assert process.stdout is not None
+    try:
+        assert [json.loads(await process.stdout.readline())["full"] for _ in range(2)] == [True, False]
+        async with ClientSession() as session, session.get(f"http://{address}/metrics") as response:
+            samples = dict(line.split() for line in (await response.text()).splitlines() if line[0] != "#")
+    finally:
+        process.terminate()
+        await process.communicate()
+    assert 0 <= float(samples["raftmq_backup_restore_point_age_seconds"]) < float("inf")
+
+
+@pytest.mark.parametrize(
+    ("bucket", "variables", "cause"),
+    [
+        ("misspelled", {}, "bucket does not exist"),
+        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong"}, "access is denied"),
+        (BUCKET, {"AWS_ACCESS_KEY_ID": READER_KEY_ID}, "access is denied"),
+    ],
+)
+async def test_a_wrong_bucket_key_or_permission_ends_the_command_at_once(
+    raftmq_command: Command, seaweedfs: SeaweedFs, bucket: str, variables: dict[str, str], cause: str
+) -> None:
+    ended = await raftmq_command("backup", f"s3://{bucket}/p", "--every", "1m", **seaweedfs.environment | variables)
+    assert (ended.code, cause in " ".join(ended.err.split())) == (ExitCode.USAGE, True), ended.err
