@@ -48,7 +48,7 @@ class BucketOptions:
         int | None,
         duration_option(
             "--full-every",
-            "Store everything anew at this interval, so that older restore points can expire. The default is 1d.",
+            "Store everything again at this interval, so that older restore points can expire. The default is 1d.",
             low=_SECOND_MS,
             high=_CENTURY_MS,
         ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -9,14 +10,22 @@ from typing import Any
 import duckdb
 import pytest
 
+from raftmq.client import Client
+from raftmq.common import rpc_methods
+from raftmq.core.records import kafka_batch
+from raftmq.core.records.batch import make_batch
+from raftmq.mirror.connection import Connection
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup, path_of
+from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.parquet_export import export_topic
 from raftmq.node.replica.compaction.policy import Compaction
-from tests.node.backup.cluster import TOPIC, back_up, running
+from raftmq.v1 import broker_pb2, types_pb2
+from tests.node.backup.cluster import NOW_MS, TOPIC, back_up, running
 from tests.node.backup.transacting import LEDGER, TransactingCluster
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import Bucket
+from tests.support.mirrors import simulate
 from tests.support.replica.folding import settled
 from tests.support.replica.trimming import TRIM_INTERVAL
 
@@ -66,6 +75,28 @@ async def test_a_compacted_topic_has_its_surviving_records_and_its_newest(tmp_pa
     assert query(tmp_path / "b", TOPIC, '"offset", key, value') == [(1, b"b", b"2"), (2, b"a", b"3"), (3, b"b", b"4")]
 
 
+def test_native_and_kafka_batches_keep_their_headers_nulls_and_timestamps(tmp_path: Path) -> None:
+    headers = [{"name": "é", "value": b"\xff"}, {"name": "empty"}, {"name": "null", "no_value": True}]
+    records = types_pb2.RecordSet(
+        records=[{"key": b"k", "headers": headers, "timestamp_ms": 1_234}, {"value": b"", "timestamp_ms": 5_678}]
+    )
+    native = make_batch(records.records)
+    kafka = kafka_batch.read_batch(kafka_batch.write_batch(types_pb2.StoredBatch(header=native.header), records))
+    kafka.header.keeps_nulls = True
+
+    async def fill(client: Client) -> None:
+        await client.admin.create_topic(TOPIC, partitions=1)
+        for batch in (native, kafka):
+            request = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, batch=batch)
+            await Connection(client).write(rpc_methods.PRODUCE, request)
+        await BackupJob(client.backups, tmp_path / "b", lambda: NOW_MS).run("old", client.cluster_id)
+
+    simulate(fill)
+    found = [{"name": "é", "value": b"\xff"}, {"name": "empty", "value": b""}, {"name": "null", "value": None}]
+    expected = [(b"k", None, found, 1_234), (None, b"", [], 5_678)]
+    assert query(tmp_path / "b", TOPIC, 'key, value, headers, epoch_ms("timestamp")') == 2 * expected
+
+
 async def test_an_empty_topic_gives_a_file_without_rows(tmp_path: Path) -> None:
     await back_up(running(), tmp_path / "b")
     assert query(tmp_path / "b", TOPIC, "value") == []
@@ -81,4 +112,4 @@ async def test_a_failed_export_leaves_no_file(tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:-1])
     with pytest.raises(DamagedBackup):
         query(tmp_path / "b", TOPIC, "value")
-    assert [path.name for path in tmp_path.iterdir()] == ["b"]
+    assert os.listdir(tmp_path) == ["b"]

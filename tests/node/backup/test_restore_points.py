@@ -51,7 +51,7 @@ async def test_an_unchanged_partition_is_not_read(bucket: Bucket) -> None:
 
 
 @pytest.mark.parametrize("later", [[], [b"second"], [b"second", b"third"]], ids=["shorter", "as long", "longer"])
-async def test_a_log_that_has_diverged_is_stored_anew(bucket: Bucket, later: list[bytes]) -> None:
+async def test_a_log_that_has_diverged_is_stored_again(bucket: Bucket, later: list[bytes]) -> None:
     """After a recovery from a lost quorum, the cluster has the same id but other entries."""
     lost, recovered = running(), running()
     for value in (b"lost", b"lost too"):
