@@ -37,7 +37,7 @@ async def test_each_point_has_its_own_records_and_stores_them_once(bucket: Bucke
         found = await bucket.payloads(point)
         assert [value for value in values if value in found] == values[:number]
     world = started(restored(await bucket.download(points[-1]), config(1, 2, 3)))
-    assert world.records(world.elect()) == [[value] for value in values]
+    assert [value for _, value in Table(world).read(world.elect()).values()] == values
 
 
 async def test_an_unchanged_partition_is_not_read(bucket: Bucket) -> None:
@@ -51,7 +51,7 @@ async def test_an_unchanged_partition_is_not_read(bucket: Bucket) -> None:
 
 
 @pytest.mark.parametrize("later", [[], [b"second"], [b"second", b"third"]], ids=["shorter", "as long", "longer"])
-async def test_a_log_that_has_diverged_is_stored_anew(bucket: Bucket, later: list[bytes]) -> None:
+async def test_a_log_that_has_diverged_is_stored_again(bucket: Bucket, later: list[bytes]) -> None:
     """After a recovery from a lost quorum, the cluster has the same id but other entries."""
     lost, recovered = running(), running()
     for value in (b"lost", b"lost too"):
