@@ -82,7 +82,7 @@ def test_a_token_of_another_issuer_counts_only_while_its_lease_exists(
     queues.pass_time(1)
     secret = bytes(range(16)) if issuer == "older release" else LeaseScope("old", QueueId(1)).new_secret(bytes)
     with monkeypatch.context() as patch:
-        patch.setattr(LeaseScope, "new_secret", lambda *_: secret)
+        patch.setattr(LeaseScope, "new_secret", lambda *_, **__: secret)
         (in_time, extended), (late,) = queues.take(2), queues.take(1)
     queues.settle_all("Ack", [in_time])
     queues.settle_all("Extend", [extended], lease=milliseconds(60_000), alone=True)

@@ -233,3 +233,30 @@ async def test_the_active_worker_gives_way_when_its_stream_ends(
     assert (await call.read()).HasField("messages")
     call.cancel()
     assert await left == "ann"
+
+
+async def test_a_worker_that_has_received_nothing_yet_gives_way_too(
+    nodes: list[Node], queues: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting = asyncio.Event()
+    left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    async def receive(request: ReceiveRequest, acks: object = None) -> Received:
+        if request.leaves:
+            left.set_result(request.worker)
+        else:
+            waiting.set()
+            await asyncio.Event().wait()
+        return Received(bytes(16), 1_000, 0, [])
+
+    monkeypatch.setattr(queues, "receive", receive)
+    for node in nodes:
+        event = QueueGroupSet(1, 1, "billing", QueueSettings(single_active_worker=True))
+        node.cluster.image = node.cluster.image.replay(event)
+    call = cast(Any, nodes[0].queue.Work)()
+    subscription = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0, worker="ann")
+    await call.write(Request(subscription=subscription))
+    await call.write(Request(credit=queue_pb2.WorkCredit(messages=1)))
+    await waiting.wait()
+    call.cancel()
+    assert await left == "ann"

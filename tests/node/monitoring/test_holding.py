@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from raftmq.common.health.assessment import Level
+from raftmq.common.rpc import AnyMethod
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
@@ -25,8 +26,8 @@ class Nodes:
         self._ends = ends
         self._looks = 0
 
-    async def call(self, method: str, request: Any, _context: CallContext) -> Any:
-        name = method.rpartition("/")[2]
+    async def call(self, method: AnyMethod, request: Any, _context: CallContext) -> Any:
+        name = method.path.rpartition("/")[2]
         if name in self.refuses:
             raise self.refuses[name]
         match request:

@@ -94,8 +94,9 @@ class _Worker:
         self._published: dict[asyncio.Task[None], int] = {}
         """AckAndPublish requests in flight, with their sizes."""
         self._sending = asyncio.Lock()
-        self._is_single = False
-        """Whether the group allows only a single active worker."""
+        self._may_be_single = True
+        """Whether the group may allow only a single active worker. That is unknown until a Receive has returned, and
+        the worker has a place in the line from the moment its first Receive arrives."""
 
     async def check(self) -> None:
         """Validate the subscription."""
@@ -165,7 +166,7 @@ class _Worker:
         """Give up this worker's place in a queue group that allows only one active worker, so that the next worker can
         take over as soon as the stream ends.
         """
-        if self._is_single and self._subscription.worker:
+        if self._may_be_single and self._subscription.worker:
             request = self._request(0)
             request.leave = True
             context = CallContext.starting(LEAVE_MS, NODE)
@@ -181,7 +182,7 @@ class _Worker:
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
                 continue
-            self._is_single = answer.single_active_worker
+            self._may_be_single = answer.single_active_worker
             if answer.messages:
                 size = sum(message.record.ByteSize() for message in answer.messages)
                 self._credit.spend(len(answer.messages), size)
