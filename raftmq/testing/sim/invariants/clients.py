@@ -12,7 +12,7 @@ from raftmq.testing.history.history import History, Metadata, TopicLayout
 from raftmq.testing.history.properties import Check, all_checks
 from raftmq.testing.history.properties.log_integrity import delivered, read_whole
 from raftmq.testing.history.properties.recovery_limits import Bounds
-from raftmq.testing.sim.client_history import Oracle, named
+from raftmq.testing.sim.client_history import Oracle
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
 from raftmq.testing.sim.queue_workload import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
@@ -30,8 +30,6 @@ class ClientHistory(Invariant):
         oracle = final.oracle
         for partition, read in final.read.items():
             oracle.read(partition, read)
-            if partition.topic == LETTERS:
-                oracle.record.copies.add(oracle.record.partitions.of(named(partition)))
         for partition, logs in final.logs.items():
             for node, entries in enumerate(logs, 1):
                 oracle.replica(node, partition, entries)
@@ -44,6 +42,7 @@ class ClientHistory(Invariant):
 
 def first_violation(history: History) -> str:
     """Return the first violation of the client properties, or an empty string if they all hold."""
+    history.copies.update(n for n, name in enumerate(history.partitions.names) if name.startswith(f"{LETTERS}/"))
     checks = [check for check in all_checks(BOUNDS) if check.name not in NOT_HERE]
     for check in (*checks, Check("delivered", read_whole, delivered.__doc__ or "")):
         found = check.run(history)
