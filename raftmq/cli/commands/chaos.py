@@ -27,7 +27,16 @@ from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load as load_config
-from raftmq.testing.chaos import bucket_restore, engine, experiment, mirror_failover, proxies, template, verdict
+from raftmq.testing.chaos import (
+    bucket_restore,
+    engine,
+    experiment,
+    hanging_store,
+    mirror_failover,
+    proxies,
+    template,
+    verdict,
+)
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
@@ -241,12 +250,7 @@ def run_restore(
     """Test continuous backup: delete all disks under load, and restore the cluster from the bucket alone."""
 
     async def command() -> None:
-        if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
-            output.complain(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
-            raise typer.Exit(ChaosExit.UNAVAILABLE)
-        folder = directory or RUNS / f"restore-{datetime.now():%Y%m%d-%H%M%S}"
-        if folder.exists():
-            raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
+        weed, folder = _prepare_bucket_run("restore", directory)
         try:
             history = await bucket_restore.run(folder.absolute(), sys.executable, weed, LocalCluster, output.notice)
         except (TimeoutError, bucket_restore.CommandFailed) as error:
@@ -261,6 +265,43 @@ def run_restore(
         raise typer.Exit(result)
 
     run(command)
+
+
+@app.command("tiering", epilog=EXITS_HELP)
+def run_tiering(
+    directory: Annotated[
+        Path | None,
+        typer.Option("--directory", metavar="DIR", help="The directory for the run's files. It must not exist yet."),
+    ] = None,
+) -> None:
+    """Test tiered storage: let the object store hang while clients produce, read old records and drain a queue."""
+
+    async def command() -> None:
+        weed, folder = _prepare_bucket_run("tiering", directory)
+        try:
+            history = await hanging_store.run(folder.absolute(), weed, LocalCluster, output.notice)
+        except TimeoutError:
+            raise CommandError(
+                "FAIL: the tiering experiment timed out before it finished", hint=f"its logs are in {folder}"
+            ) from None
+        violations = history.violations()
+        is_valid = history.was_blocked and history.produced_in_hang
+        result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
+        output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
+        raise typer.Exit(result)
+
+    run(command)
+
+
+def _prepare_bucket_run(name: str, directory: Path | None) -> tuple[str, Path]:
+    """Return SeaweedFS's program and the folder for an experiment that needs a bucket."""
+    if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
+        output.complain(f"UNAVAILABLE: {'the s3 extra is not installed' if weed else seaweedfs.NOT_INSTALLED}")
+        raise typer.Exit(ChaosExit.UNAVAILABLE)
+    folder = directory or RUNS / f"{name}-{datetime.now():%Y%m%d-%H%M%S}"
+    if folder.exists():
+        raise CommandError(f"{folder} already exists", hint="choose another directory", code=ExitCode.USAGE)
+    return weed, folder
 
 
 @app.command("check", epilog=EXITS_HELP)

@@ -23,8 +23,8 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
-from raftmq.errors import DataLoss, RaftmqError
-from raftmq.node.io_interfaces import Anchor, Clock
+from raftmq.errors import RaftmqError
+from raftmq.node.io_interfaces import Anchor, Clock, StorageError
 from raftmq.node.object_store.interface import ObjectStoreError
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal
@@ -126,7 +126,7 @@ class Uploader:
         async with self._uploads:
             try:
                 segment = await self._upload(replica.id)
-            except (ObjectStoreError, CorruptEntry) as error:
+            except (ObjectStoreError, CorruptEntry, StorageError) as error:
                 self.failures += 1
                 _log.warning("an upload failed", group=replica.id, error=str(error))
                 # The pause keeps its slot, so that an outage costs little CPU time however many partitions wait.
@@ -170,7 +170,7 @@ class Uploader:
         return first if is_worthwhile and _exceeds(settings, age_ms, size) else None
 
     async def _upload(self, group: GroupId) -> RemoteSegment | None:
-        """Store the next segment, if it is still due. Raises ObjectStoreError, CorruptEntry and RaftmqError."""
+        """Store the next segment, if it is still due. Raises the errors of the store and of the disk."""
         if (led := self._led(group)) is None or (first := self._next_upload(*led)) is None:
             return None
         replica, machine, _ = led
@@ -197,15 +197,10 @@ class Uploader:
         last, stable = LogIndex(min(machine.applied_index, replica.node.persisted_index)), machine.last_stable_offset
         start = machine.log_start_offset if machine.manifest.next_offset <= machine.log_start_offset else None
         previous, entries, room = replica.row.anchor, list[LogEntry](), self._config.segment_bytes
-        if not replica.row.raft_start <= index <= last:
+        if not replica.can_serve() or not replica.row.raft_start <= index <= last:
             return previous, entries
         if index > replica.row.raft_start:
-            try:
-                previous = _anchor(*await read(LogIndex(index - 1), LogIndex(index - 1), 1))
-            except DataLoss:
-                if index != replica.row.raft_start:
-                    raise
-                previous = replica.row.anchor  # that entry has just been evicted
+            previous = _anchor(replica.header(LogIndex(index - 1)))  # at once, because it may be about to be evicted
         while index <= last:
             for entry in await read(index, last, min(room, BLOCK_BYTES)):
                 if entry.next_offset > stable or (entries and entry.size > room):

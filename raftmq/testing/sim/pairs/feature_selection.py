@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Literal
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.node.wiring import NodeCore
-from raftmq.testing.sim.pairs.feature_catalog import FEATURES, REPLICA_MOVES, Feature, are_alternatives, pairs_of
+from raftmq.testing.sim.pairs.feature_catalog import (
+    FEATURES,
+    REPLICA_MOVES,
+    TIERED,
+    Feature,
+    are_alternatives,
+    pairs_of,
+)
 from raftmq.testing.sim.retention_scenario import RetentionPlan
 from raftmq.testing.sim.world.network import NetworkConditions
 
@@ -99,6 +106,8 @@ def _make_room(rng: Random, plan: Plan, features: Collection[Feature]) -> None:
         plan.replication_factor = min(plan.replication_factor, 3)
         plan.min_in_sync = min(plan.min_in_sync, plan.replication_factor)
         plan.nodes = max(plan.nodes, plan.replication_factor + 1)
+    if TIERED in features:
+        plan.tail_bytes = 0  # otherwise evicted records would still be read from memory
     if any(feature.needs_wall_clock for feature in features):
         plan.steps = [step for step in plan.steps if step.kind != "wall_jump"]
     before, plan.safety = plan.safety, rng.randrange(1_200_000, 2_500_000)

@@ -1,0 +1,37 @@
+"""Bugs of tiered storage."""
+
+from __future__ import annotations
+
+from raftmq.core.partition.manifest import Manifest
+from raftmq.node.backup import restore_writer
+from raftmq.node.replica.queues.preloader import Preloader
+from raftmq.node.tiering.bucket import Bucket
+from tests.mutants.table import Patch, mutant, rewrite
+
+AREA = "tiering"
+TOPIC, QUEUE = "tests/node/tiering/test_tiered_topic.py", "tests/node/tiering/test_tiered_queue.py"
+DELETION = "tests/node/tiering/test_deletion.py"
+
+
+@mutant(AREA, TOPIC, "test_nothing_leaves_the_disks_while_uploads_fail")
+def upload_is_not_read_back(patch: Patch) -> None:
+    """A segment is listed as soon as its PUT is acknowledged, although the store may have lost it."""
+    rewrite(patch, Bucket, "put", "decode_index(await", "False and decode_index(await")
+
+
+@mutant(AREA, DELETION, "test_a_sweep_spares_an_upload_that_is_not_listed_yet")
+def sweep_deletes_pending_uploads(patch: Patch) -> None:
+    """A sweep deletes every unlisted object, even one that the manifest is about to list."""
+    rewrite(patch, Manifest, "is_garbage", "first_index < self.end(raft_start) and ", "")
+
+
+@mutant(AREA, QUEUE, "test_messages_are_loaded_from_a_slow_store_before_they_are_leased")
+def queue_leases_before_loading(patch: Patch) -> None:
+    """A queue leases records that are only in the object store."""
+    patch.setattr(Preloader, "allowed", lambda self, state, granting, count, arriving: count)
+
+
+@mutant(AREA, DELETION, "test_a_backup_has_the_evicted_records_and_its_restore_shares_the_bucket_safely")
+def restore_keeps_the_manifest(patch: Patch) -> None:
+    """A restored partition still lists the objects of the cluster that was backed up."""
+    patch.setattr(restore_writer, "reset_manifest", lambda log, machine, raft_start: None)

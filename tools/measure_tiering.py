@@ -1,0 +1,149 @@
+"""Measures a tiered topic against an untiered one, on one node and a local SeaweedFS: ``python -m tools.measure_tiering``.
+
+A proxy delays each request to the store by 50 ms, and counts the requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.client import Client, NewRecord, connect
+from raftmq.config.models import Limits, TieredStorage
+from raftmq.settings import QueueSettings
+from raftmq.testing.history import seaweedfs
+from raftmq.testing.history.cluster_launcher import HOST, PORTS, configuration, free_ports, started
+
+MIB = 2**20
+BATCHES, RECORDS, RECORD_BYTES = 1_024, 64, 4_096
+DELAY_S = 0.05
+ROUNDS = 3
+_METHOD = re.compile(rb"(GET|PUT|DELETE) /\S* HTTP")
+
+requests = Counter[str]()
+
+
+async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, delays: bool) -> None:
+    with suppress(ConnectionError):
+        while data := await reader.read(MIB):
+            if delays and (found := _METHOD.match(data)):
+                requests[found[1].decode()] += 1
+                await asyncio.sleep(DELAY_S)
+            writer.write(data)
+            await writer.drain()
+    writer.close()
+
+
+async def proxy(port: int, upstream: int) -> asyncio.Server:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answers, onward = await asyncio.open_connection(HOST, upstream, limit=MIB)
+        with suppress(asyncio.CancelledError):
+            await asyncio.gather(relay(reader, onward, delays=True), relay(answers, writer, delays=False))
+
+    return await asyncio.start_server(serve, HOST, port, limit=MIB)
+
+
+async def produce(client: Client, topic: str) -> None:
+    batch = [NewRecord(os.urandom(RECORD_BYTES)) for _ in range(RECORDS)]
+    async with client.producer(topic) as producer:
+        for _ in range(BATCHES // 4):
+            await asyncio.gather(*(producer.send_batch(batch) for _ in range(4)))
+
+
+async def read(client: Client, topic: str) -> None:
+    async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
+        assert sum([1 async for _ in consumer]) == BATCHES * RECORDS
+
+
+async def drain(client: Client, topic: str) -> None:
+    await client.queues.set_group(topic, "q", QueueSettings(start="earliest"))
+    left = BATCHES * RECORDS
+    async with client.queue(topic, "q", prefetch=1_000, max_bytes=4 * MIB) as worker:
+        while left:
+            messages = await worker.get_batch(500, 1_000)
+            await asyncio.gather(*(message.ack() for message in messages))
+            left -= len(messages)
+
+
+async def mib_per_s(work: Awaitable[None]) -> float:
+    began = time.monotonic()
+    await work
+    return BATCHES * RECORDS * RECORD_BYTES / MIB / (time.monotonic() - began)
+
+
+async def p99_ms(client: Client, beside: Coroutine[Any, Any, None]) -> float:
+    """Return the 99th percentile of the latency of small writes to another topic, while `beside` runs."""
+    task, times = asyncio.create_task(beside), []
+    async with client.producer("hot") as producer:
+        while not task.done():
+            began = time.monotonic()
+            await producer.send(b"x")
+            times.append(time.monotonic() - began)
+            await asyncio.sleep(0.005)
+    await task
+    return sorted(times)[len(times) * 99 // 100] * 1000
+
+
+def resident_mib(pid: int | None) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") // MIB
+
+
+async def measure(folder: Path, ports: range, store: seaweedfs.SeaweedFs) -> None:
+    (port,) = free_ports(1, ports)
+    server = await proxy(port, int(store.endpoint.rpartition(":")[2]))
+    tiered = TieredStorage(url=f"s3://{seaweedfs.BUCKET}/m", endpoint=f"http://{HOST}:{port}")
+    config = configuration("measure", folder, 1, within=ports)
+    config = config.model_copy(update={"tiered_storage": tiered, "limits": Limits(tail_cache_bytes=8 * MIB)})
+    async with started(LocalCluster(config)) as cluster, connect(cluster.bootstrap) as client:
+        for number in range(ROUNDS):
+            for topic in (f"local-{number}", f"tiered-{number}"):
+                is_tiered = topic.startswith("tiered")
+                await client.admin.create_topic(topic, partitions=1, tiered=is_tiered, local_retention_bytes=MIB)
+                requests.clear()
+                written = await mib_per_s(produce(client, topic))
+                while is_tiered and (size := await client.monitoring.topic_size(topic)) and size.local_bytes > 18 * MIB:  # noqa: ASYNC110
+                    await asyncio.sleep(0.2)
+                puts = requests["PUT"]
+                requests.clear()
+                was_read, gets = await mib_per_s(read(client, topic)), requests["GET"]
+                drained = await mib_per_s(drain(client, topic))
+                print(
+                    f"{topic}: produce {written:.0f}, read {was_read:.0f}, drain {drained:.0f} MiB/s; {puts} PUTs, "
+                    f"{gets} GETs for the read; {resident_mib(cluster.pid(cluster.nodes[0]))} MiB resident"
+                )
+        await client.admin.create_topic("hot", partitions=1)
+        await client.admin.create_topic("idle", partitions=1_000, tiered=True, timeout_ms=60_000)
+        requests.clear()
+        await asyncio.sleep(15)
+        print(f"1,000 idle tiered partitions: {requests.total()} requests in 15 s")
+        await client.admin.delete_topic("idle")
+    limited = config.model_copy(update={"tiered_storage": tiered.model_copy(update={"read_bytes_per_s": 20_000_000})})
+    async with started(LocalCluster(limited)) as cluster, connect(cluster.bootstrap) as client:
+        await p99_ms(client, asyncio.sleep(2))
+        quiet, busy = await p99_ms(client, asyncio.sleep(12)), await p99_ms(client, read(client, "tiered-0"))
+        print(f"p99 of writes: {quiet:.1f} ms alone, {busy:.1f} ms beside a cold read at 20 MB/s")
+    server.close()
+
+
+def main(ports: range = PORTS) -> None:
+    weed = seaweedfs.find_weed() or sys.exit(seaweedfs.NOT_INSTALLED)
+    with (
+        TemporaryDirectory() as name,
+        seaweedfs.running_seaweedfs(weed, Path(name, "store"), free_ports(seaweedfs.PORT_COUNT, ports)) as store,
+    ):
+        os.environ.update(store.environment)
+        asyncio.run(measure(Path(name), ports, store))
+
+
+if __name__ == "__main__":
+    main()
