@@ -1,6 +1,6 @@
-"""Measures a tiered topic against an untiered one, on one node and a local SeaweedFS: ``python -m tools.measure_tiering``.
+"""Measures a tiered topic against an untiered one, on one node and a local SeaweedFS.
 
-A proxy delays each request to the store by 50 ms, and counts the requests.
+Run ``python -m tools.measure_tiering``. A proxy delays each request to the store by 50 ms, and counts the requests.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ async def drain(client: Client, topic: str) -> None:
     left = BATCHES * RECORDS
     async with client.queue(topic, "q", prefetch=1_000, max_bytes=4 * MIB) as worker:
         while left:
-            messages = await worker.get_batch(500, 1_000)
+            messages = [await anext(worker) for _ in range(min(left, 256))]
             await asyncio.gather(*(message.ack() for message in messages))
             left -= len(messages)
 

@@ -74,7 +74,10 @@ async def test_every_protocol_reads_evicted_records(
 ) -> None:
     for name, value in seaweedfs.environment.items():
         monkeypatch.setenv(name, value)
-    tiered = TieredStorage(url=f"s3://{BUCKET}/{secrets.token_hex(4)}", segment_bytes=10_000, cache_bytes=0)
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"{seaweedfs.endpoint}/overridden")
+    tiered = TieredStorage(
+        url=f"s3://{BUCKET}/{secrets.token_hex(4)}", endpoint=seaweedfs.endpoint, segment_bytes=10_000, cache_bytes=0
+    )
     *ports, kafka, amqp, sqs = free_ports(6)
     node = entry(1, tmp_path, tuple(ports), kafka_port=kafka, amqp_port=amqp, sqs_port=sqs)
     cluster = LocalCluster(with_nodes("tiered", (node,)).model_copy(update={"tiered_storage": tiered}))

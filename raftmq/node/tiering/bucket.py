@@ -34,11 +34,11 @@ _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 
-REQUESTS_MAX = 16
+REQUESTS_MAX = 32
 """The maximum number of reads in flight."""
 LOADS_MAX = 1_024
 """The maximum number of loads that are in flight or waiting for their turn."""
-AHEAD = 6
+AHEAD = 16
 """The number of blocks that are loaded ahead of a sequential reader."""
 UNREAD_S = 30.0
 """How long such a block is expected to be read."""
@@ -142,7 +142,7 @@ class Bucket:
 
     def _read_ahead(self, group: GroupId, key: str, rest: Sequence[Block], later: Sequence[RemoteSegment]) -> None:
         if len(self._loads) >= REQUESTS_MAX:
-            return
+            return  # waiting readers come first
         blocks = [(key, block) for block in rest[:AHEAD]]
         if later and len(rest) < 2 * AHEAD:
             place = self._index_place(group, later[0])

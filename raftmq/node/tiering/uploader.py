@@ -41,7 +41,8 @@ IDLE_TURNS = 10
 AT_ONCE = 2
 """The maximum number of segments that are in memory or being uploaded."""
 BACKOFF_TURNS_MAX = 30
-BLOCK_BYTES = 1024 * 1024
+BLOCK_BYTES = 1280 * 1024
+"""The most that a block holds. Entries are not split, so blocks of large batches are about a MiB."""
 EVICTED_MAX = 64
 COMMAND_MS = 10_000
 DEFAULT_LOCAL_MS = 86_400_000

@@ -10,10 +10,10 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import seal
 from raftmq.node.io_interfaces import Anchor
 from raftmq.node.tiering import uploader
-from raftmq.node.tiering.bucket import AHEAD, Bucket
+from raftmq.node.tiering.bucket import Bucket
 from raftmq.testing.sim.world.object_store import SimObjectStore
 
-GROUP, BLOCKS, BLOCK_BYTES = GroupId(1), 16, 10_000
+GROUP, BLOCKS, BLOCK_BYTES, AHEAD = GroupId(1), 16, 10_000, 6
 
 
 async def at_once(work):
@@ -23,6 +23,7 @@ async def at_once(work):
 async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
     """Return a bucket with two segments, in which each block is one record."""
     patch.setattr(uploader, "BLOCK_BYTES", 1)
+    patch.setattr("raftmq.node.tiering.bucket.AHEAD", AHEAD)
     store = SimObjectStore(Random(0))
     bucket, segments = Bucket(store, "c", at_once, cache_bytes), []
     for first in (0, BLOCKS):
