@@ -104,6 +104,13 @@ groups:
         annotations:
           summary: "All deliveries of a queue fail. Run 'raftmq queue describe'."
 
+      - alert: RaftmqQueueStuck
+        expr: raftmq_queue_stuck > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} of {{ $labels.topic }} is stuck: {{ $labels.cause }}. Run 'raftmq explain queue'."
+
       - alert: RaftmqTransactionHangs
         expr: raftmq_transactions_oldest_open_seconds > 60
         for: 1m

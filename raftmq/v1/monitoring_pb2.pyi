@@ -105,6 +105,48 @@ GROUP_PROGRESS_STUCK: GroupProgress.ValueType  # 5
 """It has members, records wait, and in a partition it has committed nothing for long."""
 Global___GroupProgress: _TypeAlias = GroupProgress  # noqa: Y015
 
+class _QueueState:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _QueueStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_QueueState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    QUEUE_STATE_UNSPECIFIED: _QueueState.ValueType  # 0
+    """No leader has reported a state."""
+    QUEUE_STATE_HEALTHY: _QueueState.ValueType  # 1
+    QUEUE_STATE_PAUSED: _QueueState.ValueType  # 2
+    QUEUE_STATE_TOO_FEW_CONSUMERS: _QueueState.ValueType  # 3
+    """Messages are acknowledged, but the backlog grows and its oldest message is over a minute old."""
+    QUEUE_STATE_NO_CONSUMER: _QueueState.ValueType  # 4
+    """Messages have been ready for a minute, and none was delivered."""
+    QUEUE_STATE_FAILING_MESSAGE: _QueueState.ValueType  # 5
+    """A message is delivered again and again."""
+    QUEUE_STATE_BLOCKED_KEY: _QueueState.ValueType  # 6
+    """A message that is held or keeps failing blocks later messages with the same ordering key."""
+    QUEUE_STATE_HUNG_CONSUMER: _QueueState.ValueType  # 7
+    """A consumer holds a message and does not acknowledge it."""
+    QUEUE_STATE_BREAKER_OPEN: _QueueState.ValueType  # 8
+
+class QueueState(_QueueState, metaclass=_QueueStateEnumTypeWrapper):
+    """Whether a queue makes progress, and if not, why. Higher values are more severe."""
+
+QUEUE_STATE_UNSPECIFIED: QueueState.ValueType  # 0
+"""No leader has reported a state."""
+QUEUE_STATE_HEALTHY: QueueState.ValueType  # 1
+QUEUE_STATE_PAUSED: QueueState.ValueType  # 2
+QUEUE_STATE_TOO_FEW_CONSUMERS: QueueState.ValueType  # 3
+"""Messages are acknowledged, but the backlog grows and its oldest message is over a minute old."""
+QUEUE_STATE_NO_CONSUMER: QueueState.ValueType  # 4
+"""Messages have been ready for a minute, and none was delivered."""
+QUEUE_STATE_FAILING_MESSAGE: QueueState.ValueType  # 5
+"""A message is delivered again and again."""
+QUEUE_STATE_BLOCKED_KEY: QueueState.ValueType  # 6
+"""A message that is held or keeps failing blocks later messages with the same ordering key."""
+QUEUE_STATE_HUNG_CONSUMER: QueueState.ValueType  # 7
+"""A consumer holds a message and does not acknowledge it."""
+QUEUE_STATE_BREAKER_OPEN: QueueState.ValueType  # 8
+Global___QueueState: _TypeAlias = QueueState  # noqa: Y015
+
 class _RecordEventKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -812,6 +854,11 @@ class QueueActivity(_message.Message):
     ACKNOWLEDGED_PER_S_FIELD_NUMBER: _builtins.int
     DEAD_LETTER_SOURCES_FIELD_NUMBER: _builtins.int
     WORKERS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    STATE_FOR_FIELD_NUMBER: _builtins.int
+    STUCK_MESSAGE_FIELD_NUMBER: _builtins.int
+    OLDEST_AGE_FIELD_NUMBER: _builtins.int
+    REDELIVERED_PER_S_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     ready: _builtins.int
@@ -834,6 +881,12 @@ class QueueActivity(_message.Message):
     published_per_s: _builtins.float
     """The rates over the last sampling interval of ten seconds."""
     acknowledged_per_s: _builtins.float
+    state: Global___QueueState.ValueType
+    """The worst state of its partitions at the last sample. As `sort_by`, it orders by severity, then
+    by dead letters, then by `oldest_age`.
+    """
+    redelivered_per_s: _builtins.float
+    """Deliveries per second that ended without an acknowledgement, over the last sampling interval."""
     @_builtins.property
     def unattended_for(self) -> _duration_pb2.Duration:
         """How long messages have been ready with none leased or completed. It is unset otherwise."""
@@ -848,6 +901,20 @@ class QueueActivity(_message.Message):
     def workers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Set only in the response to a request with a `node_id`: the names of gRPC and SQS consumers.
         `consumers` omits them there, because one worker can use several nodes.
+        """
+
+    @_builtins.property
+    def state_for(self) -> _duration_pb2.Duration:
+        """How long that state has lasted, if it is known."""
+
+    @_builtins.property
+    def stuck_message(self) -> Global___StuckMessage:
+        """The message that causes a hung consumer, a failing message or a blocked key."""
+
+    @_builtins.property
+    def oldest_age(self) -> _duration_pb2.Duration:
+        """The age of the oldest message that is ready, waiting or in flight. The age of a scheduled
+        message counts from its delivery time.
         """
 
     def __init__(
@@ -871,14 +938,49 @@ class QueueActivity(_message.Message):
         acknowledged_per_s: _builtins.float = ...,
         dead_letter_sources: _abc.Iterable[Global___DeadLetterSource] | None = ...,
         workers: _abc.Iterable[_builtins.str] | None = ...,
+        state: Global___QueueState.ValueType = ...,
+        state_for: _duration_pb2.Duration | None = ...,
+        stuck_message: Global___StuckMessage | None = ...,
+        oldest_age: _duration_pb2.Duration | None = ...,
+        redelivered_per_s: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["unattended_for", b"unattended_for"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["oldest_age", b"oldest_age", "state_for", b"state_for", "stuck_message", b"stuck_message", "unattended_for", b"unattended_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_per_s", b"acknowledged_per_s", "consumers", b"consumers", "dead_letter_sources", b"dead_letter_sources", "declared_name", b"declared_name", "delayed", b"delayed", "group", b"group", "leased", b"leased", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "published_per_s", b"published_per_s", "ready", b"ready", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged_per_s", b"acknowledged_per_s", "consumers", b"consumers", "dead_letter_sources", b"dead_letter_sources", "declared_name", b"declared_name", "delayed", b"delayed", "group", b"group", "leased", b"leased", "oldest_age", b"oldest_age", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "published_per_s", b"published_per_s", "ready", b"ready", "redelivered_per_s", b"redelivered_per_s", "state", b"state", "state_for", b"state_for", "stuck_message", b"stuck_message", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueueActivity: _TypeAlias = QueueActivity  # noqa: Y015
+
+@_typing.final
+class StuckMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    IS_HELD_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    offset: _builtins.int
+    failures: _builtins.int
+    """The number of its deliveries that ended without an acknowledgement."""
+    is_held: _builtins.bool
+    """Whether the cause is that a consumer holds it, rather than that it keeps failing."""
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        failures: _builtins.int = ...,
+        is_held: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "is_held", b"is_held", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StuckMessage: _TypeAlias = StuckMessage  # noqa: Y015
 
 @_typing.final
 class DeadLetterSource(_message.Message):

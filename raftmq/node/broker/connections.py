@@ -114,7 +114,7 @@ class ConnectionService:
             )
 
         response, text = ListConnectionsResponse(header=self._view.controller_header()), request.name_contains.lower()
-        response.lease_holders.extend(filter(is_wanted, self._activity.lease_holders(request.topic)))
+        response.lease_holders.extend(filter(is_wanted, self._activity.queues.lease_holders(request.topic)))
         for position, activity in enumerate(self._dispatcher.connections, 1):
             if not position % ROWS_PER_TURN:
                 await asyncio.sleep(0)

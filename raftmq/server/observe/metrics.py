@@ -138,6 +138,21 @@ QUEUE_RECORDS = _gauge(
     "group",
     "state",
 )
+QUEUE_OLDEST_AGE = _gauge(
+    "queue_oldest_age_seconds",
+    "Age of a work queue's oldest message that is ready, waiting or in flight, in partitions led by this node. Idle "
+    "queues are omitted.",
+    "topic",
+    "group",
+)
+QUEUE_STUCK = _gauge(
+    "queue_stuck",
+    "1 for a work queue that makes too little progress in the partitions led by this node, by cause: hung_consumer, "
+    "failing_message, blocked_key, no_consumer or too_few_consumers. Other queues are omitted.",
+    "topic",
+    "group",
+    "cause",
+)
 QUEUE_OFFSETS = _gauge(
     "queue_offsets",
     "Number of offsets from a work queue's start offset to the end of the log, in partitions led by this node. "

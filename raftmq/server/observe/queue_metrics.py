@@ -18,11 +18,16 @@ from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics
 from raftmq.server.observe.metrics import Readings
 from raftmq.server.observe.monotonic_counters import OUTCOMES, Outcomes, Place
+from raftmq.v1 import monitoring_pb2
 
 _log = structlog.get_logger(__name__)
 
 STATES = ("ready", "waiting", "leased", "delayed", "parked", "done", "unseen")
 _OUTCOME_LABELS = tuple(outcome.name.lower() for outcome in OUTCOMES)
+_CAUSES = {
+    monitoring_pb2.QueueState.Value(f"QUEUE_STATE_{cause.upper()}"): cause
+    for cause in ("hung_consumer", "failing_message", "blocked_key", "no_consumer", "too_few_consumers")
+}
 
 
 class Levels(NamedTuple):
@@ -83,6 +88,10 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
     for (topic, name), totals in sorted(outcomes.totals(violations).items()):
         labelled = [(topic, name, outcome) for outcome in _OUTCOME_LABELS]
         readings.put_all(metrics.QUEUE_SETTLED, zip(labelled, totals, strict=True))
+    gauges = sorted(node_core.activity.queues.gauges().items())
+    readings.put_all(metrics.QUEUE_OLDEST_AGE, [(place, age_ms / 1000) for place, (_, age_ms) in gauges])
+    stuck = [((*place, _CAUSES[state]), 1) for place, (state, _) in gauges if state in _CAUSES]
+    readings.put_all(metrics.QUEUE_STUCK, stuck)
 
 
 def levels_of(group: QueueGroup, unseen: int, log_tick: int) -> Levels:

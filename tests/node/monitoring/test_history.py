@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from itertools import chain, repeat
 from types import SimpleNamespace
 from typing import Any
 
@@ -68,7 +69,7 @@ def test_a_quantile_is_of_what_came_since() -> None:
 
 
 async def test_the_first_cpu_sample_excludes_the_start_of_the_process() -> None:
-    ticks = iter((0, 0, 10_000))
+    ticks = chain((0, 0), repeat(10_000))
     cpu_s = iter((40.0, 41.0))
     node: Any = SimpleNamespace(image=MetadataImage(), replicas=SimpleNamespace(led={}))
     clock: Any = SimpleNamespace(tick=lambda: next(ticks), wall_ms=lambda: 0)

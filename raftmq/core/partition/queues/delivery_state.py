@@ -230,6 +230,11 @@ class QueueGroup:
         """Return whether the record awaits delivery: it is ready, behind an earlier record of its key, or delayed."""
         return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
 
+    def blocks_key(self, offset: int) -> bool:
+        """Return whether an unfinished record has others of its ordering key behind it."""
+        key = self._key(offset)
+        return bool(key and self.waiting) and next(self.keys.behind_head(key), None) is not None
+
     def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
         """Iterate in ascending order over the offsets in [first, below) that are ready for delivery or wait behind an
         earlier record of their key. Delayed records are included if `delayed` is set.

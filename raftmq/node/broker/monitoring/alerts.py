@@ -9,6 +9,7 @@ from raftmq.common.auth.acl_rules import is_own
 from raftmq.common.health.assessment import Snapshot, count, duration, findings
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.monitoring.group_diagnostics import name_sources
+from raftmq.node.broker.monitoring.stuck_queues import cause_of
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
 
@@ -146,6 +147,14 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
                 detail=f"No consumer is receiving messages: {ready}."
                 + f" The queue receives the dead letters of {sources}." * bool(sources),
                 lasting=queue.unattended_for,
+                **about,
+            )
+        elif cause := cause_of(queue):
+            yield Concern(
+                urgency=URGENCY_NOW if cause.is_urgent else URGENCY_SOON,
+                title=f"Queue {name} {cause.title}",
+                detail=f"{cause.detail[:1].upper()}{cause.detail[1:]}.",
+                lasting=queue.state_for,
                 **about,
             )
         if queue.parked:

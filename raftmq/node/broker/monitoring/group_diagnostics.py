@@ -10,6 +10,7 @@ from shlex import quote
 from raftmq.common.health.assessment import Level, count, duration
 from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position
+from raftmq.node.broker.monitoring.stuck_queues import cause_of
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 
 BEHIND_MS = 10_000
@@ -137,12 +138,15 @@ def name_sources(sources: Sequence[monitoring_pb2.DeadLetterSource]) -> str:
 
 
 def explain_queue(
-    group: queue_pb2.DescribeGroupResponse, sources: Sequence[monitoring_pb2.DeadLetterSource] = (), held_ms: int = 0
+    group: queue_pb2.DescribeGroupResponse,
+    sources: Sequence[monitoring_pb2.DeadLetterSource] = (),
+    held_ms: int = 0,
+    activity: monitoring_pb2.QueueActivity | None = None,
 ) -> Explanation:
     """Diagnose a work queue (queue group).
 
-    `sources` are the groups that send their dead letters to its topic, and `held_ms` is the age of its oldest
-    unacknowledged message.
+    `sources` are the groups that send their dead letters to its topic, `held_ms` is the age of its oldest
+    unacknowledged message, and `activity` is its row in the list of queues.
     """
     topic, name, settings = group.group.topic, group.group.group, group.group.settings
 
@@ -171,6 +175,10 @@ def explain_queue(
             ("once the cause is fixed, close the circuit breaker", f"raftmq queue resume {topic} {name}"),
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
+    if activity is not None and (stuck := cause_of(activity)):
+        return Explanation(
+            Level.DEGRADED, f"the queue {stuck.title}: {stuck.detail}", evidence, stuck.steps + dead_letters
+        )
     show_ready = ("show the messages without consuming them", f"raftmq queue peek {topic} {name} --state ready")
     show_consumers = ("list the queue's consumers", f"raftmq connection list --topic {topic} --group {name}")
     if ready and not leased:
@@ -197,7 +205,7 @@ def explain_queue(
         ]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if held_ms >= HELD_LONG_MS:
-        cause = f"a consumer has held a message for {duration(held_ms)} without acknowledging it, and may be hung"
+        cause = f"the queue is not stuck, but a consumer has held a message for {duration(held_ms)}"
         return Explanation(Level.HEALTHY, cause, evidence, [show_consumers])
     if ready > 10 * max(1, leased):
         cause = "consumers are active, but the backlog is large: there may be too few of them"

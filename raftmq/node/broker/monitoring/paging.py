@@ -26,7 +26,7 @@ ListRequest = ActivityRequest | connections_pb2.ListConnectionsRequest
 def check(request: ListRequest, row: type[Message]) -> None:
     """Validate the limit and sort field of a request. `row` is the message class of the list's rows."""
     expect_at_most(ROWS_MAX, request.limit, "limit")
-    fields = [field.name for field in row.DESCRIPTOR.fields if not field.is_repeated]
+    fields = [field.name for field in row.DESCRIPTOR.fields if not field.is_repeated and field.name != "stuck_message"]
     if request.sort_by and request.sort_by not in fields:
         raise InvalidArgument(f"must be one of {', '.join(fields)}", field="sort_by")
 
@@ -58,4 +58,6 @@ def _column(row: Any, field: str) -> Any:
     value = getattr(row, field)
     if field == "ready":
         return value + row.unseen + row.waiting
+    if field == "state" and isinstance(row, monitoring_pb2.QueueActivity):
+        return value, row.parked, row.oldest_age.ToMilliseconds()
     return value.ToMilliseconds() if isinstance(value, Duration) else value

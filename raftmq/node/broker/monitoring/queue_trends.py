@@ -23,6 +23,7 @@ class QueueSample:
     is_idle: bool
     """Whether messages are ready but no worker holds any."""
     done: int
+    """A count that rises whenever a message is delivered or leaves the queue."""
     recent: Sequence[int] = ()
     """The age, in samples, of each message dead-lettered within the last `SAMPLES`. It is needed only without a
     history."""

@@ -39,8 +39,10 @@ from raftmq.node.broker.monitoring.hanging_transactions import Position, find_ho
 from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
 from raftmq.node.broker.monitoring.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.monitoring.queue_history import QueueLevels
-from raftmq.node.broker.monitoring.rate_sampler import Activity, add_queue
+from raftmq.node.broker.monitoring.queue_sampler import add_queue
+from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.monitoring.scatter_gather import PART_MS, AllNodes
+from raftmq.node.broker.monitoring.stuck_queues import settle_state
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
@@ -136,7 +138,7 @@ class MonitoringService:
         self._view.topic(request.queue.topic, "queue.topic")
         group = QueueGroupMethods(self._view).group(request.queue.topic, request.queue.group)
         if request.node_id:
-            return self._activity.queue_history.to_proto(group.id)
+            return self._activity.queues.history.to_proto(group.id)
         parts = await self._all_nodes.call(rpc_methods.GET_HISTORY, request, context)
         # Nodes of earlier releases ignore the queue, and send their own series.
         return metric_history.join(
@@ -297,7 +299,7 @@ class MonitoringService:
     ) -> monitoring_pb2.ListQueueActivityResponse:
         response = monitoring_pb2.ListQueueActivityResponse(header=self._view.controller_header())
         if request.node_id:
-            response.queues.extend(self._activity.queues())
+            response.queues.extend(self._activity.queues.rows())
             return response
         paging.check(request, monitoring_pb2.QueueActivity)
         rows, silent = await self._queues(request, context)
@@ -340,6 +342,7 @@ class MonitoringService:
         for row in rows.values():
             row.consumers += len(set(row.workers))
             del row.workers[:]
+            settle_state(row)
         return list(rows.values()), self._all_nodes.missing(parts)
 
     def _dead_letter_sources(self, topic: str, sees: Sees) -> list[monitoring_pb2.DeadLetterSource]:
@@ -414,8 +417,10 @@ class MonitoringService:
                 sources = self._dead_letter_sources(request.queue.topic, dispatcher.sees(context.caller))
                 is_leased = any(part.leased for part in queue.partitions)
                 held_ms = await self._oldest_unacknowledged_ms(request.queue, context) if is_leased else 0
+                rows, _ = await self._queues(monitoring_pb2.ListQueueActivityRequest(topic=asked_queue.topic), context)
+                activity = next((row for row in rows if row.group == asked_queue.group), None)
                 state, unseen = (
-                    group_diagnostics.explain_queue(queue, sources, held_ms),
+                    group_diagnostics.explain_queue(queue, sources, held_ms, activity),
                     group_diagnostics.unseen(queue),
                 )
                 return (

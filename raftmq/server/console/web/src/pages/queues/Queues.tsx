@@ -1,6 +1,6 @@
 // The list of the queues of all protocols, with their consumers, rates and message counts.
 
-import type { ComponentProps } from "react";
+import type { ComponentProps, ReactNode } from "react";
 import { useApi } from "../../api/queries";
 import type { QueueActivity } from "../../api/schema";
 import { Filter } from "../../parts/Fields";
@@ -10,31 +10,50 @@ import { Empty, Page, State } from "../../parts/Page";
 import { FormOpener } from "../../parts/Panel";
 import { type Column, Table } from "../../parts/Table";
 import { PROTOCOLS, queueName } from "../../text/names";
-import { number, rate } from "../../text/numbers";
+import { milliseconds, number, rate, span } from "../../text/numbers";
 import { paths } from "../../text/paths";
 import { raftmq } from "../../text/shell";
 import { NewQueueGroup } from "./NewQueueGroup";
 import { TransientQueues } from "./TransientQueues";
 
-const Name = ({ declaredName, group, topic, paused, openBreakers, deadLetterSources }: QueueActivity) => (
+const Name = ({ declaredName, group, topic, deadLetterSources }: QueueActivity) => (
   <>
-    {queueName({ declaredName, group, topic })} {paused && <State tone="warn">paused</State>}
+    {queueName({ declaredName, group, topic })}{" "}
     {deadLetterSources.length > 0 && <State tone="soft">dead-letter queue</State>}
-    {!paused && openBreakers > 0 && <State tone="bad">circuit breaker open</State>}
   </>
 );
+
+const STATES: Record<QueueActivity["state"], ReactNode> = {
+  QUEUE_STATE_UNSPECIFIED: "–",
+  QUEUE_STATE_HEALTHY: "healthy",
+  QUEUE_STATE_PAUSED: <State tone="warn">paused</State>,
+  QUEUE_STATE_TOO_FEW_CONSUMERS: <State tone="warn">too few consumers</State>,
+  QUEUE_STATE_NO_CONSUMER: <State tone="warn">no consumer</State>,
+  QUEUE_STATE_FAILING_MESSAGE: <State tone="bad">failing message</State>,
+  QUEUE_STATE_BLOCKED_KEY: <State tone="bad">blocked key</State>,
+  QUEUE_STATE_HUNG_CONSUMER: <State tone="bad">hung consumer</State>,
+  QUEUE_STATE_BREAKER_OPEN: <State tone="bad">circuit breaker open</State>,
+};
 
 const COLUMNS: Column<QueueActivity>[] = [
   { name: "Queue", className: "fill", sort: "topic", cell: Name },
   { name: "Protocol", className: "wide", cell: (row) => PROTOCOLS[row.declaredName ? row.group : "grpc"] },
+  { name: "State", sort: "state", cell: (row) => STATES[row.state] },
   { name: "Consumers", className: "n wide", sort: "consumers", cell: (row) => number(row.consumers) },
   { name: "In/s", className: "n wide", sort: "published_per_s", cell: (row) => rate(row.publishedPerS) },
   { name: "Ack/s", className: "n wide", sort: "acknowledged_per_s", cell: (row) => rate(row.acknowledgedPerS) },
+  { name: "Retry/s", className: "n wider", sort: "redelivered_per_s", cell: (row) => rate(row.redeliveredPerS) },
   {
     name: "Ready",
     className: "n",
     sort: "ready",
     cell: (row) => number(Number(row.ready) + Number(row.unseen) + Number(row.waiting)),
+  },
+  {
+    name: "Oldest",
+    className: "n wide",
+    sort: "oldest_age",
+    cell: (row) => (row.oldestAge ? span(milliseconds(row.oldestAge)) : "–"),
   },
   { name: "Unacked", className: "n wide", sort: "leased", cell: (row) => number(row.leased) },
   { name: "Delayed", className: "n wider", sort: "delayed", cell: (row) => number(row.delayed) },
@@ -74,7 +93,7 @@ export const NoQueues = ({ topic = "orders" }) => (
 );
 
 export function Queues() {
-  const { request, sorted } = useListing("-parked");
+  const { request, sorted } = useListing("-state");
   return (
     <Page title="Queues" command="raftmq queue list">
       <div className="toolbar">

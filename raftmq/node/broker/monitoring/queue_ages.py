@@ -1,0 +1,74 @@
+"""The age of the oldest message of each work queue (queue group), which only the log knows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftmq.common.ids import GroupId, Offset
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS
+from raftmq.node.broker.monitoring.queue_progress import Backlog
+from raftmq.node.broker.monitoring.queue_trends import Key
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.partition_reader import Visibility
+
+READERS = 4
+
+
+class _Oldest(NamedTuple):
+    offset: int
+    since_ms: int
+    sampled_ms: int
+
+
+class QueueAges:
+    """Reads when each queue's oldest message was appended. A message is read once, however long it stays the oldest."""
+
+    def __init__(self, local_partitions: LocalPartitions) -> None:
+        self._local_partitions = local_partitions
+        self._known: dict[Key, _Oldest] = {}
+
+    def age_ms(self, key: Key, now: Backlog, wall_ms: int) -> int:
+        """Return the age of the oldest message. If that has changed since the last sample, return the age it had."""
+        known = self._known.get(key)
+        if known is None or now.oldest is None:
+            return 0
+        return max(0, (wall_ms if known.offset == now.oldest else known.sampled_ms) - known.since_ms)
+
+    async def refresh(self, backlogs: Mapping[Key, Backlog], wall_ms: int) -> None:
+        """Read the append times that are missing, for at most half an interval. The others are tried next time."""
+        oldest = {key: now.oldest for key, now in backlogs.items() if now.oldest is not None}
+        self._known = {
+            key: known._replace(sampled_ms=wall_ms) if known.offset == oldest[key] else known
+            for key, known in self._known.items()
+            if key in oldest
+        }
+        missing = [key for key, offset in oldest.items() if key not in self._known or self._known[key].offset != offset]
+
+        async def read() -> None:
+            while missing:
+                key = missing.pop()
+                if appended_ms := await self._appended_ms(GroupId(key[1]), oldest[key]):
+                    self._known[key] = _Oldest(oldest[key], max(appended_ms, backlogs[key].due_ms), wall_ms)
+
+        if missing:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(INTERVAL_MS / 2000):
+                    await asyncio.gather(*(read() for _ in range(READERS)))
+
+    async def _appended_ms(self, group: GroupId, offset: int) -> int:
+        """Return the append time of a message, or 0 if it cannot be read. For one that retention has moved out of the
+        log, return that of the log's first record.
+        """
+        replica = self._local_partitions.replicas.led.get(group)
+        if replica is None:
+            return 0
+        first = Offset(max(offset, replica.machine.log_start_offset))
+        try:
+            fetched = await self._local_partitions.fetch(group, first, 1, 1, 0, Visibility.ALL, is_traffic=False)
+        except RaftmqError:
+            return 0
+        return fetched.batches[0].wall_ms if fetched.batches else 0

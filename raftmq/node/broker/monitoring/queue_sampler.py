@@ -1,0 +1,282 @@
+"""The counts, rates and progress of the work queues (queue groups) in the partitions that this node leads."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from google.protobuf.message import Message
+
+from raftmq.common.ids import GroupId
+from raftmq.core.metadata.cross_protocol_queues import AMQP
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.partition.queues.delivery_state import GroupCounts, QueueCounter, QueueGroup, RecordState
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.node.broker.dispatch.client_activity import ACTIVE_S
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
+from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS
+from raftmq.node.broker.monitoring.queue_ages import QueueAges
+from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
+from raftmq.node.broker.monitoring.queue_progress import Backlog, Progress, QueueProgress, State, backlog_of
+from raftmq.node.broker.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrends
+from raftmq.node.broker.monitoring.stuck_queues import final_state
+from raftmq.node.controller.controller import Controller
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.queues.driver import log_tick_now
+from raftmq.node.replica.replica import Replica
+from raftmq.v1 import connections_pb2, monitoring_pb2
+
+LETTERS_DATED = 1_000
+"""Number of dead letters per partition whose age a new leader inspects."""
+_SUMMED = (
+    *("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"),
+    *("consumers", "published_per_s", "acknowledged_per_s", "redelivered_per_s"),
+)
+
+
+class _QueueReading(NamedTuple):
+    """The backlog and counters of one queue in one partition, read for the periodic activity statistics."""
+
+    key: tuple[int, int]
+    topic: str
+    sample: QueueSample
+    levels: QueueLevels
+    """The queue's backlog. The rates are 0."""
+    backlog: Backlog
+
+
+class QueueSampler:
+    """Keeps what the periodic samples of the queues have shown, and combines it with their current counts."""
+
+    def __init__(
+        self, local_partitions: LocalPartitions, controller: Controller, clock: Clock, connections: ConnectionTable
+    ) -> None:
+        self._local_partitions = local_partitions
+        self._controller = controller
+        self._clock = clock
+        self.history = QueueHistory()
+        self._connections = connections
+        self._acknowledged: Mapping[tuple[int, int], int] = {}
+        """The acknowledgement counts at the last sample, by queue group and Raft group."""
+        self._readings: dict[GroupId, tuple[int, list[_QueueReading]]] = {}
+        """The applied index and the queue groups of each partition that this node led at the last sample."""
+        self._read_in: MetadataImage | None = None
+        self._trends = QueueTrends()
+        self._progress = QueueProgress()
+        self._ages = QueueAges(local_partitions)
+        self._sampled: Mapping[tuple[int, int], _QueueReading] = {}
+        self._backlogs: Mapping[tuple[int, int], Backlog] = {}
+
+    def sample(self, seconds: float, published: Mapping[str, float]) -> int:
+        """Take a sample `seconds` after the last one, and return the number of dead letters. `published` has the
+        records per second of each active topic.
+        """
+        readings = self._read_queues()
+        self._trends.add(self._clock.tick(), {reading.key: reading.sample for reading in readings})
+        self._sampled = {reading.key: reading for reading in readings}
+        self._backlogs = {reading.key: reading.backlog for reading in readings}
+        self._progress.add(self._clock.wall_ms(), seconds, self._backlogs)
+        self._add_history(readings, seconds, published)
+        return sum(reading.sample.parked for reading in readings)
+
+    async def read_ages(self) -> None:
+        """Complete the last sample with the age of each queue's oldest message."""
+        await self._ages.refresh(self._backlogs, self._clock.wall_ms())
+
+    def _read_queues(self) -> list[_QueueReading]:
+        """Return the statistics of the work queues (queue groups) in the partitions that this node leads. A partition
+        is read again only if it has applied an entry or the metadata has changed.
+        """
+        image = self._controller.image
+        before = self._readings if image is self._read_in else {}
+        self._readings, self._read_in = {}, image
+        found: list[_QueueReading] = []
+        for group_id, replica in self._local_partitions.replicas.led.items():
+            known = before.get(group_id)
+            if known is None or known[0] != replica.machine.applied_index:
+                known = replica.machine.applied_index, [self._read(*one) for one in self._queues_of(replica)]
+            self._readings[group_id] = known
+            found += known[1]
+        return found
+
+    def _read(
+        self, key: tuple[int, int], group: QueueGroup, machine: PartitionMachine, replica: Replica
+    ) -> _QueueReading:
+        ready = group.ready + replica.extents.hidden.visible(group.frontier, machine.next_offset)
+        levels = QueueLevels(ready + len(group.waiting), group.leases.outstanding, 0, 0)
+        topic, sample = self._controller.image.groups[replica.id][0], self._sample(key, group, replica)
+        return _QueueReading(key, topic, sample, levels, _backlog(group, replica))
+
+    def _add_history(self, readings: Sequence[_QueueReading], seconds: float, published: Mapping[str, float]) -> None:
+        before, acknowledged = self._acknowledged, {}
+        levels: dict[int, QueueLevels] = {}
+        for key, topic, _, own, backlog in readings:
+            count = backlog.acknowledged
+            acknowledged[key], more = count, count - before.get(key, count)
+            if more <= 0 and topic not in published and key[0] not in levels:
+                levels[key[0]] = own
+                continue
+            total = levels.get(key[0]) or QueueLevels(0, 0, published.get(topic, 0), 0)
+            levels[key[0]] = total._replace(
+                ready=total.ready + own.ready,
+                unacknowledged=total.unacknowledged + own.unacknowledged,
+                acknowledged_per_s=total.acknowledged_per_s + max(0, more) / seconds,
+            )
+        self._acknowledged = acknowledged
+        self.history.add(self._clock.wall_ms(), levels)
+
+    def gauges(self) -> dict[tuple[str, str], tuple[State, int]]:
+        """Return the state and the oldest message's age, in milliseconds, of each queue that had work at the last
+        sample, by topic and group.
+        """
+        queues, tick, wall_ms = self._controller.image.queue_groups, self._clock.tick(), self._clock.wall_ms()
+        found: dict[tuple[str, str], tuple[State, int]] = {}
+        for key, latest in self._progress.latest.items():
+            if (known := queues.get(key[0])) is not None:
+                _, topic, sample, _, backlog = self._sampled[key]
+                age_ms = self._ages.age_ms(key, backlog, wall_ms)
+                unattended_ms = self._trends.unattended_ms(key, sample, tick)
+                state = final_state(latest.state, known.settings.paused, unattended_ms, age_ms)
+                other_state, other_ms = found.get((topic, known.name), (state, 0))
+                found[topic, known.name] = max(state, other_state), max(age_ms, other_ms)
+        return found
+
+    def rows(self) -> list[monitoring_pb2.QueueActivity]:
+        """Return each queue's message counts in the partitions that this node leads, and its consumers on this node."""
+        image, tick = self._controller.image, self._clock.tick()
+        found: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
+        for key, group, machine, replica in self._led_queues():
+            known, counts = image.queue_groups[key[0]], GroupCounts.of(group)
+            sample = self._sample(key, group, replica)
+            unseen = replica.extents.hidden.visible(counts.frontier, machine.next_offset)
+            part = monitoring_pb2.QueueActivity(
+                topic=image.groups[replica.id][0],
+                group=known.name,
+                paused=known.settings.paused,
+                ready=counts.ready,
+                waiting=counts.waiting,
+                leased=counts.leased,
+                delayed=counts.delayed,
+                parked=counts.parked,
+                unseen=unseen,
+                parked_lately=self._trends.parked_lately(key, sample),
+                open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
+                workers=() if known.name == AMQP else group.leases.holders,  # nodes lease for AMQP consumers
+            )
+            part.state = monitoring_pb2.QUEUE_STATE_HEALTHY
+            if (latest := self._progress.latest.get(key)) is not None:
+                _add_progress(part, latest, self._backlogs[key], image.groups[replica.id][1])
+                if age_ms := self._ages.age_ms(key, _backlog(group, replica), self._clock.wall_ms()):
+                    part.oldest_age.FromMilliseconds(age_ms)
+            if unattended_ms := self._trends.unattended_ms(key, sample, tick):
+                part.unattended_for.FromMilliseconds(unattended_ms)
+            if (row := found.setdefault((part.topic, part.group), part)) is not part:
+                add_queue(row, part)
+            elif (levels := self.history.latest(known.id)) is not None:
+                row.published_per_s, row.acknowledged_per_s = levels.published_per_s, levels.acknowledged_per_s
+        self._add_consumers(found)
+        return list(found.values())
+
+    def _add_consumers(self, rows: dict[tuple[str, str], monitoring_pb2.QueueActivity]) -> None:
+        for connection in self._connections:
+            for consumer in connection.consumers():
+                if consumer.is_queue and not consumer.is_transient and consumer.idle_s < ACTIVE_S:
+                    topic, group = consumer.topic, consumer.group
+                    if (topic, group) not in rows:
+                        rows[topic, group] = monitoring_pb2.QueueActivity(topic=topic, group=group)
+                    if connection.protocol == AMQP:
+                        rows[topic, group].consumers += 1
+                    else:
+                        rows[topic, group].workers.append(consumer.name)
+
+    def lease_holders(self, topic: str = "") -> Iterator[connections_pb2.LeaseHolder]:
+        """Yield the workers with unacknowledged messages in the partitions that this node leads, for `topic` or all
+        topics.
+        """
+        image, now_ms = self._controller.image, self._clock.wall_ms()
+        for (queue_id, group_id), group, _, _ in self._led_queues():
+            name, partition = image.groups[GroupId(group_id)]
+            if not group.leases.outstanding or topic not in ("", name):
+                continue
+            held, oldest_ms = Counter[str](), dict[str, int]()
+            for _, lease in group.leases:
+                if lease.outstanding:
+                    held[lease.worker] += lease.outstanding.bit_count()
+                    oldest_ms.setdefault(lease.worker, now_ms)
+                    oldest_ms[lease.worker] = min(oldest_ms[lease.worker], lease.granted_ms or now_ms)
+            for worker, count in held.items():
+                holder = connections_pb2.LeaseHolder(
+                    topic=name,
+                    group=image.queue_groups[queue_id].name,
+                    partition=partition,
+                    worker=worker,
+                    unacknowledged=count,
+                )
+                holder.oldest_unacknowledged.FromMilliseconds(now_ms - oldest_ms[worker])
+                yield holder
+
+    def _sample(self, key: tuple[int, int], group: QueueGroup, replica: Replica) -> QueueSample:
+        parked, recent = len(group.parked.offsets), list[int]()
+        if not self._trends.knows(key):
+            now_ms = self._clock.wall_ms()
+            letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
+            ages = ((now_ms - letter.wall_ms) // INTERVAL_MS for letter in letters if letter is not None)
+            recent = [age for age in ages if age < SAMPLES]
+        ready = group.ready + replica.extents.hidden.visible(group.frontier, replica.machine.last_stable_offset)
+        done = group.closed + parked + group.counters[QueueCounter.DELIVERED]
+        return QueueSample(parked, ready > 0 and not group.leases.outstanding, done, recent)
+
+    def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
+        """Yield each work queue (queue group) in each partition that this node leads, keyed by (queue group id, Raft
+        group id).
+        """
+        for replica in self._local_partitions.replicas.groups.values():
+            if replica.is_leader:
+                yield from self._queues_of(replica)
+
+    def _queues_of(self, replica: Replica) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
+        image, machine = self._controller.image, replica.machine
+        if isinstance(machine, PartitionMachine) and replica.id in image.groups:
+            for queue_id, group in machine.queues.groups.items():
+                if queue_id in image.queue_groups:
+                    yield (queue_id, replica.id), group, machine, replica
+
+
+def _backlog(group: QueueGroup, replica: Replica) -> Backlog:
+    return backlog_of(group, replica.extents.hidden.visible(group.frontier, replica.machine.last_stable_offset))
+
+
+def _add_progress(part: monitoring_pb2.QueueActivity, latest: Progress, backlog: Backlog, partition: int) -> None:
+    part.state, part.redelivered_per_s = latest.state, latest.redelivered_per_s
+    if latest.lasting_ms:
+        part.state_for.FromMilliseconds(latest.lasting_ms)
+    if (one := latest.suspect) is not None:
+        message = part.stuck_message
+        message.partition, message.offset, message.failures = partition, one.offset, one.failures
+        message.is_held = one is backlog.held
+
+
+def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
+    """Add one node's message counts for a queue, `part`, to the totals in `row`, which cover other partitions."""
+    for column in _SUMMED:
+        setattr(row, column, getattr(row, column) + getattr(part, column))
+    row.workers.extend(part.workers)
+    if (part.state, part.state_for.ToMilliseconds()) > (row.state, row.state_for.ToMilliseconds()):
+        row.state = part.state
+        _copy_field(row, part, "state_for")
+        _copy_field(row, part, "stuck_message")
+    if part.oldest_age.ToMilliseconds() > row.oldest_age.ToMilliseconds():
+        row.oldest_age.CopyFrom(part.oldest_age)
+    if row.leased:
+        row.ClearField("unattended_for")
+    elif part.unattended_for.ToMilliseconds() > row.unattended_for.ToMilliseconds():
+        row.unattended_for.CopyFrom(part.unattended_for)
+
+
+def _copy_field(row: Message, part: Message, name: str) -> None:
+    row.ClearField(name)
+    if part.HasField(name):
+        getattr(row, name).CopyFrom(getattr(part, name))

@@ -1,0 +1,212 @@
+"""Each cause of a stuck queue is named in the list, the alerts, the diagnosis and the metrics, for every protocol."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+from pamqp.commands import Basic
+
+from raftmq.common import rpc_methods
+from raftmq.common.auth.principals import NODE
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.monitoring.queue_progress import Backlog, QueueProgress, Suspect
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.server.observe.exposition import render
+from raftmq.server.observe.metric_collector import collect
+from raftmq.server.observe.node_components import NodeParts
+from raftmq.settings import QueueSettings
+from raftmq.v1 import monitoring_pb2 as wire
+from tests.support.protocols.simulated import front_end_cluster
+
+PROTOCOLS = ("grpc", "amqp", "sqs")
+CAUSES = {
+    "keeps_up": "HEALTHY",
+    "hangs": "HUNG_CONSUMER",
+    "fails": "FAILING_MESSAGE",
+    "absent": "NO_CONSUMER",
+    "slow": "TOO_FEW_CONSUMERS",
+    "holds_key": "BLOCKED_KEY",
+    "fails_key": "BLOCKED_KEY",
+}
+CASES = [(one, kind) for one in PROTOCOLS for kind in CAUSES if one != "amqp" or not kind.endswith("key")]
+"""AMQP has no ordering keys."""
+RUN_S = 100
+
+
+@asynccontextmanager
+async def grpc_queue(cluster, name, is_ordered):
+    async with cluster.grpc() as client:
+        await client.admin.create_topic(name, partitions=1)
+        settings = QueueSettings(attempts_max=0, backoff_max_ms=5_000, ordered_by_key=is_ordered)
+        await client.queues.set_group(name, "grpc", settings)
+        async with client.producer(name) as producer, client.queue(name, "grpc", prefetch=1 + is_ordered) as worker:
+
+            async def receive():
+                message = await anext(aiter(worker))
+                return message.value, message.ack, message.retry
+
+            yield lambda body, key: producer.send(body, key=key), receive
+
+
+@asynccontextmanager
+async def amqp_queue(cluster, name, _is_ordered):
+    async with cluster.amqp(1) as publisher, cluster.amqp(2) as consumer:
+        await publisher.declare(name)
+        tags = []
+
+        async def send(method):
+            consumer.send(method)
+
+        async def receive():
+            if not tags:
+                tags.append(await consumer.consume(name, prefetch=1))
+            one = await consumer.delivery()
+            return one.body, lambda: send(Basic.Ack(one.tag)), lambda: send(Basic.Reject(one.tag, True))
+
+        yield lambda body, _key: publisher.publish(name, body), receive
+
+
+@asynccontextmanager
+async def sqs_queue(cluster, name, is_ordered):
+    async with cluster.sqs(1) as sender, cluster.sqs(3) as sqs:
+        fifo = {"FifoQueue": "true", "ContentBasedDeduplication": "true"} if is_ordered else {}
+        await sender.create(name, VisibilityTimeout=600, **fifo)
+
+        def send(body, key):
+            group = {"MessageGroupId": key.decode()} if is_ordered else {}
+            return sender.ask("SendMessage", name, MessageBody=body.decode(), **group)
+
+        async def receive():
+            while not (found := await sqs.receive(name, most=1, wait=20)):
+                pass
+            return found[0]["Body"].encode(), lambda: sqs.delete(name, found[0]), lambda: sqs.hide(name, found[0], 3)
+
+        yield send, receive
+
+
+def name_of(protocol, kind):
+    return f"{protocol}_{kind}" + ".fifo" * (protocol == "sqs" and kind.endswith("key"))
+
+
+async def run_queue(cluster, protocol, kind):
+    """Publish a message every four seconds. The first one is the one that is held or fails."""
+    opened = {"grpc": grpc_queue, "amqp": amqp_queue, "sqs": sqs_queue}[protocol]
+    async with opened(cluster, name_of(protocol, kind), kind.endswith("key")) as (send, receive):
+
+        async def publish():
+            for number in count():
+                await send(b"%d" % number, b"same")
+                await asyncio.sleep(4)
+
+        publishing = asyncio.create_task(publish())
+        try:
+            while kind != "absent":
+                body, ack, fail = await receive()
+                if kind == "hangs":
+                    break
+                if kind == "holds_key":
+                    continue
+                await asyncio.sleep(20 if kind == "slow" else 2)
+                await (fail() if kind.startswith("fails") and body == b"0" else ack())
+            await publishing
+        finally:
+            publishing.cancel()
+
+
+@pytest.fixture(scope="module")
+def seen():
+    with front_end_cluster() as cluster:
+        sim, first = cluster.sim, cluster.sim.nodes[1]
+
+        async def start(work):
+            return asyncio.create_task(work)
+
+        def ask(method, request):
+            async def call():
+                return await first.node_core.dispatcher.call(method, request, CallContext.starting(10_000, NODE))
+
+            return sim.finish(first.process, call())
+
+        async def scrape(node):
+            return render(collect(NodeParts(node.config, CallCounts(), node_core=node.node_core)))
+
+        sampling = [sim.finish(node.process, start(node.node_core.activity.run())) for node in sim.nodes.values()]
+        clients = [cluster.run(start(run_queue(cluster, *case))) for case in CASES]
+        sim.run(RUN_S * 1_000_000)
+        assert not [task.exception() for task in sampling + clients if task.done()]
+        rows = ask(rpc_methods.LIST_QUEUE_ACTIVITY, wire.ListQueueActivityRequest(sort_by="state", descending=True))
+        subjects = [wire.QueueSubject(topic=row.topic, group=row.group) for row in rows.queues]
+        result = SimpleNamespace(
+            rows={row.declared_name or row.topic: row for row in rows.queues},
+            alerts={
+                one.queue.topic: one for one in ask(rpc_methods.LIST_CONCERNS, wire.ListConcernsRequest()).concerns
+            },
+            diagnoses={one.topic: ask(rpc_methods.EXPLAIN, wire.ExplainRequest(queue=one)) for one in subjects},
+            metrics=b"".join(sim.finish(node.process, scrape(node)) for node in sim.nodes.values()).decode(),
+        )
+
+        async def stop():
+            for task in clients:
+                task.cancel()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*clients, return_exceptions=True), 60)
+
+        cluster.run(stop())
+    return result
+
+
+@pytest.mark.parametrize(("protocol", "kind"), CASES)
+def test_the_cause_is_named(seen, protocol, kind):
+    row, cause = seen.rows[name_of(protocol, kind)], CAUSES[kind]
+    assert wire.QueueState.Name(row.state) == f"QUEUE_STATE_{cause}"
+    is_stuck = cause != "HEALTHY"
+    assert (row.topic in seen.alerts) == is_stuck
+    assert seen.diagnoses[row.topic].level == (wire.HEALTH_LEVEL_DEGRADED if is_stuck else wire.HEALTH_LEVEL_HEALTHY)
+    series = [line for line in seen.metrics.splitlines() if "raftmq_queue_stuck{" in line and f'"{row.topic}"' in line]
+    assert [cause.lower() in line for line in series] == [True] * is_stuck
+    if kind in ("hangs", "absent", "holds_key"):
+        assert RUN_S - 10 <= row.oldest_age.seconds <= RUN_S
+    if kind not in ("keeps_up", "absent", "slow"):
+        assert (row.HasField("stuck_message"), row.stuck_message.offset) == (True, 0)
+        assert row.stuck_message.is_held == (not kind.startswith("fails"))
+    assert (row.redelivered_per_s > 0) == kind.startswith("fails")
+
+
+def test_the_worst_queues_come_first(seen):
+    states = [row.state for row in seen.rows.values()]
+    assert states == sorted(states, reverse=True)
+
+
+def states_of(backlogs):
+    progress, found = QueueProgress(), []
+    for number, backlog in enumerate(backlogs):
+        progress.add(1 + 10_000 * number, 10, {(1, 1): backlog})
+        found.append(wire.QueueState.Name(progress.latest[1, 1].state).removeprefix("QUEUE_STATE_"))
+    return found
+
+
+def test_work_that_always_takes_minutes_is_not_hung_until_it_takes_much_longer():
+    def working(job):
+        return Backlog(job, 0, 50 - job, job, held=Suspect(job, 1 + 120_000 * job, 0, False))
+
+    states = states_of(working(min(number // 12, 4)) for number in range(90))
+    assert set(states[24:80]) == {"HEALTHY"}
+    assert states[-1] == "HUNG_CONSUMER"
+
+
+def test_one_hung_consumer_among_others_is_found_after_half_an_hour():
+    states = states_of(Backlog(number, 0, 0, 0, held=Suspect(0, 1, 0, False)) for number in range(181))
+    assert (set(states[:180]), states[180]) == ({"HEALTHY"}, "HUNG_CONSUMER")
+
+
+@pytest.mark.parametrize(
+    ("step", "is_rate_limited", "state"),
+    [(1, False, "TOO_FEW_CONSUMERS"), (1, True, "HEALTHY"), (-1, False, "HEALTHY")],
+)
+def test_a_backlog_that_shrinks_or_is_rate_limited_needs_no_more_consumers(step, is_rate_limited, state):
+    backlogs = (Backlog(number, 0, 99 + step * number, number, is_rate_limited=is_rate_limited) for number in range(9))
+    assert states_of(backlogs)[-1] == state
