@@ -126,11 +126,7 @@ async def test_every_metric_of_a_node_at_work_is_in_the_catalogue_and_the_other_
 
         async def is_told_late() -> bool:
             told = {name for node in cluster.nodes for name, _ in await scrape(cluster, node)}
-            return {
-                "raftmq_group_lag_seconds",
-                "raftmq_partition_compacted_bytes",
-                "raftmq_queue_oldest_age_seconds",
-            } <= told
+            return {"raftmq_group_lag_seconds", "raftmq_partition_compacted_bytes"} <= told
 
         await until(is_told_late)
         async with client.queue(TOPIC, "workers") as worker:
@@ -144,7 +140,8 @@ async def test_every_metric_of_a_node_at_work_is_in_the_catalogue_and_the_other_
     """Of nodes whose memory is limited, or that have a certificate."""
     elsewhere |= {"raftmq_mirror_lag", "raftmq_mirror_report_age_seconds"}  # These need a mirrored topic.
     elsewhere |= {"raftmq_mirror_differences"}
-    elsewhere |= {"raftmq_queue_stuck"}  # This needs a minute without progress.
+    waiting = {"raftmq_queue_stuck", "raftmq_queue_oldest_age_seconds"}  # These need a backlog at a sample.
+    families, elsewhere = families - waiting, elsewhere | waiting
     known = {metric.name for metric in CATALOGUE} - {"raftmq_node_boot_count"} - elsewhere
     own = {name for name in families if name.startswith("raftmq_")}
     assert own == known

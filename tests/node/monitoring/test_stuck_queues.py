@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 from types import SimpleNamespace
@@ -170,6 +171,8 @@ def test_the_cause_is_named(seen, protocol, kind):
     assert [cause.lower() in line for line in series] == [True] * is_stuck
     if kind in ("hangs", "absent", "holds_key"):
         assert RUN_S - 10 <= row.oldest_age.seconds <= RUN_S
+        (age,) = re.findall(rf'raftmq_queue_oldest_age_seconds{{[^}}]*"{row.topic}".*}} (.*)', seen.metrics)
+        assert RUN_S - 10 <= float(age) <= RUN_S + 1
     if kind not in ("keeps_up", "absent", "slow"):
         assert (row.HasField("stuck_message"), row.stuck_message.offset) == (True, 0)
         assert row.stuck_message.is_held == (not kind.startswith("fails"))
