@@ -21,16 +21,20 @@ from raftmq.errors import (
     NotEnoughReplicas,
     NotLeader,
     PermissionDenied,
+    QueueFull,
     RaftmqError,
     Unavailable,
     UnknownQueueGroup,
 )
+from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
 from raftmq.node.broker.security.quotas import client_at
+from raftmq.node.broker.security.redaction import redacted
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.leader.append import Ack, Done
 from raftmq.protocols.privileged_calls import Grant
 
 T = TypeVar("T")
@@ -146,6 +150,20 @@ class ClientContext:
         return self.caller.name or client_at(self.host)
 
     @property
+    def is_metered(self) -> bool:
+        """Whether a quota may apply to this client's calls."""
+        return self.calls.quotas.active and self.has_quota
+
+    async def charge_request(self, method: AnyMethod, size: int) -> None:
+        """Wait until the client's quotas allow a request of `size` bytes, and charge it. Check `is_metered` first."""
+        await self.calls.quotas.until_admitted(self.quota_principal, method, size)
+
+    async def charge_response(self, method: AnyMethod, size: int) -> None:
+        """Charge a response of `size` bytes, and wait until the quotas allow sending it. Check `is_metered` first."""
+        self.calls.quotas.answered(self.quota_principal, method, size)
+        await self.calls.quotas.wait_for_quota(self.quota_principal, method)
+
+    @property
     def is_closing(self) -> bool:
         """Whether the node is shutting down and waits for this client's calls to finish. Failed calls are then not
         retried."""
@@ -171,12 +189,11 @@ class ClientContext:
         after the errors that ``should_retry`` accepts, and is counted and audited once. Without `retry`, `on_routed`
         is called when the waits for quotas and metadata are over, right before the request is handled or forwarded.
         """
-        quotas = self.calls.quotas
         assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
         context = CallContext.starting(max(within_ms, 1), self.caller, wait_for_leader=patient)
-        principal = self.quota_principal if quotas.active and self.has_quota else None
-        if principal is not None:
-            await quotas.until_admitted(principal, method, request.ByteSize())
+        is_metered = self.is_metered
+        if is_metered:
+            await self.charge_request(method, request.ByteSize())
         call = (
             self._retry(method, request, context, group)
             if retry
@@ -197,10 +214,40 @@ class ClientContext:
             if activity is not None:
                 activity.end(source)
         self.counts.add(method.path, "OK")
-        if principal is not None:
-            quotas.answered(principal, method, response.ByteSize())
-            await quotas.wait_for_quota(principal, method)
+        if is_metered:
+            await self.charge_response(method, response.ByteSize())
         return response
+
+    def begin_append(self, append: CheckedAppend, done: Done) -> bool:
+        """Start appending validated records without a request message, a task or a timer. They are authorized, charged
+        and counted as a Produce call.
+
+        Return False, without any effect, if that takes a call: another node leads the partition, or the append would
+        have to wait, for example for a quota or for metadata. The caller must keep later appends from overtaking it.
+
+        Otherwise ``done`` is called once with the acknowledgement or the error, which is never retried. That can happen
+        before this returns or in the middle of a Raft round, so ``done`` must only record the result.
+        """
+        method, calls, records = rpc_methods.PRODUCE, self.calls, append.records
+        assert self._grant is None or method in self._grant.methods, f"the grant does not cover {method}"
+        is_metered = self.is_metered
+        if is_metered and not calls.quotas.allows(self.quota_principal, method):
+            return False
+
+        def ended(result: Ack | RaftmqError) -> None:
+            self.counts.add(method.path, "OK" if isinstance(result, Ack) else result.reason)
+            done(redacted(result, calls.sees(self.caller)) if isinstance(result, QueueFull) else result)
+
+        try:
+            if not calls.begin_append(append, self.caller, ended):
+                return False
+        except RaftmqError as error:
+            ended(error)
+        if is_metered:
+            calls.quotas.take(self.quota_principal, method, records.size)
+        if self.activity is not None:
+            self.activity.published += records.count
+        return True
 
     def audited(self, method: Method[RequestT, Any], request: RequestT, operation: Awaitable[T]) -> Awaitable[T]:
         """Wrap `operation` so that its outcome is written to the audit log, if `method` is administrative."""

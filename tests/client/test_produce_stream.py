@@ -19,7 +19,7 @@ from raftmq.common import grpc_status
 from raftmq.core.records.batch import seal_batch
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.node.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
+from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
 from tests.client.fake_broker import FakeCluster, Fault

@@ -25,7 +25,8 @@ from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Stre
 from raftmq.node.broker.dispatch.request_validation import timestamp_ms
 from raftmq.node.broker.fetch import FetchMethod, subscribe
 from raftmq.node.broker.metadata_view import NOBODY, MetadataView
-from raftmq.node.broker.produce import ProduceMethod, produce_stream
+from raftmq.node.broker.produce import ProduceMethod
+from raftmq.node.broker.produce_stream import produce_stream
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.partition_reader import Visibility
 from raftmq.v1 import broker_pb2
@@ -342,6 +343,7 @@ class BrokerService:
         self._clock = clock
         self._facts = facts
         self._producing = ProduceMethod(view, facts.produce_timeout_ms)
+        dispatcher.append_with(self._producing.begin_checked)
         self._once = ProduceOnce(self._producing, view, dispatcher, clock)
         self._fetching = FetchMethod(view)
         self._offsets = Offsets(view)

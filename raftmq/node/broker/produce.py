@@ -1,35 +1,24 @@
-"""Produce and ProduceStream: validate records, append them at the partition leader and return a receipt.
+"""Produce: validate records, append them at the partition leader and return a receipt.
 
 A batch built by the client needs no per-record work. Plain records are for clients without a library: the server
 partitions them by key, builds the batch and validates it.
 
-ProduceStream carries the requests of Produce, many in flight at once, each with a result of its own::
-
-    requests ──> reader ──> begun at once, or one task for each batch ──> results ──> client
-                   │  waits for capacity: the number of undelivered results is bounded
-
-The reader determines each batch's partition before it reads the next request, and tasks start in creation order, so
-batches reach a partition that this node leads in the order in which they were sent. For the same reason, no batch waits
-for a leader, and no batch takes the fast path while a task is running. Batches for other leaders are forwarded
-concurrently, and one that arrives out of order is resent after its predecessor. Batches for an unknown topic wait for
-the metadata in order, without blocking other topics. Results that are ready at the same time are sent in one message,
-if the client supports that.
+    ProduceRequest ──> produce (a task waits) ──┐
+    ProduceRequest ──> begin (a callback) ──────┼──> one prepared append ──> LocalPartitions
+    CheckedAppend ───> begin_checked ───────────┘
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn
+from typing import NamedTuple
 
 from google.protobuf.message import Message
 
-from raftmq.common import grpc_status, rpc_methods
+from raftmq.common import grpc_status
 from raftmq.common.ids import Offset, PartitionId
-from raftmq.common.wakeup_event import Wakeup
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.feature_gates import KAFKA_SEQUENCES, RECORD_IDS
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
@@ -43,22 +32,21 @@ from raftmq.core.records.batch import (
     check_records,
     in_transaction,
     make_batch,
+    merge_records,
     partition_for_key,
     plain_records,
 )
 from raftmq.core.records.column_decoder import check_keys
 from raftmq.core.records.deduplication_ids import check_record_ids, named_batch
-from raftmq.errors import InvalidArgument, NotReady, OutOfOrderSequence, RaftmqError, UnknownProducer, UnknownTopic
-from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
-from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.errors import InvalidArgument, NotReady, RaftmqError, UnknownTopic
+from raftmq.node.broker.dispatch.checked_append import CheckedAppend
+from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
 from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
-from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
-from raftmq.node.net.interceptor import told
-from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, TopicLimits
+from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done, TopicLimits
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 TIMEOUT_MAX_MS = 300_000
@@ -72,6 +60,15 @@ _ACKS = {
     types_pb2.ACKS_LEADER: Acks.LEADER,
     types_pb2.ACKS_NONE: Acks.NONE,
 }
+
+
+class _Prepared(NamedTuple):
+    """An append that has passed all checks but those of the partition's leader."""
+
+    topic: TopicRecord
+    partition: PartitionRecord
+    append: AppendRequest
+    timeout_ms: int
 
 
 class ProduceMethod:
@@ -120,15 +117,13 @@ class ProduceMethod:
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
         """Append the request's records as the partition leader. The request has already been validated and routed."""
-        topic = self._view.topic(request.topic, topic_id=request.topic_id)
-        partition = self._view.partition(topic, request.partition)
-        append, timeout_ms = self._append_request(request, topic), context.within(self._timeout_ms(request))
+        prepared = topic, partition, append, timeout_ms = self._prepare(request, context)
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             ack = await self._view.transactions.append(partition.group, key, append, request.transaction, timeout_ms)
         else:
             ack = await self._view.local_partitions.append(partition.group, append, timeout_ms)
-        return self._answer(topic, partition, ack)
+        return self._answer(prepared, ack)
 
     def begin(self, request: broker_pb2.ProduceRequest, context: CallContext, settle: Respond) -> bool:
         """Start appending a produce request without an asyncio task, if the leader can do so immediately. Return
@@ -136,41 +131,54 @@ class ProduceMethod:
         """
         if request.HasField("transaction"):
             return False  # the partition may first have to be registered with the coordinator
+        prepared = self._prepare(request, context)
+        return self._begin(prepared, lambda ack: settle(partial(self._answer, prepared, ack)))
+
+    def begin_checked(self, append: CheckedAppend, done: Done) -> bool:
+        """Start appending records that a front end has validated, after the checks that depend on the topic.
+
+        Return False if only a Produce call can append them, or can say why not. Raises RaftmqError.
+        """
+        records = append.records
+        try:
+            topic = self._view.topic(append.topic, topic_id=append.topic_id)
+            partition = topic.partitions[append.partition] if 0 <= append.partition < len(topic.partitions) else None
+            if partition is None or not self._view.local_partitions.leads(partition.group):
+                return False
+            limits = self._view.append_limits(topic)
+        except (UnknownTopic, NotReady):
+            return False  # a call waits for the metadata
+        if isinstance(records, PlainRecords) and not _may_share_entry(records, limits):
+            records = merge_records([records])
+        if isinstance(records, CheckedBatch) and (records.transaction or records.size > limits.max_batch_bytes):
+            return False
+        if not topic.settings.deletes:
+            _check_keys_of(records)
+        request = AppendRequest(records, append.acks, limits)
+        timeout_ms = min(append.timeout_ms, TIMEOUT_MAX_MS)
+        return self._begin(_Prepared(topic, partition, request, timeout_ms), done)
+
+    def _begin(self, prepared: _Prepared, done: Done) -> bool:
+        _, partition, append, timeout_ms = prepared
+        return self._view.local_partitions.begin_append(partition.group, append, timeout_ms, done)
+
+    def _prepare(self, request: broker_pb2.ProduceRequest, context: CallContext) -> _Prepared:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
-        partition = self._view.partition(topic, request.partition)
+        partition, limits = self._view.partition(topic, request.partition), self._view.append_limits(topic)
+        records: PlainRecords | CheckedBatch | None = _plain(request, limits)
+        if records is None:
+            records = _batch_of(request, topic)
+            if request.batch.header.codec == types_pb2.CODEC_KAFKA:
+                cluster_version = self._view.controller.image.cluster_version
+                records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
+        expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
+        append = AppendRequest(records, acks_of(request), limits, expected)
+        return _Prepared(topic, partition, append, context.within(self._timeout_ms(request)))
 
-        def done(ack: Ack | RaftmqError) -> None:
-            settle(partial(self._told, topic, partition, ack))
-
-        append = self._append_request(request, topic)
-        return self._view.local_partitions.begin_append(
-            partition.group, append, context.within(self._timeout_ms(request)), done
-        )
-
-    def _told(
-        self, topic: TopicRecord, partition: PartitionRecord, ack: Ack | RaftmqError
-    ) -> broker_pb2.ProduceResponse:
+    def _answer(self, prepared: _Prepared, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
         if isinstance(ack, RaftmqError):
             raise ack
-        return self._answer(topic, partition, ack)
-
-    def _append_request(self, request: broker_pb2.ProduceRequest, topic: TopicRecord) -> AppendRequest:
-        limits = self._view.append_limits(topic)
-        records = _plain(request, limits) or self._sequenced(_batch_of(request, topic), request)
-        expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
-        return AppendRequest(records, acks_of(request), limits, expected)
-
-    def _sequenced(self, batch: CheckedBatch, request: broker_pb2.ProduceRequest) -> CheckedBatch:
-        """Mark a Kafka batch to use Kafka's rules for producer sequence numbers, if the cluster version
-        supports them.
-        """
-        if not batch.producer_id or request.batch.header.codec != types_pb2.CODEC_KAFKA:
-            return batch
-        if self._view.controller.image.cluster_version < KAFKA_SEQUENCES:
-            return batch
-        return replace(batch, sequencing=Sequencing.RESUMING if request.resume_sequence else Sequencing.WRAPPING)
-
-    def _answer(self, topic: TopicRecord, partition: PartitionRecord, ack: Ack) -> broker_pb2.ProduceResponse:
+        topic, partition, _, _ = prepared
         return broker_pb2.ProduceResponse(
             header=self._view.header(partition.group, ack.term),
             receipt=receipt_of(topic, partition.partition, ack),
@@ -283,8 +291,7 @@ def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainReco
     """Return the records of a produce request if they can be batched with other requests into one log entry, and None
     otherwise.
 
-    Only plain records without special options qualify. If a backlog limit of the partition or a queue group applies,
-    each request must be admitted separately.
+    Only plain records without special options qualify.
     """
     if not request.records or request.message_id or request.HasField("expected_offset"):
         return None
@@ -293,7 +300,27 @@ def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainReco
     if limits.is_bounded:
         return None
     records = plain_records(request.records)
-    return records if records.size + HEADER_BYTES <= limits.max_batch_bytes else None
+    return records if _may_share_entry(records, limits) else None
+
+
+def _may_share_entry(records: PlainRecords, limits: TopicLimits) -> bool:
+    """If a backlog limit of the partition or a queue group applies, each request must be admitted separately."""
+    return not limits.is_bounded and records.size + HEADER_BYTES <= limits.max_batch_bytes
+
+
+def _check_keys_of(records: CheckedBatch | PlainRecords) -> None:
+    if isinstance(records, PlainRecords):
+        check_keys(types_pb2.RecordSet.FromString(records.payload).records, "records")
+    else:
+        header = types_pb2.BatchHeader.FromString(records.header_bytes)
+        check_keys(types_pb2.RecordBatch(header=header, records=records.payload), "batch.records")
+
+
+def with_kafka_sequences(batch: CheckedBatch, cluster_version: int, *, resumes: bool) -> CheckedBatch:
+    """Mark a Kafka batch to use Kafka's rules for producer sequence numbers, if the cluster version supports them."""
+    if not batch.producer_id or cluster_version < KAFKA_SEQUENCES:
+        return batch
+    return replace(batch, sequencing=Sequencing.RESUMING if resumes else Sequencing.WRAPPING)
 
 
 def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> CheckedBatch:
@@ -340,187 +367,3 @@ def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb
     for offset, is_duplicate, wall_ms in ack.places:
         receipt.places.add(offset=offset, duplicate=is_duplicate, append_time_ms=wall_ms)
     return receipt
-
-
-IN_FLIGHT_MAX = 128
-"""Maximum number of batches per stream with undelivered results. At the limit, the next request is not read."""
-IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
-
-Place = tuple[str, int]
-"""Topic and partition."""
-Outcome = Callable[[], broker_pb2.ProduceResponse]
-"""Builds the response, or raises the error that Produce would have returned."""
-
-
-async def produce_stream(dispatcher: CallDispatcher, stream: Stream) -> None:
-    """Serve a stream until the client has half-closed it and received every result.
-
-    After a malformed message or at shutdown, reading stops, and in-flight batches still get their results before the
-    final status.
-    """
-    pipeline = _Pipeline(dispatcher, stream)
-    reader = asyncio.create_task(stream.unless_ended(pipeline.read()), name="produce-stream-reader")
-    try:
-        await pipeline.send_results(reader)
-        reader.result()
-    finally:
-        reader.cancel()
-        await asyncio.wait({reader})
-        await pipeline.cancel()
-
-
-class _Pipeline:
-    """The in-flight batches of one stream, and the results waiting to be sent."""
-
-    def __init__(self, dispatcher: CallDispatcher, stream: Stream) -> None:
-        self._dispatcher = dispatcher
-        self._stream = stream
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._newest: dict[Place, asyncio.Task[None]] = {}
-        """The latest task for each partition."""
-        self._looking: dict[Place, asyncio.Task[None]] = {}
-        """The latest task for each partition that had to wait for topic metadata. Nothing may overtake it."""
-        self._results: deque[tuple[int, Outcome, int, int]] = deque()
-        """Correlation id, result, bytes of the request, and how many of them were taken from the stream's allowance."""
-        self._joins = False
-        self._count = 0
-        self._bytes = 0
-        # Invariant: both cover what is in _tasks and in _results.
-        self._has_room = Wakeup()
-        self._has_results = Wakeup()
-
-    async def read(self) -> None:
-        """Read requests until the stream ends. Raises InvalidArgument for a malformed one."""
-        async for request in self._stream.requests():
-            size = request.ByteSize()
-            while not self._fits(size):
-                await self._has_room.wait()
-            self._count += 1
-            self._bytes += size
-            self._joins = self._joins or request.join_results
-            self._start(request, size)
-
-    def _fits(self, size: int) -> bool:
-        """Return whether a request fits the in-flight limits. An oversized request fits if it is alone."""
-        return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
-
-    def _start(self, request: broker_pb2.ProduceStreamRequest, size: int) -> None:
-        context = CallContext.starting(CALL_MAX_MS, self._stream.caller, wait_for_leader=False)
-
-        taken = 0
-
-        def settle(outcome: Outcome) -> None:
-            self._results.append((request.correlation_id, outcome, size, taken))
-            self._has_results.wake()
-
-        produce = request.produce
-        partition = (produce.topic, produce.partition)
-        try:
-            self._stream.allowance.take(size)
-            taken = size
-            responders = self._find(produce, context)
-            if (
-                responders
-                and not self._tasks
-                and self._dispatcher.begin(rpc_methods.PRODUCE, produce, responders, context, settle)
-            ):
-                return
-        except Exception as error:  # noqa: BLE001  one bad request must not end the stream
-            settle(partial(_raise, error))
-            return
-        before, looking = self._newest.get(partition), self._looking.get(partition)
-        task = self._newest[partition] = asyncio.create_task(
-            self._append(produce, before, looking, responders, context, settle), name="produce-stream-batch"
-        )
-        if responders is None:
-            self._looking[partition] = task
-        self._tasks.add(task)
-        task.add_done_callback(partial(self._ended, partition))
-
-    def _find(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
-        """Return where to route `request`, or None if it must wait for topic metadata. Raises RaftmqError."""
-        try:
-            return self._dispatcher.find(rpc_methods.PRODUCE, request, context)
-        except (UnknownTopic, NotReady):
-            return None
-
-    def _ended(self, partition: Place, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        for tasks in (self._newest, self._looking):
-            if tasks.get(partition) is task:
-                del tasks[partition]
-
-    async def _append(
-        self,
-        request: broker_pb2.ProduceRequest,
-        before: asyncio.Task[None] | None,
-        looking: asyncio.Task[None] | None,
-        responders: Responders,
-        context: CallContext,
-        settle: Respond,
-    ) -> None:
-        """Route and append one request of a produce stream, keeping its order relative to earlier requests, and pass
-        the response or error to `settle`.
-
-        `before` is the previous request to the same partition if it was still in flight, and `looking` is the latest
-        one that had to wait for topic metadata.
-        """
-        try:
-            if responders is None:
-                responders = await self._dispatcher.target(rpc_methods.PRODUCE, request, context)
-            if looking is not None:
-                await asyncio.wait({looking})
-            if not isinstance(responders, FanOut):
-                # Fan-out requests start one loop iteration later, so later requests must too, to keep their order.
-                await asyncio.sleep(0)
-            try:
-                response = await self._dispatcher.answer(rpc_methods.PRODUCE, request, responders, context)
-            except (OutOfOrderSequence, UnknownProducer):
-                if before is None:
-                    raise
-                await asyncio.wait({before})  # whatever its result, this batch can no longer overtake it
-                response = await self._dispatcher.answer(rpc_methods.PRODUCE, request, responders, context)
-        except Exception as error:  # noqa: BLE001
-            settle(partial(_raise, error))
-        else:
-            settle(lambda: response)
-
-    async def send_results(self, reader: asyncio.Task[None]) -> None:
-        """Send produce results to the client as they become ready, until the task that reads its requests (`reader`)
-        has finished and no request is in flight.
-        """
-        reader.add_done_callback(lambda _: self._has_results.wake())
-        results = self._results
-        while self._count or not reader.done():
-            if not results:
-                await self._has_results.wait()
-                continue
-            correlation_id, outcome, size, taken = results.popleft()
-            message, count = self._told(correlation_id, outcome), 1
-            while results and self._joins:
-                correlation_id, outcome, its_size, its_taken = results.popleft()
-                message.more.append(self._told(correlation_id, outcome))
-                count, size, taken = count + 1, size + its_size, taken + its_taken
-            await self._stream.send(message)
-            self._count -= count
-            self._bytes -= size
-            self._stream.allowance.give_back(taken)
-            self._has_room.wake()
-
-    def _told(self, correlation_id: int, outcome: Outcome) -> broker_pb2.ProduceStreamResponse:
-        try:
-            return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, response=outcome())
-        except Exception as error:  # noqa: BLE001  a result like any other
-            message = told(self._stream.name, error)
-            return broker_pb2.ProduceStreamResponse(correlation_id=correlation_id, error=message)
-
-    async def cancel(self) -> None:
-        """Cancel all waits, because the client has gone. Records that were appended stay appended."""
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(set(self._tasks))
-
-
-def _raise(error: Exception) -> NoReturn:
-    raise error

@@ -155,35 +155,10 @@ class LocalPartitions(PartitionReader):
         `in_turn` controls when the entry is proposed: messages that are settled with a batch must not change meanwhile.
         Besides the admission errors, this raises those of ``SettledBatches.draft``.
         """
-        arrived = self._clock.tick()
-        deadline = Tick(arrived + timeout_ms)
-        await until_serving(self.replicas, self._clock, group_id, deadline)
         answer: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
-        size = request.records.size
-        append = self._pending(group_id, request, size, arrived, deadline, partial(complete_future, answer))
-        self._expect_memory(size)
-        leader = self._leader(group_id)
-        until = self._room_deadline(leader, request, deadline, timeout_ms)
-        is_proposed = False
-
-        def propose() -> None:
-            nonlocal is_proposed
-            self._propose(group_id, self._leader(group_id), append, self._clock.tick())
-            is_proposed = True
-
-        self.held_bytes += size
-        try:
-            if until is not None:
-                await self._with_room(group_id, propose, until, in_turn or _at_once)
-            elif in_turn is not None:
-                await in_turn(propose)
-            else:
-                self._propose(group_id, leader, append, self._clock.tick())
-        except BaseException:
-            if not is_proposed:  # otherwise ``append.done`` releases it, even if the caller was just cancelled
-                self.held_bytes -= size
-            self.replicas.touch(group_id)  # records that were accumulated before these were appended all the same
-            raise
+        done = partial(complete_future, answer)
+        if in_turn is not None or not self.begin_append(group_id, request, timeout_ms, done):
+            await self._begin_after_waiting(group_id, request, timeout_ms, done, in_turn or _at_once)
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
@@ -194,24 +169,45 @@ class LocalPartitions(PartitionReader):
         group = self.replicas.group(group_id)
         if group is None or group.leadership is None or not group.can_serve() or request.limits.may_block:
             return False
-        size = request.records.size
-        self._expect_memory(size)
-        arrived = self._clock.tick()
-        append = self._pending(group_id, request, size, arrived, Tick(arrived + timeout_ms), done)
-        self.held_bytes += size
+        now = self._clock.tick()
+        append = self._hold(group_id, request, now, timeout_ms, done)
         try:
-            self._propose(group_id, group.leadership, append, arrived)
+            self._propose(group_id, group.leadership, append, now)
         except BaseException:
-            self.held_bytes -= size
-            self.replicas.touch(group_id)  # records that were accumulated before these were appended all the same
+            self._abandon(group_id, request)
             raise
         return True
 
-    def _pending(
-        self, group_id: GroupId, request: AppendRequest, size: int, arrived: Tick, deadline: Tick, done: Done
+    async def _begin_after_waiting(
+        self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done, in_turn: InTurn
+    ) -> None:
+        """Start an append once a new leader can serve, the partition has space, and `in_turn` allows it."""
+        arrived = self._clock.tick()
+        await until_serving(self.replicas, self._clock, group_id, Tick(arrived + timeout_ms))
+        append = self._hold(group_id, request, arrived, timeout_ms, done)
+        is_proposed = False
+
+        def propose() -> None:
+            nonlocal is_proposed
+            self._propose(group_id, self._leader(group_id), append, self._clock.tick())
+            is_proposed = True
+
+        try:
+            until = self._room_deadline(self._leader(group_id), request, append.deadline, timeout_ms)
+            await (in_turn(propose) if until is None else self._with_room(group_id, propose, until, in_turn))
+        except BaseException:
+            if not is_proposed:  # otherwise ``append.done`` releases it, even if the caller was just cancelled
+                self._abandon(group_id, request)
+            raise
+
+    def _hold(
+        self, group_id: GroupId, request: AppendRequest, arrived: Tick, timeout_ms: int, done: Done
     ) -> PendingAppend:
-        """Wrap a request so that its memory is released just before ``done`` is called: when the records are
-        acknowledged or have failed, not when the caller is cancelled."""
+        """Reserve memory for a request, or raise an error. The memory is released just before ``done`` is called: when
+        the records are acknowledged or have failed, not when the caller is cancelled."""
+        size = request.records.size
+        self._expect_memory(size)
+        self.held_bytes += size
 
         def ended(answer: Ack | RaftmqError) -> None:
             self.held_bytes -= size
@@ -219,7 +215,12 @@ class LocalPartitions(PartitionReader):
                 self.traffic.acknowledged(group_id, request.records, request.acks, answer)
             done(answer)
 
-        return PendingAppend(request, arrived, deadline, ended)
+        return PendingAppend(request, arrived, Tick(arrived + timeout_ms), ended)
+
+    def _abandon(self, group_id: GroupId, request: AppendRequest) -> None:
+        """Release the memory of a request that was not proposed."""
+        self.held_bytes -= request.records.size
+        self.replicas.touch(group_id)  # records that were accumulated before these were appended all the same
 
     def _propose(self, group_id: GroupId, leader: PartitionLeader, append: PendingAppend, now: Tick) -> None:
         if self.budget.is_full:

@@ -11,10 +11,12 @@
     message_schemas        the supported messages, with those in the other *_messages modules
     request_types          the types of decoded requests (generated)
     errors                 Kafka's error code for each broker error
-    produce_handlers       Produce and ListOffsets, with batch_merging and timestamp_search
+    each_partition         runs a request's work for each of its partitions
+    produce_handlers       Produce
     append_order           keeps the batches of a connection in order while they wait
     unknown_producers      lets a producer that a partition has forgotten resume its sequence
-    fetches                Fetch
+    fetches                Fetch; fetch_sessions has its sessions, fetch_reads the reads that it need not wait for
+    offset_lookups         ListOffsets and OffsetForLeaderEpoch, with timestamp_search
     transactions           producer ids and transactions; transaction_admin has their admin requests
     topics                 Metadata and topic administration
     configs                topic and broker configs; topic_configs maps them to settings, config_catalog has the rest
@@ -31,5 +33,6 @@
     authorized_operations  what a client may do with a topic, a group or the cluster
 
 Kafka clients share topics, records, committed offsets, users and ACLs with gRPC clients. Each handler calls methods of
-``raftmq.v1``, which apply the same checks to all clients.
+``raftmq.v1``, which apply the same checks to all clients. Produce and Fetch reach the local partitions directly, after
+the same checks in the client context.
 """

@@ -14,8 +14,8 @@ from raftmq.config import NodeConfig
 from raftmq.errors import GroupNotEmpty, RaftmqError, UnknownPartition, UnknownTopic
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.protocols.kafka.authorized_operations import authorized_operations
+from raftmq.protocols.kafka.each_partition import each_partition
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, coordinator_code
-from raftmq.protocols.kafka.produce_handlers import each_partition
 from raftmq.protocols.kafka.session import Address, Response, Session
 from raftmq.protocols.kafka.topics import brokers_of, controller_of, metadata_of, topic_code
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, groups_pb2

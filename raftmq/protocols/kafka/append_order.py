@@ -22,26 +22,33 @@ class AppendOrder:
         self._waiting: Waiting = {}
         """A partition has an entry exactly while its turn is held."""
 
+    def is_free(self, topic: str, partition: int) -> bool:
+        """Return whether no batch holds or awaits the partition's turn, so that an append overtakes none."""
+        return (topic, partition) not in self._waiting
+
     def turn(self, topic: str, partition: int) -> Turn:
+        """Take the next place in the partition's line. The caller must enter the result, now or in a new task."""
         return Turn(self._waiting, (topic, partition))
 
 
 class Turn:
     """An asynchronous context manager that holds a partition's turn until ``end`` is called or the block is left."""
 
-    __slots__ = ("_is_held", "_partition", "_waiting")
+    __slots__ = ("_given", "_is_held", "_partition", "_waiting")
 
     def __init__(self, waiting: Waiting, partition: Partition) -> None:
         self._waiting = waiting
         self._partition = partition
         self._is_held = False
+        self._given: asyncio.Future[None] | None = None
+        if partition in waiting:
+            self._given = asyncio.get_running_loop().create_future()
+            waiting[partition].append(self._given)
+        else:
+            waiting[partition] = deque()
 
     async def __aenter__(self) -> Turn:
-        queue = self._waiting.get(self._partition)
-        if queue is None:
-            self._waiting[self._partition] = deque()
-        else:
-            queue.append(given := asyncio.get_running_loop().create_future())
+        if (given := self._given) is not None:
             try:
                 await given
             except asyncio.CancelledError:

@@ -25,7 +25,7 @@ from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.errors import reading_code
-from raftmq.protocols.kafka.produce_handlers import READ_COMMITTED
+from raftmq.protocols.kafka.offset_lookups import READ_COMMITTED
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topic_configs import has_time_of_append
 from raftmq.v1 import broker_pb2, types_pb2

@@ -17,8 +17,8 @@ from raftmq.core.metadata.image import PartitionRecord
 from raftmq.errors import PreconditionFailed, RaftmqError, UnknownNode
 from raftmq.node.broker.auth_service import CATCH_UP_MS
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.protocols.kafka.each_partition import each_partition
 from raftmq.protocols.kafka.errors import ErrorCode, admin_error
-from raftmq.protocols.kafka.produce_handlers import each_partition
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.v1 import cluster_pb2
 

@@ -23,8 +23,9 @@ from raftmq.protocols.kafka.fetches import FetchHandler
 from raftmq.protocols.kafka.find_coordinator import FindCoordinatorHandler
 from raftmq.protocols.kafka.group_admin import GroupToolHandlers
 from raftmq.protocols.kafka.group_coordinators import GroupCoordinators
+from raftmq.protocols.kafka.offset_lookups import OffsetLookups
 from raftmq.protocols.kafka.offsets import OffsetHandlers
-from raftmq.protocols.kafka.produce_handlers import RecordHandlers
+from raftmq.protocols.kafka.produce_handlers import ProduceHandler
 from raftmq.protocols.kafka.quota_admin import QuotaHandlers
 from raftmq.protocols.kafka.reassignments import ReassignmentHandlers
 from raftmq.protocols.kafka.request_handler import Handler
@@ -49,7 +50,7 @@ class KafkaHandlers:
         address_of: Callable[[NodeId], Address | None],
         sasl: SaslHandlers,
     ) -> None:
-        records = RecordHandlers(view)
+        lookups = OffsetLookups(view)
         topics = TopicHandlers(address_of, default_policy(config.cluster), creates=config.cluster.kafka_create_topics)
         admin, configs = AdminHandlers(config, address_of), ConfigHandlers(config, address_of)
         coordinators = GroupCoordinators(view, coordinator)
@@ -60,10 +61,10 @@ class KafkaHandlers:
         acls, quotas, users = AclHandlers(view), QuotaHandlers(view), ScramHandlers(view)
         moves = ReassignmentHandlers(view)
         self.table: Mapping[ApiKey, Handler] = {
-            ApiKey.PRODUCE: records.produce,
+            ApiKey.PRODUCE: ProduceHandler(view).produce,
             ApiKey.FETCH: FetchHandler(view).fetch,
-            ApiKey.LIST_OFFSETS: records.list_offsets,
-            ApiKey.OFFSET_FOR_LEADER_EPOCH: records.offset_for_leader_epoch,
+            ApiKey.LIST_OFFSETS: lookups.list_offsets,
+            ApiKey.OFFSET_FOR_LEADER_EPOCH: lookups.offset_for_leader_epoch,
             ApiKey.INIT_PRODUCER_ID: transactions.init_producer_id,
             ApiKey.ADD_PARTITIONS_TO_TXN: transactions.add_partitions_to_txn,
             ApiKey.ADD_OFFSETS_TO_TXN: transactions.add_offsets_to_txn,

@@ -19,27 +19,6 @@ Response = Mapping[str, Any]
 """The fields of a response, under their names in the protocol."""
 
 
-class PendingStarts:
-    """Tracks whether a connection has request tasks that were created but have not started to run yet.
-
-    Work that started immediately would overtake them.
-    """
-
-    def __init__(self) -> None:
-        self._left = 0
-
-    def __bool__(self) -> bool:
-        return self._left > 0
-
-    def add(self) -> None:
-        """Record that tasks were created in this event loop iteration and have not started yet."""
-        self._left += 1
-        asyncio.get_running_loop().call_soon(self._begun)
-
-    def _begun(self) -> None:
-        self._left -= 1
-
-
 class Session(ClientContext):
     """The client context of one Kafka connection, with the state of its SASL authentication."""
 
@@ -61,7 +40,6 @@ class Session(ClientContext):
         """Takes the client's next message in that exchange."""
         self.checking = asyncio.Lock()
         """Held while the login is checked for a request. The check may wait, and later requests must not overtake."""
-        self.pending_starts = PendingStarts()
         self.append_order = AppendOrder()
 
     @property

@@ -16,8 +16,8 @@ from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.event_loop_fairness import in_turn
 from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.protocols.kafka.each_partition import each_partition
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code
-from raftmq.protocols.kafka.produce_handlers import each_partition
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topics import topic_code
 from raftmq.v1 import broker_pb2, transactions_pb2

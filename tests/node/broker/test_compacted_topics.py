@@ -13,7 +13,7 @@ from raftmq.errors import KeyRequired
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.produce_handlers import RecordHandlers
+from raftmq.protocols.kafka.produce_handlers import ProduceHandler
 from raftmq.protocols.kafka.session import Session
 from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2
@@ -73,7 +73,7 @@ async def test_other_topics_take_it(node: Node, policy: CleanupPolicy) -> None:
 @pytest.mark.parametrize("count", [2, 100])
 async def test_kafka_clients_hear_which_record_it_was(node: Node, count: int) -> None:
     """Few records are taken out of their batch, many stay in it."""
-    handlers = RecordHandlers(MetadataView(node.host, node.cluster, FakeQueues()))
+    handlers = ProduceHandler(MetadataView(node.host, node.cluster, FakeQueues()))
     records = [*((b"k", b"v", []) for _ in range(count - 1)), (None, b"v", [])]
     partition = SimpleNamespace(index=0, records=batch_of(records=records))
     data = [SimpleNamespace(name="orders", partition_data=[partition])]

@@ -33,7 +33,7 @@ from raftmq.errors import (
 from raftmq.node.broker import ClientServer
 from raftmq.node.broker.dispatch import dispatcher
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
-from raftmq.node.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
+from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
 from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.replica.resource_limits import MemoryBudget
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2

@@ -67,10 +67,10 @@ def _one_topic(name: str) -> bytes:
 
 
 class FrontEndCluster:
-    """Three simulated nodes, and one client process that connects to them."""
+    """Simulated nodes, and one client process that connects to them."""
 
-    def __init__(self, seed: int) -> None:
-        self.sim = SimCluster(Plan(seed, len(NODES), len(NODES), heartbeat_ms=200, election_ms=2_000, front_ends=True))
+    def __init__(self, seed: int, nodes: int = len(NODES)) -> None:
+        self.sim = SimCluster(Plan(seed, nodes, nodes, heartbeat_ms=200, election_ms=2_000, front_ends=True))
         self.process = self.sim.client_process("clients")
 
     def run(self, work: Coroutine[Any, Any, Any], limit_s: float = 120) -> Any:
@@ -112,14 +112,14 @@ class FrontEndCluster:
 
 
 @contextmanager
-def front_end_cluster(seed: int = 0) -> Iterator[FrontEndCluster]:
-    cluster = FrontEndCluster(seed)
+def front_end_cluster(seed: int = 0, nodes: int = len(NODES)) -> Iterator[FrontEndCluster]:
+    cluster = FrontEndCluster(seed, nodes)
     sim = cluster.sim
     try:
         sim.start()
         sim.expect(
             60_000_000,
-            lambda: [len(core.controller.image.nodes) for core in sim.assemblies] == [len(NODES)] * len(NODES),
+            lambda: [len(core.controller.image.nodes) for core in sim.assemblies] == [nodes] * nodes,
             "the cluster did not form",
         )
         yield cluster

@@ -14,6 +14,7 @@ from typing import Any, cast
 
 from google.protobuf.message import Message
 
+from raftmq.common import rpc_methods
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.permissions import Sees, everything
@@ -35,6 +36,7 @@ from raftmq.errors import (
     UnknownQueueGroup,
     UnknownTopic,
 )
+from raftmq.node.broker.dispatch.checked_append import BeginAppend, CheckedAppend
 from raftmq.node.broker.dispatch.client_activity import DELIVERING, ClientActivity
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, answer_within_ms
@@ -57,6 +59,7 @@ from raftmq.node.broker.security.quotas import Allowance, Quotas
 from raftmq.node.broker.security.redaction import retelling
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import Readers
+from raftmq.node.replica.leader.append import Done
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.resource_limits import MemoryBudget
@@ -96,6 +99,7 @@ class CallDispatcher:
         self.readers = Readers()
         self.connections = ConnectionTable()
         self._open: dict[Stream, None] = {}
+        self._begin_append: BeginAppend = lambda _append, _done: False
 
     @property
     def budget(self) -> MemoryBudget:
@@ -105,6 +109,10 @@ class CallDispatcher:
     def set_methods(self, entries: Iterable[MethodHandler | StreamHandler]) -> None:
         """Install the handlers, once, before serving. They are set late because some of them call this dispatcher."""
         self.methods, self.streams = build_table(entries)
+
+    def append_with(self, begin: BeginAppend) -> None:
+        """Install the handler behind ``begin_append``, before serving."""
+        self._begin_append = begin
 
     # -- unary calls -------------------------------------------------------------------------------------------------
 
@@ -452,6 +460,15 @@ class CallDispatcher:
         if self.authorizer is not None:
             settle = retelling(settle, self.sees(context.caller))
         return begin(request, context.narrowed(responders.limit_ms), settle)
+
+    def begin_append(self, append: CheckedAppend, caller: Caller, done: Done) -> bool:
+        """Authorize `append` as a Produce request, and start it if this node leads the partition and need not wait.
+
+        Returns False otherwise; make a Produce call then. Raises RaftmqError.
+        """
+        if self._admission.check is not None:
+            self.check(rpc_methods.PRODUCE, append.for_authorization(), caller)
+        return self._begin_append(append, done)
 
     def leader_retry(self, context: CallContext) -> LeaderRetry:
         return LeaderRetry(context, self._rng)

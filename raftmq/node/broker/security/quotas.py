@@ -85,7 +85,7 @@ class Quotas:
                 retry_after_ms=int(wait_s * 1000) + 1,
                 metadata={"client": client, "quota": quota},
             )
-        self._take(client, method, size)
+        self.take(client, method, size)
 
     def answered(self, client: str, method: AnyRpc, size: int) -> None:
         """Charge a response of `size` bytes to the client's fetch quota, if the method is a fetch."""
@@ -95,7 +95,7 @@ class Quotas:
     async def until_admitted(self, client: str, method: AnyRpc, size: int) -> None:
         """Wait until the client's quotas allow a request of `size` bytes, and then charge the request to them."""
         await self._wait_for_quota(client, method, _quotas_checked_for(method))
-        self._take(client, method, size)
+        self.take(client, method, size)
 
     def fetch_allowance(self, client: str) -> float:
         """Return how many bytes the fetch quota of `client` allows now: 0 if the client must wait, and infinity if no
@@ -139,7 +139,12 @@ class Quotas:
         if len(self.held) > CLIENTS_MAX:
             self.held.popitem(last=False)
 
-    def _take(self, client: str, method: AnyRpc, size: int) -> None:
+    def allows(self, client: str, method: AnyRpc) -> bool:
+        """Return whether the client's quotas allow a request now. This charges nothing."""
+        return not self._worst(client, method, _quotas_checked_for(method))[1]
+
+    def take(self, client: str, method: AnyRpc, size: int) -> None:
+        """Charge a request of `size` bytes that the client's quotas have allowed."""
         if method.free:
             return
         self._charge(client, "requests_per_s", 1)

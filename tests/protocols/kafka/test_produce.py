@@ -1,0 +1,140 @@
+"""Kafka's Produce on a simulated cluster: the direct way to the partition, and the call that replaces it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftmq.common import rpc_methods
+from raftmq.core.records.batch import check_batch, make_batch, plain_records
+from raftmq.errors import KeyRequired, RaftmqError
+from raftmq.node.broker.dispatch.checked_append import CheckedAppend
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.leader.append import Ack, Acks
+from raftmq.protocols.client_context import ClientContext
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.v1 import types_pb2
+from tests.support.kafka.batches import batch_of
+from tests.support.kafka.connection import Connection
+from tests.support.kafka.simulated import batch, enforce_acls, new_topic, one_node
+from tests.support.protocols.simulated import FrontEndCluster
+
+RECORD = types_pb2.Record(value=b"an order")
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[FrontEndCluster]:
+    with one_node() as cluster:
+        yield cluster
+
+
+def send(kafka: Connection, topic: str, records: bytes, *partitions: int) -> None:
+    data = [{"name": topic, "partition_data": [{"index": index, "records": records} for index in partitions]}]
+    kafka.send(ApiKey.PRODUCE, 9, transactional_id=None, acks=-1, timeout_ms=5_000, topic_data=data)
+
+
+async def results(kafka: Connection) -> dict[int, Any]:
+    return {one.index: one for one in (await kafka.receive(ApiKey.PRODUCE, 9)).responses[0].partition_responses}
+
+
+@pytest.mark.parametrize("value", [b"small", b"large" * 4_000])
+def test_batches_reach_their_partitions_without_a_call(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, value: bytes
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 3)
+        monkeypatch.setattr(ClientContext, "call", None)
+        async with cluster.kafka_requests(1) as kafka:
+            for _ in range(2):
+                send(kafka, topic, batch(value), 0, 1, 2)
+            for offset in range(2):
+                assert [one.base_offset for one in (await results(kafka)).values()] == [offset] * 3
+
+    cluster.run(scenario())
+
+
+@pytest.mark.parametrize("producer", [{}, {"id": 7, "epoch": 0}])
+def test_a_request_for_one_partition_overtakes_none_for_several(
+    cluster: FrontEndCluster, producer: dict[str, int]
+) -> None:
+    async def scenario() -> None:
+        topic, requests = await new_topic(cluster, 3), [(0, 2), (0,), (0,), (2, 0), (0,)]
+        async with cluster.kafka_requests(1) as kafka:
+            for number, partitions in enumerate(requests):
+                named = {**producer, "sequence": number} if producer else {}
+                send(kafka, topic, batch(b"x" * (20_000 if number % 2 else 1), **named), *partitions)
+            assert [(await results(kafka))[0].base_offset for _ in requests] == [0, 1, 2, 3, 4]
+
+    cluster.run(scenario())
+
+
+def test_an_invalid_batch_fails_alone(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka:
+            for records in (
+                batch(b"a"),
+                batch(b"b" * 20_000, id=0, epoch=1, sequence=0),
+                batch(b"b")[:-1] + b"?",
+                batch(b"c"),
+            ):
+                send(kafka, topic, records, 0, 1)
+            found = [await results(kafka) for _ in range(4)]
+        codes = [ErrorCode.NONE, ErrorCode.INVALID_REQUEST, ErrorCode.CORRUPT_MESSAGE, ErrorCode.NONE]
+        assert [one[0].error_code for one in found] == codes
+        assert (found[3][0].base_offset, found[3][1].error_code) == (1, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+
+    cluster.run(scenario())
+
+
+@pytest.mark.parametrize(("limit", "size"), [(1_048_576, 1_700_000), (4_096, 10_000)])
+def test_the_size_limit_applies_to_the_compressed_batch(cluster: FrontEndCluster, limit: int, size: int) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1, max_batch_bytes=limit)
+        async with cluster.kafka_requests(1) as kafka:
+            for codec, code in (("zstd", ErrorCode.NONE), ("none", ErrorCode.MESSAGE_TOO_LARGE)):
+                send(kafka, topic, batch_of(codec, records=[(None, b"x" * size, [])]), 0)
+                assert (await results(kafka))[0].error_code == code
+
+    cluster.run(scenario())
+
+
+def test_a_client_without_permission_learns_nothing_of_a_topic(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1, max_batch_bytes=4_096, cleanup_policy="compact")
+        enforce_acls(cluster, monkeypatch)
+        async with cluster.kafka_requests(1) as kafka:
+            for value in (b"without a key", b"too large" * 1_000):
+                send(kafka, topic, batch(value), 0)
+                assert (await results(kafka))[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+
+    cluster.run(scenario())
+
+
+def test_any_front_end_can_append_checked_records(cluster: FrontEndCluster) -> None:
+    core, counts = cluster.sim.assemblies[0], CallCounts()
+    client = ClientContext(core.dispatcher, counts)
+    checked = check_batch(make_batch([RECORD]), max_batch_bytes=1_000)
+
+    async def append(topic: str, records: Any, partition: int = 0) -> Ack | RaftmqError | None:
+        result = asyncio.get_running_loop().create_future()
+        is_begun = client.begin_append(CheckedAppend(topic, partition, records, Acks.ALL, 5_000), result.set_result)
+        return await result if is_begun else None
+
+    async def scenario() -> None:
+        topic, table = await new_topic(cluster, 1), await new_topic(cluster, 1, cleanup_policy="compact")
+        for offset, records in enumerate((checked, plain_records([RECORD]))):
+            assert (await append(topic, records)).base_offset == offset
+            assert type(await append(table, records)) is KeyRequired
+            assert await append("missing", records) is await append(topic, records, -1) is None
+        path = rpc_methods.PRODUCE.path
+        assert counts.snapshot() == {(path, "OK"): 2, (path, KeyRequired.reason): 2}
+        assert core.local_partitions.held_bytes == 0
+
+    cluster.run(scenario())

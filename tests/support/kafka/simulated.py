@@ -1,0 +1,56 @@
+"""A simulated node with a Kafka listener, which leads every partition."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.principals import Caller
+from raftmq.node.broker.security.authentication_policy import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.protocols.kafka import connection
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.session import Session
+from tests.support.kafka.batches import batch_of
+from tests.support.kafka.connection import Connection
+from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
+
+USER = "ann"
+
+
+@contextmanager
+def one_node() -> Iterator[FrontEndCluster]:
+    with front_end_cluster(nodes=1) as cluster:
+        yield cluster
+
+
+async def new_topic(cluster: FrontEndCluster, partitions: int, **settings: Any) -> str:
+    name = f"topic-{cluster.sim.assemblies[0].controller.image.next_topic_id}"
+    async with cluster.grpc() as client:
+        await client.admin.create_topic(name, partitions=partitions, **settings)
+    await asyncio.sleep(1)  # virtual time
+    return name
+
+
+def batch(value: bytes, **producer: int) -> bytes:
+    return batch_of(records=[(None, value, [])], **producer)
+
+
+async def produce(kafka: Connection, topic: str, partition: int, records: bytes) -> None:
+    data = [{"name": topic, "partition_data": [{"index": partition, "records": records}]}]
+    response = await kafka.call(ApiKey.PRODUCE, transactional_id=None, acks=-1, timeout_ms=5_000, topic_data=data)
+    assert response.responses[0].partition_responses[0].error_code == 0
+
+
+def enforce_acls(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Enforce the cluster's ACL rules until the test ends. New Kafka connections belong to `USER`."""
+    core = cluster.sim.assemblies[0]
+    authorizer = Authorizer(Permissions(["admin"], lambda: core.controller.image.rules))
+    monkeypatch.setattr(core.dispatcher, "_admission", Admission(authorizer))
+    monkeypatch.setattr(core.dispatcher, "authorizer", authorizer)
+    monkeypatch.setattr(connection, "Session", lambda *known: Session(*known[:3], Caller.user(USER)))
