@@ -320,16 +320,13 @@ def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | No
         attributes, last_delta, first_ms, _, *others = _FIXED.unpack_from(payload)
         fixed = _FIXED.pack(attributes | _LOG_APPEND_TIME, last_delta, first_ms, stored.append_time_ms, *others)
         payload = fixed + payload[_FIXED.size :]
-    return (
-        _PREFIX.pack(
-            stored.base_offset,
-            length(payload),
-            min(stored.leader_epoch, EPOCH_MAX),
-            MAGIC,
-            stored.header.crc32c if records is None and not by_log else crc32c(payload),
-        )
-        + payload
-    )
+    crc = stored.header.crc32c if records is None and not by_log else crc32c(payload)
+    return write_prefix(stored.base_offset, stored.leader_epoch, payload, crc) + payload
+
+
+def write_prefix(base_offset: int, leader_epoch: int, payload: bytes, crc: int) -> bytes:
+    """Return the bytes that precede `payload` in a Kafka batch. `crc` is the payload's CRC-32C."""
+    return _PREFIX.pack(base_offset, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc)
 
 
 def write_gap(end: int, leader_epoch: int) -> bytes:
@@ -339,7 +336,7 @@ def write_gap(end: int, leader_epoch: int) -> bytes:
     batch at the end of a compacted log for the same purpose.
     """
     payload = _FIXED.pack(0, 0, -1, -1, -1, -1, -1, 0)
-    return _PREFIX.pack(end - 1, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc32c(payload)) + payload
+    return write_prefix(end - 1, leader_epoch, payload, crc32c(payload)) + payload
 
 
 def timestamp_of(record: types_pb2.Record, append_time_ms: int) -> int:

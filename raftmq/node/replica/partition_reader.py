@@ -109,6 +109,9 @@ class Fetched:
     """The aborted transactions that may have records in `batches`, unless those were filtered out."""
 
 
+Offsets = tuple[Offset, Offset, Offset]
+"""The log start offset, the last stable offset and the high watermark."""
+
 CONFIRM_MS = 1_000
 """How long a leader waits for a quorum to confirm it before reporting that an offset does not exist."""
 BEHIND_MS = 1_000
@@ -181,6 +184,39 @@ class PartitionReader:
         fetched = await self._gather(self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight)
         self.traffic.read(group_id, fetched.batches)
         return fetched
+
+    def offsets(self, group_id: GroupId) -> Offsets | None:
+        """Return a partition's offsets without waiting, or None unless this node can serve it as the leader."""
+        replica = self.replicas.group(group_id)
+        if replica is None or not replica.can_serve():
+            return None
+        machine = replica.machine
+        return machine.log_start_offset, machine.last_stable_offset, machine.next_offset
+
+    def fetch_cached(self, group_id: GroupId, offset: Offset, max_bytes: int, sight: Visibility) -> Fetched | None:
+        """Return what ``fetch`` would if the batches are in memory, and otherwise None. They are not counted as
+        traffic. The caller must have just seen from ``offsets`` that `offset` is in the log and visible.
+        """
+        assert sight is not Visibility.COMMITTED, "filtering may take several reads"
+        replica = self._led(group_id)
+        machine = replica.machine
+        if offset < replica.compaction_state.readable_before or not isinstance(machine, PartitionMachine):
+            return None
+        held = replica.tail.batches(offset, _end(replica, sight), max_bytes)
+        if not held:
+            return None
+        rows = [BatchRow.of(entry) for entry in held]
+        found = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted)
+        return Fetched(rows, self._bounds(replica), found.next_offset, found.aborted())
+
+    def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
+        """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
+        leading. It is called in the middle of a round. Return the number to pass to ``unwatch``.
+        """
+        return self.replicas.barriers.watch(self._led(group_id), offset, done, stable=sight is not Visibility.ALL)
+
+    def unwatch(self, group_id: GroupId, number: int) -> None:
+        self.replicas.barriers.unwatch(group_id, number)
 
     def follows(self, group_id: GroupId) -> bool:
         """Return whether the local replica follows a leader, and is in sync according to that leader's last

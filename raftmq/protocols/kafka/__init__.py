@@ -15,7 +15,8 @@
     produce_handlers       Produce
     append_order           keeps the batches of a connection in order while they wait
     unknown_producers      lets a producer that a partition has forgotten resume its sequence
-    fetches                Fetch; fetch_sessions has its sessions, fetch_reads the reads that it need not wait for
+    fetches                Fetch; fetch_sessions has its sessions, fetch_reads its reads in the background, and
+                           fetch_encoding turns stored batches into Kafka's
     offset_lookups         ListOffsets and OffsetForLeaderEpoch, with timestamp_search
     transactions           producer ids and transactions; transaction_admin has their admin requests
     topics                 Metadata and topic administration

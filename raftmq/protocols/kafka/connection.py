@@ -5,7 +5,8 @@
 
 As in Kafka, a request starts when the earlier ones on its connection have completed, so it sees their effects. Only
 Produce requests overlap. They pass the login check in order, and ``append_order`` keeps each partition's batches in
-order from there on. A malformed request closes only its own connection.
+order from there on. A Fetch with nothing before it needs no task, which matters because idle consumers keep sending
+them. A malformed request closes only its own connection.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.encoding import Malformed
 from raftmq.protocols.kafka.errors import CloseConnection
 from raftmq.protocols.kafka.frames import CHUNK_BYTES, FrameReader
-from raftmq.protocols.kafka.request_handler import Handler, RequestHandler
+from raftmq.protocols.kafka.request_handler import Encoded, Handler, RequestHandler
 from raftmq.protocols.kafka.session import Session
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, ConnectionRegistry, FrontEnd, peer_of
 from raftmq.protocols.log_limiter import LogLimiter
@@ -36,7 +37,7 @@ _log = structlog.get_logger(__name__)
 
 IN_FLIGHT_MAX = 128
 """The maximum number of requests per connection whose responses are unsent. Reading pauses at this limit."""
-_PRODUCE = ApiKey.PRODUCE.to_bytes(2, "big")
+_PRODUCE, _FETCH = (key.to_bytes(2, "big") for key in (ApiKey.PRODUCE, ApiKey.FETCH))
 
 
 class KafkaServer(FrontEnd):
@@ -87,6 +88,7 @@ class KafkaServer(FrontEnd):
                     await connection.run()
         finally:
             self.connections.discard(connection)
+            session.close()
             writer.close()
 
     def log_closed(self, session: Session, reason: str) -> None:
@@ -114,10 +116,12 @@ class _Connection:
             "kafka", writer.transport, self._disconnect, lambda: (session.caller.name, session.client_id)
         )
         self._frames = FrameReader(reader, server.budget, lambda: server.request_bytes_max(session))
-        self._in_flight: set[asyncio.Task[bytes | None]] = set()
+        self._in_flight: set[asyncio.Task[Encoded | None]] = set()
         self._takes_records = False
         """Whether all requests in flight are Produce requests."""
-        self._responses: asyncio.Queue[asyncio.Task[bytes | None] | None] = asyncio.Queue(IN_FLIGHT_MAX)
+        self._responses: asyncio.Queue[asyncio.Task[Encoded | None] | None] = asyncio.Queue(IN_FLIGHT_MAX)
+        self._unsent = 0
+        """The number of responses that are queued, or that the sender has not finished with."""
 
     def abort(self) -> None:
         self._writer.transport.abort()
@@ -138,6 +142,7 @@ class _Connection:
         finally:
             for task in (reading, sending):
                 task.cancel()
+            self._frames.close()
             while not self._responses.empty():
                 if (response := self._responses.get_nowait()) is not None:
                     response.cancel()
@@ -158,6 +163,11 @@ class _Connection:
     async def _read(self) -> None:
         while (arrived := await self._frames.next()) is not None:
             frame, share = arrived
+            if not self._unsent and frame.startswith(_FETCH):
+                if (data := await self._handle(frame, share)) is not None:
+                    await self._write(data)
+                del data  # the next request may be a long time in coming
+                continue
             try:
                 await self._wait_for_turn(has_records=frame.startswith(_PRODUCE))
             except BaseException:
@@ -166,6 +176,7 @@ class _Connection:
             response = asyncio.create_task(self._handle(frame, share), name="kafka-request")
             self._in_flight.add(response)
             response.add_done_callback(self._in_flight.discard)
+            self._unsent += 1
             await self._responses.put(response)
         await self._responses.put(None)
 
@@ -174,7 +185,7 @@ class _Connection:
             await asyncio.wait(set(self._in_flight))
         self._takes_records = has_records
 
-    async def _handle(self, frame: bytes, share: Share) -> bytes | None:
+    async def _handle(self, frame: bytes, share: Share) -> Encoded | None:
         with share:
             return await self._server.request_handler.handle(frame, self._session)
 
@@ -183,22 +194,33 @@ class _Connection:
         ready: list[bytes] = []
         while (response := await self._responses.get()) is not None:
             if ready and not response.done():
-                await self._write(ready)
+                await self._flush(ready)
             try:
                 data = await response
             except BaseException:
                 response.cancel()
                 raise
-            if data is not None:
+            if isinstance(data, list):
+                await self._write(ready + data)
+                ready.clear()
+            elif data is not None:
                 ready.append(data)
             if ready and (self._responses.empty() or len(ready[-1]) > ANSWER_BYTES):
-                await self._write(ready)
+                await self._flush(ready)
+            self._unsent -= 1
         if ready:
-            await self._write(ready)
+            await self._flush(ready)
 
-    async def _write(self, ready: list[bytes]) -> None:
+    async def _flush(self, ready: list[bytes]) -> None:
+        data = b"".join(ready)
+        ready.clear()
+        await self._write(data)
+
+    async def _write(self, data: Encoded) -> None:
         if self._writer.is_closing():  # uvloop would raise RuntimeError, which counts as a bug
             raise ConnectionResetError("the client has disconnected")
-        self._writer.write(ready[0] if len(ready) == 1 else b"".join(ready))
-        ready.clear()
+        if isinstance(data, list):
+            self._writer.writelines(data)
+        else:
+            self._writer.write(data)
         await self._writer.drain()

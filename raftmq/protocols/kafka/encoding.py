@@ -15,8 +15,8 @@ import math
 import re
 import struct
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby, pairwise
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
@@ -92,33 +92,67 @@ def _missing(kind: str | tuple[Field, ...], is_array: bool, is_nullable: bool) -
 
 def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
     """Return a function that decodes a structure of `version`. Fields that this version lacks get their defaults."""
-    absent = {field.name: field.missing for field in fields}
-    parts = [(field.name, _field_reader(field, version, flexible)) for field in fields if _has(field, version)]
+    absent = {field.name: field.missing for field in fields if not _has(field, version)}
+    parts: list[tuple[Any, Any, int]] = []
+    for layout, run in _runs(fields, version):
+        if layout is None:
+            parts.append((run[0].name, _field_reader(run[0], version, flexible), 0))
+        else:
+            parts.append(([field.name for field in run], layout.unpack_from, layout.size))
 
     def read(data: bytes, at: int) -> tuple[SimpleNamespace, int]:
-        values = absent.copy()
-        for name, read_field in parts:
-            values[name], at = read_field(data, at)
+        found = SimpleNamespace(**absent)
+        values = found.__dict__
+        for name, read_part, size in parts:
+            if size:
+                values.update(zip(name, read_part(data, at), strict=False))
+                at += size
+            else:
+                values[name], at = read_part(data, at)
         if flexible:
-            at = skip_tags(data, at)
-        return SimpleNamespace(**values), at
+            at = skip_tags(data, at) if data[at] else at + 1
+        return found, at
 
     return read
 
 
 def writer(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Write:
-    """Return a function that encodes a mapping as a structure of `version`. Missing keys get their defaults."""
-    parts = [
-        (field.name, field.missing, _field_writer(field, version, flexible)) for field in fields if _has(field, version)
-    ]
+    """Return a function that encodes a mapping as a structure of `version`. Missing keys get their defaults. The value
+    of a ``bytes`` field may be a list of pieces, which are not copied.
+    """
+    parts: list[tuple[Any, Any, Any, bool]] = []
+    for layout, run in _runs(fields, version):
+        if layout is None:
+            parts.append((run[0].name, run[0].missing, _field_writer(run[0], version, flexible), False))
+        else:
+            parts.append(([field.name for field in run], [field.missing for field in run], layout.pack, True))
 
     def write(values: Mapping[str, Any], out: list[bytes]) -> None:
-        for name, default, write_field in parts:
-            write_field(values.get(name, default), out)
+        get = values.get
+        for name, default, write_part, is_run in parts:
+            if is_run:
+                out.append(write_part(*map(get, name, default)))
+            else:
+                write_part(get(name, default), out)
         if flexible:
             out.append(b"\0")
 
     return write
+
+
+def _runs(fields: tuple[Field, ...], version: int) -> Iterator[tuple[struct.Struct | None, list[Field]]]:
+    """Yield the fields of `version`: consecutive numbers together with their layout, and any other field alone."""
+    present = (field for field in fields if _has(field, version))
+    for is_number, group in groupby(present, _is_number):
+        run = list(group)
+        if is_number and len(run) > 1:
+            yield struct.Struct(">" + "".join(_NUMBERS[str(field.kind)][1] for field in run)), run
+        else:
+            yield from ((None, [field]) for field in run)
+
+
+def _is_number(field: Field) -> bool:
+    return isinstance(field.kind, str) and field.kind in _NUMBERS and not field.is_array
 
 
 def _has(field: Field, version: int) -> bool:
@@ -310,7 +344,12 @@ def _bytes_writer(layout: str, flexible: bool, nullable: bool) -> Write:
     """Return a writer for strings and bytes. It writes None as empty if the field is not nullable."""
     pack = struct.Struct(layout).pack
 
-    def write(value: str | bytes | None, out: list[bytes]) -> None:
+    def write(value: str | bytes | list[bytes] | None, out: list[bytes]) -> None:
+        if isinstance(value, list):
+            size = sum(map(len, value))
+            out.append(varint(size + 1) if flexible else pack(size))
+            out += value
+            return
         if value is None and nullable:
             out.append(b"\0" if flexible else pack(-1))
             return

@@ -1,8 +1,11 @@
 """The Fetch request, which waits until `min_bytes` of records are available.
 
-    read each partition ──> enough bytes, an error, or the response is full? ──yes──> respond
-             ^                               │ no
-             └── read the rest <── pause ────┘ (the first time, wait for any record)
+    compare each partition's offsets ──nothing new──> watch it ──────────────────┐
+             ^      ├── records in memory ──> add them to the response           ├──> one future and one timer
+             │      └── other records ──> read them in the background ───────────┘             │
+             └───────────────────── only the partitions that have changed <────────────────────┘
+
+A request is authorized for each of its topics, and is charged to quotas and counted as one call.
 
 Clients filter aborted transactions themselves. They receive every batch, including control batches, and a list of the
 aborted transactions. A response is therefore never empty merely because all of its records were aborted. If log
@@ -12,81 +15,52 @@ compaction has removed all remaining records, clients get an empty batch that mo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from collections import deque
+from functools import partial
+from math import ceil
 from typing import TYPE_CHECKING, Any
 
 from raftmq.common import rpc_methods
+from raftmq.common.ids import Offset
+from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.records import kafka_batch
-from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
-from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX
+from raftmq.errors import DeadlineExceeded, NotLeader, OffsetOutOfRange, RaftmqError, UnknownPartition
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.client_context import CALL_MS
-from raftmq.protocols.kafka.errors import reading_code
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.partition_reader import Fetched, Visibility
+from raftmq.protocols.kafka.errors import ErrorCode, reading_code
+from raftmq.protocols.kafka.fetch_encoding import Encoder, Readout, encode_in_turn
+from raftmq.protocols.kafka.fetch_reads import Read, ReadKey
+from raftmq.protocols.kafka.fetch_sessions import (
+    FINAL_EPOCH,
+    INITIAL_EPOCH,
+    FetchPartition,
+    FetchSession,
+    FetchSessions,
+    Partitions,
+    update,
+)
 from raftmq.protocols.kafka.offset_lookups import READ_COMMITTED
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.topic_configs import has_time_of_append
-from raftmq.v1 import broker_pb2, types_pb2
+from raftmq.v1 import broker_pb2
 
 if TYPE_CHECKING:
     from raftmq.protocols.kafka import request_types
 
 
 WAIT_MAX_MS = 30_000
-ISOLATION = {True: types_pb2.ISOLATION_LEVEL_READ_COMMITTED, False: types_pb2.ISOLATION_LEVEL_READ_UNCOMMITTED}
-POLLS = 20
-"""The number of times that a waiting request checks for more records within its `max_wait_ms`."""
-
-
-@dataclass(slots=True)
-class _Part:
-    """The result of a fetch for one partition. `offset` is the next offset to read."""
-
-    topic: str
-    wanted: request_types.FetchTopicPartition
-    offset: int
-    by_log: bool
-    is_committed: bool
-    """Whether to stop at the last stable offset (read_committed)."""
-    response: dict[str, Any] = field(default_factory=dict)
-    records: list[bytes] = field(default_factory=list)
-    aborted: set[tuple[int, int]] = field(default_factory=set)
-    """The first offset and producer id of each aborted transaction. A duplicate would make clients skip later records.
-    """
-    size: int = 0
-    is_full: bool = False
-    """Whether more records exist than the response can hold."""
-
-    def take(self, found: broker_pb2.FetchResponse, records: bytes) -> None:
-        self.response = {
-            "high_watermark": found.high_watermark,
-            "last_stable_offset": found.last_stable_offset,
-            "log_start_offset": found.log_start_offset,
-        }
-        if records:
-            self.records.append(records)
-            self.aborted.update((one.first_offset, one.producer_id) for one in found.aborted)
-            self.size += len(records)
-            self.offset = found.next_offset
-            end = found.last_stable_offset if self.is_committed else found.high_watermark
-            self.is_full = found.next_offset < end
-
-    def drop(self) -> None:
-        """Discard the records read for this partition. The client fetches them with its next request."""
-        self.records, self.aborted, self.size = [], set(), 0
-        self.offset = _first_offset(self.wanted)
-
-    def to_response(self) -> Response:
-        # Records are never null: librdkafka would fail to parse the response, and retry forever.
-        response = {"partition_index": self.wanted.partition, **self.response, "records": b"".join(self.records)}
-        if self.is_committed:
-            aborted = sorted(self.aborted)
-            response["aborted_transactions"] = [
-                {"producer_id": producer_id, "first_offset": first} for first, producer_id in aborted
-            ]
-        return response
+WAIT_STEPS = 25
+"""A wait ends at a multiple of this fraction of its length, so that the node answers idle consumers in groups."""
+GRACE_S = (0.02, 0.1)
+"""How long a response that is ready waits for the reads that its request has started: the request's own wait, within
+this range."""
+READ_WAIT_S = 1.0
+"""How long a request that has nothing to return waits for its reads, even if its own wait is shorter."""
+READ_MAX_S = 60.0
+_FETCH = rpc_methods.FETCH
 
 
 class FetchHandler:
@@ -94,131 +68,384 @@ class FetchHandler:
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
+        self.sessions = FetchSessions(view.local_partitions.budget)
 
     async def fetch(self, request: request_types.Fetch, _version: int, session: Session) -> Response:
-        topics = self._view.controller.image.topics
-        by_log = {
-            topic.topic
-            for topic in request.topics or ()
-            if (known := topics.get(topic.topic)) and has_time_of_append(known.settings.kafka_settings)
-        }
-        return await _fetch(request, by_log, session)
+        if session.is_metered:
+            await session.charge_request(_FETCH, 0)
+        now_s, cached = asyncio.get_running_loop().time(), session.fetch_session
+        if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
+            partitions, cached = self._begin_full(request, session, now_s)
+        elif cached is None:
+            return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND}
+        elif code := self.sessions.resume(cached, session.caller.name, request, now_s):
+            return {"error_code": code}
+        elif not (partitions := cached.partitions):
+            return {}  # the client has forgotten the last partition, which ends the session
+        fetch = _Fetch(self._view, session, request, partitions, now_s)
+        responses = await fetch.run()
+        if session.is_metered:
+            await session.charge_response(_FETCH, fetch.size)
+        return {"session_id": 0 if cached is None else cached.id, "responses": responses}
+
+    def _begin_full(
+        self, request: request_types.Fetch, session: Session, now_s: float
+    ) -> tuple[Partitions, FetchSession | None]:
+        """Return the partitions of a full fetch, and its new fetch session if it gets one."""
+        wants_session, former = request.session_epoch == INITIAL_EPOCH, session.fetch_session
+        if former is not None and (wants_session or former.id == request.session_id):
+            former.close()
+        partitions: Partitions = {}
+        size = update(partitions, request)
+        if not wants_session or not partitions:
+            return partitions, None
+        session.fetch_session = self.sessions.open(session.caller.name, partitions, size, now_s)
+        return partitions, session.fetch_session
 
 
-async def _fetch(request: request_types.Fetch, by_log: Collection[str], session: Session) -> Response:
-    """Answer a Fetch request, waiting up to `max_wait_ms` for `min_bytes` of records. `by_log` names the topics that
-    use LogAppendTime.
-    """
-    is_committed = request.isolation_level == READ_COMMITTED
-    parts = [
-        _Part(topic.topic, partition, _first_offset(partition), topic.topic in by_log, is_committed)
-        for topic in request.topics or ()
-        for partition in topic.partitions or ()
-    ]
-    max_bytes = min(max(request.max_bytes, 1), MAX_BYTES_MAX)
-    least = min(max(request.min_bytes, 1), max_bytes)
-    wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000
-    loop = asyncio.get_running_loop()
-    end = loop.time() + wait_s
-    await _read_all(parts, max_bytes, session)
-    if not _is_due(parts, 1) and wait_s:
-        await _wait_for_any(parts, max_bytes, end, session)
-    while not _is_due(parts, least) and (left_s := end - loop.time()) > 0:
-        await asyncio.sleep(min(wait_s / POLLS, left_s))
-        await _read_all(parts, max_bytes, session)
-    by_topic: dict[str, list[Response]] = {}
-    for part in parts:
-        by_topic.setdefault(part.topic, []).append(part.to_response())
-    return {"responses": [{"topic": topic, "partitions": responses} for topic, responses in by_topic.items()]}
+class _Records:
+    """The records of one partition in a response."""
+
+    __slots__ = ("aborted", "next_offset", "pieces", "rows", "size")
+
+    def __init__(self, offset: Offset) -> None:
+        self.next_offset = offset
+        self.pieces: list[bytes] = []
+        self.rows: list[BatchRow] = []
+        self.size = 0
+        self.aborted: set[tuple[int, int]] = set()
+        """The first offset and producer id of each aborted transaction. A duplicate would make clients skip later
+        records."""
+
+    def add(self, readout: Readout, max_bytes: int) -> None:
+        """Add the first batch of `readout`, and the following ones as far as `max_bytes` allows."""
+        fetched, pieces = readout.fetched, self.pieces
+        begin, next_offset = len(pieces), fetched.next_offset
+        for number, row in enumerate(fetched.batches):
+            max_bytes -= len(row.header) + len(row.payload)
+            if number and max_bytes < 0:  # it was read for another request, or others have taken the space since
+                next_offset = self.rows[-1].next_offset
+                break
+            pieces += readout.encoded[number]
+            self.rows.append(row)
+        if not fetched.batches and next_offset > self.next_offset:
+            pieces.append(kafka_batch.write_gap(next_offset, fetched.bounds.term))
+        self.size += sum(map(len, pieces[begin:]))
+        self.next_offset = next_offset
+        for one in fetched.aborted:
+            if one.first_offset < next_offset:
+                self.aborted.add((one.first_offset, one.producer_id))
 
 
-def _first_offset(wanted: request_types.FetchTopicPartition) -> int:
-    """Return the fetch offset. A negative one is mapped to the highest possible offset, so it is reported as out of
-    range."""
-    return wanted.fetch_offset if wanted.fetch_offset >= 0 else OFFSET_MAX
+class _Fetch:
+    """One request in flight."""
+
+    def __init__(
+        self, view: MetadataView, session: Session, request: request_types.Fetch, partitions: Partitions, now_s: float
+    ) -> None:
+        self.size = 0
+        """The bytes of records in the response."""
+        self._view = view
+        self._local = view.local_partitions
+        self._session = session
+        self._partitions = partitions
+        self._is_committed = request.isolation_level == READ_COMMITTED
+        self._sight = Visibility.DECIDED if self._is_committed else Visibility.ALL
+        self._max_bytes = min(max(request.max_bytes, 1), MAX_BYTES_MAX)
+        self._min_bytes = min(max(request.min_bytes, 1), self._max_bytes)
+        self._began_s = now_s
+        self._wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000
+        self._topics: dict[str, TopicRecord | RaftmqError] = {}
+        self._records: dict[FetchPartition, _Records] = {}
+        self._encoder: Encoder | None = None
+        self._is_due = False
+        """Whether there is an error to report, or more records than the response can hold."""
+        self._idle: list[FetchPartition] = []
+        """The partitions that have nothing new, and are not watched yet."""
+        self._watches: dict[FetchPartition, int] = {}
+        self._reading: dict[FetchPartition, Read] = {}
+        self._started: dict[FetchPartition, int] = {}
+        """The running reads that this request has started, each with the bytes that it may return."""
+        self._queued: deque[FetchPartition] = deque()
+        """The partitions whose reads can start only when others have finished."""
+        self._changed: list[FetchPartition] = []
+        self._wakeup: asyncio.Future[None] | None = None
+        self._is_over = False
+
+    async def run(self) -> list[Response]:
+        """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
+        session, image = self._session, self._view.controller.image
+        readable = self._resolve()
+        topics = [name for name, topic in self._topics.items() if isinstance(topic, TopicRecord)]
+        readers, activity, delivered = session.calls.readers, session.activity, 0
+        for name in topics:
+            readers.came(name)
+        try:
+            if session.reads:
+                session.reads.keep_only({(partition.group, partition.fetch_offset) for partition in readable})
+            for partition in readable:
+                self._look(partition)
+            if activity is not None:
+                activity.begin_fetch([partition.source for partition in readable if not partition.error])
+            if self._deadline() is not None:
+                await self._wait()
+                if self._view.controller.image is not image:
+                    self._check_topics()
+                for partition in readable:
+                    partition.offsets = self._local.offsets(partition.group) or partition.offsets
+            for partition, records in self._records.items():
+                self._local.traffic.read(partition.group, records.rows)
+                delivered += sum(row.count for row in records.rows)
+            session.counts.add(_FETCH.path, "OK")
+            return self._responses()
+        finally:
+            for read in self._reading.values():
+                read.notify = None
+            for name in topics:
+                readers.went(name)
+            if activity is not None:
+                activity.end_fetch(delivered)
+
+    # -- topics and errors -------------------------------------------------------------------------------------------
+
+    def _resolve(self) -> list[FetchPartition]:
+        """Return the partitions that exist and that the client may read. The others get their errors."""
+        readable, topics = [], self._topics
+        for partition in self._partitions.values():
+            partition.error, partition.offsets = ErrorCode.NONE, None
+            if (topic := topics.get(partition.topic)) is None:
+                topic = topics[partition.topic] = self._find_topic(partition.topic)
+            if isinstance(topic, RaftmqError):
+                self._fail(partition, topic)
+            elif 0 <= partition.index < len(topic.partitions):
+                partition.group = topic.partitions[partition.index].group
+                readable.append(partition)
+            else:
+                self._fail(partition, UnknownPartition(f"the topic has no partition {partition.index}"))
+        return readable
+
+    def _find_topic(self, name: str, topic_id: int = 0) -> TopicRecord | RaftmqError:
+        try:
+            self._session.authorize(_FETCH, broker_pb2.FetchRequest(topic=name))
+            return self._view.topic(name, topic_id=topic_id)
+        except RaftmqError as error:
+            return error.with_traceback(None)
+
+    def _check_topics(self) -> None:
+        """Fail the partitions of topics that were deleted during the wait, or that the client may no longer read."""
+        for name, topic in self._topics.items():
+            if isinstance(topic, TopicRecord):
+                self._topics[name] = self._find_topic(name, topic.topic_id)
+        for partition in self._partitions.values():
+            if isinstance(error := self._topics[partition.topic], RaftmqError):
+                if (records := self._records.pop(partition, None)) is not None:
+                    self.size -= records.size
+                self._fail(partition, error)
+
+    def _fail(self, partition: FetchPartition, error: RaftmqError) -> None:
+        self._is_due = True
+        if partition not in self._records:  # otherwise the next request reports it
+            if not partition.error:
+                self._session.counts.add(_FETCH.path, error.reason)
+            partition.error = reading_code(error)
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    def _look(self, partition: FetchPartition) -> None:
+        """Compare a partition's offsets with the client's position, and read what is new."""
+        records = self._records.get(partition)
+        offset = Offset(partition.fetch_offset) if records is None else records.next_offset
+        offsets = self._local.offsets(partition.group)
+        if offsets is None:
+            if self._local.leads(partition.group) and offset >= 0:
+                self._read(partition, offset, is_in_log=False)  # which waits until the new leader can serve
+            else:
+                self._fail(partition, NotLeader("this node does not lead the partition"))
+            return
+        start, stable, end = partition.offsets = offsets
+        if offset < start:
+            self._fail(partition, OffsetOutOfRange(f"offset {offset} is before the log's start, {start}"))
+        elif (stable if self._is_committed else end) <= offset <= end:
+            self._idle.append(partition)
+        else:  # past the end, the read has a quorum confirm this leader before it reports the error
+            self._read(partition, offset, is_in_log=offset < end)
+
+    def _read(self, partition: FetchPartition, offset: Offset, *, is_in_log: bool) -> None:
+        records, left = self._records.get(partition), self._max_bytes - self.size
+        room = min(partition.max_bytes - (0 if records is None else records.size), left)
+        if is_in_log and (left <= 0 or (records is not None and room <= 0)):
+            self._is_due = True
+            return
+        room, reads = max(room, 1), self._session.reads
+        key = ReadKey(partition.group, offset, self._sight, is_in_log)
+        try:
+            if (read := reads.get(key)) is None:
+                found = self._start_read(partition, key, room)
+            elif read.task.done():
+                reads.drop(key)
+                found = read.task.result()
+            else:
+                self._await_read(partition, read)
+                return
+        except RaftmqError as error:
+            self._fail(partition, error)
+            return
+        if found is not None:
+            self._take(partition, found, offset, room)
+
+    def _start_read(self, partition: FetchPartition, key: ReadKey, room: int) -> Readout | None:
+        """Return the records if they are at hand. Otherwise start to read them, or queue the partition."""
+        topic = self._topics[partition.topic]
+        assert isinstance(topic, TopicRecord)
+        by_log = has_time_of_append(topic.settings.kafka_settings)
+        cached = self._local.fetch_cached(key.group, key.offset, room, key.sight) if key.is_in_log else None
+        if cached is not None:
+            self._encoder = self._encoder or Encoder()
+            if (found := self._encoder.encode(cached, by_log=by_log)) is not None:
+                return found
+        reads, budget = self._session.reads, self._local.budget
+        is_promised = self._started and self.size + sum(self._started.values()) >= self._max_bytes
+        if is_promised or not reads.has_room(room, budget):
+            self._queued.append(partition)
+            return None
+        self._started[partition] = room
+        work = _read_in_background(self._local, key, room, cached, by_log)
+        self._await_read(partition, reads.start(key, work, room, budget))
+        return None
+
+    def _await_read(self, partition: FetchPartition, read: Read) -> None:
+        read.notify = partial(self._note_change, partition)
+        self._reading[partition] = read
+
+    def _take(self, partition: FetchPartition, found: Readout, offset: Offset, room: int) -> None:
+        records = self._records.get(partition) or _Records(offset)
+        self.size -= records.size
+        records.add(found, room)
+        self.size += records.size
+        if records.size:
+            self._records[partition] = records
+        bounds = found.fetched.bounds
+        if records.next_offset < (bounds.last_stable_offset if self._is_committed else bounds.high_watermark):
+            self._is_due = True
+        elif self.size < self._min_bytes:
+            self._look(partition)
+
+    # -- waiting -----------------------------------------------------------------------------------------------------
+
+    def _deadline(self) -> float | None:
+        """Return the time at which to respond if nothing changes, or None to respond now."""
+        if self._is_due or self.size >= self._min_bytes or (self._queued and not self._reading):
+            if not self._started or self.size >= self._max_bytes:
+                return None
+            return self._began_s + min(max(self._wait_s, GRACE_S[0]), GRACE_S[1])
+        if self._reading and not self.size and self._wait_s < READ_WAIT_S:
+            return self._began_s + READ_WAIT_S
+        if not self._wait_s:
+            return None
+        step_s = self._wait_s / WAIT_STEPS
+        return ceil((self._began_s + self._wait_s) / step_s) * step_s
+
+    async def _wait(self) -> None:
+        loop, authorizer = asyncio.get_running_loop(), self._session.calls.authorizer
+        timer: asyncio.TimerHandle | None = None
+        timer_s = 0.0
+        if authorizer is not None:
+            authorizer.on_rules_changed[self._rules_changed] = None
+        try:
+            while not self._is_over and (deadline := self._deadline()) is not None:
+                if deadline != timer_s:
+                    if timer is not None:
+                        timer.cancel()
+                    timer, timer_s = loop.call_at(deadline, self._time_out), deadline
+                self._watch_idle()
+                self._wakeup = loop.create_future()
+                await self._wakeup
+                self._look_at_changes()
+        finally:
+            if timer is not None:
+                timer.cancel()
+            if authorizer is not None:
+                del authorizer.on_rules_changed[self._rules_changed]
+            for partition, number in self._watches.items():
+                self._local.unwatch(partition.group, number)
+
+    def _watch_idle(self) -> None:
+        for partition in self._idle:
+            records = self._records.get(partition)
+            offset = Offset(partition.fetch_offset) if records is None else records.next_offset
+            changed = partial(self._note_change, partition)
+            self._watches[partition] = self._local.watch(partition.group, offset, self._sight, changed)
+        self._idle.clear()
+
+    def _look_at_changes(self) -> None:
+        changed, self._changed = self._changed, []
+        for partition in changed:
+            self._watches.pop(partition, None)
+            self._started.pop(partition, None)
+            if (read := self._reading.pop(partition, None)) is not None:
+                read.notify = None
+            if not partition.error:
+                self._look(partition)
+        while changed and (waiting := len(self._queued)):
+            if not (partition := self._queued.popleft()).error:
+                self._look(partition)
+            if len(self._queued) == waiting:
+                self._queued.rotate()  # it was queued again, and keeps its place
+                break
+
+    def _note_change(self, partition: FetchPartition, _is_leader: bool = True) -> None:
+        self._changed.append(partition)
+        self._wake()
+
+    def _rules_changed(self) -> None:
+        self._check_topics()
+        self._wake()
+
+    def _time_out(self) -> None:
+        self._is_over = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+    # -- responding --------------------------------------------------------------------------------------------------
+
+    def _responses(self) -> list[Response]:
+        by_topic: dict[str, list[Response]] = {}
+        for partition in self._partitions.values():
+            offsets, records = None if partition.error else partition.offsets, self._records.get(partition)
+            if offsets is not None and offsets == partition.reported and records is None:
+                continue
+            partition.reported = offsets
+            # Records are never null: librdkafka would fail to parse the response, and retry forever.
+            response: dict[str, Any] = {"partition_index": partition.index, "records": b""}
+            if offsets is None:
+                response["error_code"] = partition.error or ErrorCode.NOT_LEADER_OR_FOLLOWER
+            else:
+                response["log_start_offset"], response["last_stable_offset"], response["high_watermark"] = offsets
+                if records is not None:
+                    response["records"] = records.pieces
+            if self._is_committed:
+                aborted = () if records is None else sorted(records.aborted)
+                response["aborted_transactions"] = [
+                    {"producer_id": producer_id, "first_offset": first} for first, producer_id in aborted
+                ]
+            by_topic.setdefault(partition.topic, []).append(response)
+        for partition in self._records:  # in a session, the others come first next time
+            key = partition.topic, partition.index
+            self._partitions[key] = self._partitions.pop(key)
+        return [{"topic": topic, "partitions": responses} for topic, responses in by_topic.items()]
 
 
-def _is_due(parts: Sequence[_Part], least: int) -> bool:
-    """Return whether to answer a Fetch now: it has `least` bytes, or a partition has hit its size limit or an error."""
-    return sum(part.size for part in parts) >= least or any(
-        part.is_full or part.response.get("error_code") for part in parts
-    )
-
-
-async def _read_all(parts: Sequence[_Part], max_bytes: int, session: Session) -> None:
-    """Read a Fetch request's partitions one by one, so that a request for hundreds of partitions gets no more
-    concurrency than other requests.
-    """
-    left = max_bytes - sum(part.size for part in parts)
-    for part in parts:
-        before = part.size
-        await _read(part, left, session)
-        left -= part.size - before
-
-
-async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0) -> None:
-    """Read up to `max_bytes` of one partition's records into `part`. If no bytes are allowed, read only its offsets."""
-    fetch = broker_pb2.FetchRequest(
-        topic=part.topic,
-        partition=part.wanted.partition,
-        offset=part.offset,
-        max_bytes=max(1, min(part.wanted.partition_max_bytes - part.size, max_bytes)),
-        isolation=ISOLATION[part.is_committed],
-        no_forward=True,
-        kafka_batches=True,
-        with_aborted=True,
-    )
-    if wait_ms:
-        fetch.max_wait.FromMilliseconds(wait_ms)
-    try:
-        found = await session.call(rpc_methods.FETCH, fetch, wait_ms + CALL_MS)
-        if max_bytes <= 0:
-            part.take(found, b"")
-        elif not found.batches and found.next_offset > part.offset:
-            part.take(found, kafka_batch.write_gap(found.next_offset, found.header.leader_epoch))
-        else:
-            part.take(found, await _written(found.batches, part.by_log))
-    except RaftmqError as error:
-        if not part.size:  # otherwise the next request reports it
-            part.response = {"error_code": reading_code(error)}
-
-
-async def _wait_for_any(parts: Sequence[_Part], max_bytes: int, end: float, session: Session) -> None:
-    """Wait until one of the empty partitions in `parts` gets records or an error, or until the deadline `end`."""
-    left_s = end - asyncio.get_running_loop().time()
-    if not parts or left_s <= 0:
-        await asyncio.sleep(max(left_s, 0))
-        return
-    wait_ms = max(round(left_s * 1000), 1)
-    waiting = [asyncio.create_task(_read(part, max_bytes, session, wait_ms)) for part in parts]
-    try:
-        await asyncio.wait(waiting, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in waiting:
-            task.cancel()
-        await asyncio.wait(waiting)
-    for task in waiting:
-        if not task.cancelled():
-            task.result()  # a bug is reported
-    left = max_bytes
-    for part in parts:
-        if part.size > left and left < max_bytes:
-            part.drop()
-        left -= part.size
-
-
-async def _written(batches: Sequence[types_pb2.StoredBatch], by_log: bool) -> bytes:
-    """Encode the batches in Kafka's record format."""
-    written = []
-    for stored in batches:
-        if stored.header.codec == types_pb2.CODEC_KAFKA:
-            written.append(kafka_batch.write_batch(stored, None, by_log=by_log))
-            continue
-        record_set, _ = open_record_set(stored.header, stored.records)
-        if stored.header.flags & FLAG_CONTROL:  # a gap of a mirrored topic, since markers are in Kafka's format
-            end = stored.base_offset + record_set.records[0].offset_delta + 1
-            written.append(kafka_batch.write_gap(end, stored.leader_epoch))
-            continue
-        written.append(kafka_batch.write_batch(stored, record_set, by_log=by_log))
-        await asyncio.sleep(0)  # each conversion takes milliseconds, so yield between them
-    return b"".join(written)
+async def _read_in_background(
+    local: LocalPartitions, key: ReadKey, max_bytes: int, fetched: Fetched | None, by_log: bool
+) -> Readout:
+    """Read a partition unless its batches are already `fetched`, and encode them. Raises RaftmqError."""
+    if fetched is None:
+        try:
+            async with asyncio.timeout(READ_MAX_S):
+                fetched = await local.fetch(key.group, key.offset, max_bytes, 1, 0, key.sight, is_traffic=False)
+        except TimeoutError:
+            raise DeadlineExceeded("the records could not be read in time") from None
+    return await encode_in_turn(fetched, by_log=by_log)

@@ -33,6 +33,27 @@ class FrameReader:
         self._arrived = b""
         """The bytes read so far, of which `_at` are consumed."""
         self._at = 0
+        self._loop = asyncio.get_running_loop()
+        self._idle_since: float | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
+        """One timer serves many reads, because setting one for each would be a large part of a request's cost."""
+
+    def close(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+
+    def _check_idle(self, since: float) -> None:
+        """Fail the read that began at `since` if it is still waiting, or else time the read that waits now."""
+        self._idle_timer = None
+        if self._idle_since == since:
+            self._reader.set_exception(TimeoutError())
+        elif self._idle_since is not None:
+            self._time_idle(self._idle_since)
+
+    def _time_idle(self, since: float) -> None:
+        self._idle_since = since
+        if self._idle_timer is None:
+            self._idle_timer = self._loop.call_at(since + IDLE_S, self._check_idle, since)
 
     async def next(self) -> tuple[bytes, Share] | None:
         """Return the next request without its length prefix, and its memory reservation, which the caller must release.
@@ -42,8 +63,9 @@ class FrameReader:
         """
         while len(self._arrived) - self._at < _SIZE_BYTES:
             self._arrived, self._at = self._arrived[self._at :], 0  # release consumed bytes before idling
-            async with asyncio.timeout(IDLE_S):
-                more = await self._reader.read(CHUNK_BYTES)
+            self._time_idle(self._loop.time())
+            more = await self._reader.read(CHUNK_BYTES)
+            self._idle_since = None
             if not more:
                 if self._arrived:
                     raise asyncio.IncompleteReadError(self._arrived, _SIZE_BYTES)

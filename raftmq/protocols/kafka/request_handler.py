@@ -21,6 +21,8 @@ from raftmq.protocols.kafka.session import Session
 
 LONG_BYTES = 64 * 1024
 """Longer requests are decoded in a thread. Produce is not, because it needs little decoding and its order matters."""
+PIECE_BYTES = 2 * 1024
+"""A long response whose pieces have at least this average size is written without joining them."""
 OUT_OF_RANGE = "Value out of range"
 """Protobuf's error text for a negative partition or offset, which no Kafka client sends."""
 SIGNING_IN = (ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
@@ -42,6 +44,8 @@ _TAGGED = (_feature(1, 2), bytes(8), _feature(2, 2))
 """
 _FEATURES = bytes([len(_TAGGED)]) + b"".join(bytes([tag, len(data)]) + data for tag, data in enumerate(_TAGGED))
 
+Encoded = bytes | list[bytes]
+"""The bytes of a response, whole or in pieces."""
 Handler = Callable[[Any, int, Session], Awaitable[Mapping[str, Any] | None]]
 """A function from (request, version, session) to the fields of the response, or to None if there is no response."""
 
@@ -57,7 +61,7 @@ class RequestHandler:
         self._handlers = handlers
         self._check = check
 
-    async def handle(self, frame: bytes, session: Session) -> bytes | None:
+    async def handle(self, frame: bytes, session: Session) -> Encoded | None:
         """Return the length-prefixed response, or None if the request wants none.
 
         Malformed, Unauthenticated and CloseConnection, which this can raise, close the connection.
@@ -116,12 +120,13 @@ def _api_versions(code: ErrorCode) -> Mapping[str, Any]:
     return {"error_code": code, "api_keys": offered}
 
 
-def _framed(api: Api, version: int, correlation: int, response: Mapping[str, Any]) -> bytes:
+def _framed(api: Api, version: int, correlation: int, response: Mapping[str, Any]) -> Encoded:
     out: list[bytes] = [b""]
     if api.is_flexible(version) and api.key is not ApiKey.API_VERSIONS:  # its header is never flexible
         out.append(b"\0")
     api.response_writer(version)(response, out)
     if api.is_flexible(version) and api.key is ApiKey.API_VERSIONS:
         out[-1] = _FEATURES  # in place of the number of tagged fields, which is 0
-    out[0] = _FRAME.pack(sum(map(len, out)) + 4, correlation)
-    return b"".join(out)
+    size = sum(map(len, out))
+    out[0] = _FRAME.pack(size + 4, correlation)
+    return out if size > LONG_BYTES and size > len(out) * PIECE_BYTES else b"".join(out)

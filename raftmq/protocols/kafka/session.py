@@ -13,6 +13,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.append_order import AppendOrder
+from raftmq.protocols.kafka.fetch_reads import BackgroundReads
+from raftmq.protocols.kafka.fetch_sessions import FetchSession
 
 Address = tuple[str, int]
 Response = Mapping[str, Any]
@@ -41,6 +43,14 @@ class Session(ClientContext):
         self.checking = asyncio.Lock()
         """Held while the login is checked for a request. The check may wait, and later requests must not overtake."""
         self.append_order = AppendOrder()
+        self.fetch_session: FetchSession | None = None
+        self.reads = BackgroundReads()
+
+    def close(self) -> None:
+        """Release what the connection's fetches have kept."""
+        self.reads.close()
+        if self.fetch_session is not None:
+            self.fetch_session.close()
 
     @property
     def quota_principal(self) -> str:

@@ -42,6 +42,7 @@ from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment
 from raftmq.node.replica.partition_reader import Fetched, OffsetBounds, Visibility
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.resource_limits import MemoryBudget
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
 
@@ -138,6 +139,7 @@ class FakeHost:
         self.me = NodeId(me)
         self.leaders: dict[GroupId, NodeId] = {GroupId(g): NodeId(n) for g, n in leaders.items()}
         self.replicas = FakeReplicas()
+        self.budget = MemoryBudget(0)
         self.logs: dict[GroupId, list[BatchRow]] = {}
         self.group_start = Offset(0)
         """The offset at which new groups start, if there are that many records."""

@@ -1,134 +1,325 @@
-"""How long Fetch waits, for what, and what it tells of transactions."""
+"""Fetch on a simulated node: what it waits for, what it returns and what it costs. All times are virtual."""
 
 from __future__ import annotations
 
 import asyncio
 import struct
-from types import SimpleNamespace
+from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from raftmq.common.rpc import AnyMethod
-from raftmq.core.records.batch import make_batch
+from raftmq.client.access_rules import AccessRule
+from raftmq.common.ids import GroupId, Offset, Term
+from raftmq.core.partition.transactions import Aborted
 from raftmq.core.records.kafka_batch import split_batches
-from raftmq.protocols.kafka.fetches import POLLS, WAIT_MAX_MS, FetchHandler
-from raftmq.v1 import broker_pb2, types_pb2
-from tests.clock import LoopClock
-from tests.node.broker.fakes import image_of
+from raftmq.node.replica.partition_reader import Fetched, OffsetBounds
+from raftmq.protocols.kafka import fetch_reads, frames
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.fetch_encoding import WORK_AT_ONCE, Encoder, encode_in_turn
+from tests.differential.kafka_records import NOW, Producer, write_batch
+from tests.support.kafka.batches import batch_of
+from tests.support.kafka.connection import Connection
+from tests.support.kafka.simulated import USER, batch, enforce_acls, fetch, new_topic, now, one_node, produce
+from tests.support.protocols.simulated import FrontEndCluster
+from tests.support.steps import total_steps, tracing
+
+LARGE = batch(b"x" * 20_000)
+"""It is stored in Kafka's format, unlike a small one."""
+SMALL = batch(b"an order")
 
 
-class Log:
-    """Of every partition. It gets a record each time it is read."""
-
-    def __init__(self, records: int) -> None:
-        self.records = records
-        self._batch = make_batch([types_pb2.Record(value=b"an order")])
-
-    async def call(
-        self, _method: AnyMethod, request: broker_pb2.FetchRequest, _within_ms: int
-    ) -> broker_pb2.FetchResponse:
-        self.records += 1
-        end = min(self.records, request.offset + request.max_bytes // 100)
-        found = broker_pb2.FetchResponse(high_watermark=self.records, next_offset=end)
-        for offset in range(request.offset, end):
-            found.batches.add(base_offset=offset, header=self._batch.header, records=self._batch.records)
-        return found
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[FrontEndCluster]:
+    with one_node() as cluster:
+        yield cluster
 
 
-async def pass_time() -> None:
-    clock = LoopClock()
-    while True:
-        clock.advance(0.01)
-        await asyncio.sleep(0)
+def count(partition: Any) -> int:
+    return len(split_batches(partition.records))
 
 
-def request(min_bytes: int, max_bytes: int, *partitions: int, isolation: int = 0) -> SimpleNamespace:
-    wanted = [SimpleNamespace(partition=at, fetch_offset=0, partition_max_bytes=max_bytes) for at in partitions]
-    topics = [SimpleNamespace(topic="orders", partitions=wanted)]
-    return SimpleNamespace(
-        topics=topics, min_bytes=min_bytes, max_bytes=1 << 20, max_wait_ms=WAIT_MAX_MS, isolation_level=isolation
-    )
+def group_of(cluster: FrontEndCluster, topic: str, partition: int) -> GroupId:
+    return cluster.sim.assemblies[0].controller.image.topics[topic].partitions[partition].group
 
 
+def slow_reads(cluster: FrontEndCluster, patch: pytest.MonkeyPatch, delays_s: dict[GroupId, float]) -> Counter[GroupId]:
+    """Make the reads of some partitions miss the cache and take time. Return the number of reads of each."""
+    local, reads = cluster.sim.assemblies[0].local_partitions, Counter[GroupId]()
+    read, cached = local.fetch, local.fetch_cached
+
+    async def delayed(group: GroupId, *arguments: Any, **options: Any) -> Fetched:
+        reads[group] += 1
+        await asyncio.sleep(delays_s.get(group, 0))
+        return await read(group, *arguments, **options)
+
+    patch.setattr(local, "fetch", delayed)
+    patch.setattr(local, "fetch_cached", lambda group, *more: None if group in delays_s else cached(group, *more))
+    return reads
+
+
+@pytest.mark.parametrize("records", [SMALL, LARGE], ids=["converted", "stored"])
 @pytest.mark.parametrize(
-    ("asked", "present", "reads"),
-    [
-        (request(1, 1 << 20, 0), 0, range(1, 2)),
-        (request(700, 1 << 20, 0), 0, range(8, 12)),  # a record takes 61 to 100 bytes
-        (request(700, 1 << 20, 0), 20, range(1, 2)),
-        (request(700, 1 << 20, 0, 1), 0, range(5, 10)),
-        (request(1 << 20, 1 << 20, 0), 0, range(POLLS, POLLS + 3)),  # the time is over
-        (request(1 << 20, 1_000, 0), 20, range(1, 2)),  # there is more, and no room for it
-    ],
+    ("present", "least", "most", "returned", "seconds"),
+    [(0, 1, 100, 1, 1), (0, 3, 100, 3, 3), (4, 3, 100, 4, 0), (0, 50, 100, 5, 10), (4, 50, 2, 2, 0), (4, 1, 0, 1, 0)],
 )
-async def test_an_answer_waits_until_there_is_as_much_as_the_client_asks_for(
-    asked: SimpleNamespace, present: int, reads: range
+def test_a_response_waits_until_there_is_as_much_as_the_client_asks_for(
+    cluster: FrontEndCluster, records: bytes, present: int, least: int, most: int, returned: int, seconds: int
 ) -> None:
-    view: Any = SimpleNamespace(controller=SimpleNamespace(image=image_of()))
-    handler, log = FetchHandler(view), Log(present)
-    passing = asyncio.create_task(pass_time())
-    session: Any = log
-    (topic,) = (await handler.fetch(asked, 12, session))["responses"]
-    passing.cancel()
-    assert log.records - present in reads
-    assert all(partition["records"] for partition in topic["partitions"])
+    """`least` and `most` are numbers of batches. Five more arrive, one in each second."""
+    stored = len(records) + 30 if records is LARGE else 45
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 2)
+        async with cluster.kafka_requests(1) as consumer, cluster.kafka_requests(1) as producer:
+
+            async def send(number: int, pause_s: int) -> None:
+                for _ in range(number):
+                    await asyncio.sleep(pause_s)
+                    await produce(producer, topic, 1, records)
+
+            await send(present, 0)
+            began, sending = now(), asyncio.create_task(send(5, 1))
+            sizes = {"min_bytes": least * len(records), "partition_max_bytes": most * stored}
+            found = await fetch(consumer, topic, {0: 0, 1: 0}, max_wait_ms=10_000, **sizes)
+            assert (count(found[0]), count(found[1])) == (0, returned)
+            assert seconds <= now() - began < seconds + 0.5
+            await sending
+
+    cluster.run(scenario())
 
 
-class InTransactions:
-    """A partition to which three batches of a record come each time that it is read. The last two of ten belong to an
-    open transaction; what producer 5 wrote from 2 on was aborted, and what producer 4 wrote from 4 on."""
+def test_idle_partitions_cost_a_comparison_of_offsets(cluster: FrontEndCluster) -> None:
+    async def steps(partitions: int) -> int:
+        topic = await new_topic(cluster, partitions)
+        async with cluster.kafka_requests(1) as kafka:
+            for _ in range(2):  # the first one builds the codecs
+                with tracing() as calls:
+                    await fetch(kafka, topic, dict.fromkeys(range(partitions), 0), max_wait_ms=1)
+        assert not [call for call in calls if call.function in ("PartitionReader.fetch", "ClientContext.call")]
+        return total_steps([call for call in calls if call.module.startswith("protocols/kafka/fetch")])
 
-    def __init__(self) -> None:
-        self.asked: list[broker_pb2.FetchRequest] = []
-
-    async def call(
-        self, _method: AnyMethod, request: broker_pb2.FetchRequest, _within_ms: int
-    ) -> broker_pb2.FetchResponse:
-        self.asked.append(broker_pb2.FetchRequest.FromString(request.SerializeToString()))
-        decided = request.isolation == types_pb2.ISOLATION_LEVEL_READ_COMMITTED
-        end = min(8 if decided else 10, request.offset + 3)
-        found = broker_pb2.FetchResponse(
-            high_watermark=10 if decided else end, last_stable_offset=min(end, 8), next_offset=end
-        )
-        batch = make_batch([types_pb2.Record(value=b"an order")])
-        for offset in range(request.offset, end):
-            found.batches.add(base_offset=offset, header=batch.header, records=batch.records)
-        if request.offset < 7:
-            found.aborted.add(producer_id=5, first_offset=2)
-        if end > 4 and request.offset < 7:
-            found.aborted.add(producer_id=4, first_offset=4)
-        return found
+    assert (cluster.run(steps(21)) - cluster.run(steps(1))) / 20 < 400
 
 
-@pytest.mark.parametrize(("isolation", "records"), [(0, 10), (1, 8)])
-async def test_clients_learn_once_what_was_aborted_and_end_where_nothing_is_decided(
-    isolation: int, records: int
+def test_stored_batches_are_sent_without_a_copy(cluster: FrontEndCluster) -> None:
+    local = cluster.sim.assemblies[0].local_partitions
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka:
+            for _ in range(5):
+                await produce(kafka, topic, 0, LARGE)
+            found = (await fetch(kafka, topic, {0: 0}))[0]
+        assert [one[16:] for one in split_batches(found.records)] == [LARGE[16:]] * 5
+        fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
+        encoded = Encoder().encode(fetched, by_log=False).encoded
+        assert all(payload is row.payload for (_, payload), row in zip(encoded, fetched.batches, strict=True))
+
+    cluster.run(scenario())
+
+
+def test_a_long_conversion_leaves_the_event_loop_to_others(cluster: FrontEndCluster) -> None:
+    local = cluster.sim.assemblies[0].local_partitions
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka:
+            for _ in range(WORK_AT_ONCE // 16):
+                await produce(kafka, topic, 0, batch_of(records=[(None, b"v", [])] * 16))
+            assert count((await fetch(kafka, topic, {0: 0}))[0]) == WORK_AT_ONCE // 16
+        fetched = local.fetch_cached(group_of(cluster, topic, 0), 0, 1 << 20, 2)
+        assert Encoder().encode(fetched, by_log=False) is None
+        encoding = encode_in_turn(fetched, by_log=False)
+        encoding.send(None)  # which raises StopIteration if it does not yield
+        encoding.close()
+
+    cluster.run(scenario())
+
+
+def test_a_slow_read_delays_no_other_partition_and_is_not_repeated(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    view: Any = SimpleNamespace(controller=SimpleNamespace(image=image_of()))
-    partition: Any = InTransactions()
-    passing = asyncio.create_task(pass_time())
-    asked = request(1 << 20, 1 << 20, 0, isolation=isolation)
-    (topic,) = (await FetchHandler(view).fetch(asked, 12, partition))["responses"]
-    passing.cancel()
-    (found,) = topic["partitions"]
-    assert len(split_batches(found["records"])) == records
-    assert all(one.with_aborted for one in partition.asked)
-    aborted = [{"producer_id": 5, "first_offset": 2}, {"producer_id": 4, "first_offset": 4}]
-    assert found.get("aborted_transactions") == (aborted if isolation else None)
+    async def scenario() -> None:
+        topic, budget = await new_topic(cluster, 3), cluster.sim.assemblies[0].local_partitions.budget
+        slow, disk = group_of(cluster, topic, 0), group_of(cluster, topic, 1)
+        reads = slow_reads(cluster, monkeypatch, {slow: 5, disk: 0.005})
+        async with cluster.kafka_requests(1) as kafka:
+            for partition in range(3):
+                await produce(kafka, topic, partition, LARGE)
+            began = now()
+            found = await fetch(kafka, topic, {0: 0, 1: 0, 2: 0}, max_wait_ms=500)
+            assert ([count(one) for one in found.values()], now() - began < 0.5) == ([0, 1, 1], True)
+            while not (found := await fetch(kafka, topic, {0: 0, 1: 1, 2: 1}, max_wait_ms=500))[0].records:
+                assert (found[0].error_code, found[0].high_watermark) == (0, 1)
+            assert (reads, 5 <= now() - began < 5.5, budget.used) == ({slow: 1, disk: 1}, True, 0)
+
+    cluster.run(scenario())
 
 
-class CompactedAway:
-    """A partition that ends at offset 9, and whose records log compaction has all removed."""
+@pytest.mark.parametrize("ending", ["seek", "silence", "disconnect"])
+def test_an_uncollected_read_gives_its_memory_back(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    async def scenario() -> None:
+        topic, budget = await new_topic(cluster, 1), cluster.sim.assemblies[0].local_partitions.budget
+        slow_reads(cluster, monkeypatch, {group_of(cluster, topic, 0): 2})
+        async with cluster.kafka(1) as client:
+            kafka = Connection(client.reader, client.writer)
+            await produce(kafka, topic, 0, LARGE)
+            await fetch(kafka, topic, {0: 0})
+            await asyncio.sleep(2)
+            assert budget.used == len(LARGE)
+            if ending == "seek":
+                assert count((await fetch(kafka, topic, {0: 1}))[0]) == 0
+            elif ending == "disconnect":
+                client.writer.close()
+            await asyncio.sleep(fetch_reads.KEPT_S if ending == "silence" else 1)
+            assert budget.used == 0
 
-    async def call(self, _method: str, _request: broker_pb2.FetchRequest, _within_ms: int) -> broker_pb2.FetchResponse:
-        return broker_pb2.FetchResponse(high_watermark=9, last_stable_offset=9, next_offset=9)
+    cluster.run(scenario())
 
 
-async def test_an_empty_batch_moves_a_client_past_a_gap_at_the_end() -> None:
-    view: Any = SimpleNamespace(controller=SimpleNamespace(image=image_of()))
-    session: Any = CompactedAway()
-    (topic,) = (await FetchHandler(view).fetch(request(1, 1 << 20, 0), 12, session))["responses"]
-    (partition,) = topic["partitions"]
-    base_offset, last_offset_delta, count = struct.unpack(">q15xi30xi", partition["records"])
-    assert (base_offset + last_offset_delta, count) == (8, 0)
+def test_reads_beyond_the_limit_wait_for_their_turn(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        topic, positions = await new_topic(cluster, 6), dict.fromkeys(range(6), 0)
+        reads = slow_reads(cluster, monkeypatch, {group_of(cluster, topic, index): 0.04 for index in positions})
+        monkeypatch.setattr(fetch_reads, "READS_MAX", 2)
+        async with cluster.kafka_requests(1) as kafka:
+            for partition in positions:
+                await produce(kafka, topic, partition, LARGE)
+            for expected in ([1, 1, 1, 1, 0, 0], [0, 0, 0, 0, 1, 1]):
+                found = await fetch(kafka, topic, positions, max_wait_ms=500)
+                assert [count(one) for one in found.values()] == expected
+                positions = {index: offset + count(found[index]) for index, offset in positions.items()}
+        assert set(reads.values()) == {1}
+
+    cluster.run(scenario())
+
+
+def test_each_partition_has_its_own_error(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 4)
+        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+            await produce(kafka, topic, 2, LARGE)
+            await client.admin.delete_records(topic, {2: 1})
+            found = await fetch(kafka, topic, {0: -1, 1: 1, 2: 0, 3: 0, 4: 0, -1: 0}, max_wait_ms=30_000)
+        unknown, out_of_range = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.OFFSET_OUT_OF_RANGE
+        assert [one.error_code for one in found.values()] == [*[out_of_range] * 3, 0, unknown, unknown]
+
+    cluster.run(scenario())
+
+
+@pytest.mark.parametrize("change", ["deleted", "revoked"])
+def test_a_long_poll_ends_when_its_topic_can_no_longer_be_read(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    async def scenario() -> None:
+        topic, core = await new_topic(cluster, 1), cluster.sim.assemblies[0]
+        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+            await produce(kafka, topic, 0, SMALL)
+            rules = [AccessRule(USER, "topic", topic, ("read",), ())]
+            await client.access.add_rules(rules)
+            enforce_acls(cluster, monkeypatch)
+            async with cluster.kafka_requests(1) as consumer:
+                polling = asyncio.create_task(fetch(consumer, topic, {0: 0}, min_bytes=1_000, max_wait_ms=30_000))
+                await asyncio.sleep(1)
+                assert core.dispatcher.readers.present[topic] == 1
+                monkeypatch.setattr(core.dispatcher, "check", only_for_users(core.dispatcher.check))
+                await (client.admin.delete_topic(topic) if change == "deleted" else client.access.remove_rules(rules))
+                found = (await asyncio.wait_for(polling, 5))[0]
+        assert (found.error_code != 0, found.records) == (True, b"")
+        assert not core.dispatcher.readers.present
+        assert not core.dispatcher.authorizer.on_rules_changed
+
+    def only_for_users(check: Any) -> Any:
+        return lambda method, request, caller: check(method, request, caller) if caller.name else None
+
+    cluster.run(scenario())
+
+
+def test_a_fetch_is_counted_and_charged(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        topic, core = await new_topic(cluster, 2), cluster.sim.assemblies[0]
+        monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+            await produce(kafka, topic, 0, LARGE)
+            await client.admin.set_quota("test", fetch_bytes_per_s=len(LARGE) // 5)
+            began = now()
+            await fetch(kafka, topic, {0: 0, 1: 0})
+            assert 4 <= now() - began < 5
+            await client.admin.delete_quota("test")
+            (connection,) = cluster.sim.nodes[1].listeners["kafka_port"].connections
+            (consumer,) = connection.activity.consumers()
+            assert (consumer.topic, consumer.partitions) == (topic, [0, 1])
+            assert (connection.activity.published, connection.activity.delivered) == (1, 1)
+        assert core.local_partitions.traffic.fetched[group_of(cluster, topic, 0)].records == 1
+
+    cluster.run(scenario())
+
+
+def test_only_a_silent_connection_is_closed(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frames, "IDLE_S", 4)
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka:
+            for wait_ms in (0, 0, 5_000, 0):
+                await asyncio.sleep(3)
+                await fetch(kafka, topic, {0: 0}, max_wait_ms=wait_ms)
+            began = now()
+            with pytest.raises(asyncio.IncompleteReadError):
+                await kafka.receive(ApiKey.FETCH, 12)
+            assert round(now() - began) == 4
+
+    cluster.run(scenario())
+
+
+def test_read_committed_stops_at_an_open_transaction_and_lists_an_aborted_one(cluster: FrontEndCluster) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka, cluster.kafka_requests(1) as consumer:
+            while (
+                producer := await kafka.call(
+                    ApiKey.INIT_PRODUCER_ID, 1, transactional_id="shop", transaction_timeout_ms=60_000
+                )
+            ).error_code:
+                await asyncio.sleep(1)
+            named = {"producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch}
+            polling = fetch(consumer, topic, {0: 0}, isolation_level=1, min_bytes=10_000, max_wait_ms=10_000)
+            committed = asyncio.create_task(polling)
+            await produce(kafka, topic, 0, SMALL)
+            for sequence in range(2):
+                sender = Producer(producer.producer_id, producer.producer_epoch)
+                await produce(kafka, topic, 0, write_batch([RECORD], "none", sender, sequence, transactional=True), "shop")
+            for isolation_level, batches in ((0, 3), (1, 1)):
+                found = (await fetch(kafka, topic, {0: 0}, isolation_level=isolation_level))[0]
+                assert (count(found), found.last_stable_offset, found.high_watermark) == (batches, 1, 3)
+                assert found.aborted_transactions == ([] if isolation_level else None)
+            await kafka.call(ApiKey.END_TXN, 1, transactional_id="shop", committed=False, **named)
+            found = (await committed)[0]
+        assert (count(found), found.last_stable_offset) == (4, 4)
+        assert [(one.producer_id, one.first_offset) for one in found.aborted_transactions] == [(producer.producer_id, 1)]
+
+    cluster.run(scenario())
+
+
+def test_an_empty_batch_moves_a_client_past_a_gap_at_the_end(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def compacted_away(*_arguments: object, **_options: object) -> Fetched:
+        return Fetched([], OffsetBounds(Offset(0), Offset(9), Term(1), Offset(0), Offset(9)), Offset(9))
+
+    async def scenario() -> None:
+        topic, local = await new_topic(cluster, 1), cluster.sim.assemblies[0].local_partitions
+        monkeypatch.setattr(local, "fetch", compacted_away)
+        monkeypatch.setattr(local, "fetch_cached", lambda *_: None)
+        async with cluster.kafka_requests(1) as kafka:
+            await produce(kafka, topic, 0, batch_of(records=[(b"key", None, [])] * 9))
+            records = (await fetch(kafka, topic, {0: 0}))[0].records
+        base_offset, last_offset_delta, batch_count = struct.unpack(">q15xi30xi", records)
+        assert (base_offset + last_offset_delta, batch_count) == (8, 0)
+
+    cluster.run(scenario())

@@ -41,10 +41,39 @@ def batch(value: bytes, **producer: int) -> bytes:
     return batch_of(records=[(None, value, [])], **producer)
 
 
-async def produce(kafka: Connection, topic: str, partition: int, records: bytes) -> None:
+async def produce(kafka: Connection, topic: str, partition: int, records: bytes, transaction: str | None = None) -> None:
     data = [{"name": topic, "partition_data": [{"index": partition, "records": records}]}]
-    response = await kafka.call(ApiKey.PRODUCE, transactional_id=None, acks=-1, timeout_ms=5_000, topic_data=data)
+    response = await kafka.call(ApiKey.PRODUCE, transactional_id=transaction, acks=-1, timeout_ms=5_000, topic_data=data)
     assert response.responses[0].partition_responses[0].error_code == 0
+
+
+async def fetch_response(
+    kafka: Connection,
+    topic: str,
+    offsets: dict[int, int],
+    version: int | None = None,
+    partition_max_bytes: int = 1 << 20,
+    **fields: Any,
+) -> Any:
+    """Fetch partitions from `offsets`. By default there is no session and no wait."""
+    partitions = [
+        {"partition": index, "fetch_offset": offset, "partition_max_bytes": partition_max_bytes}
+        for index, offset in offsets.items()
+    ]
+    topics = [{"topic": topic, "partitions": partitions}] if partitions else []
+    return await kafka.call(ApiKey.FETCH, version, **{"min_bytes": 1, "max_bytes": 1 << 23, "topics": topics} | fields)
+
+
+def by_partition(response: Any) -> dict[int, Any]:
+    return {one.partition_index: one for topic in response.responses for one in topic.partitions}
+
+
+async def fetch(kafka: Connection, topic: str, offsets: dict[int, int], **fields: Any) -> dict[int, Any]:
+    return by_partition(await fetch_response(kafka, topic, offsets, **fields))
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def enforce_acls(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:

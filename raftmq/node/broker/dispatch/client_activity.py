@@ -7,7 +7,7 @@ because a client may settle them through another connection. The partitions' lea
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, NamedTuple
@@ -97,6 +97,7 @@ class ClientActivity:
         self.connected_s = self.now()
         self._sampled = (self.connected_s, 0, 0)
         self._sources: dict[Source, _Use] = {}
+        self._fetching: Sequence[Source] = ()
         self._extended_s = 0.0
         """When a lease was last extended. That keeps all workers of the connection from being forgotten."""
 
@@ -166,11 +167,31 @@ class ClientActivity:
                 read = source._replace(topic=response.next.topic, partition=response.next.partition)
                 self._sources.setdefault(read, _Use(0.0)).last_s = self.now()
 
+    def begin_fetch(self, sources: Sequence[Source]) -> None:
+        """Record that a request for many partitions is in flight until ``end_fetch``. The client must be allowed to
+        read them, and only one such request may be in flight.
+        """
+        self._fetching = sources
+
+    def end_fetch(self, delivered: int) -> None:
+        self._note_fetching(self.now())
+        self._fetching = ()
+        self.delivered += delivered
+
+    def _note_fetching(self, now: float) -> None:
+        known = self._sources
+        for source in self._fetching:
+            if (use := known.get(source)) is not None:
+                use.last_s = now
+            elif len(known) < SOURCES_MAX:
+                known[source] = _Use(now)
+
     # -- reporting ---------------------------------------------------------------------------------------------------
 
     def sample(self) -> None:
         """Update the connection's message rates, and forget the topics and queues that it no longer reads."""
         now = self.now()
+        self._note_fetching(now)
         then, published, delivered = self._sampled
         self._sampled, seconds = (now, self.published, self.delivered), max(1.0, now - then)
         self.published_per_s = (self.published - published) / seconds
@@ -185,7 +206,7 @@ class ClientActivity:
 
     @property
     def has_sources(self) -> bool:
-        return bool(self._sources)
+        return bool(self._sources or self._fetching)
 
     def channels(self) -> Iterator[ChannelState]:
         """Yield the connection's channels. Only AMQP has any."""
@@ -196,6 +217,7 @@ class ClientActivity:
         workers.
         """
         now = self.now()
+        self._note_fetching(now)
         found: dict[tuple[str, str, str | None], ConsumerState] = {}
         for (topic, group, worker, partition), use in self._sources.items():
             idle_s = 0.0 if use.in_flight else now - use.last_s

@@ -55,6 +55,8 @@ class Authorizer:
         self.audit = audit
         self._waiting: dict[asyncio.Timeout, Callable[[], None]] = {}
         """The waiting calls, each with the check to repeat when rules change."""
+        self.on_rules_changed: dict[Callable[[], None], None] = {}
+        """The callbacks of long polls that repeat their checks themselves."""
 
     def check(self, method: AnyRpc, request: Any, caller: Caller) -> None:
         """Authorize a request. Raises Unauthenticated, PermissionDenied, or the NotFound of a missing resource."""
@@ -201,6 +203,8 @@ class Authorizer:
 
     def rules_changed(self) -> None:
         """Recheck long-running calls after an ACL change, and end those whose callers no longer have permission."""
+        for changed in list(self.on_rules_changed):
+            changed()
         for waiting, check in list(self._waiting.items()):
             try:
                 check()

@@ -1,0 +1,100 @@
+"""The reads of a Kafka connection that run in the background, because they need the disk or much conversion.
+
+A read outlives the Fetch that started it, and the client's next Fetch collects the result. If it were cancelled
+instead, a read that takes longer than the client's wait would never finish.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Coroutine
+from functools import partial
+from typing import Any, NamedTuple
+
+from raftmq.common.ids import GroupId, Offset
+from raftmq.node.replica.partition_reader import Visibility
+from raftmq.node.replica.resource_limits import MemoryBudget
+from raftmq.protocols.kafka.fetch_encoding import Readout
+
+READS_MAX = 64
+BYTES_MAX = 32 * 1024 * 1024
+"""The limits for the uncollected reads of one connection. A read counts with the bytes that it asked for."""
+KEPT_S = 30.0
+"""How long the result of a read waits to be collected."""
+
+
+class ReadKey(NamedTuple):
+    group: GroupId
+    offset: Offset
+    sight: Visibility
+    is_in_log: bool
+    """Whether the offset was known to exist. The result of a read that had to find out is stale once it does."""
+
+
+class Read:
+    """One read. ``notify`` is called when it has finished."""
+
+    __slots__ = ("charged", "expiry", "max_bytes", "notify", "task")
+
+    def __init__(self, task: asyncio.Task[Readout], max_bytes: int) -> None:
+        self.task = task
+        self.max_bytes = max_bytes
+        self.notify: Callable[[], None] | None = None
+        self.charged = 0
+        self.expiry: asyncio.TimerHandle | None = None
+
+
+class BackgroundReads:
+    """The uncollected reads of one connection. Their results count against the node's memory budget."""
+
+    def __init__(self) -> None:
+        self._reads: dict[ReadKey, tuple[Read, MemoryBudget]] = {}
+        self._bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._reads)
+
+    def get(self, key: ReadKey) -> Read | None:
+        found = self._reads.get(key)
+        return None if found is None else found[0]
+
+    def has_room(self, max_bytes: int, budget: MemoryBudget) -> bool:
+        """Return whether another read may start. The first always may."""
+        total = self._bytes + max_bytes
+        is_affordable = not budget.limit or budget.used + total <= budget.allowed
+        return not self._reads or (len(self._reads) < READS_MAX and total <= BYTES_MAX and is_affordable)
+
+    def start(self, key: ReadKey, work: Coroutine[Any, Any, Readout], max_bytes: int, budget: MemoryBudget) -> Read:
+        read = Read(asyncio.create_task(work, name="kafka-read"), max_bytes)
+        read.task.add_done_callback(partial(self._finished, key, read, budget))
+        self._reads[key] = read, budget
+        self._bytes += max_bytes
+        return read
+
+    def _finished(self, key: ReadKey, read: Read, budget: MemoryBudget, task: asyncio.Task[Readout]) -> None:
+        has_result = not task.cancelled() and task.exception() is None
+        if self.get(key) is not read:
+            return
+        if has_result:
+            read.charged = sum(len(piece) for pieces in task.result().encoded for piece in pieces)
+            budget.take(read.charged)
+        read.expiry = asyncio.get_running_loop().call_later(KEPT_S, self.drop, key)
+        if read.notify is not None:
+            read.notify()
+
+    def drop(self, key: ReadKey) -> None:
+        """Forget a read, and cancel it if it is still running."""
+        read, budget = self._reads.pop(key)
+        self._bytes -= read.max_bytes
+        budget.give(read.charged)
+        read.task.cancel()
+        if read.expiry is not None:
+            read.expiry.cancel()
+
+    def keep_only(self, positions: Collection[tuple[GroupId, int]]) -> None:
+        """Drop the reads that begin at none of these offsets."""
+        for key in [key for key in self._reads if (key.group, key.offset) not in positions]:
+            self.drop(key)
+
+    def close(self) -> None:
+        self.keep_only(())
