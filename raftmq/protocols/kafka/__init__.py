@@ -17,6 +17,8 @@
     unknown_producers      lets a producer that a partition has forgotten resume its sequence
     fetches                Fetch; fetch_sessions has its sessions, fetch_reads its reads in the background, and
                            fetch_encoding turns stored batches into Kafka's
+    repeated_fetch         remembers the request and the response of an idle consumer
+    shared_timers          lets the waits that end at the same time share a timer
     offset_lookups         ListOffsets and OffsetForLeaderEpoch, with timestamp_search
     transactions           producer ids and transactions; transaction_admin has their admin requests
     topics                 Metadata and topic administration

@@ -223,4 +223,5 @@ class _Connection:
             self._writer.writelines(data)
         else:
             self._writer.write(data)
-        await self._writer.drain()
+        if self._writer.transport.get_write_buffer_size():
+            await self._writer.drain()

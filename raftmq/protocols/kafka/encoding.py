@@ -202,6 +202,8 @@ def _size_reader(classic: Read, flexible: bool) -> Read:
     """Return a reader for a length prefix, in which -1 means null."""
 
     def compact(data: bytes, at: int) -> tuple[int, int]:
+        if (value := data[at]) < 0x80:
+            return value - 1, at + 1
         value, at = read_varint(data, at)
         return value - 1, at
 
@@ -260,8 +262,8 @@ def _array_reader(read_item: Read, flexible: bool) -> Read:
 
     def read(data: bytes, at: int) -> tuple[list[Any] | None, int]:
         count, at = read_size(data, at)
-        if count < 0:
-            return None, at
+        if count <= 0:
+            return None if count else [], at
         if count > len(data) - at:  # each item takes at least one byte
             raise Malformed(f"an array declares {count} items, but only {len(data) - at} bytes remain")
         _items.left -= count
@@ -284,6 +286,8 @@ def _read_uuid(data: bytes, at: int) -> tuple[UUID, int]:
 
 def skip_tags(data: bytes, at: int) -> int:
     """Return the position after the tagged fields at `at`."""
+    if not data[at]:
+        return at + 1
     count, at = read_varint(data, at)
     if count > TAGS_MAX:
         raise Malformed(f"a structure has {count} tagged fields, but at most {TAGS_MAX} are allowed")

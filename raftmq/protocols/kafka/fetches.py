@@ -15,7 +15,6 @@ compaction has removed all remaining records, clients get an empty batch that mo
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING, Any
@@ -44,6 +43,7 @@ from raftmq.protocols.kafka.fetch_sessions import (
 )
 from raftmq.protocols.kafka.offset_lookups import READ_COMMITTED
 from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.shared_timers import SharedTimers
 from raftmq.protocols.kafka.topic_configs import has_time_of_append
 from raftmq.v1 import broker_pb2
 
@@ -68,10 +68,11 @@ class FetchHandler:
 
     def __init__(self, view: MetadataView) -> None:
         self._view = view
+        self._timers = SharedTimers()
         self.sessions = FetchSessions(view.local_partitions.budget)
 
     async def fetch(self, request: request_types.Fetch, _version: int, session: Session) -> Response:
-        if session.is_metered:
+        if is_metered := session.is_metered:
             await session.charge_request(_FETCH, 0)
         now_s, cached = asyncio.get_running_loop().time(), session.fetch_session
         if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
@@ -83,8 +84,8 @@ class FetchHandler:
         elif not (partitions := cached.partitions):
             return {}  # the client has forgotten the last partition, which ends the session
         fetch = _Fetch(self._view, session, request, partitions, now_s)
-        responses = await fetch.run()
-        if session.is_metered:
+        responses = await fetch.run(self._timers)
+        if is_metered:
             await session.charge_response(_FETCH, fetch.size)
         return {"session_id": 0 if cached is None else cached.id, "responses": responses}
 
@@ -166,13 +167,13 @@ class _Fetch:
         self._reading: dict[FetchPartition, Read] = {}
         self._started: dict[FetchPartition, int] = {}
         """The running reads that this request has started, each with the bytes that it may return."""
-        self._queued: deque[FetchPartition] = deque()
+        self._queued: list[FetchPartition] = []
         """The partitions whose reads can start only when others have finished."""
         self._changed: list[FetchPartition] = []
         self._wakeup: asyncio.Future[None] | None = None
         self._is_over = False
 
-    async def run(self) -> list[Response]:
+    async def run(self, timers: SharedTimers) -> list[Response]:
         """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
         session, image = self._session, self._view.controller.image
         readable = self._resolve()
@@ -187,8 +188,8 @@ class _Fetch:
                 self._look(partition)
             if activity is not None:
                 activity.begin_fetch([partition.source for partition in readable if not partition.error])
-            if self._deadline() is not None:
-                await self._wait()
+            if (deadline := self._deadline()) is not None:
+                await self._wait(deadline, timers)
                 if self._view.controller.image is not image:
                     self._check_topics()
                 for partition in readable:
@@ -226,7 +227,8 @@ class _Fetch:
 
     def _find_topic(self, name: str, topic_id: int = 0) -> TopicRecord | RaftmqError:
         try:
-            self._session.authorize(_FETCH, broker_pb2.FetchRequest(topic=name))
+            if self._session.calls.checks_callers:
+                self._session.authorize(_FETCH, broker_pb2.FetchRequest(topic=name))
             return self._view.topic(name, topic_id=topic_id)
         except RaftmqError as error:
             return error.with_traceback(None)
@@ -345,25 +347,25 @@ class _Fetch:
         step_s = self._wait_s / WAIT_STEPS
         return ceil((self._began_s + self._wait_s) / step_s) * step_s
 
-    async def _wait(self) -> None:
+    async def _wait(self, deadline: float, timers: SharedTimers) -> None:
         loop, authorizer = asyncio.get_running_loop(), self._session.calls.authorizer
-        timer: asyncio.TimerHandle | None = None
-        timer_s = 0.0
+        timers.add(deadline, self._time_out)
         if authorizer is not None:
             authorizer.on_rules_changed[self._rules_changed] = None
         try:
-            while not self._is_over and (deadline := self._deadline()) is not None:
-                if deadline != timer_s:
-                    if timer is not None:
-                        timer.cancel()
-                    timer, timer_s = loop.call_at(deadline, self._time_out), deadline
+            while True:
                 self._watch_idle()
                 self._wakeup = loop.create_future()
                 await self._wakeup
-                self._look_at_changes()
+                if self._changed:
+                    self._look_at_changes()
+                if self._is_over or (until := self._deadline()) is None:
+                    return
+                if until != deadline:
+                    timers.discard(deadline, self._time_out)
+                    timers.add(deadline := until, self._time_out)
         finally:
-            if timer is not None:
-                timer.cancel()
+            timers.discard(deadline, self._time_out)
             if authorizer is not None:
                 del authorizer.on_rules_changed[self._rules_changed]
             for partition, number in self._watches.items():
@@ -386,12 +388,13 @@ class _Fetch:
                 read.notify = None
             if not partition.error:
                 self._look(partition)
-        while changed and (waiting := len(self._queued)):
-            if not (partition := self._queued.popleft()).error:
-                self._look(partition)
-            if len(self._queued) == waiting:
-                self._queued.rotate()  # it was queued again, and keeps its place
+        queued, self._queued = self._queued, []
+        for position, partition in enumerate(queued):
+            if self._queued:  # no more reads can start
+                self._queued += queued[position:]
                 break
+            if not partition.error:
+                self._look(partition)
 
     def _note_change(self, partition: FetchPartition, _is_leader: bool = True) -> None:
         self._changed.append(partition)

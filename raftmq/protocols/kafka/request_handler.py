@@ -17,6 +17,7 @@ from raftmq.protocols.kafka.api_keys import Api, ApiKey
 from raftmq.protocols.kafka.encoding import Malformed, skip_tags
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.protocols.kafka.repeated_fetch import KEPT_BYTES, RepeatedFetch
 from raftmq.protocols.kafka.session import Session
 
 LONG_BYTES = 64 * 1024
@@ -26,6 +27,8 @@ PIECE_BYTES = 2 * 1024
 OUT_OF_RANGE = "Value out of range"
 """Protobuf's error text for a negative partition or offset, which no Kafka client sends."""
 SIGNING_IN = (ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
+_BEFORE_LOGIN = frozenset({*SIGNING_IN, ApiKey.API_VERSIONS})
+_FETCH = ApiKey.FETCH
 _HEADER = struct.Struct(">hhih")
 _FRAME = struct.Struct(">ii")
 _SIZE = struct.Struct(">i")
@@ -72,17 +75,24 @@ class RequestHandler:
             key, version, correlation, size = _HEADER.unpack_from(frame)
             at = _HEADER.size + max(size, 0)
             api = APIS.get(key)
-            if api is None or (not api.offers(version) and key != ApiKey.API_VERSIONS) or at > len(frame):
-                raise Malformed(f"version {version} of API key {key} is not supported")
-            if not api.offers(version):
+            if api is None or not api.offers(version) or at > len(frame):
+                if api is None or key != ApiKey.API_VERSIONS or at > len(frame):
+                    raise Malformed(f"version {version} of API key {key} is not supported")
                 # Clients try their newest version first, and then one that this response offers.
                 return _framed(api, 0, correlation, _api_versions(ErrorCode.UNSUPPORTED_VERSION))
-            if key not in SIGNING_IN and key != ApiKey.API_VERSIONS:
+            if key not in _BEFORE_LOGIN:
                 async with session.checking:
                     await self._check(session)
                 if not session.is_admitted:
                     raise Unauthenticated(f"the client sent {api.key.name} before authenticating")
-            request = await self._read(api, version, frame, at)
+            body_at = skip_tags(frame, at) if api.is_flexible(version) else at
+            repeated = session.repeated_fetch if key == _FETCH and len(frame) - body_at <= KEPT_BYTES else None
+            if repeated is not None:
+                request = repeated.read(version, frame[body_at:])
+            elif len(frame) <= LONG_BYTES or api.key is ApiKey.PRODUCE:
+                request = api.read(version, frame, body_at)
+            else:
+                request = await asyncio.to_thread(api.read, version, frame, body_at)
         except (struct.error, IndexError) as error:
             raise Malformed(f"the request is truncated: {error}") from None
         # The client id is logged. Set it only now, because the bytes of another protocol could be a password.
@@ -95,14 +105,7 @@ class RequestHandler:
             if OUT_OF_RANGE not in str(error):
                 raise
             raise Malformed(f"a number in the request is out of range: {error}") from None
-        return None if response is None else _framed(api, version, correlation, response)
-
-    async def _read(self, api: Api, version: int, frame: bytes, at: int) -> SimpleNamespace:
-        if api.is_flexible(version):
-            at = skip_tags(frame, at)
-        if len(frame) <= LONG_BYTES or api.key is ApiKey.PRODUCE:
-            return api.read(version, frame, at)
-        return await asyncio.to_thread(api.read, version, frame, at)
+        return None if response is None else _framed(api, version, correlation, response, repeated)
 
     async def _handle_sasl(self, message: bytes, session: Session) -> bytes:
         """Handle a raw SASL message, as clients send them after a handshake of version 0."""
@@ -120,12 +123,16 @@ def _api_versions(code: ErrorCode) -> Mapping[str, Any]:
     return {"error_code": code, "api_keys": offered}
 
 
-def _framed(api: Api, version: int, correlation: int, response: Mapping[str, Any]) -> Encoded:
-    out: list[bytes] = [b""]
-    if api.is_flexible(version) and api.key is not ApiKey.API_VERSIONS:  # its header is never flexible
-        out.append(b"\0")
-    api.response_writer(version)(response, out)
-    if api.is_flexible(version) and api.key is ApiKey.API_VERSIONS:
+def _framed(
+    api: Api, version: int, correlation: int, response: Mapping[str, Any], repeated: RepeatedFetch | None = None
+) -> Encoded:
+    is_flexible, has_features = api.is_flexible(version), api.key is ApiKey.API_VERSIONS
+    out = [b"", b"\0"] if is_flexible and not has_features else [b""]  # the header of ApiVersions is never flexible
+    if repeated is None:
+        api.response_writer(version)(response, out)
+    else:
+        repeated.write(version, response, out)
+    if is_flexible and has_features:
         out[-1] = _FEATURES  # in place of the number of tagged fields, which is 0
     size = sum(map(len, out))
     out[0] = _FRAME.pack(size + 4, correlation)

@@ -15,6 +15,7 @@ from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.append_order import AppendOrder
 from raftmq.protocols.kafka.fetch_reads import BackgroundReads
 from raftmq.protocols.kafka.fetch_sessions import FetchSession
+from raftmq.protocols.kafka.repeated_fetch import RepeatedFetch
 
 Address = tuple[str, int]
 Response = Mapping[str, Any]
@@ -45,6 +46,7 @@ class Session(ClientContext):
         self.append_order = AppendOrder()
         self.fetch_session: FetchSession | None = None
         self.reads = BackgroundReads()
+        self.repeated_fetch = RepeatedFetch()
 
     def close(self) -> None:
         """Release what the connection's fetches have kept."""

@@ -305,6 +305,11 @@ class CallDispatcher:
         """Return whether `caller` is authorized to use the streaming `method` on at least one resource."""
         return self._admission.trusts(method, caller)
 
+    @property
+    def checks_callers(self) -> bool:
+        """Whether ``check`` has any effect, and so is worth building a request for."""
+        return self._admission.check is not None
+
     def check(self, method: AnyRpc, request: Message | None, caller: Caller) -> None:
         """Authorize `caller` for `method` without calling it. Raises an error if the call would be denied."""
         if self._admission.check is not None:
@@ -466,7 +471,7 @@ class CallDispatcher:
 
         Returns False otherwise; make a Produce call then. Raises RaftmqError.
         """
-        if self._admission.check is not None:
+        if self.checks_callers:
             self.check(rpc_methods.PRODUCE, append.for_authorization(), caller)
         return self._begin_append(append, done)
 
