@@ -141,6 +141,8 @@ _CODES: dict[type[RaftmqError], ErrorCode] = {
 
 def code_of(error: RaftmqError) -> ErrorCode:
     """Return the Kafka error code for `error`, or for its nearest base class that has one."""
+    if isinstance(error, errors.PermissionDenied) and error.metadata.get("resource") == "topic":
+        return ErrorCode.TOPIC_AUTHORIZATION_FAILED
     for kind in type(error).__mro__:
         if kind in _CODES:
             return _CODES[kind]
