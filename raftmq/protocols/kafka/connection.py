@@ -167,6 +167,8 @@ class _Connection:
                 if (data := await self._handle(frame, share)) is not None:
                     await self._write(data)
                 del data  # the next request may be a long time in coming
+                if self._frames.has_more:  # a run of pipelined requests would otherwise never yield
+                    await asyncio.sleep(0)
                 continue
             try:
                 await self._wait_for_turn(has_records=frame.startswith(_PRODUCE))

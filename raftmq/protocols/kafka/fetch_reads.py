@@ -21,6 +21,8 @@ BYTES_MAX = 32 * 1024 * 1024
 """The limits for the uncollected reads of one connection. A read counts with the bytes that it asked for."""
 KEPT_S = 30.0
 """How long the result of a read waits to be collected."""
+SLOW_S = 0.1
+"""A read that takes longer is slow."""
 
 
 class ReadKey(NamedTuple):
@@ -34,11 +36,13 @@ class ReadKey(NamedTuple):
 class Read:
     """One read. ``notify`` is called when it has finished."""
 
-    __slots__ = ("charged", "expiry", "max_bytes", "notify", "task")
+    __slots__ = ("began_s", "charged", "expiry", "is_slow", "max_bytes", "notify", "task")
 
     def __init__(self, task: asyncio.Task[Readout], max_bytes: int) -> None:
         self.task = task
         self.max_bytes = max_bytes
+        self.began_s = task.get_loop().time()
+        self.is_slow = False
         self.notify: Callable[[], None] | None = None
         self.charged = 0
         self.expiry: asyncio.TimerHandle | None = None
@@ -78,7 +82,8 @@ class BackgroundReads:
         if has_result:
             read.charged = sum(len(piece) for pieces in task.result().encoded for piece in pieces)
             budget.take(read.charged)
-        read.expiry = asyncio.get_running_loop().call_later(KEPT_S, self.drop, key)
+        read.is_slow = task.get_loop().time() - read.began_s > SLOW_S
+        read.expiry = task.get_loop().call_later(KEPT_S, self.drop, key)
         if read.notify is not None:
             read.notify()
 

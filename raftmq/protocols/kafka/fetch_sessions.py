@@ -41,7 +41,18 @@ with every fetch."""
 class FetchPartition:
     """What a client wants of one partition, and what is known of it."""
 
-    __slots__ = ("error", "fetch_offset", "group", "index", "max_bytes", "offsets", "reported", "source", "topic")
+    __slots__ = (
+        "error",
+        "fetch_offset",
+        "group",
+        "index",
+        "is_slow",
+        "max_bytes",
+        "offsets",
+        "reported",
+        "source",
+        "topic",
+    )
 
     def __init__(self, topic: str, index: int) -> None:
         self.topic = topic
@@ -50,6 +61,8 @@ class FetchPartition:
         self.fetch_offset = self.max_bytes = 0
         self.reported: Offsets | None = None
         """The offsets in the last response, or None if it had an error or there was none."""
+        self.is_slow = False
+        """Whether the last read in the background was slow."""
         # The request in flight sets the rest.
         self.group = GroupId(0)
         self.offsets: Offsets | None = None

@@ -5,7 +5,10 @@
              │      └── other records ──> read them in the background ───────────┘             │
              └───────────────────── only the partitions that have changed <────────────────────┘
 
-A request is authorized for each of its topics, and is charged to quotas and counted as one call.
+Every request, also in a session, is authorized for each topic, and is charged to quotas and counted as one call.
+
+A slow read does not hold up the other partitions. A response waits briefly for the reads that its request has started,
+and not at all for a partition whose last read in the session was slow. A later request collects the late records.
 
 Clients filter aborted transactions themselves. They receive every batch, including control batches, and a list of the
 aborted transactions. A response is therefore never empty merely because all of its records were aborted. If log
@@ -31,7 +34,7 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.partition_reader import Fetched, Visibility
 from raftmq.protocols.kafka.errors import ErrorCode, reading_code
 from raftmq.protocols.kafka.fetch_encoding import Encoder, Readout, encode_in_turn
-from raftmq.protocols.kafka.fetch_reads import Read, ReadKey
+from raftmq.protocols.kafka.fetch_reads import SLOW_S, Read, ReadKey
 from raftmq.protocols.kafka.fetch_sessions import (
     FINAL_EPOCH,
     INITIAL_EPOCH,
@@ -54,7 +57,7 @@ if TYPE_CHECKING:
 WAIT_MAX_MS = 30_000
 WAIT_STEPS = 25
 """A wait ends at a multiple of this fraction of its length, so that the node answers idle consumers in groups."""
-GRACE_S = (0.02, 0.1)
+GRACE_S = (0.02, SLOW_S)
 """How long a response that is ready waits for the reads that its request has started: the request's own wait, within
 this range."""
 READ_WAIT_S = 1.0
@@ -165,12 +168,15 @@ class _Fetch:
         """The partitions that have nothing new, and are not watched yet."""
         self._watches: dict[FetchPartition, int] = {}
         self._reading: dict[FetchPartition, Read] = {}
-        self._started: dict[FetchPartition, int] = {}
-        """The running reads that this request has started, each with the bytes that it may return."""
+        self._expected: dict[FetchPartition, int] = {}
+        """The running reads that the response waits for, each with the bytes that it may return."""
+        self._has_grace = True
+        """Whether the response still waits for the reads that it starts."""
         self._queued: list[FetchPartition] = []
         """The partitions whose reads can start only when others have finished."""
         self._changed: list[FetchPartition] = []
         self._wakeup: asyncio.Future[None] | None = None
+        self._timer_s: float | None = None
         self._is_over = False
 
     async def run(self, timers: SharedTimers) -> list[Response]:
@@ -285,6 +291,7 @@ class _Fetch:
                 found = self._start_read(partition, key, room)
             elif read.task.done():
                 reads.drop(key)
+                partition.is_slow = read.is_slow
                 found = read.task.result()
             else:
                 self._await_read(partition, read)
@@ -306,11 +313,12 @@ class _Fetch:
             if (found := self._encoder.encode(cached, by_log=by_log)) is not None:
                 return found
         reads, budget = self._session.reads, self._local.budget
-        is_promised = self._started and self.size + sum(self._started.values()) >= self._max_bytes
+        is_promised = self._expected and self.size + sum(self._expected.values()) >= self._max_bytes
         if is_promised or not reads.has_room(room, budget):
             self._queued.append(partition)
             return None
-        self._started[partition] = room
+        if self._has_grace and not partition.is_slow:
+            self._expected[partition] = room
         work = _read_in_background(self._local, key, room, cached, by_log)
         self._await_read(partition, reads.start(key, work, room, budget))
         return None
@@ -336,10 +344,10 @@ class _Fetch:
 
     def _deadline(self) -> float | None:
         """Return the time at which to respond if nothing changes, or None to respond now."""
-        if self._is_due or self.size >= self._min_bytes or (self._queued and not self._reading):
-            if not self._started or self.size >= self._max_bytes:
-                return None
+        if self._expected and self.size < self._max_bytes:
             return self._began_s + min(max(self._wait_s, GRACE_S[0]), GRACE_S[1])
+        if self._is_due or self.size >= self._min_bytes or (self._queued and not self._reading):
+            return None
         if self._reading and not self.size and self._wait_s < READ_WAIT_S:
             return self._began_s + READ_WAIT_S
         if not self._wait_s:
@@ -349,27 +357,32 @@ class _Fetch:
 
     async def _wait(self, deadline: float, timers: SharedTimers) -> None:
         loop, authorizer = asyncio.get_running_loop(), self._session.calls.authorizer
-        timers.add(deadline, self._time_out)
         if authorizer is not None:
             authorizer.on_rules_changed[self._rules_changed] = None
         try:
             while True:
+                if deadline != self._timer_s:
+                    self._stop_timer(timers)
+                    self._timer_s = deadline
+                    timers.add(deadline, self._time_out)
                 self._watch_idle()
                 self._wakeup = loop.create_future()
                 await self._wakeup
-                if self._changed:
+                if self._changed or self._queued:
                     self._look_at_changes()
                 if self._is_over or (until := self._deadline()) is None:
                     return
-                if until != deadline:
-                    timers.discard(deadline, self._time_out)
-                    timers.add(deadline := until, self._time_out)
+                deadline = until
         finally:
-            timers.discard(deadline, self._time_out)
+            self._stop_timer(timers)
             if authorizer is not None:
                 del authorizer.on_rules_changed[self._rules_changed]
             for partition, number in self._watches.items():
                 self._local.unwatch(partition.group, number)
+
+    def _stop_timer(self, timers: SharedTimers) -> None:
+        if self._timer_s is not None:
+            timers.discard(self._timer_s, self._time_out)
 
     def _watch_idle(self) -> None:
         for partition in self._idle:
@@ -383,7 +396,7 @@ class _Fetch:
         changed, self._changed = self._changed, []
         for partition in changed:
             self._watches.pop(partition, None)
-            self._started.pop(partition, None)
+            self._expected.pop(partition, None)
             if (read := self._reading.pop(partition, None)) is not None:
                 read.notify = None
             if not partition.error:
@@ -405,7 +418,12 @@ class _Fetch:
         self._wake()
 
     def _time_out(self) -> None:
-        self._is_over = True
+        self._timer_s = None
+        if self._expected:  # these reads are slow, so they give up their space in the response to the queued ones
+            self._expected.clear()
+            self._has_grace = False
+        else:
+            self._is_over = True
         self._wake()
 
     def _wake(self) -> None:

@@ -38,6 +38,11 @@ class FrameReader:
         self._idle_timer: asyncio.TimerHandle | None = None
         """One timer serves many reads, because setting one for each would be a large part of a request's cost."""
 
+    @property
+    def has_more(self) -> bool:
+        """Whether a part of the next request has been read already."""
+        return self._at < len(self._arrived)
+
     def close(self) -> None:
         if self._idle_timer is not None:
             self._idle_timer.cancel()

@@ -25,7 +25,19 @@ from raftmq.protocols.kafka.fetch_sessions import (
     Partitions,
     update,
 )
-from tests.support.kafka.simulated import batch, by_partition, fetch, fetch_response, new_topic, one_node, produce
+from tests.support.kafka.simulated import (
+    allow,
+    batch,
+    by_partition,
+    delete_records,
+    enforce_acls,
+    fetch,
+    fetch_response,
+    new_topic,
+    now,
+    one_node,
+    produce,
+)
 from tests.support.protocols.simulated import FrontEndCluster
 
 NOT_FOUND, WRONG_EPOCH = ErrorCode.FETCH_SESSION_ID_NOT_FOUND, ErrorCode.INVALID_FETCH_SESSION_EPOCH
@@ -67,7 +79,7 @@ def test_a_session_shows_what_full_fetches_do(
                 elif action == "forget":
                     wanted.pop(index, None)
                 elif action == "trim" and index < len(ends):
-                    await client.admin.delete_records(topic, {index: ends[index]})
+                    await delete_records(cluster, topic, index, ends[index])
                 elif action == "grow" and len(ends) == 2:
                     await client.admin.alter_topic(topic, partitions=3)
                     await asyncio.sleep(1)  # virtual time
@@ -140,6 +152,44 @@ def test_partitions_take_turns_in_small_responses(cluster: FrontEndCluster) -> N
                 served.append(one.partition_index)
                 changed, session_id = {one.partition_index: served.count(one.partition_index)}, response.session_id
         assert served == [0, 1, 2, 0, 1, 2]
+
+    cluster.run(scenario())
+
+
+def test_a_revoked_permission_applies_to_an_open_session(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        rules = await allow(cluster, topic, "read")
+        async with cluster.kafka_requests(1) as producer, cluster.grpc() as client:
+            await produce(producer, topic, 0, LARGE)
+            enforce_acls(cluster, monkeypatch)
+            async with cluster.kafka_requests(1) as kafka:
+                session_id = (await fetch_response(kafka, topic, {0: 0}, session_epoch=0)).session_id
+                await client.admin.remove_rules(rules)
+                denied = (await fetch(kafka, topic, {}, session_id=session_id, session_epoch=1))[0]
+                await client.admin.add_rules(rules)
+                allowed = (await fetch(kafka, topic, {}, session_id=session_id, session_epoch=2))[0]
+        assert denied.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        assert (denied.records, denied.high_watermark) == (b"", -1)
+        assert (allowed.error_code, len(allowed.records)) == (0, len(LARGE))
+
+    cluster.run(scenario())
+
+
+def test_a_new_quota_applies_to_an_open_session(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+            session_id = (await fetch_response(kafka, topic, {0: 0}, session_epoch=0)).session_id
+            await produce(kafka, topic, 0, LARGE)
+            await client.admin.set_quota("test", fetch_bytes_per_s=len(LARGE) // 5)
+            began = now()
+            found = await fetch(kafka, topic, {}, session_id=session_id, session_epoch=1)
+            assert (len(found[0].records), round(now() - began)) == (len(LARGE), 4)
+            await client.admin.delete_quota("test")
 
     cluster.run(scenario())
 

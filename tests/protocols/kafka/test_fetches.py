@@ -6,29 +6,43 @@ import asyncio
 import struct
 from collections import Counter
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftmq.client.access_rules import AccessRule
 from raftmq.common.ids import GroupId, Offset, Term
-from raftmq.core.partition.transactions import Aborted
 from raftmq.core.records.kafka_batch import split_batches
 from raftmq.node.replica.partition_reader import Fetched, OffsetBounds
 from raftmq.protocols.kafka import fetch_reads, frames
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.fetch_encoding import WORK_AT_ONCE, Encoder, encode_in_turn
-from tests.differential.kafka_records import NOW, Producer, write_batch
+from raftmq.testing.sim.world.node import FRONT_END_PORTS
+from tests.differential.kafka_records import Producer, write_batch
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
-from tests.support.kafka.simulated import USER, batch, enforce_acls, fetch, new_topic, now, one_node, produce
+from tests.support.kafka.simulated import (
+    allow,
+    batch,
+    by_partition,
+    delete_records,
+    enforce_acls,
+    fetch,
+    fetch_response,
+    group_of,
+    new_topic,
+    now,
+    one_node,
+    produce,
+)
 from tests.support.protocols.simulated import FrontEndCluster
 from tests.support.steps import total_steps, tracing
 
 LARGE = batch(b"x" * 20_000)
 """It is stored in Kafka's format, unlike a small one."""
 SMALL = batch(b"an order")
+RECORD = (1_000, None, b"a payment", [])
 
 
 @pytest.fixture(scope="module")
@@ -39,10 +53,6 @@ def cluster() -> Iterator[FrontEndCluster]:
 
 def count(partition: Any) -> int:
     return len(split_batches(partition.records))
-
-
-def group_of(cluster: FrontEndCluster, topic: str, partition: int) -> GroupId:
-    return cluster.sim.assemblies[0].controller.image.topics[topic].partitions[partition].group
 
 
 def slow_reads(cluster: FrontEndCluster, patch: pytest.MonkeyPatch, delays_s: dict[GroupId, float]) -> Counter[GroupId]:
@@ -159,6 +169,66 @@ def test_a_slow_read_delays_no_other_partition_and_is_not_repeated(
     cluster.run(scenario())
 
 
+def test_slow_reads_do_not_keep_the_space_of_a_response(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 2)
+        slow_reads(cluster, monkeypatch, {group_of(cluster, topic, 0): 5, group_of(cluster, topic, 1): 0.005})
+        async with cluster.kafka_requests(1) as kafka:
+            for partition in range(2):
+                await produce(kafka, topic, partition, LARGE)
+            began = now()
+            found = await fetch(kafka, topic, {0: 0, 1: 0}, max_bytes=1 << 20, max_wait_ms=30_000)
+            assert ([count(one) for one in found.values()], now() - began < 0.2) == ([0, 1], True)
+
+    cluster.run(scenario())
+
+
+def test_a_session_stops_waiting_for_a_partition_that_was_slow(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 2)
+        slow_reads(cluster, monkeypatch, {group_of(cluster, topic, 0): 0.3})
+        async with cluster.kafka_requests(1) as kafka:
+            await produce(kafka, topic, 0, LARGE)
+            response = await fetch_response(kafka, topic, {0: 0, 1: 0}, session_epoch=0)
+            assert count(by_partition(response)[0]) == 1
+            for partition in range(2):
+                await produce(kafka, topic, partition, LARGE)
+            began = now()
+            found = await fetch(kafka, topic, {0: 1}, session_id=response.session_id, session_epoch=1, max_wait_ms=500)
+            assert (count(found[0]), count(found[1]), now() - began < 0.05) == (0, 1, True)
+
+    cluster.run(scenario())
+
+
+def test_pipelined_fetches_leave_the_event_loop_to_others(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    local, events = cluster.sim.assemblies[0].local_partitions, list[str]()
+    offsets = local.offsets
+
+    def noted(group: GroupId) -> Any:
+        events.append("fetch")
+        asyncio.get_running_loop().call_soon(events.append, "other work")
+        return offsets(group)
+
+    async def scenario() -> None:
+        topics = [{"topic": await new_topic(cluster, 1), "partitions": [{"partition": 0, "fetch_offset": 0}]}]
+        monkeypatch.setattr(local, "offsets", noted)
+        async with cluster.kafka(1) as client:
+            requests: list[bytes] = []
+            Connection(client.reader, SimpleNamespace(write=requests.append)).send(ApiKey.FETCH, 12, topics=topics)
+            client.writer.write(requests[0] * 3)
+            for _ in range(3):
+                await Connection(client.reader, client.writer).receive(ApiKey.FETCH, 12)
+        assert events == ["fetch", "other work"] * 3
+
+    cluster.run(scenario())
+
+
 @pytest.mark.parametrize("ending", ["seek", "silence", "disconnect"])
 def test_an_uncollected_read_gives_its_memory_back(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, ending: str
@@ -202,9 +272,9 @@ def test_reads_beyond_the_limit_wait_for_their_turn(cluster: FrontEndCluster, mo
 def test_each_partition_has_its_own_error(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 4)
-        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+        async with cluster.kafka_requests(1) as kafka:
             await produce(kafka, topic, 2, LARGE)
-            await client.admin.delete_records(topic, {2: 1})
+            await delete_records(cluster, topic, 2, 1)
             found = await fetch(kafka, topic, {0: -1, 1: 1, 2: 0, 3: 0, 4: 0, -1: 0}, max_wait_ms=30_000)
         unknown, out_of_range = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.OFFSET_OUT_OF_RANGE
         assert [one.error_code for one in found.values()] == [*[out_of_range] * 3, 0, unknown, unknown]
@@ -220,22 +290,17 @@ def test_a_long_poll_ends_when_its_topic_can_no_longer_be_read(
         topic, core = await new_topic(cluster, 1), cluster.sim.assemblies[0]
         async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
             await produce(kafka, topic, 0, SMALL)
-            rules = [AccessRule(USER, "topic", topic, ("read",), ())]
-            await client.access.add_rules(rules)
+            rules = await allow(cluster, topic, "read")
             enforce_acls(cluster, monkeypatch)
             async with cluster.kafka_requests(1) as consumer:
                 polling = asyncio.create_task(fetch(consumer, topic, {0: 0}, min_bytes=1_000, max_wait_ms=30_000))
                 await asyncio.sleep(1)
                 assert core.dispatcher.readers.present[topic] == 1
-                monkeypatch.setattr(core.dispatcher, "check", only_for_users(core.dispatcher.check))
-                await (client.admin.delete_topic(topic) if change == "deleted" else client.access.remove_rules(rules))
+                await (client.admin.delete_topic(topic) if change == "deleted" else client.admin.remove_rules(rules))
                 found = (await asyncio.wait_for(polling, 5))[0]
         assert (found.error_code != 0, found.records) == (True, b"")
         assert not core.dispatcher.readers.present
         assert not core.dispatcher.authorizer.on_rules_changed
-
-    def only_for_users(check: Any) -> Any:
-        return lambda method, request, caller: check(method, request, caller) if caller.name else None
 
     cluster.run(scenario())
 
@@ -251,7 +316,7 @@ def test_a_fetch_is_counted_and_charged(cluster: FrontEndCluster, monkeypatch: p
             await fetch(kafka, topic, {0: 0, 1: 0})
             assert 4 <= now() - began < 5
             await client.admin.delete_quota("test")
-            (connection,) = cluster.sim.nodes[1].listeners["kafka_port"].connections
+            (connection,) = cluster.sim.nodes[1].process.listeners[FRONT_END_PORTS["kafka_port"] + 1].connections
             (consumer,) = connection.activity.consumers()
             assert (consumer.topic, consumer.partitions) == (topic, [0, 1])
             assert (connection.activity.published, connection.activity.delivered) == (1, 1)
@@ -281,19 +346,18 @@ def test_read_committed_stops_at_an_open_transaction_and_lists_an_aborted_one(cl
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
         async with cluster.kafka_requests(1) as kafka, cluster.kafka_requests(1) as consumer:
-            while (
-                producer := await kafka.call(
-                    ApiKey.INIT_PRODUCER_ID, 1, transactional_id="shop", transaction_timeout_ms=60_000
-                )
-            ).error_code:
-                await asyncio.sleep(1)
+            producer = await kafka.call(
+                ApiKey.INIT_PRODUCER_ID, 1, transactional_id="shop", transaction_timeout_ms=60_000
+            )
             named = {"producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch}
             polling = fetch(consumer, topic, {0: 0}, isolation_level=1, min_bytes=10_000, max_wait_ms=10_000)
             committed = asyncio.create_task(polling)
             await produce(kafka, topic, 0, SMALL)
             for sequence in range(2):
                 sender = Producer(producer.producer_id, producer.producer_epoch)
-                await produce(kafka, topic, 0, write_batch([RECORD], "none", sender, sequence, transactional=True), "shop")
+                await produce(
+                    kafka, topic, 0, write_batch([RECORD], "none", sender, sequence, transactional=True), "shop"
+                )
             for isolation_level, batches in ((0, 3), (1, 1)):
                 found = (await fetch(kafka, topic, {0: 0}, isolation_level=isolation_level))[0]
                 assert (count(found), found.last_stable_offset, found.high_watermark) == (batches, 1, 3)
@@ -301,7 +365,9 @@ def test_read_committed_stops_at_an_open_transaction_and_lists_an_aborted_one(cl
             await kafka.call(ApiKey.END_TXN, 1, transactional_id="shop", committed=False, **named)
             found = (await committed)[0]
         assert (count(found), found.last_stable_offset) == (4, 4)
-        assert [(one.producer_id, one.first_offset) for one in found.aborted_transactions] == [(producer.producer_id, 1)]
+        assert [(one.producer_id, one.first_offset) for one in found.aborted_transactions] == [
+            (producer.producer_id, 1)
+        ]
 
     cluster.run(scenario())
 

@@ -20,7 +20,7 @@ from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.v1 import types_pb2
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
-from tests.support.kafka.simulated import batch, enforce_acls, new_topic, one_node
+from tests.support.kafka.simulated import allow, batch, enforce_acls, new_topic, now, one_node
 from tests.support.protocols.simulated import FrontEndCluster
 
 RECORD = types_pb2.Record(value=b"an order")
@@ -113,6 +113,43 @@ def test_a_client_without_permission_learns_nothing_of_a_topic(
             for value in (b"without a key", b"too large" * 1_000):
                 send(kafka, topic, batch(value), 0)
                 assert (await results(kafka))[0].error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+
+    cluster.run(scenario())
+
+
+def test_a_revoked_permission_applies_to_the_next_batch(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        await allow(cluster, topic, "describe")
+        rules = await allow(cluster, topic, "write")
+        enforce_acls(cluster, monkeypatch)
+        monkeypatch.setattr(ClientContext, "call", None)
+        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+            send(kafka, topic, batch(b"allowed"), 0)
+            assert (await results(kafka))[0].error_code == ErrorCode.NONE
+            await client.admin.remove_rules(rules)
+            send(kafka, topic, batch(b"denied"), 0)
+            assert (await results(kafka))[0].error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+
+    cluster.run(scenario())
+
+
+def test_direct_batches_use_up_a_quota_and_later_ones_wait_in_order(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
+        async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
+            await client.admin.set_quota("test", produce_bytes_per_s=10_000)
+            began = now()
+            for _ in range(3):
+                send(kafka, topic, batch(b"x" * 20_000), 0)
+            arrivals = [((await results(kafka))[0].base_offset, round(now() - began)) for _ in range(3)]
+            await client.admin.delete_quota("test")
+        assert arrivals == [(0, 0), (1, 1), (2, 3)]
 
     cluster.run(scenario())
 

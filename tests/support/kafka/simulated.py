@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from raftmq.client.access_rules import AccessRule
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import Caller
+from raftmq.common.ids import GroupId, Offset
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.protocols.kafka import connection
@@ -37,13 +39,28 @@ async def new_topic(cluster: FrontEndCluster, partitions: int, **settings: Any) 
     return name
 
 
+def group_of(cluster: FrontEndCluster, topic: str, partition: int) -> GroupId:
+    return cluster.sim.assemblies[0].controller.image.topics[topic].partitions[partition].group
+
+
+async def delete_records(cluster: FrontEndCluster, topic: str, partition: int, before: int) -> None:
+    """Delete records, and tell the simulator's invariants that this is intended."""
+    cluster.sim.checker.histories.deleted_below[group_of(cluster, topic, partition)] = Offset(before)
+    async with cluster.grpc() as client:
+        await client.admin.delete_records(topic, {partition: before})
+
+
 def batch(value: bytes, **producer: int) -> bytes:
     return batch_of(records=[(None, value, [])], **producer)
 
 
-async def produce(kafka: Connection, topic: str, partition: int, records: bytes, transaction: str | None = None) -> None:
+async def produce(
+    kafka: Connection, topic: str, partition: int, records: bytes, transaction: str | None = None
+) -> None:
     data = [{"name": topic, "partition_data": [{"index": partition, "records": records}]}]
-    response = await kafka.call(ApiKey.PRODUCE, transactional_id=transaction, acks=-1, timeout_ms=5_000, topic_data=data)
+    response = await kafka.call(
+        ApiKey.PRODUCE, transactional_id=transaction, acks=-1, timeout_ms=5_000, topic_data=data
+    )
     assert response.responses[0].partition_responses[0].error_code == 0
 
 
@@ -76,10 +93,22 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
+async def allow(cluster: FrontEndCluster, topic: str, operation: str) -> list[AccessRule]:
+    """Let `USER` do `operation` with a topic, and return the new rules."""
+    rules = [AccessRule(USER, "topic", topic, (operation,), ())]
+    async with cluster.grpc() as client:
+        await client.admin.add_rules(rules)
+    return rules
+
+
 def enforce_acls(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Enforce the cluster's ACL rules until the test ends. New Kafka connections belong to `USER`."""
+    """Enforce the cluster's ACL rules until the test ends. New Kafka connections belong to `USER`, and gRPC clients
+    may still do anything.
+    """
     core = cluster.sim.assemblies[0]
     authorizer = Authorizer(Permissions(["admin"], lambda: core.controller.image.rules))
     monkeypatch.setattr(core.dispatcher, "_admission", Admission(authorizer))
     monkeypatch.setattr(core.dispatcher, "authorizer", authorizer)
+    check = core.dispatcher.check
+    monkeypatch.setattr(core.dispatcher, "check", lambda *call: check(*call) if call[-1].name else None)
     monkeypatch.setattr(connection, "Session", lambda *known: Session(*known[:3], Caller.user(USER)))
