@@ -9,6 +9,7 @@ import time
 import warnings
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
@@ -24,12 +25,15 @@ from confluent_kafka.admin import (
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
+from raftmq.protocols.kafka.errors import ErrorCode
 from tests.integration.workload import until
 from tests.support.integration.kafka import WAIT_S, bootstrap, produce, settings
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # kafka-python reads its schemas by an old function
+    import kafka
     from kafka.admin import KafkaAdminClient
+    from kafka.consumer.fetcher import FetchSessionHandler
 
 pytestmark = pytest.mark.integration
 
@@ -88,6 +92,50 @@ async def test_leaders_die_and_every_record_is_read_once(cluster: LocalCluster) 
         await cluster.wait_ready()
     found = await asyncio.to_thread(consume, cluster, "outlives", "outlives", 2_000)
     assert found == list(range(2_000)), "each once, in order"
+
+
+async def test_a_consumer_uses_a_fetch_session_and_replaces_a_lost_one(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """librdkafka has no fetch sessions, so this uses kafka-python. A node evicts a session only after minutes, so the
+    client is given an id that the node does not know, which gets the same response.
+    """
+    handle = FetchSessionHandler.handle_response
+    responses: list[tuple[int, int, int]] = []
+    """The epoch of each request, and the error code and number of partitions of its response."""
+
+    def noted(handler: Any, response: Any) -> bool:
+        partitions = sum(len(topic.partitions) for topic in response.responses)
+        responses.append((handler.next_metadata.epoch, response.error_code, partitions))
+        is_valid = handle(handler, response)
+        if len(responses) == 3:
+            handler.next_metadata.session_id += 1_000_000
+        return is_valid
+
+    def read() -> list[int]:
+        consumer = kafka.KafkaConsumer(
+            bootstrap_servers=bootstrap(cluster), auto_offset_reset="earliest", fetch_max_wait_ms=20
+        )
+        producer, found, until_s = Producer(settings(cluster)), list[int](), time.monotonic() + WAIT_S
+        try:
+            consumer.assign([kafka.TopicPartition("sessions", index) for index in range(2)])
+            for number in range(10):
+                producer.produce("sessions", b"%d" % number, partition=number % 2)
+                assert producer.flush(WAIT_S) == 0
+                while len(found) <= number and time.monotonic() < until_s:
+                    found += [int(one.value) for records in consumer.poll(100).values() for one in records]
+        finally:
+            consumer.close()
+        return found
+
+    monkeypatch.setattr(FetchSessionHandler, "handle_response", noted)
+    admin = AdminClient(settings(cluster))
+    topic = NewTopic("sessions", 2, replica_assignment=[[1], [1]])
+    await asyncio.to_thread(admin.create_topics([topic])["sessions"].result, WAIT_S)
+    assert await asyncio.to_thread(read) == list(range(10))
+    assert [code for _, code, _ in responses if code] == [ErrorCode.FETCH_SESSION_ID_NOT_FOUND]
+    assert responses[4][0] == 0, "it opens a new session"
+    assert any(epoch > 0 and partitions < 2 for epoch, _, partitions in responses[5:])
 
 
 KEPT = {"segment.bytes": "104857600", "min.insync.replicas": "1"}

@@ -1,4 +1,6 @@
-"""Bugs of the Kafka, AMQP and SQS front ends. The model of a shared queue has to catch each of them."""
+"""Bugs of the Kafka, AMQP and SQS front ends. The model of a shared queue has to catch those that name no other
+test.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +9,15 @@ from contextlib import suppress
 
 from raftmq.core.metadata import cross_protocol_queues
 from raftmq.errors import RaftmqError
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.queue_interface import Settlement
+from raftmq.protocols.kafka import fetches
 from raftmq.protocols.kafka import produce_handlers as kafka_records
+from raftmq.protocols.kafka.append_order import AppendOrder
 from raftmq.protocols.sqs import receive_and_delete, send_message
-from tests.mutants.table import Patch, instead, mutant
+from tests.mutants.table import Patch, instead, mutant, rewrite
 
 front_end_mutant = mutant(
     "front ends", "tests/protocols/test_shared_queue_model.py", "test_every_acknowledged_message_is_accounted_for"
@@ -23,6 +28,24 @@ front_end_mutant = mutant(
 def kafka_error_is_success(patch: Patch) -> None:
     """A Kafka producer receives a success response for a rejected batch."""
     patch.setattr(kafka_records, "_failed", lambda index, code, message: {"index": index, "base_offset": 0})
+
+
+@mutant("front ends", "tests/protocols/kafka/test_produce.py", "test_a_revoked_permission_applies_to_the_next_batch")
+def direct_append_without_authorization(patch: Patch) -> None:
+    """A batch that reaches its partition without a Produce call is not authorized."""
+    rewrite(patch, CallDispatcher, "begin_append", "if self.checks_callers:", "if False:")
+
+
+@mutant("front ends", "tests/protocols/kafka/test_produce.py", "test_a_direct_batch_overtakes_none_that_needs_a_call")
+def direct_append_overtakes(patch: Patch) -> None:
+    """A Kafka batch is appended directly although an earlier one of its connection is still waiting."""
+    patch.setattr(AppendOrder, "is_free", lambda order, topic, partition: True)
+
+
+@mutant("front ends", "tests/protocols/kafka/test_fetch_sessions.py", "test_a_session_shows_what_full_fetches_do")
+def fetch_session_omits_records(patch: Patch) -> None:
+    """A fetch session leaves out a partition that has records if its offsets have not changed."""
+    rewrite(patch, fetches._Fetch, "_responses", "partition.reported and records is None", "partition.reported")
 
 
 @front_end_mutant

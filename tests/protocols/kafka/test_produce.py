@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from itertools import count
 from typing import Any
 
 import pytest
@@ -68,6 +69,22 @@ def test_a_request_for_one_partition_overtakes_none_for_several(
                 named = {**producer, "sequence": number} if producer else {}
                 send(kafka, topic, batch(b"x" * (20_000 if number % 2 else 1), **named), *partitions)
             assert [(await results(kafka))[0].base_offset for _ in requests] == [0, 1, 2, 3, 4]
+
+    cluster.run(scenario())
+
+
+def test_a_direct_batch_overtakes_none_that_needs_a_call(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin, begun = ClientContext.begin_append, count()
+    monkeypatch.setattr(ClientContext, "begin_append", lambda *call: next(begun) > 0 and begin(*call))
+
+    async def scenario() -> None:
+        topic = await new_topic(cluster, 1)
+        async with cluster.kafka_requests(1) as kafka:
+            data = [{"name": topic, "partition_data": [{"index": 0, "records": batch(b"an order")}] * 2}]
+            response = await kafka.call(ApiKey.PRODUCE, acks=-1, timeout_ms=5_000, topic_data=data)
+        assert [one.base_offset for one in response.responses[0].partition_responses] == [0, 1]
 
     cluster.run(scenario())
 
