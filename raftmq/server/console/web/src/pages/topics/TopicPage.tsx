@@ -46,7 +46,7 @@ export function TopicPage() {
     activity?.countedPartitions === known.partitions.length &&
       `${count(activity.records, "record")} · ${size(activity.storedBytes)}`,
     activity?.countedPartitions === known.partitions.length &&
-      (known.tiered || activity.remoteBytes > 0) &&
+      (known.tiered || Number(activity.remoteBytes) > 0) &&
       `${size(activity.remoteBytes)} in the object store`,
     `${count(known.partitions.length, "partition")} · replication factor ${known.replicationFactor}`,
     retentionOf(known),
