@@ -2,6 +2,9 @@
 
 A test fails if a field of the cluster metadata, or a kind of row of a state machine, is missing here. So a new feature
 must decide how a standby gets it, or name the limit that every promotion then prints.
+
+Backups and restore points need no such decision, because they copy the whole metadata and every row of every state
+machine. They add no state to the cluster.
 """
 
 from __future__ import annotations
