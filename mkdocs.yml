@@ -37,6 +37,7 @@ nav:
       - docs/monitoring.md
       - docs/operating.md
       - docs/backup.md
+      - docs/tiered-storage.md
       - docs/disaster-recovery.md
       - docs/troubleshooting.md
   - Reference:

@@ -71,7 +71,11 @@ def with_topic_settings(function: Callable[..., Any]) -> Callable[..., Any]:
         if options.pop("compact"):
             settings = ["cleanup_policy=compact", *(settings or ())]
         texts = {name: options.pop(option) for name, option in TOPIC_OPTIONS.items()}
-        named = [f"{name}={text}" for name, text in texts.items() if text is not None]
+        named = [
+            f"{name}={str(text).lower() if isinstance(text, bool) else text}"
+            for name, text in texts.items()
+            if text is not None
+        ]
         return function(*args, changes=changes_of(TOPIC_SETTINGS, [*(settings or ()), *named]), **options)
 
     added = {"settings": SettingsArgument, "compact": CompactOption}
@@ -93,6 +97,8 @@ def _plain_help(setting: Setting) -> str:
 
 def _option(setting: Setting, option: str) -> Any:
     flag = f"--{option.removesuffix('_ms').replace('_', '-')}"
+    if setting.kind is Kind.BOOL:
+        return Annotated[bool | None, typer.Option(f"{flag}/--no-{flag[2:]}", help=_plain_help(setting))]
     if setting.kind is Kind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
         return Annotated[choices | None, typer.Option(flag, help=_plain_help(setting))]

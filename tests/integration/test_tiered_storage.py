@@ -17,6 +17,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config.models import TieredStorage
 from raftmq.errors import PreconditionFailed
+from raftmq.node.backup import offline_reader
 from raftmq.testing.history.cluster_launcher import HOST, entry, started, with_nodes
 from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
@@ -83,8 +84,8 @@ async def test_every_protocol_reads_evicted_records(
     cluster = LocalCluster(with_nodes("tiered", (node,)).model_copy(update={"tiered_storage": tiered}))
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", READER_KEY_ID)
     async with started(cluster), raftmq.connect(cluster.bootstrap) as client:
-        with pytest.raises(PreconditionFailed, match="access is denied"):
-            await client.admin.create_topic(TOPIC, tiered=True)
+        refused = await raftmq_command("topic", "create", TOPIC, "--tiered", "--bootstrap", cluster.bootstrap)
+        assert "access is denied" in " ".join(refused.stderr.split())
 
         async def restart() -> None:
             await cluster.stop(node.id)
@@ -115,3 +116,6 @@ async def test_every_protocol_reads_evicted_records(
             metrics = dict(line.rsplit(" ", 1) for line in (await response.text()).splitlines() if line[:1] == "r")
         assert float(metrics["raftmq_tier_read_bytes_total"]) > 2 * 55_000
         assert float(metrics[f'raftmq_tier_remote_bytes{{topic="{TOPIC}"}}']) >= described["remote_bytes"]
+
+    with offline_reader.opened(node.data) as disk, pytest.raises(PreconditionFailed):
+        await anext(disk.read_state(1, 0, 0))  # The disk alone lacks the evicted records.
