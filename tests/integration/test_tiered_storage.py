@@ -85,7 +85,7 @@ async def test_every_protocol_reads_evicted_records(
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", READER_KEY_ID)
     async with started(cluster), raftmq.connect(cluster.bootstrap) as client:
         refused = await raftmq_command("topic", "create", TOPIC, "--tiered", "--bootstrap", cluster.bootstrap)
-        assert "access is denied" in " ".join(refused.stderr.split())
+        assert "access is denied" in " ".join(refused.err.split())
 
         async def restart() -> None:
             await cluster.stop(node.id)

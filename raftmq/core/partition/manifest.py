@@ -12,7 +12,7 @@ Two rules, which every replica applies alike, keep each readable record in at le
 The manifest's end never falls, and no segment that begins before it is accepted. So an object that begins before the
 end and is not listed never will be, and whoever has applied any prefix of the log may delete it.
 
-An expired row stays for a while, and its object with it, because reads and backups may still be under way.
+An expired row stays for a while, and its object with it, because reads and backups may still be in progress.
 
 A restore is the one exception to all this. It writes every readable record to the disks, and appends a command that
 resets the manifest. Until a replica has applied that, its manifest names another cluster, and it evicts nothing.

@@ -119,7 +119,7 @@ def _config(options: StoreOptions) -> S3Config:
     if options.endpoint:
         config["endpoint"] = options.endpoint
         # obstore reads the environment too, and prefers AWS_ENDPOINT_URL_S3 to "endpoint".
-        config["aws_endpoint_url_s3"] = options.endpoint  # type: ignore[typeddict-unknown-key]
+        config["aws_endpoint_url_s3"] = options.endpoint
     if options.access_key_id and options.secret_access_key:
         config["access_key_id"], config["secret_access_key"] = options.access_key_id, options.secret_access_key
         if options.session_token:

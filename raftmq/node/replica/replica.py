@@ -665,7 +665,7 @@ class Replica:
         machine = self.machine
         commit = until = self._commit_seen = self.node.commit_index
         self._is_apply_deferred = False
-        if self.machine.is_busy:
+        if machine.is_busy:
             machine.work()
             self._owner.touch(self.id)
             return False

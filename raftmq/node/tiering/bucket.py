@@ -4,7 +4,7 @@ The store is not trusted. The manifest has the checksum of a segment's index, th
 each row that of its payload.
 
 Each index and block is loaded once for all its readers, in a task that outlives them. So a store that is slower than
-any reader's patience still makes progress: a retry finds the result in the cache.
+any reader's timeout still makes progress: a retry finds the result in the cache.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ SECTIONS: dict[str, type[models.Model]] = {
     "`defaults`": models.Defaults,
     "`timeouts`": models.Timeouts,
     "`limits`": models.Limits,
+    "`tiered_storage`": models.TieredStorage,
     "`tls`": models.Tls,
     "`permissions`": models.Permissions,
     "`permissions.tokens`": models.TokenIssuer,
