@@ -140,6 +140,8 @@ async def test_every_metric_of_a_node_at_work_is_in_the_catalogue_and_the_other_
     """Of nodes whose memory is limited, or that have a certificate."""
     elsewhere |= {"raftmq_mirror_lag", "raftmq_mirror_report_age_seconds"}  # These need a mirrored topic.
     elsewhere |= {"raftmq_mirror_differences"}
+    waiting = {"raftmq_queue_stuck", "raftmq_queue_oldest_age_seconds"}  # These need a backlog at a sample.
+    families, elsewhere = families - waiting, elsewhere | waiting
     known = {metric.name for metric in CATALOGUE} - {"raftmq_node_boot_count"} - elsewhere
     own = {name for name in families if name.startswith("raftmq_")}
     assert own == known
@@ -157,7 +159,7 @@ async def go_beyond_limits(client: raftmq.Client, cluster: LocalCluster) -> None
     async with raftmq.connect(cluster.bootstrap, client_id="greedy") as greedy:
         await client.admin.set_quota("greedy", produce_bytes_per_s=30_000, fetch_bytes_per_s=1)
         await until(partial(_refused, greedy, TOPIC, QuotaExceeded))
-        broker: Any = greedy._router.metadata.channels()[0].broker
+        broker: Any = broker_pb2_grpc.BrokerStub(greedy._router.metadata.channels()[0]._link().channel)
         stream = broker.Subscribe(metadata=(("raftmq-client-id", "greedy"),))
         wanted = broker_pb2.Subscription(topic=TOPIC, partition=0, offset=0)
         await stream.write(broker_pb2.SubscribeRequest(subscription=wanted, records=1_000))

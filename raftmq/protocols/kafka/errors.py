@@ -67,6 +67,8 @@ class ErrorCode(IntEnum):
     REASSIGNMENT_IN_PROGRESS = 60
     NON_EMPTY_GROUP = 68
     GROUP_ID_NOT_FOUND = 69
+    FETCH_SESSION_ID_NOT_FOUND = 70
+    INVALID_FETCH_SESSION_EPOCH = 71
     MEMBER_ID_REQUIRED = 79
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
@@ -139,6 +141,8 @@ _CODES: dict[type[RaftmqError], ErrorCode] = {
 
 def code_of(error: RaftmqError) -> ErrorCode:
     """Return the Kafka error code for `error`, or for its nearest base class that has one."""
+    if isinstance(error, errors.PermissionDenied) and error.metadata.get("resource") == "topic":
+        return ErrorCode.TOPIC_AUTHORIZATION_FAILED
     for kind in type(error).__mro__:
         if kind in _CODES:
             return _CODES[kind]
