@@ -24,7 +24,7 @@ from raftmq.core.partition.queues.leases import Lease, Leases
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
-from raftmq.node.broker.queues import dead_letters
+from raftmq.node.broker.queues import dead_letters, worker_stream
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.replica.leader.depth_limits import Depth, Overflows
@@ -41,7 +41,7 @@ from raftmq.node.replica.queues.read_ahead import Lookahead
 from raftmq.node.replica.queues.record_cache import Records
 from raftmq.node.replica.queues.request_types import PublishRequest
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
-from tests.mutants.table import Patch, instead, mutant
+from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "queues"
 SETTLING = "tests/client/test_settling.py"
@@ -598,3 +598,9 @@ def late_ack_of_another_group(patch: Patch) -> None:
 def offset_of_a_deleted_topic(patch: Patch) -> None:
     """An offset of a deleted topic cancels or drops a message of the topic that has its name now."""
     patch.setattr(QueueAdminMethods, "_topic", lambda self, request: self._view.topic(request.topic))
+
+
+@mutant(AREA, "tests/testing/sim/test_work_stream.py", "test_workers_in_push_mode_keep_the_invariants_of_queues")
+def push_stream_hides_refusals(patch: Patch) -> None:
+    """A Work stream in push mode reports success for a settlement whose lease has expired."""
+    rewrite(patch, worker_stream._Worker, "_settle", 'getattr(answer, "failures", ())', "()")

@@ -1,7 +1,7 @@
 """Runs the workers of work queues (queue groups) and injects their faults.
 
 Workers are killed and replaced, paused for longer than their leases, and cut off from every node. In the end, they all
-work until no message is left.
+work until no message is left. In runs with Work streams, every second worker uses their push mode.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftmq.errors import QueueFull
 from raftmq.testing.sim import queue_workload
 from raftmq.testing.sim.client_history import Answer
 from raftmq.testing.sim.queue_model import judged, letters_in, lives
+from raftmq.testing.sim.queue_push import push_client
 from raftmq.testing.sim.queue_workload import LETTERS, QueuePlan, WorkerFault
 from raftmq.testing.sim.retention_scenario import FOREVER
 from raftmq.testing.sim.workload import Task, until_done
@@ -74,6 +75,8 @@ class QueueWorkers:
         self._hired += 1
         name = f"w{self._hired}.{plan.group}"
         process, client = self._cluster.client(name)
+        if self._cluster.plan.receive_streams and (self._cluster.plan.seed + self._hired) % 2:
+            client = push_client(self._cluster, process)
         task = Task(name, client, self._cluster.checker.oracle, Random(f"work {name} {self._cluster.plan.seed}"))
         worker = queue_workload.Worker(task, plan, lambda: self._cluster.agenda.now)
 

@@ -1,4 +1,4 @@
-"""Simulated workers send Receive calls on Work streams, and those streams suffer the faults of the network."""
+"""Simulated workers use both modes of the Work stream, and those streams suffer the faults of the network."""
 
 from __future__ import annotations
 
@@ -30,6 +30,12 @@ def test_workers_receive_on_streams_under_faults_and_the_run_is_deterministic() 
     first, second = run_plan(plan), run_plan(plan)
     expect_clean([first], ANSWERED, "stream receives answered on a reused stream")
     assert (first.digest, first.states) == (second.digest, second.states)
+
+
+def test_workers_in_push_mode_keep_the_invariants_of_queues() -> None:
+    result = run_plan(replace(dense(2, ordered_by_key=False), receive_streams=True))
+    states = ("messages", "ack", "release", "retry", "extend", "settlements refused")
+    expect_clean([result], *(f"push streams: {state}" for state in states))
 
 
 def test_about_half_of_the_queue_seeds_use_streams() -> None:
