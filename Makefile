@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 PROTOS := $(shell find proto -name '*.proto')
 
-.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy verify fix proto console docs clean
+.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy verify fix messages proto console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -114,6 +114,9 @@ verify: $(STAMP) $(WEB_STAMP) ## Check style, types, imports, .proto files and t
 fix: $(STAMP) ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+
+messages: $(STAMP) ## Update the snapshot of the messages that tests name, after rewording or moving one
+	@$(BIN)/python -m tests.support.messages.update
 
 proto: $(STAMP) ## Generate the Python stubs and the API's descriptor set from proto/
 	@$(BIN)/python -m grpc_tools.protoc -Iproto --plugin=protoc-gen-mypy=$(BIN)/protoc-gen-mypy \

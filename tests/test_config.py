@@ -9,6 +9,7 @@ import pytest
 from raftmq import config
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, ConfigError
+from tests.support.messages import message
 
 NODES = """
 cluster: test
@@ -94,7 +95,7 @@ def test_a_node_sees_its_addresses_and_where_to_dial_the_others() -> None:
 
 
 def test_a_node_that_is_not_in_the_file_is_refused_with_those_that_are() -> None:
-    with pytest.raises(ConfigError, match="there is no node 9; there are 1, 2, 3"):
+    with pytest.raises(ConfigError, match=message("there-is-no-node-there", node_id=9, known="1, 2, 3")):
         config.parse(NODES).node(9)
 
 
@@ -412,14 +413,14 @@ def test_what_is_no_address_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("http://a.example:9401/", "write a.example:9401, without http://"),
-        ("raftmq://ann:secret@[::1]:9401", r"write \[::1\]:9401, without raftmq://"),
-        ("https://a.example", "write HOST:PORT, without https://"),
-        ("fe80::1:9401", r"write \[fe80::1\]:9401"),
-        ("a:9401;b:9401", "is not HOST:PORT"),
-        ("a:9401 b:9401", "is not HOST:PORT"),
+        ("http://a.example:9401/", message("url-write-without", meant="a.example:9401", scheme="http")),
+        ("raftmq://ann:secret@[::1]:9401", message("url-write-without", meant="[::1]:9401", scheme="raftmq")),
+        ("https://a.example", message("url-write-without", meant="HOST:PORT", scheme="https")),
+        ("fe80::1:9401", message("has-ipv6-host-without-brackets", host="fe80::1", port=9401)),
+        ("a:9401;b:9401", message("not-host-port")),
+        ("a:9401 b:9401", message("not-host-port")),
     ],
 )
-def test_an_address_that_is_written_wrongly_is_told_as_it_should_be(text: str, said: str) -> None:
+def test_an_address_that_is_written_wrongly_is_told_as_it_should_be(text: str, said) -> None:
     with pytest.raises(ValueError, match=said):
         Address.parse(text)

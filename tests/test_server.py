@@ -32,6 +32,7 @@ from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, 
 from raftmq.server.observe.logs import logging_to
 from tests.integration.clusters import configuration, free_ports
 from tests.integration.workload import Workload, until
+from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -97,7 +98,7 @@ def told(output: str) -> str:
 async def test_it_does_not_run_without_its_assertions(single: LocalCluster) -> None:
     status, output = await ended(serve(single, "-O"))
     assert status == EXIT_REFUSED
-    assert "python -O" in told(output)
+    assert says(told(output), "raftmq-does-not-run-under")
     assert not single.config.node(ONE).data_directory.exists()
 
 
@@ -111,7 +112,7 @@ async def test_it_does_not_share_its_directory(single: LocalCluster, tmp_path: P
     other.config_file.write_text(dump(other.config))
     status, output = await ended(serve(other))
     assert status == EXIT_REFUSED
-    assert "in use by a running process" in told(output)
+    assert says(told(output), "in-use-by-running-process")
     await single.wait_answering(ONE)
 
 
@@ -133,7 +134,7 @@ async def test_it_does_not_take_another_nodes_directory(three: LocalCluster) -> 
     shutil.copytree(first, second)
     status, output = await ended(serve(three, node=2))
     assert status == EXIT_REFUSED
-    assert "the data directory of node 1, not of node 2" in told(output)
+    assert says(told(output), "data-directory-of-node-not", node=1, node2=2)
 
 
 @pytest.mark.parametrize("key", ["http_port", "peer_port", "client_port"])
@@ -141,7 +142,7 @@ async def test_a_taken_port_is_said_in_a_line(single: LocalCluster, key: str) ->
     with socket.create_server((single.config.nodes[0].host, getattr(single.config.nodes[0], key))):
         status, output = await ended(serve(single))
     assert status == EXIT_NOT_YET, "it may be free in a moment"
-    assert "cannot start" in told(output)
+    assert says(told(output), "node-cannot-start")
     assert "address already in use" in told(output).lower()
 
 
@@ -196,7 +197,7 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
                 refused.append(error)
     status, output = await ended(process)
     assert status == EXIT_STORAGE_FAILED
-    assert "storage failed: this node stops" in output
+    assert says(output, "storage-failed-this-node-stops")
     assert len(refused) == 1
     await single.start(ONE)
     await single.wait_ready([ONE])
@@ -277,7 +278,7 @@ async def test_sigterm_while_it_waits_for_others_ends_it_too(tmp_path: Path) -> 
     lines = [await asyncio.to_thread(process.stdout.readline)]
     while "not in a cluster yet" not in lines[-1]:
         lines.append(await asyncio.to_thread(process.stdout.readline))
-    assert "node 2 does not answer yet" in lines[-1]
+    assert says(lines[-1], "node-does-not-answer-yet", node=2)
     process.send_signal(signal.SIGTERM)
     status, output = await ended(process)
     assert status == 0

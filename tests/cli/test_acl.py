@@ -10,6 +10,7 @@ import pytest
 from raftmq.client.access_rules import AccessRule, AccessRules
 from tests.cli.conftest import Command, against
 from tests.integration.clusters import Spare
+from tests.support.messages import says
 
 OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
 
@@ -44,7 +45,7 @@ async def test_rules_are_allowed_denied_granted_and_revoked(command: Command) ->
     assert (await command("grant", "billing", "consumer", "--topic", "orders", "--group", "g")).code == OK
     assert await listed(command) == [("topic orders", ["read", "write"], []), ("group g", ["read"], [])]
     table = await command("list")
-    assert "cluster.yml has no 'permissions' section" in table.err
+    assert says(table.err, "cluster-yml-has-no-permissions-section")
     assert "read, write" in table.out
     checked = await command("check", "billing", "delete", "--topic", "orders", "--json")
     assert (checked.code, checked.document[0]["allowed"]) == (OK, True), "nothing is enforced here"

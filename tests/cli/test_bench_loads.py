@@ -29,6 +29,7 @@ from raftmq.testing.history.statistics import Sample
 from tests.cli.repeating import Repeat
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.support.cli.bench_loads import FLOORS
+from tests.support.messages import message
 
 
 class AtOnce(Signals):
@@ -226,11 +227,11 @@ async def test_records_that_are_missing_or_too_many_fail_the_check(stage: BenchC
 async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(
     stage: BenchCluster, cluster: FakeCluster
 ) -> None:
-    with pytest.raises(CommandError, match="a cluster that it starts itself"):
+    with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
         await failover.measure(stage, FLOORS, 1, Victim.LEADER, size=10, batch=1)
-    with pytest.raises(CommandError, match="a cluster that it starts itself"):
+    with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
         await restart.measure(stage, FLOORS, 1, size=1000, partitions=1)
-    with pytest.raises(CommandError, match="must run on this machine"):
+    with pytest.raises(CommandError, match=message("must-run-on-this-machine")):
         await idle_partitions.measure(stage, FLOORS, 10, 1)
     assert cluster.topics == {}
 
@@ -272,9 +273,9 @@ async def test_a_load_whose_process_is_killed_is_told() -> None:
         worker.begin()
         worker.raise_if_dead()
         os.kill(worker.pid, signal.SIGKILL)
-        with pytest.raises(CommandError, match="exited with status -9"):
+        with pytest.raises(CommandError, match=message("exited-with-status", exitcode="-9")):
             await worker.outcome()
-        with pytest.raises(CommandError, match="exited with status -9"):
+        with pytest.raises(CommandError, match=message("exited-with-status", exitcode="-9")):
             worker.raise_if_dead()
         worker.end()
 

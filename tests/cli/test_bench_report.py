@@ -17,6 +17,7 @@ from raftmq.cli.exit_codes import CommandError
 from raftmq.testing.history import charts
 from raftmq.testing.history.charts import Line, Panel
 from raftmq.testing.history.statistics import Percentiles
+from tests.support.messages import message, says
 
 SVG = "{http://www.w3.org/2000/svg}"
 
@@ -61,7 +62,7 @@ def test_without_a_floor_there_is_no_ratio() -> None:
 def test_the_table_has_figures_ratios_and_verdicts() -> None:
     text = rendered(result())
     assert "1,500 records/s" in text
-    assert "0.50 of bare calls" in text
+    assert says(text, "of-ms", ratio="0.50", name="bare calls")
     assert "passed counted: 1 of 1" in text
     assert "FAILED counted" in rendered(result(passed=False))
 
@@ -105,7 +106,7 @@ def test_the_chart_is_well_formed_and_has_a_line_for_each() -> None:
 
 
 def test_a_chart_without_a_point_says_so() -> None:
-    assert "nothing was measured" in charts.render("x", "", ())
+    assert says(charts.render("x", "", ()), "nothing-was-measured")
 
 
 @pytest.mark.parametrize(
@@ -129,7 +130,7 @@ def test_the_table_replaces_what_is_between_the_markers() -> None:
     "text", ["", markdown.BEGIN, markdown.END, f"{markdown.END}{markdown.BEGIN}", f"{markdown.BEGIN * 2}{markdown.END}"]
 )
 def test_a_document_without_its_markers_is_refused(text: str) -> None:
-    with pytest.raises(CommandError, match="the document must contain"):
+    with pytest.raises(CommandError, match=message("document-must-contain")):
         markdown.insert(text, "new")
 
 

@@ -19,6 +19,7 @@ from raftmq.cli.offset_options import explain_out_of_range
 from raftmq.errors import InvalidArgument, NotEnoughReplicas, OffsetOutOfRange, OverflowDropped, QueueFull, RaftmqError
 from tests.cli.conftest import Command
 from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.messages import says
 
 OK, FAILED, USAGE, UNAVAILABLE, REFUSED = range(5)
 
@@ -86,7 +87,7 @@ async def test_the_oldest_records_are_deleted(client_command: Command, cluster: 
     assert (await client_command("topic", "delete-records", "orders", "--before", "latest", "--yes")).code == OK
     assert cluster.kept_from == {("orders", 0): 3, ("orders", 1): 2}
     beyond = await client_command("topic", "delete-records", "orders", "--before", "9", "--yes")
-    assert (beyond.code, "which ends at 3" in beyond.err) == (REFUSED, True)
+    assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
 
 
 async def test_a_topic_gets_more_partitions_and_whoever_asks_is_told_of_its_keys(
@@ -97,12 +98,12 @@ async def test_a_topic_gets_more_partitions_and_whoever_asks_is_told_of_its_keys
     assert (checked.code, len(cluster.topics["orders"])) == (OK, 2)
     grown = await client_command("topic", "alter", "orders", "partitions=3")
     assert "topic orders: 3 partitions" in grown.out
-    assert "keys are spread over 3 partitions from then on, not 2" in grown.err
+    assert says(grown.err, "keys-spread-over-partitions-from-then", value="are", partitions=3, partitions2=2)
     same = await client_command("topic", "alter", "orders", "--partitions", "3")
     assert (same.code, same.err) == (OK, "")
     for word in ("partitions=0", "partitions=many", "partitions="):
         refused = await client_command("topic", "alter", "orders", word)
-        assert "partitions must be a positive integer" in refused.err
+        assert says(refused.err, "must-be-positive-integer", name="partitions")
     made = await client_command("topic", "create", "more", "partitions=4")
     assert (made.code, len(cluster.topics["more"])) == (OK, 4)
 
@@ -366,7 +367,10 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
     cluster.create("orders")
     cluster.script("Produce", Fault(refuse=OverflowDropped("of 10 batches one is taken")))
     produced = await client_command("produce", "orders", stdin=b"one\n")
-    assert (produced.code, "0 records acknowledged\n1 were dropped" in produced.err) == (OK, True), produced.err
+    assert (
+        produced.code,
+        says(produced.err, "were-dropped-partition-is-full", dropped="0 records acknowledged\n1"),
+    ) == (OK, True), produced.err
 
 
 @pytest.mark.parametrize(
@@ -448,7 +452,7 @@ async def test_an_offset_that_no_partition_has_reached_is_refused(
         ):
             ended = await client_command(*command)
             assert (ended.code, ended.out) == (REFUSED, ""), command
-            assert f"there is no offset {digits} in topic orders, which ends at 2" in ended.err
+            assert says(ended.err, "which-ends", offset=digits, topic="orders", end=2)
             assert meant in ended.err
 
 
@@ -462,18 +466,20 @@ async def test_whoever_asks_for_records_that_are_gone_is_told_how_to_go_on(
     partition.log_start = 2
     gone = await client_command("consume", "orders", "--from", "0")
     assert (gone.code, gone.out) == (REFUSED, "")
-    assert "the records before 2 are gone, removed by the topic's retention" in gone.err
+    assert says(gone.err, "records-before-are-gone-removed", start=2)
     assert "--from earliest continues" in gone.err
     assert (await client_command("consume", "orders", "--from", "earliest")).out == "2\n"
     beyond = await client_command("consume", "orders", "--from", "1797897600000", "--follow")
-    assert (beyond.code, "which ends at 3" in beyond.err) == (REFUSED, True)
+    assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
 
 
 def test_a_group_whose_records_are_gone_is_told_of_its_reset() -> None:
     error = OffsetOutOfRange("gone", metadata={"log_start_offset": "7", "high_watermark": "9"})
-    assert (
-        "group reset bills --topic orders --to earliest"
-        in explain_out_of_range(error, "earliest", ["orders"], "bills").hint
+    assert says(
+        explain_out_of_range(error, "earliest", ["orders"], "bills").hint,
+        "group-reset-topic-to-earliest",
+        group="bills",
+        topic="orders",
     )
 
 
@@ -577,7 +583,7 @@ async def test_a_balance_is_shown_first_and_then_made(client_command: Command, c
     assert "2 -> 1" in checked.out
     made = await client_command("cluster", "balance")
     assert made.code == OK
-    assert "1 replica to move" in made.out
+    assert says(made.out, "to-move", value="1 replica")
     assert "'raftmq cluster operations cancel 1'" in made.err
     assert made.out.endswith("operation 1: balance: done\n")
     again = await client_command("cluster", "balance")
@@ -599,8 +605,8 @@ async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
     cluster.cluster_version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
     assert "all nodes support 6, which adds:\n  6: queues that expire or drop large" in asked.out
-    assert "This cannot be undone" in asked.out
-    assert "node 2 is down" in asked.err
+    assert says(asked.out, "this-cannot-be-undone")
+    assert says(asked.err, "down-if-was-rolled", away="node 2")
     assert (asked.code, cluster.cluster_version.version) == (FAILED, 5)
     ended = await client_command("cluster", "upgrade", "--yes")
     assert (ended.code, cluster.cluster_version.version) == (OK, 6)
@@ -608,4 +614,4 @@ async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
     cluster.cluster_version.newest = 7
     cluster.cluster_version.behind_node_ids.append(2)
     early = await client_command("cluster", "upgrade", "--yes")
-    assert (early.code, "version 7 requires node 2 to be upgraded or removed first" in early.out) == (FAILED, True)
+    assert (early.code, says(early.out, "version-requires-to-be-upgraded", newest=7, behind="node 2")) == (FAILED, True)

@@ -12,6 +12,7 @@ from raftmq.config import parse
 from raftmq.config.template import Layout, render
 from raftmq.config.validation import Severity, check
 from tests.cli.conftest import ROOT, Command
+from tests.support.messages import says
 
 THREE = """\
 cluster: c
@@ -54,7 +55,7 @@ def test_errors_have_their_line(tmp_path: Path, old: str, new: str, line: int, k
 @pytest.mark.parametrize("text", ["", "- 1", "7"])
 def test_what_is_no_mapping_has_no_line(tmp_path: Path, text: str) -> None:
     ((line, key, said),) = found(tmp_path, text)
-    assert (line, key, "must be a mapping" in said) == (None, "", True)
+    assert (line, key, says(said, "must-be-mapping")) == (None, "", True)
 
 
 def test_files_of_init_and_of_the_documentation_are_well(tmp_path: Path) -> None:
@@ -138,4 +139,4 @@ async def test_the_command_tells_scripts_whether_the_file_can_be_used(raftmq_com
     text = "1 is already used by another node"
     assert bad.document["findings"] == [{"severity": "error", "line": 5, "key": "nodes[1].id", "text": text}]
     down = await raftmq_command("config", "check", RAFTMQ_CONFIG="away.yml")
-    assert (down.code, "away.yml cannot be used" in down.err) == (2, True)
+    assert (down.code, says(down.err, "cannot-be-used", source="away.yml")) == (2, True)

@@ -9,6 +9,7 @@ import pytest
 from raftmq.cli.commands.demo import delivery_verification
 from raftmq.cli.commands.demo.delivery_verification import ReadRecord, SentRecord
 from raftmq.testing.history.history import Replica
+from tests.support.messages import says
 
 SENT = [
     SentRecord(0, b"N1", b"d0", 0, 0),
@@ -49,18 +50,18 @@ def test_a_row_that_was_never_acknowledged_is_found() -> None:
 
 
 def test_a_lost_record_is_found() -> None:
-    assert "row 0 was acknowledged" in failed(read=READ[1:])["nothing lost"]
+    assert says(failed(read=READ[1:])["nothing lost"], "was-acknowledged", value="row 0")
 
 
 @pytest.mark.parametrize(
     "changed", [ReadRecord(0, 0, 0, b"N1", b"xx"), ReadRecord(0, 0, 0, b"N9", b"d0"), ReadRecord(0, 0, 0, None, b"d0")]
 )
 def test_a_changed_value_or_key_is_found(changed: ReadRecord) -> None:
-    assert "row 0 was acknowledged" in failed(read=[changed, *READ[1:]])["nothing lost"]
+    assert says(failed(read=[changed, *READ[1:]])["nothing lost"], "was-acknowledged", value="row 0")
 
 
 def test_a_row_that_came_twice_is_found() -> None:
-    assert "row 0 is stored twice" in failed(read=[*READ, READ[0]._replace(offset=2)])["nothing twice"]
+    assert says(failed(read=[*READ, READ[0]._replace(offset=2)])["nothing twice"], "stored-twice", value="row 0")
 
 
 def test_an_offset_that_was_given_twice_is_found() -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from raftmq.cli.commands.demo import dataset
 from raftmq.cli.commands.demo.dataset import Dataset, DatasetError, Record
+from tests.support.messages import message
 
 CSV = "tail,place\nN1,Zürich\n,Paris\nNA,Rom\n"
 
@@ -97,9 +98,9 @@ def test_a_list_from_windows_is_read_as_one_from_here(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_and_an_unknown_kind_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(DatasetError, match="is not a file"):
+    with pytest.raises(DatasetError, match=message("not-file")):
         dataset.from_file(tmp_path / "a.csv", None)
-    with pytest.raises(DatasetError, match="its name must end with one of"):
+    with pytest.raises(DatasetError, match=message("name-must-end-with-one")):
         dataset.from_file(write(tmp_path / "a.parquet", ""), None)
 
 
@@ -114,5 +115,5 @@ async def test_the_flights_are_taken_from_the_cache(tmp_path: Path) -> None:
 
 async def test_without_a_network_the_way_out_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
-    with pytest.raises(DatasetError, match=r"cannot be installed from PyPI.*--input FILE --key COLUMN"):
+    with pytest.raises(DatasetError, match=message("cannot-be-installed-from-pypi-input")):
         await dataset.flights(tmp_path)

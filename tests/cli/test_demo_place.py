@@ -11,6 +11,7 @@ from raftmq import config
 from raftmq.cli.commands.demo import command
 from raftmq.cli.exit_codes import CommandError
 from raftmq.config import ClusterConfig
+from tests.support.messages import message
 
 
 def pattern(nodes: int) -> ClusterConfig:
@@ -61,6 +62,6 @@ def test_a_directory_of_an_earlier_demo_is_emptied(tmp_path: Path) -> None:
 
 def test_a_directory_of_somebody_else_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").write_text("years")
-    with pytest.raises(CommandError, match="it was not touched"):
+    with pytest.raises(CommandError, match=message("was-not-touched")):
         command.clear(tmp_path)
     assert (tmp_path / "thesis.txt").read_text() == "years"

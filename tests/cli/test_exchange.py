@@ -8,6 +8,7 @@ import raftmq
 from raftmq.errors import MessageTooLarge
 from tests.cli.conftest import Command
 from tests.client.fake_broker import FakeCluster
+from tests.support.messages import says
 
 OK, USAGE, REFUSED = 0, 2, 4
 
@@ -65,7 +66,10 @@ async def test_run_again_under_its_id_a_publish_appends_nothing(client_command: 
     lines = b"".join(b"%d\n" % number for number in range(1_200))
     for _ in range(2):
         ended = await client_command("publish", "all", "--message-id", "today", stdin=lines)
-        assert (ended.code, "1,200 records acknowledged by topic t" in ended.err) == (OK, True)
+        assert (
+            ended.code,
+            says(ended.err, "acknowledged-by-topic", value="1,200 records", topic="", value2="", offsets="t"),
+        ) == (OK, True)
     assert cluster.partition("t", 0).values() == lines.split()
     assert sorted(cluster.partition("t", 0).named) == ["today/1", "today/2", "today/3"]
 
@@ -110,7 +114,7 @@ async def test_a_topic_that_refuses_is_told_beside_those_that_did_not(
 async def test_what_reaches_nobody(client_command: Command) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     ended = await client_command("publish", "all", stdin=b"x\ny\n")
-    assert (ended.code, "2 records reached no topic" in ended.err) == (OK, True)
+    assert (ended.code, says(ended.err, "reached-no-topic", value="2 records")) == (OK, True)
     refused = await client_command("publish", "all", "--mandatory", stdin=b"x\n")
     assert refused.code == REFUSED
     assert "'raftmq exchange trace" in refused.err
@@ -120,12 +124,12 @@ async def test_what_reaches_nobody(client_command: Command) -> None:
 
 async def test_wrong_usage(client_command: Command) -> None:
     header = await client_command("exchange", "bind", "x", "-t", "t", "-H", "novalue")
-    assert (header.code, "is not in the form NAME=VALUE" in header.err) == (USAGE, True)
+    assert (header.code, says(header.err, "not-in-form-name-value")) == (USAGE, True)
     assert (await client_command("exchange", "declare", "x")).code == USAGE
     both = await client_command("exchange", "bind", "x", "-t", "t", "--to-exchange", "y")
-    assert "either a topic or an exchange" in both.err
+    assert says(both.err, "either-topic-or-exchange")
     empty = await client_command("exchange", "list")
-    assert "no exchanges yet" in empty.err
+    assert says(empty.err, "no-exchanges-yet")
 
 
 async def test_a_request_prints_its_reply(client_command: Command, cluster: FakeCluster) -> None:
@@ -149,4 +153,4 @@ async def test_a_request_that_nobody_answers_says_so(client_command: Command, cl
         cluster.create(topic, 1)
     told = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")
     assert told.code == 3
-    assert "no reply in topic replies" in told.err
+    assert says(told.err, "no-reply-in-topic", reply_to="replies")

@@ -14,6 +14,7 @@ import pytest
 from raftmq import config
 from raftmq.config.template import KAFKA_PORTS_FROM, Layout, render
 from tests.cli.conftest import ENVIRONMENT, ROOT, Command
+from tests.support.messages import says
 
 
 def test_the_file_at_the_top_is_what_init_writes() -> None:
@@ -34,7 +35,7 @@ async def test_a_file_is_written_once(raftmq_command: Command, tmp_path: Path) -
     assert [node.data for node in written.nodes] == [tmp_path / "here/n1", tmp_path / "here/n2"]
 
     again = await raftmq_command("init")
-    assert (again.code, "already exists" in again.err, "--force" in again.err) == (2, True, True)
+    assert (again.code, says(again.err, "already-exists-and-was-not"), "--force" in again.err) == (2, True, True)
     assert config.load(tmp_path / "cluster.yml") == written
     assert (await raftmq_command("init", "--force")).code == 0
     assert len(config.load(tmp_path / "cluster.yml").nodes) == 3
@@ -49,8 +50,8 @@ async def test_hosts_get_a_node_each(raftmq_command: Command, tmp_path: Path) ->
         ("broker-2", 9401, "/var/lib/raftmq"),
         ("192.0.2.1", 9402, "/var/lib/raftmq/n3"),
     ]
-    assert "broker-2: raftmq serve --node 2 --config 'new place/cluster.yml'" in made.err
-    assert "Nothing is encrypted" in made.err
+    assert says(made.err, "raftmq-serve-node", host="broker-2", id="", option="2 --config 'new place/cluster.yml'")
+    assert says(made.err, "nothing-is-encrypted")
 
 
 @pytest.mark.parametrize("distance", [0, KAFKA_PORTS_FROM])
@@ -58,7 +59,7 @@ async def test_a_port_that_is_taken_is_told(raftmq_command: Command, distance: i
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         made = await raftmq_command("init", "--nodes", "1", "--first-port", str(port - distance))
-    assert (made.code, f"127.0.0.1:{port} is already in use" in made.err) == (0, True), made.err
+    assert (made.code, says(made.err, "already-in-use", taken=f"127.0.0.1:{port}")) == (0, True), made.err
 
 
 @pytest.mark.parametrize(
@@ -99,7 +100,7 @@ async def test_a_script_is_told_what_to_run(raftmq_command: Command, tmp_path: P
         ended = await raftmq_command(*arguments)
         assert (ended.code, "raftmq init" in ended.err) == (code, True), ended.err
     topics = await raftmq_command("topic", "list")
-    assert (topics.code, "--bootstrap HOST:PORT" in topics.err) == (2, True)
+    assert (topics.code, says(topics.err, "bootstrap-host-port")) == (2, True)
     assert os.listdir(tmp_path) == []
 
 

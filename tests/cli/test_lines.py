@@ -14,6 +14,7 @@ import pytest
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.input.line_reader import CHUNK_BYTES, chunks, read_lines
 from raftmq.cli.input.line_splitter import ReadOptions
+from tests.support.messages import message
 
 
 async def lines(file: Path, reading: ReadOptions | None = None) -> list[bytes]:
@@ -30,7 +31,7 @@ async def test_packed_lines_are_unpacked_unless_they_are_to_stay(tmp_path: Path)
     for kept in (await lines(tmp_path / "b"), await lines(tmp_path / "a.gz", ReadOptions(exact=True))):
         assert b"\n".join(kept) == packed.removesuffix(b"\n")
     (tmp_path / "a.gz").write_bytes(packed[:-4])
-    with pytest.raises(CommandError, match=r"a\.gz cannot be read: Compressed file ended"):
+    with pytest.raises(CommandError, match=message("cannot-be-read", path="a.gz", value="Compressed file ended")):
         await lines(tmp_path / "a.gz")
 
 

@@ -18,6 +18,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry, Timeouts
 from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.history.cluster_launcher import free_ports
+from tests.support.messages import message
 
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
 
@@ -92,7 +93,7 @@ async def test_a_node_is_killed_and_started_again(cluster: LocalCluster) -> None
 async def test_a_node_that_runs_is_not_started_twice(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
-    with pytest.raises(SupervisorError, match=f"node 1 is already running \\(pid {cluster.pid(N1)}\\)"):
+    with pytest.raises(SupervisorError, match=message("node-is-already-running-pid", node=1, pid=cluster.pid(N1))):
         await another(cluster).start(N1)
 
 
@@ -226,7 +227,7 @@ async def test_a_node_that_has_ended_is_told_although_others_wait_for_it(cluster
     cluster.config_file.with_name("n1.shut").touch()
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start_all()
-    with pytest.raises(SupervisorError, match="node 2 exited with status 1"):
+    with pytest.raises(SupervisorError, match=message("node-exited-with-status", round=2, round2=1)):
         await cluster.wait_ready(cluster.nodes)
 
 
@@ -258,7 +259,7 @@ async def test_a_node_whose_http_port_is_silent_is_given_up_with_its_connection(
     monkeypatch.setattr(local_cluster, "WHY_AFTER_SECONDS", 0)
     address = cluster.config.node(N1).http_bind
     with socket.create_server((address.host, address.port)) as silent:
-        with pytest.raises(SupervisorError, match="node 1"):
+        with pytest.raises(SupervisorError, match=message("node-exited-log", node=1)):
             await cluster.wait_answering(N1)
         asked, _ = silent.accept()
         with asked:
@@ -271,12 +272,12 @@ async def test_a_cluster_without_a_controller_is_not_ready(cluster: LocalCluster
     cluster.config_file.with_name("n1.alone").touch()
     await cluster.start(N1)
     await cluster.wait_answering(N1)
-    with pytest.raises(SupervisorError, match="the cluster has not settled"):
+    with pytest.raises(SupervisorError, match=message("cluster-has-not-settled")):
         await cluster.wait_ready(timeout=0.0)
 
 
 async def test_what_does_not_run_cannot_be_paused_and_is_already_stopped(cluster: LocalCluster) -> None:
-    with pytest.raises(SupervisorError, match="node 3 is not running"):
+    with pytest.raises(SupervisorError, match=message("node-is-not-running", node=3)):
         cluster.pause(N3)
     await cluster.kill(N3)
     assert await cluster.stop(N3)

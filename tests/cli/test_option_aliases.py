@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 from raftmq.cli.main import SECTIONS, build, command_line_for
 from raftmq.cli.option_aliases import OLD_OPTIONS
 from raftmq.version import __version__
+from tests.support.messages import message
 
 
 def walk(command: Any, path: str = "") -> Iterator[tuple[str, Any]]:
@@ -77,14 +78,14 @@ def test_values_that_look_like_old_options_are_kept(commands: dict[str, Any]) ->
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("--wait 5", "not a duration with a unit"),
-        ("--wait -1s", "not a duration with a unit"),
-        ("--wait 0.5ms", "multiple of 1ms"),
-        ("--lease 0", "at least"),
-        ("--lease 999d", "at most"),
+        ("--wait 5", message("not-duration-with-unit")),
+        ("--wait -1s", message("not-duration-with-unit")),
+        ("--wait 0.5ms", message("multiple-of-1", unit="ms")),
+        ("--lease 0", message("must-be-at-least")),
+        ("--lease 999d", message("must-be-at-most")),
     ],
 )
-def test_an_invalid_duration_is_rejected(commands: dict[str, Any], arguments: str, message: str) -> None:
+def test_an_invalid_duration_is_rejected(commands: dict[str, Any], arguments: str, message) -> None:
     with pytest.raises(typer.BadParameter, match=message):
         parsed(commands, "queue receive", f"t g {arguments}")
 

@@ -20,6 +20,7 @@ from tests.cli.conftest import Command, Ended, against
 from tests.integration.clusters import Spare
 from tests.integration.workload import until
 from tests.support.integration.observe import CLOCK
+from tests.support.messages import says
 
 OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
 TIMEOUT_MS = "60000"
@@ -57,7 +58,7 @@ async def test_a_queue_is_created_paused_and_resumed(command: Command) -> None:
     assert (await command("queue", "pause", "mails", "send")).code == OK
     assert "paused" in (await command("queue", "describe", "mails", "send")).out
     partly = await command("queue", "resume", "mails", "send", "--partition", "0")
-    assert (partly.code, "is still paused" in partly.err) == (FAILED, True)
+    assert (partly.code, says(partly.err, "still-paused")) == (FAILED, True)
     assert (await command("queue", "resume", "mails", "send")).code == OK
     settings = (await command("queue", "create", "mails", "send", "--exist-ok", "--json")).document["settings"]
     assert (settings["paused"], settings["attempts_max"]) == (False, 2)
@@ -107,9 +108,9 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     redriven = await command("queue", "redrive", "jobs", "mail", "-p", "0", "--offset", "1", "--json")
     assert redriven.document == [{"partition": 0, "matched": 1, "redriven": 1, "looping": 0, "remaining": 0}]
     late = await command("queue", "cancel", "jobs", "0", "2")
-    assert (late.code, "too late to cancel the delivery for these queue groups: mail" in late.err) == (FAILED, True)
+    assert (late.code, says(late.err, "too-late-to-cancel-delivery", too_late="mail")) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
-    assert (resumed.code, "breaker is closed" in resumed.out) == (OK, True)
+    assert (resumed.code, says(resumed.out, "breaker-is-closed")) == (OK, True)
     piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")
     assert (piped.code, piped.err) == (OK, "5 messages done\n")
     failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", TIMEOUT_MS, "--", "false")
@@ -124,7 +125,10 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     assert [(one["breaker_opened"], one["breaker_trying"]) for one in document] == [(1, False), (0, False)]
     assert [one["breaker_open_until_ms"] is None for one in document] == [False, True]
     elsewhere = await command("queue", "resume", "jobs", "other", "-p", "1")
-    assert (elsewhere.code, "closed in partition 1" in elsewhere.out) == (OK, True)
+    assert (elsewhere.code, says(elsewhere.out, "in-partition", count="closed", partition="", partition2=1)) == (
+        OK,
+        True,
+    )
     assert cells(await command("queue", "describe", "jobs", "other"))[2][8] == "open"
     assert (await command("queue", "resume", "jobs", "other", "-p", "0")).code == OK
     repaired = await command("queue", "describe", "jobs", "other")
@@ -132,7 +136,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     consumed = await command("consume", "jobs", "--from", "earliest", "--max", "10")
     assert sorted(consumed.out.split()) == sorted("01234" + "0x234")
     unknown = await command("queue", "processed", "jobs", "shout", "job-1")
-    assert (unknown.code, "not recorded as processed: job-1" in unknown.err) == (FAILED, True)
+    assert (unknown.code, says(unknown.err, "not-recorded-as-processed", missing="job-1")) == (FAILED, True)
     sought = await command("queue", "seek", "jobs", "mail", "4", "--yes")
     assert (sought.code, cells(sought)[1]) == (OK, ["0", "4"])
     recreated = await command("queue", "seek", "jobs", "mail", "earliest", "--yes")
@@ -171,7 +175,11 @@ async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -
         "ready": 2, "leased": 0, "delayed": 1, "parked": 1, "done": 1
     }  # fmt: skip
     late = await command("queue", "retry", "jobs", "mail", tokens[0], tokens[1])
-    assert (late.code, late.err.count("LEASE_EXPIRED"), "failed for 2 of 2 messages" in late.err) == (
+    assert (
+        late.code,
+        late.err.count("LEASE_EXPIRED"),
+        says(late.err, "failed-for-of-messages", refused=2, tokens=2),
+    ) == (
         FAILED,
         2,
         True,
@@ -209,7 +217,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
     )  # fmt: skip
     tokens = [line.split()[0] for line in held.out.splitlines()]
     few = await command("queue", "ack", "jobs", "mail", *tokens, "--processed-key", "7")
-    assert (few.code, "give one key per token" in few.err) == (USAGE, True)
+    assert (few.code, says(few.err, "give-one-key-per-token")) == (USAGE, True)
     keys = ("--processed-key", "7") * 2
     acked = await command("queue", "ack", "jobs", "mail", *tokens, *keys)
     assert (acked.code, acked.err) == (OK, "already processed as duplicates: 7\n")
@@ -226,7 +234,7 @@ async def test_lines_are_sent_with_a_priority_a_delay_or_an_expiry(command: Comm
     scheduled = await command(*send, "--deliver-at", "2h", stdin=b"later\n")
     assert scheduled.err == "1 record acknowledged: 1 in partition 1 at offset 3\n"
     nobody = await command("queue", "cancel", "jobs", "1", "3")
-    assert (nobody.code, "jobs has no queue group" in nobody.err) == (FAILED, True)
+    assert (nobody.code, says(nobody.err, "has-no-queue-group", name="jobs")) == (FAILED, True)
     once = await command(*send, "--deliver-at", "2h", "--message-id", "once", "--json", stdin=b"one\ntwo\n")
     assert once.document["offsets"] == {"1": [4, 5]}
     run = {"topic": "jobs", "partition": 1, "first_offset": 4, "last_offset": 5}
@@ -246,7 +254,7 @@ async def test_lines_are_sent_with_a_priority_a_delay_or_an_expiry(command: Comm
     assert (none.out, "2 are delayed" in none.err) == ("", True)
     assert (await command("queue", "set", "jobs", "mail", "paused=true")).code == OK
     paused = await command("queue", "receive", "jobs", "mail", "--wait-ms", "0")
-    assert (paused.out, "the group is paused" in paused.err) == ("", True)
+    assert (paused.out, says(paused.err, "group-is-paused")) == ("", True)
 
 
 @pytest.mark.integration
@@ -265,7 +273,10 @@ async def test_a_group_that_has_too_much_before_it_loses_messages_and_says_how_m
     taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait-ms", TIMEOUT_MS)
     assert taken.out.split() == ["0", "1", "2", "3", "4"]
     refused = await command("queue", "set", "jobs", "mail", "overflow=sample", "sample_one_in=1")
-    assert (refused.code, "sample_one_in is 1, but must be 2 to" in refused.err) == (REFUSED, True)
+    assert (refused.code, says(refused.err, "must-be", name="sample_one_in", value=1, allowed="2 to")) == (
+        REFUSED,
+        True,
+    )
 
 
 @pytest.mark.integration
@@ -285,7 +296,7 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     assert (await command("group", "reset", "readers", "-t", "jobs", "--to", "1", "-p", "0", *note)).code == OK
     assert cells(await command("group", "list"))[1:] == [["readers", "0"]]
     described = await command("group", "describe", "readers")
-    assert "no members" in described.out
+    assert says(described.out, "no-members")
     first = next(row for row in cells(described) if row[0] == "jobs/0")
     assert (first[1:4], first[-2:]) == (["1", "5", "4"], ["by", "ann"])
     unread = await command("consume", "jobs", "-p", "0", "--from", "1", "--max", "1", "--format", "json")
@@ -304,15 +315,15 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     assert (committed.code, committed.err) == (OK, "group readers resumes at jobs/0=3, jobs/1=0\n")
     assert [row[-3:] for row in cells(await command("group", "describe", "readers"))[-2:]] == [text.split()] * 2
     beyond = await command("group", "commit", "readers", "jobs/0=99999")
-    assert (beyond.code, "jobs/0 ends at" in beyond.err) == (4, True)
+    assert (beyond.code, says(beyond.err, "ends-at-offset-so-offset", topic="jobs", partition=0)) == (4, True)
     back = await command("group", "commit", "readers", "jobs/0=1")
-    assert (back.code, "reset the offsets to move to an earlier one" in back.err) == (REFUSED, True)
+    assert (back.code, says(back.err, "reset-offsets-to-move-to-earlier")) == (REFUSED, True)
     assert (await command("group", "delete", "readers", "--topic", "jobs", "-p", "1", "--yes")).code == OK
     left = (await command("group", "describe", "readers", "--json")).document["partitions"]
     assert [one["partition"] for one in left] == [0]
 
     unasked = await command("group", "delete", "readers")
-    assert (unasked.code, "asks for confirmation, but standard input is not a terminal" in unasked.err) == (2, True)
+    assert (unasked.code, says(unasked.err, "asks-for-confirmation-but-standard-input")) == (2, True)
     forgotten = await command("group", "delete", "readers", "--yes")
     assert (forgotten.code, forgotten.err) == (OK, "deleted group readers\n")
     gone = await command("group", "describe", "readers")
@@ -334,7 +345,7 @@ async def test_a_member_commits_what_it_printed_and_leaves_when_it_is_told_to_en
     assert member.stdout is not None
     assert await member.stdout.readline() == b"4\n"
     described = await command("group", "describe", "readers")
-    assert "assignor rack_aware" in described.out
+    assert says(described.out, "epoch-assignor-coordinated-by-node", assignor="rack_aware")
     member.terminate()
     await member.wait()
     left = await command("group", "describe", "readers", "--json")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.cli.conftest import Command
 from tests.client.fake_broker import FakeCluster
+from tests.support.messages import says
 
 OK, USAGE = 0, 2
 
@@ -42,10 +43,10 @@ async def test_wrong_usage(client_command: Command, cluster: FakeCluster) -> Non
     nothing = await client_command("quota", "set", "app")
     assert (nothing.code, "--requests" in nothing.err, cluster.quotas) == (USAGE, True, {}), "it would change nothing"
     unset = await client_command("quota", "set", "", "--requests", "1")
-    assert (unset.code, "must not be empty" in unset.err, cluster.quotas) == (USAGE, True, {}), "an unset variable"
+    assert (unset.code, says(unset.err, "must-not-be-empty"), cluster.quotas) == (USAGE, True, {}), "an unset variable"
     told = await client_command("quota", "set", "--help")
     assert (
         told.code,
         "[CLIENT]" in told.out,
-        "clients without their own" in " ".join(told.out.replace("│", " ").split()),
+        says(" ".join(told.out.replace("│", " ").split()), "clients-without-their-own"),
     ) == (OK, True, True)

@@ -15,6 +15,7 @@ from raftmq import config
 from raftmq.config import ClusterConfig, NodeEntry
 from raftmq.testing.history.cluster_launcher import free_ports
 from tests.cli.conftest import Command
+from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -40,7 +41,7 @@ async def test_a_cluster_is_started_used_and_stopped(raftmq_command: Command, cl
         assert up.code == 0, up.err
         assert up.out.startswith("healthy: 3 nodes")
         again = await raftmq_command("up", "--detach")
-        assert (again.code, "all nodes are already running" in again.err) == (0, True)
+        assert (again.code, says(again.err, "all-nodes-are-already-running")) == (0, True)
         assert (await raftmq_command("topic", "create", "orders")).code == 0
         assert (await raftmq_command("produce", "orders", "-p", "1", stdin=b"one\ntwo\n")).code == 0
         assert (await raftmq_command("consume", "orders")).out == "one\ntwo\n"
@@ -55,7 +56,7 @@ async def test_a_cluster_is_started_used_and_stopped(raftmq_command: Command, cl
     finally:
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
-    assert "no nodes started by 'raftmq up' are running" in (await raftmq_command("down")).err
+    assert says((await raftmq_command("down")).err, "no-nodes-started-by-raftmq-up")
 
 
 async def test_what_runs_is_not_stopped_for_what_does_not(raftmq_command: Command, cluster_file: Path) -> None:
@@ -78,7 +79,7 @@ async def test_what_runs_is_not_stopped_for_what_does_not(raftmq_command: Comman
         assert (again.code, "run 'raftmq cluster repair-node 3'" in again.err) == (1, True), again.err
         assert again.out.startswith("degraded: node 3 down")
         assert (await raftmq_command("cluster", "repair-node", "3")).code == 0
-        assert "all nodes are already running" in (await raftmq_command("up", "-d")).err
+        assert says((await raftmq_command("up", "-d")).err, "all-nodes-are-already-running")
     finally:
         down = await raftmq_command("down")
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
@@ -134,7 +135,7 @@ async def test_a_demo_that_is_kept_can_be_used_and_stopped(
         assert ended.code == 0, ended.out + ended.err
         assert (await raftmq_command("consume", "flights", "--max", "3", *kept)).code == 0
         again = await raftmq_command("demo", "--input", "rows.jsonl")
-        assert (again.code, "still running in data/demo" in again.err) == (2, True)
+        assert (again.code, says(again.err, "still-running", directory="data/demo")) == (2, True)
     finally:
         down = await raftmq_command("down", *kept)
     assert down.code == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.cli.conftest import Command
+from tests.support.messages import says
 
 OK, REFUSED = 0, 4
 
@@ -13,14 +14,14 @@ async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_comm
     assert (
         "A majority of the replicas is lost for the metadata and 1 partition. Nothing has been changed" in planned.out
     )
-    assert "records before offset 90" in planned.out
+    assert says(planned.out, "records-before-offset", high_watermark=90)
     assert "10 records" in planned.out
     assert "2023-11-14 22:13:20 UTC" in planned.out
-    assert "nodes 2, 3 never start again with these disks" in planned.out
+    assert says(planned.out, "never-start-again-with-these-disks", lost="nodes 2, 3")
     assert "To proceed, run 'raftmq cluster recover --confirm c0ffee'\n" in planned.out
     done = await client_command("cluster", "recover", "--confirm", "c0ffee")
     assert done.code == OK
-    assert "node 2: 'raftmq cluster repair-node 2' brings" in done.out
+    assert says(done.out, "node-raftmq-cluster-repair-node-brings", node_id=2, first="", node_id2=2)
     assert "node 3: start it with an empty data directory, then 'raftmq cluster repair-node 3'" in done.out
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.cli.conftest import Command, Ended, against
 from tests.integration.clusters import Spare
+from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +38,10 @@ async def test_what_is_published_goes_where_the_exchange_leads(command: Command)
     traced = await command("exchange", "trace", "events", "-k", "orders.eu.created", "--json")
     assert sorted(traced.document["topics"]) == ["audit", "mails"]
     created = await command("publish", "events", "-k", "orders.eu.created", stdin=b"one\ntwo\n")
-    assert (created.code, "2 records acknowledged by topic mails" in created.err) == (OK, True), created.err
+    assert (
+        created.code,
+        says(created.err, "acknowledged-by-topic", value="2 records", topic="", value2="", offsets="mails"),
+    ) == (OK, True), created.err
     assert (await command("publish", "events", "-k", "orders.eu.paid", stdin=b"three\n")).code == OK
     assert await read(command, "audit", 3) == ["one", "three", "two"]
     assert await read(command, "mails", 2) == ["one", "two"]
@@ -95,7 +99,7 @@ async def test_a_topic_that_is_full_says_so_until_it_may_be_deeper(command: Comm
     assert (await command("produce", "jobs", stdin=b"1\n2\n3\n")).code == OK
     deeper = ("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
     full, altered = await asyncio.gather(command("produce", "jobs", stdin=b"4\n"), _later(command, deeper))
-    assert (full.code, "jobs is full: waiting for capacity" in full.err) == (OK, True), full.err
+    assert (full.code, says(full.err, "full-waiting-for-capacity", name="jobs")) == (OK, True), full.err
     assert altered.document["max_depth_records"] == 4
     newest = await command("topic", "alter", "jobs", "--overflow", "drop-oldest")
     assert newest.code == OK, newest.err

@@ -16,6 +16,7 @@ from raftmq.cli.input import csv_reader as module
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import RowError
 from raftmq.cli.input.record_parser import Input, InputFormat
+from tests.support.messages import message
 
 
 def rows(form: InputFormat, text: bytes, key: str | None = None) -> list[tuple[bytes | None, bytes]]:
@@ -36,9 +37,14 @@ def test_json_lines_are_sent_as_they_stand_with_a_field_for_key() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"), [(b"{", "invalid JSON"), (b"[1]", "must be a JSON object"), (b'{"a":1}', "no field 'k' among a")]
+    ("line", "said"),
+    [
+        (b"{", message("invalid-json")),
+        (b"[1]", message("must-be-json-object")),
+        (b'{"a":1}', message("no-field-among", key="k", fields="a")),
+    ],
 )
-def test_json_that_is_no_row_is_told(line: bytes, said: str) -> None:
+def test_json_that_is_no_row_is_told(line: bytes, said) -> None:
     with pytest.raises(RowError, match=said):
         rows("json", line, "k")
 
@@ -58,7 +64,7 @@ def test_a_quote_within_a_field_is_a_character_like_others() -> None:
 
 
 def test_a_key_that_is_no_text_is_told() -> None:
-    with pytest.raises(RowError, match=r'the key "\\ud800" is not valid Unicode'):
+    with pytest.raises(RowError, match=message("key-is-not-valid-unicode", text='"\\ud800"')):
         rows("json", b'{"k":"\\ud800"}', "k")
 
 
@@ -77,16 +83,16 @@ def test_what_a_csv_writer_writes_is_read_back(table: list[list[str]]) -> None:
 @pytest.mark.parametrize(
     ("text", "key", "said"),
     [
-        (b"a,b\n1,2,3", "a", "3 fields, but the header has 2"),
-        (b"a,b\n1", None, "1 field, but the header has 2"),
-        (b"a,b", "k", "no column 'k' among a, b"),
-        (b"k\n\xff", "k", "not valid UTF-8"),
+        (b"a,b\n1,2,3", "a", message("but-header", value="3 fields", count=2)),
+        (b"a,b\n1", None, message("but-header", value="1 field", count=2)),
+        (b"a,b", "k", message("no-column-among", key="k", names="a, b")),
+        (b"k\n\xff", "k", message("not-valid-utf-8")),
         (b'k\n"x"y,z', "k", "expected after '\"'; if quotes"),
         (b'k\n1\n"x\ny\nz"2', "k", "expected after '\"', in a row that begins in line 3; if quotes"),
-        (b"id,a,a\n1,2,3", "id", "a column 'a' more than once"),
+        (b"id,a,a\n1,2,3", "id", message("column-more-than-once", twice="'a'")),
     ],
 )
-def test_csv_that_is_no_row_is_told(text: bytes, key: str | None, said: str) -> None:
+def test_csv_that_is_no_row_is_told(text: bytes, key: str | None, said) -> None:
     with pytest.raises(RowError, match=said):
         rows("csv", text, key)
 

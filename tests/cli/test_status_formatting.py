@@ -28,6 +28,7 @@ from raftmq.client.types import (
     TopicDescription,
     VersionHold,
 )
+from tests.support.messages import says
 
 
 def node(number: int, *, fenced: bool = False, disk: str = "ample") -> ClusterNodeDescription:
@@ -88,7 +89,7 @@ def test_a_node_that_is_too_old_to_tell_why_it_is_refused_is_told_from_one_that_
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status_formatting.unready(node(3), process) == ()
     (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
-    assert "has not been admitted to the cluster" in why
+    assert says(why, "has-not-been-admitted-to-cluster")
     assert status_formatting.unready(node(3), replace(process, boot_count=2, unready=("it says why",))) == (
         "it says why",
     )
@@ -206,10 +207,10 @@ def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
 
 
 def test_an_open_cluster_is_called_open() -> None:
-    assert "unsecured: anyone who can reach" in picture(with_access(surveyed(1, 2, 3), open=True))
+    assert says(picture(with_access(surveyed(1, 2, 3), open=True)), "unsecured-anyone-who-can-reach", which="")
     assert "full access" not in picture(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
     closed = with_access(surveyed(1, 2, 3), open=False, certificate_expires=datetime.max.replace(tzinfo=UTC))
-    assert "no permissions: anyone with a certificate" in picture(closed)
+    assert says(picture(closed), "no-permissions-anyone-with-certificate", which="")
     assert "full access" not in picture(with_access(closed, enforces_permissions=True))
 
 

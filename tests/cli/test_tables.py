@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import Lines, ReadOptions, RowError
+from tests.support.messages import message
 
 ORDERS = [{"id": "1", "name": "Müller, Jörg"}, {"id": "2", "name": "Ana"}]
 
@@ -80,7 +81,7 @@ def test_other_delimiters_stand_in_the_texts_between(text: str, rows: list[tuple
 
 
 def test_a_key_that_only_another_delimiter_gives_is_no_column() -> None:
-    with pytest.raises(RowError, match=r"no column 'City' among 'City, State', Population"):
+    with pytest.raises(RowError, match=message("no-column-among", key="City", names="'City, State', Population")):
         table("City, State\tPopulation\nAustin, TX\t961855\n", "City")
 
 
@@ -142,25 +143,28 @@ def test_an_exact_table_is_taken_as_it_stands() -> None:
 @pytest.mark.parametrize(
     ("text", "key", "line", "said"),
     [
-        ("id;name\n1;2;3\n", None, 2, "3 fields separated by semicolons, but the header has 2"),
-        ("Orders,,,\nid,name,city,\n", None, 1, "only one column, 'Orders'; if this line is a title above the header"),
+        (
+            "id;name\n1;2;3\n",
+            None,
+            2,
+            message("fields-separated-by-but-header", fields=3, best="semicolons", fields2=2),
+        ),
+        ("Orders,,,\nid,name,city,\n", None, 1, message("only-one-column-if-this-line", title="'Orders'")),
         (
             "id;amount,unit\n1;2,3\n4;5,6\n",
             None,
             1,
             "could be commas or semicolons: choose one with --del",
         ),
-        ("id;name\n1;2\n", "k", 1, "no column 'k' among id, name"),
-        ("Id,iD\n1,2\n", "id", 1, "no column 'id' among Id, iD"),
-        ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, "4 fields, but the header has 2"),
-        ("id,,,name\n1,2,3,4\n", "id", 1, "more than one column without a name"),
+        ("id;name\n1;2\n", "k", 1, message("no-column-among", key="k", names="id, name")),
+        ("Id,iD\n1,2\n", "id", 1, message("no-column-among", key="id", names="Id, iD")),
+        ("id,name,,\n1,x,,\n2,x,y,\n", "id", 3, message("but-header", value="4 fields", count=2)),
+        ("id,,,name\n1,2,3,4\n", "id", 1, message("more-than-one-column-without-name")),
         ('sep=;\nid;name\n\n"1"x;2\n', "id", 4, "expected after"),
-        ("id,name\n1,x\ry\n", "id", 2, "found a CR outside quotes"),
+        ("id,name\n1,x\ry\n", "id", 2, message("found-cr-outside-quotes")),
     ],
 )
-def test_what_can_be_meant_in_two_ways_is_refused_with_its_line(
-    text: str, key: str | None, line: int, said: str
-) -> None:
+def test_what_can_be_meant_in_two_ways_is_refused_with_its_line(text: str, key: str | None, line: int, said) -> None:
     with pytest.raises(RowError, match=said) as fault:
         table(text, key)
     assert fault.value.line == line
@@ -238,7 +242,7 @@ def test_quotes_in_a_tab_separated_spreadsheet_export_enclose_fields() -> None:
 
 def test_quotes_that_are_used_in_both_ways_need_an_option() -> None:
     text = 'id\ttitle\n1\t"Up"\n2\t"Up" and away\n'
-    with pytest.raises(RowError, match="in line 2; choose with --quoting none") as error:
+    with pytest.raises(RowError, match=message("in-line-choose-with-quoting-none", unquoted_at=2)) as error:
         table(text)
     assert error.value.line == 3
     reader = CsvTable(quoting="none")

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from raftmq.cli.input import line_splitter
 from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, check_utf8, encoding_of
+from tests.support.messages import message
 
 PLAIN, TEXT, EXACT = ReadOptions(), ReadOptions(is_text=True), ReadOptions(exact=True)
 CITIES = ["Köln", "上海", "", "Dublin"]
@@ -108,15 +109,13 @@ def test_text_that_is_none_is_told_with_its_line_after_those_before_it() -> None
     reader = Lines(ReadOptions("utf-8"), lambda _: None)
     chunks = reader.feed(b"one\ntwo\n\xff\n")
     assert next(chunks) == [b"one", b"two"]
-    with pytest.raises(RowError, match="not valid UTF-8") as fault:
+    with pytest.raises(RowError, match=message("not-valid-set-encoding", upper="UTF-8")) as fault:
         next(chunks)
     assert fault.value.line == 3
 
 
 def test_a_windows_code_page_is_named_with_what_it_would_give() -> None:
-    with pytest.raises(
-        RowError, match=re.escape("With --encoding cp1252 (Windows, western Europe) it reads 'Köln'")
-    ) as fault:
+    with pytest.raises(RowError, match=message("not-valid-utf-8", shown="'Köln'")) as fault:
         check_utf8([b"a", "Köln".encode("cp1252")], 10)
     assert fault.value.line == 12
 
@@ -130,7 +129,7 @@ def test_a_line_without_an_end_does_not_fill_the_memory() -> None:
     reader = Lines(PLAIN, lambda _: None)
     for _ in range(LINE_BYTES_MAX // 2**20):
         assert list(reader.feed(bytes(2**20))) == []
-    with pytest.raises(RowError, match="more than 8,388,608 bytes"):
+    with pytest.raises(RowError, match=message("more-than-bytes", line_bytes_max="8,388,608")):
         list(reader.feed(b"x"))
 
 

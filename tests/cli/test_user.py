@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import ENVIRONMENT, Command
+from tests.support.messages import says
 
 USAGE = 2
 
@@ -23,10 +24,10 @@ async def test_a_password_is_no_argument(raftmq_command: Command) -> None:
 @pytest.mark.parametrize("verb", ["add", "password"])
 async def test_no_password(raftmq_command: Command, verb: str, tmp_path: Path) -> None:
     ended = await raftmq_command("user", verb, "billing", stdin=b"", COLUMNS="400")
-    assert (ended.code, "no password given" in ended.err) == (USAGE, True)
+    assert (ended.code, says(ended.err, "no-password-given")) == (USAGE, True)
     missing = str(tmp_path / "none")
     ended = await raftmq_command("user", verb, "billing", "--password-file", missing, COLUMNS="400")
-    assert (ended.code, "cannot be read" in ended.err) == (USAGE, True)
+    assert (ended.code, says(ended.err, "password-file-cannot-be-read")) == (USAGE, True)
 
 
 @pytest.mark.parametrize("verb", ["add", "password"])

@@ -17,6 +17,7 @@ from raftmq.client.blocking import BlockingClient
 from raftmq.errors import Outcome, RaftmqError
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.support.client.blocking import program
+from tests.support.messages import message
 
 End = raftmq.RecordReceipt | RaftmqError
 
@@ -138,7 +139,7 @@ async def test_what_is_posted_is_bounded(cluster: FakeCluster, monkeypatch: pyte
             assert len(ends) == taken
             producer.post(bytes(1_000), on_delivery=ends.append)
         assert len(ends) == taken + 1, "closing delivers what is posted"
-        with pytest.raises(RuntimeError, match="not open"):
+        with pytest.raises(RuntimeError, match=message("producer-is-not-open-use")):
             producer.post(b"x")
 
     await program(cluster, work)
@@ -172,9 +173,9 @@ async def test_a_record_without_a_callback_is_not_lost_without_a_word(
 
     def work(client: BlockingClient) -> None:
         with client.producer("t") as producer:
-            with pytest.raises(errors.InvalidArgument, match="must be bytes, not str"):
+            with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not", data="str")):
                 producer.post("text")  # type: ignore[arg-type]
-            with pytest.raises(errors.InvalidArgument, match="pairs"):
+            with pytest.raises(errors.InvalidArgument, match=message("must-be-pairs-of-name")):
                 producer.post(b"", headers={"name": b""})  # type: ignore[arg-type]
             with pytest.raises(errors.MessageTooLarge):
                 producer.post(bytes(2**21))
@@ -248,7 +249,7 @@ async def test_objects_can_be_opened_without_a_block(cluster: FakeCluster) -> No
 def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """With gevent's everything would stand still."""
     monkeypatch.setattr("_thread.start_new_thread", lambda *_: None)
-    with pytest.raises(RuntimeError, match="gevent"):
+    with pytest.raises(RuntimeError, match=message("raftmq-cannot-be-used-where")):
         raftmq.blocking.connect("127.0.0.1:1")
 
 
@@ -295,7 +296,7 @@ async def test_a_consumer_with_a_group_is_a_member_of_it(cluster: FakeCluster) -
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)
         assert (member.topics, member.group) == (("t", "u"), "g")
-        with pytest.raises(errors.InvalidArgument, match="did you mean commit"):
+        with pytest.raises(errors.InvalidArgument, match=message("did-you-mean", hint="commit")):
             client.consumer("t", group="g", comit="manual")  # type: ignore[call-overload]
 
     await program(cluster, work)

@@ -19,6 +19,7 @@ from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.client.fake_group import KEY, blocking_consumer
 from tests.support.client.settling import Holder
+from tests.support.messages import message
 
 pytestmark = pytest.mark.usefixtures("records")
 
@@ -104,5 +105,5 @@ def test_the_clients_own_thread_is_told_that_it_must_not_wait(thread: LoopThread
     async def wait() -> None:
         thread.run(nothing())
 
-    with pytest.raises(RuntimeError, match="cannot wait for the client"):
+    with pytest.raises(RuntimeError, match=message("cannot-wait-for-client")):
         thread.run(wait())

@@ -14,6 +14,7 @@ from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_group import Told, consumer
 from tests.support.client.blocking import program
 from tests.support.client.transacting import Ledger, Queue
+from tests.support.messages import message
 
 
 async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,18 +50,20 @@ async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
             transaction.send("bills", value, **schedule)  # type: ignore[arg-type]
 
     def work(client: BlockingClient) -> None:
-        with pytest.raises(errors.InvalidArgument, match="must be bytes"):
+        with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not")):
             send(client, "text")
-        with pytest.raises(errors.InvalidArgument, match="must be between 0 and 255, not 256"):
+        with pytest.raises(
+            errors.InvalidArgument, match=message("must-be-between-0-and-not", timestamp_max_ms=255, timestamp_ms=256)
+        ):
             send(client, b"", priority=256)
         with pytest.raises(errors.UnknownTopic), client.transaction("billing") as transaction:
             transaction.send("bils", b"a")
         cluster.script("Produce", Fault(refuse=errors.CorruptBatch("of all things")))
         with pytest.raises(errors.CorruptBatch):
             send(client, b"b")
-        with pytest.raises(RuntimeError, match="inside `with`"):
+        with pytest.raises(RuntimeError, match=message("transaction-is-not-open-use")):
             client.transaction("billing").send("bills", b"a")
-        with pytest.raises(errors.InvalidArgument, match="must be a GroupConsumer"):
+        with pytest.raises(errors.InvalidArgument, match=message("must-be-groupconsumer")):
             client.transaction("billing", client.consumer("bills", start=0))  # type: ignore[arg-type]
 
     await program(cluster, work)
@@ -106,7 +109,10 @@ async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: FakeC
             return BlockingGroupConsumer(client._thread, consumer(Ledger(cluster), Told()))
 
         with client.run(make()) as orders:
-            with pytest.raises(errors.Unavailable, match="was interrupted"), client.transaction("billing", orders):
+            with (
+                pytest.raises(errors.Unavailable, match=message("transaction-is-aborted-because-application")),
+                client.transaction("billing", orders),
+            ):
                 client.run(orders._records._fill())
             assert next(orders).offset == 0
 

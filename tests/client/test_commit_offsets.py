@@ -17,6 +17,7 @@ from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, Outcome, PreconditionFailed, RaftmqError, StaleMember
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import KEY, Coordinator, Fetcher, Told, consumer
+from tests.support.messages import message
 
 pytestmark = pytest.mark.usefixtures("records")
 
@@ -60,7 +61,7 @@ async def test_it_may_name_a_record() -> None:
         first, second = await anext(member), await anext(member)
         await member.commit(first)
         for wrong in (second.offset, [second]):
-            with pytest.raises(InvalidArgument, match=r"next offset to read") as caught:
+            with pytest.raises(InvalidArgument, match=message("next-offset-to-read")) as caught:
                 await member.commit(wrong)  # type: ignore[arg-type]
             assert caught.value.field == "offsets"
     assert ledger.commits == [(1, "")]
@@ -76,7 +77,7 @@ async def test_who_reads_is_told_that_a_callback_was_cancelled() -> None:
 
     member._settings = replace(member._settings, on_assigned=load)
     async with member:
-        with pytest.raises(RaftmqError, match="a task that it awaited was cancelled"):
+        with pytest.raises(RaftmqError, match=message("task-that-awaited-was-cancelled")):
             await anext(member)
 
 
@@ -103,16 +104,34 @@ async def test_going_back_is_refused_and_not_passed_over() -> None:
 @pytest.mark.parametrize(
     ("offsets", "metadata", "error", "field", "said"),
     [
-        ({KEY: 1, ("orders", 1): 1}, "", StaleMember, "offsets", "is not assigned partition orders/1"),
-        ({KEY: -1}, "", InvalidArgument, "offsets", "orders/0 at -1"),
+        (
+            {KEY: 1, ("orders", 1): 1},
+            "",
+            StaleMember,
+            "offsets",
+            message("not-assigned-partition", key="orders", key2=1),
+        ),
+        (
+            {KEY: -1},
+            "",
+            InvalidArgument,
+            "offsets",
+            message("at-offsets-cannot-be-negative", topic="orders", number=0, offset="-1"),
+        ),
         ({KEY: "7"}, "", InvalidArgument, "offsets", "orders/0 at '7'"),
-        ({KEY: 1}, "ä" * 2_049, InvalidArgument, "metadata", "4098 bytes in UTF-8, but the limit is 4096"),
-        ({KEY: 1}, {("orders", 1): "of another"}, InvalidArgument, "metadata", "have no offset"),
-        (None, "x" * 4_097, InvalidArgument, "metadata", "but the limit is 4096"),
+        (
+            {KEY: 1},
+            "ä" * 2_049,
+            InvalidArgument,
+            "metadata",
+            message("bytes-in-utf-8-but-limit", size=4098, metadata_bytes_max=4096),
+        ),
+        ({KEY: 1}, {("orders", 1): "of another"}, InvalidArgument, "metadata", message("have-no-offset")),
+        (None, "x" * 4_097, InvalidArgument, "metadata", message("bytes-in-utf-8-but-limit", metadata_bytes_max=4096)),
     ],
 )
 async def test_what_cannot_be_committed_is_told_and_nothing_is(
-    offsets: Any, metadata: Any, error: type[RaftmqError], field: str, said: str
+    offsets: Any, metadata: Any, error: type[RaftmqError], field: str, said
 ) -> None:
     ledger = Ledger()
     async with consumer(ledger, Told()) as member:

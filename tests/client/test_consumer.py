@@ -20,6 +20,7 @@ from raftmq.v1 import types_pb2
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
 from tests.support.client.consumer import fill, take
+from tests.support.messages import message
 
 
 async def test_what_was_sent_is_read(cluster: FakeCluster, client: Client) -> None:
@@ -232,7 +233,9 @@ async def test_a_hole_is_raised_after_what_comes_before_it(cluster: FakeCluster,
     del partition.batches[1]
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
-        with pytest.raises(errors.DataLoss, match="expected offset 3, but got a batch at offset 6"):
+        with pytest.raises(
+            errors.DataLoss, match=message("expected-offset-but-got-batch", fetch_offset=3, base_offset=6)
+        ):
             await anext(consumer)
         assert consumer.position(0) == 3
 
@@ -262,7 +265,7 @@ async def test_bytes_that_fail_their_checksum_are_not_given_out(cluster: FakeClu
     partition.batches[1].records = bytes(damaged)
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
-        with pytest.raises(errors.CorruptBatch, match="offset 3"):
+        with pytest.raises(errors.CorruptBatch, match=message("batch-at-offset-fails-checksum", base_offset=3)):
             await anext(consumer)
 
 

@@ -12,6 +12,7 @@ from raftmq.client.groups import Groups, group_consumer
 from raftmq.errors import InvalidArgument, NoLeader, Unavailable, UnknownGroup
 from raftmq.v1 import groups_pb2
 from tests.support.client.commits import LOST, ScriptedCalls
+from tests.support.messages import message
 
 
 @pytest.fixture
@@ -52,14 +53,14 @@ async def test_what_is_gone_since_the_first_attempt_is_deleted(calls: Any) -> No
     ("name", "value", "hint"),
     [
         ("enable_auto_commit", False, 'commit="manual"'),
-        ("comit", "manual", "did you mean commit"),
-        ("strange", 1, "the options are assignor, "),
-        ("partitions", [0], "without a group"),
-        ("until", "high_watermark", "without a group"),
-        ("on_trimmed", "latest", "earliest"),
+        ("comit", "manual", message("did-you-mean", hint="commit")),
+        ("strange", 1, message("options-are", known="assignor, ")),
+        ("partitions", [0], message("applies-only-to-consumer-without")),
+        ("until", "high_watermark", message("applies-only-to-consumer-without")),
+        ("on_trimmed", "latest", message("on-trimmed-must-be-error")),
     ],
 )
-def test_an_option_that_members_do_not_have_is_refused(name: str, value: object, hint: str) -> None:
+def test_an_option_that_members_do_not_have_is_refused(name: str, value: object, hint) -> None:
     """Passed over in silence, it would leave a program with commits that it believes to have turned off."""
     options: Any = {name: value}
     with pytest.raises(InvalidArgument, match=hint) as caught:

@@ -13,6 +13,7 @@ from raftmq.common.tls.certificate_authority import Authority
 from raftmq.common.tls.client import Credentials
 from raftmq.errors import InvalidArgument
 from tests.common.tls.files import write_client
+from tests.support.messages import message
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def test_a_file_is_read_again_and_what_it_said_last_counts_while_it_is_replaced(
     found.append(secret())
     file.write_text("second\n")
     assert [*found, secret()] == ["first", "first", "first", "second"]
-    with pytest.raises(InvalidArgument, match="cannot be read"):
+    with pytest.raises(InvalidArgument, match=message("password-file-cannot-be-read")):
         SecretFile(tmp_path / "none")
 
 

@@ -15,7 +15,9 @@ from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.errors import UnknownTopic
 from raftmq.v1 import queue_pb2
 from tests.client.fake_broker import FakeCluster
+from tests.support import messages
 from tests.support.client.settling import Holder
+from tests.support.messages import message
 
 MAKERS: dict[str, Callable[[Any], Any]] = {
     "consumer": lambda client: client.consumer("t", start="earliest"),
@@ -27,11 +29,11 @@ MAKERS: dict[str, Callable[[Any], Any]] = {
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
 async def test_what_is_not_open_says_so(cluster: FakeCluster, client: Client, make: Callable[[Any], Any]) -> None:
     cluster.create("t")
-    with pytest.raises(RuntimeError, match="is not open: use it inside `async with`"):
+    with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
         await anext(make(client))
 
     def without_loop() -> None:
-        not_open = pytest.raises(RuntimeError, match="is not open: use it inside `with`")
+        not_open = pytest.raises(RuntimeError, match=message("not-open-use-inside"))
         with raftmq.blocking.connect(cluster.addresses) as blocking, not_open:
             next(iter(make(blocking)))
 
@@ -43,7 +45,7 @@ async def test_what_could_not_be_opened_is_not_open(client: Client, name: str) -
     source = MAKERS[name](client)
     with pytest.raises(UnknownTopic):
         await source.__aenter__()
-    with pytest.raises(RuntimeError, match="is not open"):
+    with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
         await anext(source)
 
 
@@ -52,7 +54,7 @@ async def test_another_event_loop_is_told_of(cluster: FakeCluster, client: Clien
     cluster.create("t")
 
     def elsewhere(call: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        with pytest.raises(RuntimeError, match="belongs to another event loop"):
+        with pytest.raises(RuntimeError, match=messages.message("belongs-to-another-event-loop")):
             asyncio.run(call())
 
     async with client.producer("t") as producer, client.consumer("t", start=0) as consumer:
@@ -73,7 +75,7 @@ async def test_another_event_loop_is_told_of(cluster: FakeCluster, client: Clien
 async def test_a_child_process_is_told_of_fork(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """gRPC works in none whose parent has used it: calls hung there, or the process ended by a signal."""
     cluster.create("t")
-    after_fork = pytest.raises(RuntimeError, match="after fork")
+    after_fork = pytest.raises(RuntimeError, match=message("raftmq-cannot-be-used-after"))
 
     def parent_and_child() -> None:
         with raftmq.blocking.connect(cluster.addresses) as client, client.producer("t") as producer:

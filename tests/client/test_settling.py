@@ -34,6 +34,7 @@ from raftmq.errors import (
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.support.client.settling import Holder, ScriptedRouter
+from tests.support.messages import says
 
 REFUSED = grpc_status.to_message(LeaseExpired("somebody else may have the message"))
 
@@ -232,7 +233,7 @@ async def test_what_is_no_verdict_holds_up_no_others() -> None:
     assert sorted(token for verdict in broker.asked for token in verdict.tokens) == [b"7", b"8", b"9"]
     [retry] = [verdict for verdict in broker.asked if isinstance(verdict, queue_pb2.RetryRequest)]
     assert retry.tokens == [b"8"]
-    assert "processed_keys: ['8'] has the wrong type" in retry.error
+    assert says(retry.error, "has-wrong-type", value="processed_keys: ['8']")
 
 
 async def test_what_the_broker_does_not_take_holds_up_no_others() -> None:

@@ -19,6 +19,7 @@ from raftmq.client.types import (
     TopicDescription,
 )
 from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.messages import says
 
 
 def view(
@@ -80,7 +81,7 @@ async def test_every_node_is_asked_and_who_cannot_be_is_asked_through_another(cl
         survey = await client.cluster.survey(named=[1, 2, 7])
     assert sorted(survey.views) == [1, 2]
     assert list(survey.silent) == [7]
-    assert "too old" in survey.silent[7], "these nodes know nothing of handing it on"
+    assert says(survey.silent[7], "node-can-reach"), "these nodes know nothing of handing it on"
     assert cluster.count("DescribeCluster") == 3
 
 

@@ -19,6 +19,7 @@ from raftmq.v1 import types_pb2
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_partition import FakePartition
 from tests.support.client.blocking import program
+from tests.support.messages import message
 
 
 def put(partition: FakePartition, at_ms: int = 0, **values: str | None) -> None:
@@ -51,7 +52,7 @@ async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster:
             await producer.send(None, key=b"hat")
         await prices.caught_up()
         assert dict(prices) == {"socks": 5.0}
-    with pytest.raises(RuntimeError, match="not open"):
+    with pytest.raises(RuntimeError, match=message("table-is-not-open-use")):
         prices["socks"]
 
 
@@ -64,7 +65,7 @@ async def test_keys_and_values_are_bytes_unless_the_program_says_how_to_read_the
         assert (dict(plain), dict(read)) == ({b"a": b'{"b": 1}'}, {b"a": {"b": 1}})
     wrong: Any
     for wrong in (3, asyncio.sleep):
-        with pytest.raises(errors.InvalidArgument, match="regular function") as refused:
+        with pytest.raises(errors.InvalidArgument, match=message("must-be-regular-function")) as refused:
             client.table("t", value=wrong)
         assert refused.value.field == "value"
 
@@ -175,7 +176,7 @@ async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: FakeCluster, 
 async def test_a_key_that_cannot_be_read_is_named(cluster: FakeCluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     partition.append(make_batch([types_pb2.Record(key=b"\xff", value=b"")]))
-    with pytest.raises(errors.InvalidArgument, match=r"key b'\\xff' at t/0@0 cannot be decoded"):
+    with pytest.raises(errors.InvalidArgument, match=message("key-at-cannot-be-decoded", key="b'\\xff'", at="t/0@0")):
         async with client.table("t", key=str):
             pass
 
@@ -192,7 +193,7 @@ async def test_any_thread_looks_things_up(cluster: FakeCluster) -> None:
 
     def work(client: BlockingClient) -> None:
         table: raftmq.blocking.BlockingTable[str, int] = client.table("prices", key=str, value=int)
-        with pytest.raises(RuntimeError, match="not open"):
+        with pytest.raises(RuntimeError, match=message("table-is-not-open-use")):
             len(table)
         with table as prices, client.producer("prices") as producer:
             changes = prices.changes()

@@ -24,6 +24,7 @@ from raftmq.v1 import broker_pb2
 from tests.client.conftest import QUICK
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
+from tests.support.messages import message
 
 
 def nobody_waits(error: RaftmqError, _: int) -> None:
@@ -58,7 +59,10 @@ async def test_an_attempt_that_runs_out_of_time_does_not_hide_why_the_others_wer
     async with client.producer(
         "t", idempotent=idempotent, delivery_timeout_ms=20_000, request_timeout_ms=30_000
     ) as producer:
-        with pytest.raises(errors.DeadlineExceeded, match="last error: QUEUE_FULL: full") as late:
+        with pytest.raises(
+            errors.DeadlineExceeded,
+            match=message("not-acknowledged-within-ms-last", reason="QUEUE_FULL", message="full"),
+        ) as late:
             await producer.send(b"a")
     assert (late.value.metadata["last_reason"], late.value.outcome) == ("QUEUE_FULL", errors.Outcome.UNKNOWN)
 
@@ -158,13 +162,13 @@ def silent() -> Iterator[Address]:
 
 async def test_connecting_is_part_of_the_time_of_a_call(silent: Address) -> None:
     channel = NodeChannel(silent)
-    with pytest.raises(errors.Unavailable, match="within 1 ms"):
+    with pytest.raises(errors.Unavailable, match=message("no-connection-to-within-ms", limit_ms=1)):
         await channel.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=1)
     await channel.close()
 
 
 async def test_connecting_to_a_cluster_takes_as_long_as_it_may(silent: Address) -> None:
-    with pytest.raises(errors.Unavailable, match="within 1 ms"):
+    with pytest.raises(errors.Unavailable, match=message("no-answer-from-within-ms", limit_ms=1)):
         async with raftmq.connect(str(silent), connect_timeout_ms=1, retry=QUICK):
             pass
 

@@ -12,6 +12,7 @@ from raftmq.client import Client
 from raftmq.errors import Outcome, RaftmqError
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_transactions import not_ready
+from tests.support.messages import message
 
 
 async def test_records_count_once_the_block_has_ended(cluster: FakeCluster, client: Client) -> None:
@@ -157,11 +158,11 @@ async def test_whoever_is_taken_over_does_no_more(cluster: FakeCluster, client: 
                 async with other.transaction("billing") as transaction:
                     await transaction.send("bills", b"b")
 
-        with pytest.raises(errors.FencedProducer, match="another process") as caught:
+        with pytest.raises(errors.FencedProducer, match=message("this-client-is-fenced-another")) as caught:
             await work()
         assert caught.value.outcome is Outcome.NOT_APPLIED
         calls = len(cluster.calls)
-        with pytest.raises(errors.FencedProducer, match="another process"):
+        with pytest.raises(errors.FencedProducer, match=message("this-client-is-fenced-another")):
             async with client.transaction("billing"):
                 raise AssertionError("it is not entered")
         assert len(cluster.calls) == calls
@@ -202,7 +203,7 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
             await (await transaction.send("bills", b"a"))
             cluster.script("EndTransaction", *[Fault(lose_answer=True)] * 10_000)
 
-    with pytest.raises(RaftmqError, match="whether transaction billing is committed") as caught:
+    with pytest.raises(RaftmqError, match=message("whether-transaction-is-committed", name="billing")) as caught:
         await work()
     assert caught.value.outcome is Outcome.UNKNOWN
     cluster.forget_script("EndTransaction")
@@ -214,7 +215,7 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
 async def test_one_at_a_time_under_an_id(cluster: FakeCluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
-        with pytest.raises(errors.PreconditionFailed, match="need different ids"):
+        with pytest.raises(errors.PreconditionFailed, match=message("need-different-ids")):
             async with client.transaction("billing"):
                 raise AssertionError("it is not entered")
         async with client.transaction("other") as beside:
@@ -226,11 +227,11 @@ async def test_one_at_a_time_under_an_id(cluster: FakeCluster, client: Client) -
 async def test_what_comes_after_the_end_is_refused(cluster: FakeCluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     transaction = client.transaction("billing")
-    with pytest.raises(RuntimeError, match="async with"):
+    with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
         await transaction.send("bills", b"early")
     async with transaction:
         await transaction.send("bills", b"a")
-    with pytest.raises(RuntimeError, match="has ended"):
+    with pytest.raises(RuntimeError, match=message("transaction-has-ended-use-inside")):
         await transaction.send("bills", b"late")
     assert cluster.transactions.values(bills) == [b"a"]
 
@@ -253,7 +254,7 @@ async def test_a_wrong_topic_is_told_at_once(cluster: FakeCluster, client: Clien
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.UnknownTopic):
             await transaction.send("bils", b"a")
-        with pytest.raises(errors.InvalidArgument, match="must be bytes"):
+        with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not")):
             await transaction.send("bills", "a")  # type: ignore[arg-type]
 
 
@@ -290,5 +291,7 @@ async def test_they_are_listed_described_and_aborted(cluster: FakeCluster, clien
     assert [one.state for one in await client.transactions.list()] == ["committed"]
     with pytest.raises(errors.UnknownTransaction):
         await client.transactions.describe("nothing")
-    with pytest.raises(errors.InvalidArgument, match="'closed' is not one of empty, open"):
+    with pytest.raises(
+        errors.InvalidArgument, match=message("not-one", unknown="'closed'", operations="empty", everything="open")
+    ):
         await client.transactions.list("closed")  # type: ignore[arg-type]

@@ -9,6 +9,7 @@ import pytest
 from raftmq import errors
 from raftmq.client import Client, NewRecord
 from tests.client.fake_broker import FakeCluster
+from tests.support.messages import message
 
 
 @pytest.mark.parametrize(
@@ -63,8 +64,8 @@ async def test_bare_bytes_are_no_records(cluster: FakeCluster, client: Client) -
 
 async def test_a_level_of_acknowledgement_is_not_told_as_to_other_brokers(client: Client) -> None:
     foreign: Any = "all"
-    with pytest.raises(errors.InvalidArgument, match="ALL, QUORUM, LEADER or NONE, not 'all'") as caught:
+    with pytest.raises(errors.InvalidArgument, match=message("all-quorum-leader-or-none-not", acks="'all'")) as caught:
         client.producer("t", acks=foreign)
     assert caught.value.field == "acks"
-    with pytest.raises(errors.InvalidArgument, match="not 'all'"):
+    with pytest.raises(errors.InvalidArgument, match=message("must-be-not", text="all")):
         await client.send_once("t", [NewRecord(b"")], message_id="m", acks=foreign)

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from raftmq.common.search_patterns import STEPS_MAX, SearchPattern
+from tests.support.messages import message
 
 NAMES = ["", "amq.gen-1", "work.mails", "work.mails.dlq", "Work.Bills", "retry.5s", "celery@höst.pidbox", "orders"]
 COMMON = [
@@ -67,12 +68,12 @@ def test_a_pattern_that_backtracks_exponentially_in_re_is_harmless():
 @pytest.mark.parametrize(
     "text, cause",
     [
-        ("a.{40}b", "too complex"),
-        ("((?!a.{20}).)*$x", "too complex"),
-        ("(?=(?!a))", "must not contain another"),
-        ("(?P<name>a)", "must be '\\(\\?:'"),
+        ("a.{40}b", message("pattern-is-too-complex-use")),
+        ("((?!a.{20}).)*$x", message("pattern-is-too-complex-use")),
+        ("(?=(?!a))", message("must-not-contain-another")),
+        ("(?P<name>a)", message("group-that-begins-with-must")),
         ("[[:digit:]]", "POSIX"),
-        (r"(a)\1", "not supported"),
+        (r"(a)\1", message("escape-sequence-is-not-supported")),
     ],
 )
 def test_unsupported_patterns_are_rejected(text, cause):

@@ -13,6 +13,7 @@ from raftmq.config.default_paths import DEFAULT_CONFIG
 from raftmq.config.loader import load_development
 from raftmq.config.overrides import _keys, variables_without_prefix
 from raftmq.config.validation import check
+from tests.support.messages import message
 
 FILE = """
 cluster: shop
@@ -126,7 +127,7 @@ def test_overrides_that_list_the_nodes_replace_the_file(tmp_path: Path, monkeypa
     ]
     assert check(DEFAULT_CONFIG)[0] == config
     assert local_node_id(config, "MQ2") == 2
-    with pytest.raises(ConfigError, match="choose it with --node"):
+    with pytest.raises(ConfigError, match=message("choose-with-node")):
         local_node_id(config, "mq")
     with pytest.raises(ConfigError, match="No such file"):
         load("named.yml")

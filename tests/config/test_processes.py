@@ -11,6 +11,7 @@ from raftmq.common.tls import node_name
 from raftmq.common.tls.node_credentials import NodeTls
 from raftmq.config import Address, ClusterConfig, ConfigError, dump, parse
 from raftmq.config.certificates import closed
+from tests.support.messages import message
 
 
 def hosts(*nodes: str, more: str = "") -> ClusterConfig:
@@ -68,7 +69,7 @@ def test_conflicts_are_rejected(first: str, second: str, problem: str) -> None:
 
 
 def test_commands_for_a_host_reject_the_id_of_an_additional_process() -> None:
-    with pytest.raises(ConfigError, match="1001 is a process of node 1"):
+    with pytest.raises(ConfigError, match=message("process-of-node", node_id=1001, parent=1)):
         hosts("id: 1, host: a, processes: 2").host(1001)
 
 

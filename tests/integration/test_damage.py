@@ -11,6 +11,7 @@ from raftmq.node.storage.keys import Family, pair_key
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import verify
 from tests.integration.workload import Workload, until
+from tests.support.messages import says
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
 
@@ -41,7 +42,7 @@ async def test_a_damaged_log_is_fetched_again_and_its_neighbours_go_on(cluster: 
             return len(replicas) == 4 and not any(replica.suspect for replica in replicas)
 
         await until(is_whole)
-    assert "damaged replica is rebuilt" in cluster.log_tail(NODE, 1000)
+    assert says(cluster.log_tail(NODE, 1000), "damaged-replica-is-rebuilt")
     assert await cluster.stop(NODE)
     report = verify(directory)
     assert report.is_sound, report.findings

@@ -23,6 +23,7 @@ from tests.differential.kafka_sequences import EPOCH_MS, Record
 from tests.integration.workload import until
 from tests.support.integration.kafka import until_newest_version
 from tests.support.kafka.connection import Connection, connect
+from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -195,7 +196,7 @@ async def test_topics_are_placed_as_assigned_and_deleted_by_id(nodes: Nodes, clu
     for invalid in ([[1, 1]], [[1], [1, 2]], [[9]], [[-1]], [[]]):
         assert error_of(await nodes.create(*invalid)) == "INVALID_REPLICA_ASSIGNMENT"
     created = await nodes.create([3, 1], [2, 3], min_insync_replicas="1")
-    assert "tolerates no node failure" in cluster.log_tail(1, 40)
+    assert says(cluster.log_tail(1, 40), "tolerates-no-node-failure")
     more = {"name": TOPIC, "count": 3, "assignments": [{"broker_ids": [1, 2]}]}
     assert not error_of(await nodes.call(ApiKey.CREATE_PARTITIONS, topics=[more], timeout_ms=TIMEOUT_MS))
 

@@ -46,6 +46,7 @@ from raftmq.v1 import access_pb2, access_pb2_grpc
 from tests.protocols.amqp import client as amqp
 from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 from tests.support.integration.logins import ISSUER_KEY, PASSWORD, Home, home
+from tests.support.messages import message, says
 
 __all__ = ["home"]  # fixtures
 
@@ -66,7 +67,7 @@ def test_commands_say_who_they_are(home: Home) -> None:
     refused = home.run("user", "delete", "billing", **as_billing)
     assert (refused.returncode, "PERMISSION_DENIED" in refused.stderr) == (4, True)
     wrong = home.run("whoami", RAFTMQ_USER="billing", RAFTMQ_PASSWORD_FILE="cluster.yml")
-    assert (wrong.returncode, "the name or the password is wrong" in wrong.stderr) == (4, True)
+    assert (wrong.returncode, says(wrong.stderr, "name-or-password-is-wrong")) == (4, True)
 
 
 async def test_one_login_is_enough_for_all_nodes(home: Home) -> None:
@@ -79,7 +80,7 @@ async def test_one_login_is_enough_for_all_nodes(home: Home) -> None:
         await client.users.set_password("billing", PASSWORD + "2")
     async with asyncio.timeout(30):
         for address in home.addresses:  # the old session ends there as soon as the node has heard of it
-            with pytest.raises(Unauthenticated, match="changed their password"):
+            with pytest.raises(Unauthenticated, match=message("changed-their-password")):
                 await _while_known(home, address, session)
     async with raftmq.connect(home.addresses[1], tls=home.admin) as admin:
         await admin.users.set_password("billing", PASSWORD)
@@ -113,7 +114,7 @@ async def _while_known(home: Home, address: str, metadata: Any) -> None:
 async def test_a_password_with_each_call_is_enough_for_any_language(home: Home) -> None:
     for address in home.addresses:
         assert await _who(home, address, (("authorization", basic("billing", PASSWORD)),)) == "billing"
-        with pytest.raises(Unauthenticated, match="the name or the password is wrong"):
+        with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
             await _who(home, address, (("authorization", basic("billing", "wrong")),))
 
 
@@ -122,7 +123,7 @@ async def test_a_token_of_another_system(home: Home) -> None:
     tokens = iter([jwt.encode(claims | {"exp": 1}, ISSUER_KEY, "ES256"), jwt.encode(claims, ISSUER_KEY, "ES256")])
     async with raftmq.connect(home.addresses[0], tls=home.admin, token=lambda: next(tokens)) as client:
         assert await client.users.who_am_i() == "robot"
-    with pytest.raises(Unauthenticated, match="expired"):
+    with pytest.raises(Unauthenticated, match=message("token-has-expired-get-new")):
         async with raftmq.connect(
             home.addresses[0], tls=home.admin, token=jwt.encode(claims | {"exp": 1}, ISSUER_KEY, "ES256")
         ):
@@ -243,7 +244,9 @@ def test_kafkas_clients_sign_in_with_the_same_password(home: Home, mechanism: st
     producer.flush(60)
     assert told == [None]
     admin = AdminClient(settings)
-    with pytest.raises(KafkaException, match="billing may not create topic 'forbidden'"):
+    with pytest.raises(
+        KafkaException, match=message("may-not", caller="billing", operation="create", thing="topic 'forbidden'")
+    ):
         admin.create_topics([NewTopic("forbidden", 1, 3)])["forbidden"].result(60)
     consumer = Consumer(settings | {"group.id": "forbidden"})
     consumer.subscribe([topic])
@@ -294,7 +297,12 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
             assert (await amqp.rejection(call)).code in (403, 404)
         assert (await amqp.rejection(user.declare("mine.expiring", x_expires=60_000))).code == 403
         await admin.admin.add_rules([AccessRule("rabbit", "topic", "mine.work", allow=("delete",))])
-        assert "may not alter group" in (await amqp.rejection(user.call(Queue.Purge(queue="mine.work")))).text
+        assert says(
+            (await amqp.rejection(user.call(Queue.Purge(queue="mine.work")))).text,
+            "may-not",
+            operation="alter",
+            thing="group",
+        )
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         assert (await user.delivery()).properties.user_id == "rabbit"
@@ -428,7 +436,7 @@ async def test_the_console_knows_its_users(home: Home) -> None:
         session = (("authorization", f"Bearer {cookie.partition('=')[2].partition(';')[0]}"),)
         async with raftmq.connect(home.addresses[1], tls=ca, token=session[0][1].removeprefix("Bearer ")) as thief:
             assert await thief.users.who_am_i() == "billing"
-            with pytest.raises(Unauthenticated, match="requires the old one"):
+            with pytest.raises(Unauthenticated, match=message("requires-old-one")):
                 await thief.users.set_password("billing", "stolen password")
         # A browser goes on sending a password that it was once asked for.
         assert await status("/api/Monitoring/GetOverview", {}, Authorization=basic("billing", "old password")) == 200
@@ -436,7 +444,7 @@ async def test_the_console_knows_its_users(home: Home) -> None:
         assert await status("/api/Monitoring/GetOverview", {}) == 401
         async with asyncio.timeout(30):
             for address in home.addresses:
-                with pytest.raises(Unauthenticated, match="logged out"):
+                with pytest.raises(Unauthenticated, match=message("changed-their-password")):
                     await _while_known(home, address, session)
         # A cookie that counts no more does not lock out: the browser is asked to sign in, and forgets it.
         async with browser.get("/api/session", headers={"Cookie": cookie.partition(";")[0]}) as answer:
@@ -495,7 +503,7 @@ def test_kafkas_admin_client_manages_users_and_acls_with_a_token(home: Home) -> 
     with pytest.raises(KafkaException, match="the host must be"):
         results(admin.create_acls([binding("10.0.0.1")]))
     subject = AclBinding(*ledger, "User:CN=clerk,O=x", "*", AclOperation.WRITE, AclPermissionType.DENY)
-    with pytest.raises(KafkaException, match="common name"):
+    with pytest.raises(KafkaException, match=message("certificate-user-is-common-name")):
         results(admin.create_acls([subject]))
     assert home.run("acl", "deny", "admin", "write", "--topic", "ledger.eu").returncode == 2
     results(admin.create_acls([binding("*")]))

@@ -24,6 +24,7 @@ from tests.protocols.sqs.speaker import speaking
 from tests.support.integration import kafka
 from tests.support.integration.backups import command
 from tests.support.integration.processes import configuration, pids, started, with_processes
+from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 HOST = NodeId(1)
@@ -57,7 +58,7 @@ async def test_the_supervisor_restarts_a_process_and_leaves_no_orphans(tmp_path:
 
         await until(has_exited)
         assert cluster.exit_status(HOST) == EXIT_REFUSED
-        assert "must keep running process 1001" in " ".join(cluster.log_tail(HOST).split())
+        assert says(" ".join(cluster.log_tail(HOST).split()), "must-keep-running-process", node=1001)
 
 
 @pytest.mark.slow

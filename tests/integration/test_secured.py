@@ -21,6 +21,7 @@ from raftmq.config import dump, load
 from raftmq.errors import TlsFailed
 from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
+from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
@@ -101,12 +102,12 @@ async def test_a_cluster_with_certificates(tmp_path: Path) -> None:
 
         # A rejected client gets the reason immediately.
         first = cluster.bootstrap.split(",")[0]
-        assert "the node speaks TLS" in await _rejection(first, None)
-        assert "asks for a client certificate" in await _rejection(first, certs / "ca.pem")
+        assert says(await _rejection(first, None), "node-speaks-tls")
+        assert says(await _rejection(first, certs / "ca.pem"), "asks-for-client-certificate")
         outsider = write_client(tmp_path / "outsider.pem", Authority.create("other"))
-        assert "the node's certificate is refused" in await _rejection(first, outsider)
+        assert says(await _rejection(first, outsider), "node-certificate-is-refused")
         own = raftmq.Tls(ca=certs / "ca.pem", certificate=outsider)
-        assert "does not accept this client's certificate" in await _rejection(first, own)
+        assert says(await _rejection(first, own), "does-not-accept-this-client-certificate")
 
         # The http port: load balancers need no certificate, names and numbers do.
         assert (await _page(cluster, "/readyz")).endswith("\r\n\r\nok\n")

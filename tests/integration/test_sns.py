@@ -21,6 +21,7 @@ from raftmq.errors import PreconditionFailed
 from tests.protocols.amqp import client as amqp
 from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 from tests.support.integration.exchanges import example
+from tests.support.messages import message, says
 
 pytestmark = pytest.mark.integration
 
@@ -180,9 +181,9 @@ async def test_other_publishers_reach_raw_subscriptions_and_pass_over_no_filter(
         await client.exchanges.bind("shop", topic="log")
         await client.publish("shop", b"by grpc")
         await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}', **RAW)
-        assert "publish by SNS" in (await amqp.rejection(rabbit.publish("", b"by amqp", exchange="shop"))).text
+        assert says((await amqp.rejection(rabbit.publish("", b"by amqp", exchange="shop"))).text, "publish-by-sns")
         await client.exchanges.bind("shop", topic="log")  # from now on, no node routes by less than all of this
-        with pytest.raises(PreconditionFailed, match="publish by SNS"):
+        with pytest.raises(PreconditionFailed, match=message("publish-by-sns")):
             await client.publish("shop", b"refused")
         await amazon.publish(TopicArn=topic, Message="by sns")
         async with client.consumer("log", start="earliest", until="high_watermark") as consumer:

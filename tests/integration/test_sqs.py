@@ -19,6 +19,7 @@ from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until
 from tests.protocols.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
+from tests.support import messages
 from tests.support.integration.exchanges import EXAMPLES
 from tests.support.integration.kafka_suites import run
 from tests.support.integration.sqs import bodies, comes_to, status_of
@@ -418,7 +419,7 @@ async def test_a_fifo_queue_that_deduplicates_by_group_puts_keys_where_others_do
     assert sorted(bodies(first)) == list("abcdef")
     narrow = sqs.ask("SetQueueAttributes", queue, Attributes={"DeduplicationScope": "queue"})
     assert await refused(narrow) == "InvalidAttributeValue"
-    with pytest.raises(raftmq.errors.PreconditionFailed, match="FIFO queue"):
+    with pytest.raises(raftmq.errors.PreconditionFailed, match=messages.message("topic-is-sqs-fifo-queue")):
         await client.admin.alter_topic(queue, partitions=4)
 
 

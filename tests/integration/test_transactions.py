@@ -19,6 +19,7 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import FencedProducer, RaftmqError
 from tests.integration.workload import until
 from tests.support.integration.exchanges import example
+from tests.support.messages import message
 
 pytestmark = pytest.mark.integration
 
@@ -92,7 +93,7 @@ async def test_a_worker_that_was_taken_for_dead_does_no_more(client: Client, clu
                 async with successor.transaction("billing") as following:
                     await following.send("bills", b"in time")
 
-        with pytest.raises(FencedProducer, match="another process"):
+        with pytest.raises(FencedProducer, match=message("this-client-is-fenced-another")):
             await hang()
     assert await read(client, "bills") == [b"in time"]
 

@@ -26,6 +26,7 @@ from raftmq.v1 import groups_pb2
 from tests.integration.clusters import free_ports
 from tests.protocols.amqp.client import until
 from tests.support.cli.subprocesses import run
+from tests.support.messages import says
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
@@ -135,8 +136,8 @@ async def test_a_wrong_password_is_reported_as_a_failed_login_at_the_source(clus
 async def test_a_missing_kafka_permission_is_reported_with_the_ones_that_are_needed(clusters: Clusters) -> None:
     code, out = await clusters.mirror("run", "secret", *clusters.source_options("kafka", PASSWORD))
     assert code
-    assert "the source Kafka cluster denies access" in out
-    assert "needs Read and DescribeConfigs" in out
+    assert says(out, "source-kafka-cluster-denies-access")
+    assert says(out, "needs-read-and-describeconfigs")
 
 
 async def test_a_group_that_moves_back_in_the_source_moves_back_in_the_copy(clusters: Clusters) -> None:

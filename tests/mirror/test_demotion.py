@@ -21,6 +21,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.sim import Cluster
 from raftmq.testing.sim.workload import until_done
 from raftmq.v1 import broker_pb2, mirrors_pb2, transactions_pb2
+from tests.support.messages import field, message
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
 T = TypeVar("T")
@@ -72,7 +73,7 @@ def test_a_demotion_waits_for_an_open_transaction() -> None:
         async with client.transaction("till") as transaction:
             await transaction.send(TOPIC, b"sold", partition=0)
             await asyncio.sleep(1)  # virtual time, in which the record is appended
-            with pytest.raises(NotReady, match="transaction is open"):
+            with pytest.raises(NotReady, match=message("transaction-is-open")):
                 await demote(client)
         await demote(client)
         await copy(client, 2)
@@ -103,15 +104,15 @@ def test_outdated_requests_are_rejected() -> None:
         await demote(client, source=PENDING + SOURCE)
         pending = await client.admin.describe_topic(TOPIC)
         await demote(client)
-        with pytest.raises(PreconditionFailed, match="no pending failback"):
+        with pytest.raises(PreconditionFailed, check=field("epoch")):
             await demote(client, source=PENDING + SOURCE)
         replacing = mirrors_pb2.ReplaceTopicRequest(topic=TOPIC, mirror_source=SOURCE, epoch=1, partitions=1)
-        with pytest.raises(PreconditionFailed, match="no pending failback"):
+        with pytest.raises(PreconditionFailed, check=field("epoch")):
             await Destination(client).write(rpc_methods.REPLACE_TOPIC, replacing)
-        with pytest.raises(MirrorFenced, match="another source"):
+        with pytest.raises(MirrorFenced, check=field("mirror_source")):
             await Destination(client).append(pending, 0, next(pack(records_at(0), 0)), 1)
         await Destination(client).promote(TOPIC)
-        with pytest.raises(PreconditionFailed, match="is writable"):
+        with pytest.raises(PreconditionFailed, match=message("is-writable")):
             await demote(client)
         await write(client, b"own")
 

@@ -25,6 +25,7 @@ from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError
 from raftmq.settings import QueueSettings
 from raftmq.testing.history.cluster_launcher import configuration, started
+from tests.support.messages import message, says
 from tests.support.mirrors import TOPIC, differences, mirroring, read, write
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -107,7 +108,7 @@ async def test_planned_switches_back_and_forth_keep_the_topics(pair: Pair, tmp_p
     for number in range(3):
         expected.append(b"%d" % number)
         await write(new, expected[-1])
-        assert "may be swapped" in await rejection(old, new)
+        assert says(await rejection(old, new), "may-be-swapped")
         assert await fail_back(new, old, tmp_path) == ("", {})
         with pytest.raises(TopicReadOnly):
             await write(old, b"late")
@@ -130,7 +131,7 @@ async def test_a_topic_that_has_removed_unfinished_messages_is_copied_in_full(pa
     await finish_messages(pair.east, 3)
     await pair.east.admin.delete_records(TOPIC, {0: 3})
     reason, saved = await fail_back(pair.west, pair.east, tmp_path)
-    assert ("have not finished" in reason, saved) == (True, {})
+    assert (says(reason, "have-not-finished"), saved) == (True, {})
     await switch(pair.west, pair.east)
     assert await finish_messages(pair.east, 3) == [b"a", b"b", b"c"]
 
@@ -153,14 +154,14 @@ async def test_a_topic_that_is_not_the_source_is_refused(pair: Pair) -> None:
     await pair.east.admin.delete_topic(TOPIC)
     await pair.east.admin.create_topic(TOPIC, partitions=2)
     await write(pair.east, b"a", b"b", b"c")
-    assert "not a promoted copy" in await rejection(pair.west, pair.east)
+    assert says(await rejection(pair.west, pair.east), "not-promoted-copy")
 
 
 async def test_nothing_is_deleted_if_the_records_cannot_be_saved(pair: Pair, tmp_path: Path) -> None:
     await write(pair.east, b"own")
     with pytest.raises(FileNotFoundError):
         await fail_back(pair.west, pair.east, tmp_path / "missing")
-    with pytest.raises(MirrorError, match="failback of topic orders has not finished"):
+    with pytest.raises(MirrorError, match=message("failback-of-topic-has-not-finished", name="orders")):
         await Mirror(RaftmqSource(pair.west), pair.east, MirrorOptions([TOPIC]), print).run()
     await Destination(pair.east).promote(TOPIC)
     await write(pair.east, b"later")
@@ -189,7 +190,7 @@ async def test_the_command_saves_diverged_records_that_can_be_produced_again(pai
     diverged, bindings = (Path(line.strip()) for line in out.splitlines() if line.endswith(".jsonl"))
     assert [(one["partition"], one["offset"]) for one in lines(diverged)] == [(1, 0)]
     assert [one["exchange"] for one in lines(bindings)] == ["only-east"]
-    assert "already a mirror" in (await command(*failback))[1]
+    assert says((await command(*failback))[1], "already-mirror-of-new")
 
     await east.exchanges.delete("only-east")
     code, out = await command("produce", TOPIC, "--format", "records", diverged, "--bootstrap", pair.west_address)

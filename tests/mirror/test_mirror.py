@@ -31,6 +31,7 @@ from raftmq.node.broker.mirror_findings import check_comparison, redact
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2
+from tests.support.messages import message, says
 from tests.support.mirrored_copies import COPY, catch_up, differences, mirror, mirrored_topic, mirroring, mirroring_all
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
@@ -45,7 +46,7 @@ def test_a_gap_after_every_record_does_not_shorten_batches() -> None:
 def test_a_sparse_batch_with_wrong_offsets_is_rejected(deltas: tuple[int | None, ...]) -> None:
     raw = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=delta) for delta in deltas]).SerializeToString()
     batch = types_pb2.RecordBatch(header=types_pb2.BatchHeader(count=3, raw_size=len(raw), flags=4), records=raw)
-    with pytest.raises(InvalidArgument, match="must ascend to 5"):
+    with pytest.raises(InvalidArgument, match=message("must-ascend", span=5)):
         check_mirrored(batch, 6, 0, 1024)
 
 
@@ -88,7 +89,7 @@ def test_only_the_mirror_writes_until_the_promotion_and_never_after_it() -> None
 
         fence = mirrors_pb2.FenceMirrorRequest(topic=COPY, partition=0)
         await destination.write(rpc_methods.FENCE_MIRROR, fence)
-        with pytest.raises(MirrorFenced, match="being promoted"):
+        with pytest.raises(MirrorFenced, match=message("partition-no-longer-accepts-mirrored")):
             await destination.append(topic, 0, Append(3, 4), 4)
         await destination.promote(COPY)
         await write(client, b"own", topic=COPY)
@@ -165,7 +166,10 @@ def test_new_metadata_of_an_idle_group_is_copied_or_listed(before: str, expected
             await catch_up(client)
         assert (await client.groups.committed(PREFIX + "billing"))[COPY, 0].metadata == expected
         findings = findings_of(await describe_topics(Destination(client), [COPY]))
-        assert any(one.kind == Kind.OFFSETS and "other metadata" in one.text for one in findings) == is_listed
+        assert (
+            any(one.kind == Kind.OFFSETS and says(one.text, "have-other-metadata-than-source") for one in findings)
+            == is_listed
+        )
 
     simulate(scenario)
 
@@ -268,7 +272,7 @@ def test_a_copy_that_lacks_partitions_is_never_complete(monkeypatch: pytest.Monk
 
 def test_no_topic_is_created_in_a_cluster_that_predates_mirrors(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
-        with pytest.raises(MirrorError, match="does not support mirrored topics"):
+        with pytest.raises(MirrorError, match=message("does-not-support-mirrored-topics")):
             await mirrored_topic(client, records_at(0))
         assert not await client.admin.list_topics()
 
@@ -283,7 +287,7 @@ def test_records_that_were_deleted_before_they_were_copied_stop_the_mirror() -> 
         await catch_up(client)
         await write(client, b"b", b"c")
         await client.admin.delete_records(TOPIC, {0: 2})
-        with pytest.raises(MirrorError, match="deleted offsets 1 to 1"):
+        with pytest.raises(MirrorError, match=message("deleted-offsets", end=1, start=1)):
             await mirror(client).run()
         await catch_up(client, skip_deleted=True)
         assert await read(client, COPY) == [(2, b"c")]
@@ -311,15 +315,17 @@ def test_a_recreated_source_stops_a_running_mirror() -> None:
         await client.admin.delete_topic(TOPIC)
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, b"other")
-        with pytest.raises(SourceChanged, match="was recreated"):
+        with pytest.raises(SourceChanged, match=message("source-of-topic-was-recreated")):
             await running
         assert await read(client, COPY) == []
 
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("written", "finding"), [(1, "it ends at offset 1"), (4, "no longer has the record")])
-def test_a_truncated_source_is_noticed_even_if_it_has_grown_since(written: int, finding: str) -> None:
+@pytest.mark.parametrize(
+    ("written", "finding"), [(1, message("ends-at-offset", end=1)), (4, message("no-longer-has-record"))]
+)
+def test_a_truncated_source_is_noticed_even_if_it_has_grown_since(written: int, finding) -> None:
     async def scenario(client: Client) -> None:
         topic, source = await mirrored_topic(client, records_at(0, 1, end=3)), RaftmqSource(client)
         await client.admin.create_topic(TOPIC, partitions=1)
@@ -356,9 +362,9 @@ def test_a_mirror_ends_after_the_promotion_and_does_not_start_again() -> None:
         await asyncio.sleep(2)
         await Destination(client).promote(COPY)
         await running
-        with pytest.raises(MirrorError, match="nothing to copy"):
+        with pytest.raises(MirrorError, match=message("nothing-to-copy")):
             await mirror(client).run()
-        with pytest.raises(RaftmqError, match="not mirrored"):
+        with pytest.raises(RaftmqError, match=message("topic-is-not-mirrored-may")):
             await describe_topics(Destination(client), [COPY])
 
     simulate(scenario)

@@ -10,6 +10,7 @@ from raftmq.server.definitions.rabbitmq.access_plan import access_plan_of
 from raftmq.server.definitions.rabbitmq.export_schema import Definitions
 from raftmq.server.definitions.rabbitmq.import_plan import Plan, Remarks, left_out_of_file, plan_of, plans_of
 from tests.rabbitmq.exports import SHOP, Part, binding, exchange, permission, policy, queue, user
+from tests.support.messages import message
 
 QUORUM = {"x-queue-type": "quorum"}
 
@@ -184,6 +185,6 @@ def test_addresses() -> None:
 
 @pytest.mark.parametrize("url", ["old:5672", "http://old", "amqp://ann:hid/den@old", "amqp://a:12/den@old", "amqp://"])
 def test_a_wrong_address_is_not_repeated(url: str) -> None:
-    with pytest.raises(ValueError, match="must have the form") as refused:
+    with pytest.raises(ValueError, match=message("must-have-form")) as refused:
         Address.parse(url)
     assert "den" not in str(refused.value)

@@ -22,6 +22,7 @@ from raftmq.core.metadata.users import (
     withdraw_key,
 )
 from raftmq.errors import InvalidArgument, NotFound, Overloaded, PreconditionFailed, Unauthenticated, Unavailable
+from tests.support.messages import message
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 
@@ -76,7 +77,7 @@ async def test_each_key_of_a_user_counts_until_it_is_withdrawn(keyed: Keyed) -> 
     old, new = await keyed.add(), await keyed.add()
     assert re.fullmatch(r"[A-Z2-7]{20} [A-Z2-7]{40}", " ".join(old))
     assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
-    with pytest.raises(Unauthenticated, match="signature"):
+    with pytest.raises(Unauthenticated, match=message("signature-does-not-match-request")):
         await keyed.user(old[0], new[1])
     keyed.apply(*withdraw_key(keyed.image, old[0]))
     with pytest.raises(UnknownKey):
@@ -107,7 +108,7 @@ async def test_the_metadata_is_of_no_use_without_the_seed(keyed: Keyed) -> None:
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
     assert feature_gates.needed_for(keyed.log[0]) == feature_gates.needed_for(*withdraw_key(keyed.image, key[0])) == 12
     keyed.write(new_seed())
-    with pytest.raises(Unavailable, match="lacks the seed"):
+    with pytest.raises(Unavailable, match=message("this-node-lacks-seed-master")):
         await keyed.user(*key)
 
 
@@ -127,7 +128,7 @@ async def test_no_key_is_made_without_a_seed_or_beyond_the_limit(keyed: Keyed) -
         await keyed.add("*")
     for _ in range(KEYS_OF_USER_MAX):
         await keyed.add()
-    with pytest.raises(PreconditionFailed, match="revoke one"):
+    with pytest.raises(PreconditionFailed, match=message("has-reached-limit-of-access")):
         await keyed.add()
     keyed.file.unlink()
     with pytest.raises(PreconditionFailed, match="raftmq certs create"):

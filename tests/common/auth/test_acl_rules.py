@@ -25,6 +25,7 @@ from raftmq.core.metadata import acls
 from raftmq.core.metadata.acls import RulesSet, add_rules, remove_rules
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument, PreconditionFailed
+from tests.support.messages import message
 from tests.support.rpc import METHODS
 
 READ, WRITE, CREATE, DESCRIBE = (
@@ -100,7 +101,7 @@ def test_there_is_a_limit_which_changes_of_old_rules_do_not_reach(monkeypatch: p
     monkeypatch.setattr(acls, "RULES_MAX", 2)
     image = image_of(Rule("a", TOPIC, "a", READ), Rule("b", TOPIC, "a", READ))
     assert add_rules(image, [Rule("a", TOPIC, "a", WRITE)])
-    with pytest.raises(PreconditionFailed, match="2 ACL rules"):
+    with pytest.raises(PreconditionFailed, match=message("cluster-has-acl-rules", count=2)):
         add_rules(image, [Rule("a", TOPIC, "b", WRITE)])
 
 

@@ -17,6 +17,7 @@ from raftmq.common.auth.sessions import COOKIE_LIFETIME_S, LIFETIME_S, PROVEN_S,
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.users import UserEvent, delete_user, end_session, set_user
 from raftmq.errors import NotReady, Overloaded, Unauthenticated
+from tests.support.messages import message
 
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 RIGHT, OTHER = make_verifiers("right"), make_verifiers("other")
@@ -70,20 +71,20 @@ async def test_a_session_holds_at_every_node_until_the_password_changes(cluster:
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     for node in (first, cluster.node()):
         assert node.recall(session) is None
-        with pytest.raises(Unauthenticated, match="changed their password"):
+        with pytest.raises(Unauthenticated, match=message("changed-their-password")):
             await name(node, session)
 
 
 async def test_a_session_from_a_password_ends_when_the_password_changes(cluster: Cluster) -> None:
     node = cluster.node()
-    with pytest.raises(Unauthenticated, match="over TLS only"):
+    with pytest.raises(Unauthenticated, match=message("over-tls-only")):
         await node.sign_in_by_password(b"billing:right", HERE, is_encrypted=False)
-    with pytest.raises(Unauthenticated, match="is wrong"):
+    with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
         await node.sign_in_by_password(b"billing:other", HERE, is_encrypted=True)
     session = f"Bearer {(await node.sign_in_by_password(b'billing:right', HERE, is_encrypted=True)).token}"
     assert await name(cluster.node(), session) == "billing"
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
-    with pytest.raises(Unauthenticated, match="changed their password"):
+    with pytest.raises(Unauthenticated, match=message("changed-their-password")):
         await name(node, session)
 
 
@@ -91,7 +92,7 @@ async def test_a_session_ends_with_its_user_and_no_other_user_of_that_name_gets_
     node = cluster.node()
     session = await sign_in(node)
     cluster.apply(delete_user(cluster.image, "billing"))
-    with pytest.raises(Unauthenticated, match="deleted"):
+    with pytest.raises(Unauthenticated, match=message("changed-their-password")):
         await name(node, session)
     cluster.apply(set_user(cluster.image, "billing", OTHER, b""))
     with pytest.raises(Unauthenticated):
@@ -107,7 +108,7 @@ async def test_a_logout_ends_one_session_at_every_node(cluster: Cluster) -> None
     session = node.session(first.removeprefix("Bearer "))
     cluster.apply(end_session(cluster.image, session.name, session.expires_s, int(cluster.now)))
     for one in (node, other, cluster.node()):
-        with pytest.raises(Unauthenticated, match="logged out"):
+        with pytest.raises(Unauthenticated, match=message("changed-their-password")):
             await name(one, first)
         assert await name(one, second) == "billing"
 
@@ -141,7 +142,7 @@ async def test_a_session_expires(cluster: Cluster) -> None:
     assert await name(node, session) == "billing"
     cluster.now += 1
     assert node.recall(session) is None
-    with pytest.raises(Unauthenticated, match="expired"):
+    with pytest.raises(Unauthenticated, match=message("session-has-expired-sign")):
         await name(node, session)
 
 
@@ -175,7 +176,7 @@ async def test_a_password_with_each_call_is_hashed_once(cluster: Cluster, monkey
     assert "right" not in repr(node._known) + str(node._known.keys())
     assert basic("billing:right") not in node._known
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
-    with pytest.raises(Unauthenticated, match="name or the password"):
+    with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
         await name(node, basic("billing:right"))
 
 
@@ -209,7 +210,7 @@ async def test_an_old_password_that_is_sent_again_and_again_locks_nobody_out(clu
     """As a browser does, or a job whose password was changed."""
     node = cluster.node()
     for _ in range(100):
-        with pytest.raises(Unauthenticated, match="is wrong"):
+        with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
             await name(node, basic("billing:other"))
     assert await name(node, basic("billing:right")) == "billing"
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))

@@ -14,6 +14,7 @@ from raftmq.common.auth.certificate_login import check_assertion, make_assertion
 from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.pem import Pems
 from raftmq.errors import Unauthenticated
+from tests.support.messages import message
 
 AUTHORITY = Authority.create("demo")
 PEMS = AUTHORITY.issue("billing", (), Use.CLIENT)
@@ -70,5 +71,5 @@ def test_a_client_is_no_authority() -> None:
     key = serialization.load_pem_private_key(PEMS.key, None)
     forged = Authority(own, key).issue("admin", (), Use.CLIENT)  # type: ignore[arg-type]
     chained = replace(forged, certificate=forged.certificate + PEMS.certificate)
-    with pytest.raises(Unauthenticated, match="authority"):
+    with pytest.raises(Unauthenticated, match=message("certificate-is-not-signed")):
         check_assertion(make_assertion(chained, "c"), PEMS.roots, "c")

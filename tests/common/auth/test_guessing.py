@@ -4,6 +4,7 @@ import pytest
 
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.errors import Overloaded
+from tests.support.messages import message
 
 
 class Guesses:
@@ -38,7 +39,7 @@ def test_many_machines_that_guess_one_password_are_slowed_down_and_the_user_is_n
     assert sum(guesses.fail("billing", f"10.0.{n // 250}.{n % 250}") for n in range(1000)) == 50
     guesses.limits.check("billing", "10.9.9.9")
     guesses.limits.check("other", "10.8.8.8")
-    with pytest.raises(Overloaded, match="in 1 s"):
+    with pytest.raises(Overloaded, match=message("too-many-failed-logins-try", wait_s=1)):
         guesses.limits.check("billing", "10.8.8.8")
     guesses.now += 0.5
     guesses.limits.check("billing", "10.8.8.8")

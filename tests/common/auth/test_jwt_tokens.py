@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from raftmq.common.auth.jwt_tokens import RETRY_S, Issuer, TokenVerifier, read_keys
 from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.errors import Unauthenticated, Unavailable
+from tests.support.messages import message
 
 ISSUER, AUDIENCE = "https://issuer.test/", "raftmq"
 EC = ec.generate_private_key(ec.SECP256R1())
@@ -96,21 +97,21 @@ def _text(part: object) -> str:
 @pytest.mark.parametrize(
     "changes, reason",
     [
-        ({"exp": 1_000_000_000}, "expired"),
+        ({"exp": 1_000_000_000}, message("token-has-expired-get-new")),
         ({"exp": None}, '"exp"'),
         ({"sub": None}, '"sub"'),
-        ({"sub": ""}, "not a valid user name"),
-        ({"aud": "other"}, "another audience"),
+        ({"sub": ""}, message("not-valid-user-name")),
+        ({"aud": "other"}, message("token-is-meant-for-another")),
         ({"aud": None}, '"aud"'),
-        ({"iss": "https://other.test/"}, "issuer"),
-        ({"iss": None}, "issuer"),
+        ({"iss": "https://other.test/"}, message("token-issuer-is-not-one")),
+        ({"iss": None}, message("token-issuer-is-not-one")),
         ({"nbf": 4_000_000_000}, "not yet valid"),
-        ({"key": ec.generate_private_key(ec.SECP256R1())}, "not signed"),
-        ({"key": pem(EC).hex(), "algorithm": "HS256"}, "not signed"),
-        ({"key": None, "algorithm": "none"}, "not signed"),
+        ({"key": ec.generate_private_key(ec.SECP256R1())}, message("token-is-not-signed")),
+        ({"key": pem(EC).hex(), "algorithm": "HS256"}, message("token-is-not-signed")),
+        ({"key": None, "algorithm": "none"}, message("token-is-not-signed")),
     ],
 )
-async def test_a_token_that_does_not_count(verifier: TokenVerifier, changes: dict[str, Any], reason: str) -> None:
+async def test_a_token_that_does_not_count(verifier: TokenVerifier, changes: dict[str, Any], reason) -> None:
     with pytest.raises(Unauthenticated, match=reason):
         await verifier.verify(token(**changes))
 
@@ -148,7 +149,7 @@ async def test_the_last_good_keys_stay_and_new_ones_are_found(tmp_path: Path) ->
     file.write_bytes(key_set(a=EC, b=ED))
     now[0] += RETRY_S
     assert (await verifier.verify(token(ED, "EdDSA", kid="b"))).name == "billing"
-    with pytest.raises(Unauthenticated, match="not signed"):  # that key's id with another's signature
+    with pytest.raises(Unauthenticated, match=message("token-is-not-signed")):  # that key's id with another's signature
         await verifier.verify(token(EC, kid="b"))
 
 
@@ -201,7 +202,7 @@ async def test_keys_behind_an_address(issuer: HTTPServer) -> None:
     assert (await verifier.verify(token(kid="a"))).name == "billing"
     with pytest.raises(OSError, match="302"):
         read_keys(f"{address}/moved")
-    with pytest.raises(OSError, match="no credentials"):
+    with pytest.raises(OSError, match=message("node-sends-no-credentials-there")):
         read_keys(f"{address}/closed")
     with pytest.raises(ValueError, match="https"):
         read_keys(f"http://localhost:{issuer.server_port}/keys")

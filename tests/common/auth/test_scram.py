@@ -18,6 +18,7 @@ from raftmq.common.auth.scram import (
     make_verifiers,
     matches,
 )
+from tests.support.messages import message
 
 SALT = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
 CLIENT_NONCE, SERVER_NONCE = "rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
@@ -78,7 +79,7 @@ def test_a_false_server_is_found() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     impostor = ServerExchange("SCRAM-SHA-256", client.first())
     client.proof(impostor.challenge(make_verifier("SCRAM-SHA-256", "guessed")))
-    with pytest.raises(ScramError, match="may be an impostor"):
+    with pytest.raises(ScramError, match=message("may-be-impostor")):
         client.finish(b"v=" + base64.b64encode(bytes(32)))
 
 

@@ -19,6 +19,7 @@ from raftmq.common.tls.client import Credentials
 from raftmq.common.tls.node_credentials import NodeTls, read_files
 from raftmq.common.tls.pem import CertificateError, Pems
 from raftmq.config.certificates import write
+from tests.support.messages import message, says
 
 from .files import CLUSTER, node_pems, write_client, write_node
 
@@ -35,8 +36,8 @@ def test_a_certificate_tells_for_whom_and_until_when(authority: Authority) -> No
     )  # fmt: skip
     assert node_name(7, CLUSTER) in found.names
     assert found.problem() == ""
-    assert "expired on" in found.problem(found.not_after + dt.timedelta(minutes=1))
-    assert "not valid before" in found.problem(found.not_before - dt.timedelta(minutes=1))
+    assert says(found.problem(found.not_after + dt.timedelta(minutes=1)), "expired-on-utc")
+    assert says(found.problem(found.not_before - dt.timedelta(minutes=1)), "not-valid-before")
 
 
 def test_an_authority_is_loaded_by_its_key_whichever_others_are_trusted(authority: Authority, tmp_path: Path) -> None:
@@ -46,7 +47,7 @@ def test_an_authority_is_loaded_by_its_key_whichever_others_are_trusted(authorit
     loaded = Authority.load(tmp_path / "ca.pem", tmp_path / "ca.key")
     assert loaded.certificate == authority.certificate
     (tmp_path / "ca.pem").write_bytes(other.certificate)
-    with pytest.raises(CertificateError, match="none of the certificates"):
+    with pytest.raises(CertificateError, match=message("none-of-certificates")):
         Authority.load(tmp_path / "ca.pem", tmp_path / "ca.key")
 
 
@@ -75,15 +76,15 @@ def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority
 def test_a_node_refuses_the_certificate_of_another(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, node_pems(authority, 2))
     assert NodeTls(files, 2, CLUSTER).version == 1
-    with pytest.raises(CertificateError, match="is not for node 1"):
+    with pytest.raises(CertificateError, match=message("not-for-node", node=1)):
         NodeTls(files, 1, CLUSTER)
-    with pytest.raises(CertificateError, match="is not for node 2"):
+    with pytest.raises(CertificateError, match=message("not-for-node", node=2)):
         NodeTls(files, 2, "another-cluster")
 
 
 def test_a_node_cannot_use_a_clients_certificate(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, authority.issue("node 1", (node_name(1, CLUSTER),), Use.CLIENT))
-    with pytest.raises(CertificateError, match="serverAuth and clientAuth"):
+    with pytest.raises(CertificateError, match=message("serverauth-and-clientauth")):
         read_files(files)
 
 
@@ -118,9 +119,9 @@ def test_a_client_takes_one_file_or_several(authority: Authority, tmp_path: Path
     assert whole.roots == authority.certificate
     assert Credentials(Tls(ca=tmp_path / "ca.pem", certificate=bundle)).pems.roots == authority.certificate
     assert Credentials(tmp_path / "ca.pem").pems == Pems(authority.certificate), "a file without a key: whom to trust"
-    with pytest.raises(CertificateError, match=r"nowhere\.pem cannot be read"):
+    with pytest.raises(CertificateError, match=message("cannot-be-read", path="nowhere.pem")):
         Credentials(tmp_path / "nowhere.pem")
-    with pytest.raises(CertificateError, match="without its certificate"):
+    with pytest.raises(CertificateError, match=message("client-key-was-given-without")):
         Credentials(Tls(key=bundle))
 
 

@@ -18,6 +18,7 @@ import raftmq
 from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.diagnosis import obstacle
 from raftmq.errors import TlsFailed, WrongPort
+from tests.support.messages import message
 
 from .files import write_client
 
@@ -84,14 +85,14 @@ async def test_a_port_that_says_nothing_may_be_that_of_a_node() -> None:
 @pytest.mark.parametrize(
     "credentials, reason",
     [
-        (None, "does not speak TLS at this port"),
+        (None, message("does-not-speak-tls-at-this")),
         (_serving(("127.0.0.1",), days=-0.01), "certificate has expired"),
         (_serving(("elsewhere.test",)), "not valid for '127.0.0.1'"),
     ],
     ids=["plain text", "expired", "another name"],
 )
 async def test_a_client_is_told_why_it_cannot_connect(
-    tmp_path: Path, credentials: grpc.ServerCredentials | None, reason: str
+    tmp_path: Path, credentials: grpc.ServerCredentials | None, reason
 ) -> None:
     server = aio.server()
     if credentials is None:

@@ -27,6 +27,7 @@ from tests import states
 from tests.core.consumer_groups.build import GROUP, ORDERS, Log, joining, key
 from tests.node.coordinator.fakes import entry
 from tests.support.consumer_groups.groups_machine import commit
+from tests.support.messages import message
 
 
 def test_a_member_goes_back_if_it_says_so() -> None:
@@ -315,7 +316,7 @@ def test_what_cannot_be_understood_is_poison_and_changes_nothing(body: bytes) ->
     before = log.machine.all_rows()
     with pytest.raises(PoisonEntry):
         log.machine.apply(entry(log.machine, body, tick=log.tick))
-    with pytest.raises(PoisonEntry, match=f"version {UNKNOWN_VERSION}"):
+    with pytest.raises(PoisonEntry, match=message("command-of-version-but-this", version=UNKNOWN_VERSION)):
         log.machine.apply(
             entry(log.machine, commands.encode(Trim(LogIndex(1))), tick=log.tick, version=UNKNOWN_VERSION)
         )

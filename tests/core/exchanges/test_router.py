@@ -10,6 +10,7 @@ from raftmq.core.exchanges import Router, Step
 from raftmq.core.exchanges.matching import Matcher
 from raftmq.core.metadata.exchanges import SNS, Binding, ExchangeKind, ExchangeRecord
 from raftmq.errors import PreconditionFailed, UnknownExchange
+from tests.support.messages import message
 
 FANOUT, TOPIC, DIRECT = ExchangeKind.FANOUT, ExchangeKind.TOPIC, ExchangeKind.DIRECT
 
@@ -145,5 +146,5 @@ def test_a_filter_or_an_envelope_of_sns_is_not_passed_over_in_silence() -> None:
     assert routing.route("in", "").unless_refused().topics == ("x",)
     refused = routing.route("in", "orders")
     assert (refused.topics, len(refused.steps[1].bindings)) == ((), 2)
-    with pytest.raises(PreconditionFailed, match="publish by SNS"):
+    with pytest.raises(PreconditionFailed, match=message("publish-by-sns")):
         refused.unless_refused()

@@ -36,6 +36,7 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
+from tests.support.messages import says
 from tests.support.metadata.image import created, image_of
 
 DIRECT, FANOUT, TOPIC, HEADERS = ExchangeKind
@@ -180,7 +181,7 @@ def test_an_exchange_that_others_lead_to_is_deleted_by_force_only() -> None:
     assert (type(refused), refused.field) == (PreconditionFailed, "name")
     assert "direct, topic" in refused.message
     hidden = rejection(lambda: delete_exchange(image, "spare", names=lambda _: False))
-    assert "or use it as their alternate: 2 more. Unbind" in hidden.message, (
+    assert says(hidden.message, "use-as-their-alternate-unbind", shown="2 more"), (
         "a caller who may not see the exchanges gets none of their names"
     )
     decided = delete_exchange(image, "spare", force=True)

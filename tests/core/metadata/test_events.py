@@ -59,6 +59,7 @@ from raftmq.core.metadata.users import (
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import TopicSettings
+from tests.support.messages import message
 
 nodes = st.integers(1, 2**31 - 1).map(NodeId)
 replicas = st.builds(ReplicaId, nodes, st.integers(1, 2**63 - 1).map(StoreId))
@@ -228,7 +229,7 @@ def test_the_bytes_are_frozen(event: Event, body: str) -> None:
 
 @pytest.mark.parametrize("version", [0, VERSION + 1])
 def test_another_version_is_poison(version: int) -> None:
-    with pytest.raises(PoisonEntry, match=f"version {version}"):
+    with pytest.raises(PoisonEntry, match=message("metadata-events-have-version", version=version)):
         decode(encode([TopicDeleted(1)]), version)
 
 

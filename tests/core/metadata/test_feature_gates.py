@@ -28,6 +28,7 @@ from raftmq.core.metadata.quota import ClientQuotaDeleted
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QueueSettings, TopicSettings
+from tests.support.messages import message
 from tests.support.metadata.decisions import registration, replayed, replica
 
 MEMBERS = [replica(1), replica(2)]
@@ -83,7 +84,7 @@ def test_what_everybody_understands_is_proposed_and_raises_the_version_first_whe
 
 
 def test_the_nodes_that_are_too_old_are_named() -> None:
-    with pytest.raises(ClusterTooOld, match="node 2, 3 does not support: upgrade it first") as refused:
+    with pytest.raises(ClusterTooOld, match=message("node-does-not-support-upgrade-first", nodes="2, 3")) as refused:
         feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
     assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
     assert not refused.value.retriable
@@ -91,7 +92,7 @@ def test_the_nodes_that_are_too_old_are_named() -> None:
 
 
 def test_a_member_that_has_not_registered_yet_is_waited_for() -> None:
-    with pytest.raises(NotReady, match="node 2 has yet to register"):
+    with pytest.raises(NotReady, match=message("node-has-yet-to-register", nodes=2)):
         feature_gates.allowed(nodes(2), MEMBERS, [EXCHANGE])
     assert not feature_gates.common(nodes(2), MEMBERS)
 
@@ -138,7 +139,7 @@ def test_it_does_not_rise_by_itself_where_a_node_leaves_it_to_an_operator_or_is_
 def test_nobody_ends_the_way_back_by_using_something_new() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
     limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
-    with pytest.raises(ClusterTooOld, match=r"stays at 4 for now.*'raftmq cluster upgrade' raises it"):
+    with pytest.raises(ClusterTooOld, match=message("stays-at-for-now-raftmq-cluster", cluster_version=4)):
         feature_gates.allowed(upgraded, MEMBERS, [limited])
     assert feature_gates.allowed(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
 
@@ -147,7 +148,7 @@ def test_an_operator_raises_it_to_what_all_understand_and_no_further() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.raised_to(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
     assert feature_gates.raised_to(5, upgraded, MEMBERS) == []
-    with pytest.raises(ClusterTooOld, match="node 1, 2 does not support"):
+    with pytest.raises(ClusterTooOld, match=message("node-does-not-support-upgrade-first", nodes="1, 2")):
         feature_gates.raised_to(7, upgraded, MEMBERS)
 
 
@@ -183,7 +184,7 @@ def test_a_replaced_disk_is_queried_again() -> None:
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
     assert not feature_gates.common(image, MEMBERS)
     assert feature_gates.standing(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
-    with pytest.raises(NotReady, match="node 3 has yet to register"):
+    with pytest.raises(NotReady, match=message("node-has-yet-to-register", nodes=3)):
         feature_gates.allowed(image, MEMBERS, [EXCHANGE])
     image = image.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
     assert feature_gates.common(image, MEMBERS) == 2

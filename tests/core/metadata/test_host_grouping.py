@@ -21,6 +21,7 @@ from raftmq.core.metadata.topics import AlterTopic, CreateTopic
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotEnoughReplicas, NotReady, PreconditionFailed
+from tests.support.messages import message
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import POLICY, registration, replayed, replica
 
@@ -133,7 +134,7 @@ def test_a_host_that_is_down_gets_its_replica_of_a_new_topic() -> None:
 
 
 def test_processes_do_not_count_towards_the_replication_factor() -> None:
-    with pytest.raises(PreconditionFailed, match="only 2 are registered"):
+    with pytest.raises(PreconditionFailed, match=message("only-are-registered", hosts=2)):
         create(cluster(4, 4), CreateTopic("t", 1, 3))
 
 
@@ -145,10 +146,10 @@ def test_topics_that_ask_for_a_host_as_leader_spread_over_its_processes() -> Non
 
 
 def test_explicit_assignments_and_moves_must_use_different_hosts() -> None:
-    with pytest.raises(InvalidArgument, match="must be on different hosts"):
+    with pytest.raises(InvalidArgument, match=message("must-be-on-different-hosts")):
         create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1001, 2]]))
     image = create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1002, 3]]))
-    with pytest.raises(PreconditionFailed, match="node 2 shares its host with node 1002"):
+    with pytest.raises(PreconditionFailed, match=message("node-shares-host-with-node", target=2, neighbour=1002)):
         cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(2), healthy(image), 0)
     assert cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(1001), healthy(image), 0)
 
@@ -157,19 +158,19 @@ def test_a_host_is_drained_returned_and_removed_as_a_unit() -> None:
     image = drained(create(cluster(2, 2, 2, 2), CreateTopic("t", 8)), 4).replay(process(2004))
     assert {node for node, known in image.nodes.items() if known.leaving} == {4, 1004, 2004}
     assert not image.loads.keys() & {4, 1004}
-    with pytest.raises(PreconditionFailed, match="must be added first"):
+    with pytest.raises(PreconditionFailed, match=message("must-be-added-first")):
         cluster_operations.add_node(image, NodeId(1004), replica(1004), "peer", 1, 0)
     returned = replayed(image, cluster_operations.add_node(image, NodeId(4), replica(4), "peer", 1, 0))
     assert not any(known.leaving for known in returned.nodes.values())
     removed = replayed(image, cluster_operations.remove_node(image, NodeId(4), 0))
     assert removed.removed == {replica(4), replica(1004), replica(2004)}
-    with pytest.raises(PreconditionFailed, match="node 4 must be the main node of a host"):
+    with pytest.raises(PreconditionFailed, match=message("node-must-be-main-node", parent=4)):
         nodes.register_node(replayed(removed, cluster_operations.ended(removed, 2, 0)), process(3004))
 
 
 def test_one_of_three_hosts_cannot_be_drained_but_one_of_its_processes_can() -> None:
     image = create(cluster(2, 2, 2), CreateTopic("t", 4))
-    with pytest.raises(PreconditionFailed, match="only 2 nodes would remain"):
+    with pytest.raises(PreconditionFailed, match=message("only-nodes-would-remain", staying=2)):
         drained(image, 1)
     assert drained(image, 1001).loads[NodeId(1)].replicas == 4
 
@@ -202,7 +203,7 @@ def test_each_host_has_at_most_one_voter(before: set[int], after: set[int]) -> N
 
 
 def test_a_process_registers_after_its_host_and_never_changes_hosts() -> None:
-    with pytest.raises(NotReady, match="node 2 must register before"):
+    with pytest.raises(NotReady, match=message("node-must-register-before", parent=2)):
         nodes.register_node(cluster(1), process(1002))
     with pytest.raises(PreconditionFailed, match="must stay a process of node 1"):
         nodes.register_node(cluster(2), replace(process(1001), parent=NodeId(0)))

@@ -16,6 +16,7 @@ from raftmq.common.ids import NodeId, ReplicaId, StoreId
 from raftmq.core.metadata.image import Load
 from raftmq.core.metadata.placement import Assignment, Candidate, led_by, place
 from raftmq.errors import NotEnoughReplicas
+from tests.support.messages import message
 
 
 def node(number: int, rack: str = "", *, fenced: bool = False) -> Candidate:
@@ -72,7 +73,10 @@ def test_fenced_nodes_get_nothing() -> None:
 
 
 def test_too_few_live_nodes_are_refused_and_the_fenced_ones_named() -> None:
-    with pytest.raises(NotEnoughReplicas, match=r"factor of 3 .* there are only 2 \(nodes \[2, 3\] are down\)"):
+    with pytest.raises(
+        NotEnoughReplicas,
+        match=message("factor-of-there-are-only", replication_factor=3, live="2 (nodes [2, 3] are down)"),
+    ):
         place([node(1), node(3, fenced=True), node(2, fenced=True), node(4)], 1, 3, {})
     with pytest.raises(NotEnoughReplicas, match=r"there are only 0$"):
         place([], 1, 1, {})

@@ -24,6 +24,7 @@ from raftmq.node.broker.security import destructive_requests
 from raftmq.protocols.amqp.declarations import Declaration, group_settings
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2, queue_pb2
+from tests.support.messages import message
 from tests.support.metadata.decisions import replayed
 from tests.support.metadata.image import created, image_of
 
@@ -163,15 +164,15 @@ def test_a_policy_lets_nobody_remove_messages_without_the_delete_permission() ->
 @pytest.mark.parametrize(
     "definition, cause",
     [
-        ({"dead-letter-exchange": ""}, "any queue"),
-        ({"dead-letter-exchange": "amq.default", "dead-letter-routing-key": ""}, "any queue"),
-        ({"dead-letter-exchange": "__private"}, "reserved"),
-        ({"max-length": True}, "integer"),
-        ({"overflow": []}, "one of"),
-        ({"federation-upstream-set": "all"}, "not supported"),
+        ({"dead-letter-exchange": ""}, message("policy-that-dead-letters")),
+        ({"dead-letter-exchange": "amq.default", "dead-letter-routing-key": ""}, message("policy-that-dead-letters")),
+        ({"dead-letter-exchange": "__private"}, message("name-is-reserved-for-raftmq")),
+        ({"max-length": True}, message("must-be-integer-between")),
+        ({"overflow": []}, message("must-be-one")),
+        ({"federation-upstream-set": "all"}, message("not-supported-key-must")),
     ],
 )
-def test_invalid_definitions_are_rejected(definition: dict[str, Any], cause: str) -> None:
+def test_invalid_definitions_are_rejected(definition: dict[str, Any], cause) -> None:
     with pytest.raises(InvalidArgument, match=cause):
         set_policy(MetadataImage(), policy("p", "", definition))
 

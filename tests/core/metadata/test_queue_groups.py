@@ -28,6 +28,7 @@ from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
 from raftmq.internal.v1 import storage_pb2
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings, TopicSettings
+from tests.support.messages import message
 
 TOPIC = 7
 SETTINGS = QueueSettings()
@@ -146,7 +147,7 @@ def test_dead_letters_do_not_go_round() -> None:
     route("orders", "failed")
     route("failed", "hopeless")
     for topic, to in (("hopeless", "orders"), ("failed", "orders")):
-        with pytest.raises(InvalidArgument, match="loop forever") as refused:
+        with pytest.raises(InvalidArgument, match=message("dead-letter-topics-would-form")) as refused:
             route(topic, to)
         assert refused.value.field == "settings.dead_letter_topic"
     route("orders", "hopeless")
@@ -204,5 +205,5 @@ def test_bytes_and_back(settings: QueueSettings) -> None:
 def test_a_setting_of_a_later_version_is_poison(field: str) -> None:
     record = storage_pb2.MetadataRecord.FromString(encode([QueueGroupSet(1, TOPIC, "workers", SETTINGS)]))
     setattr(record.events[0].queue_group_set, field, 99)
-    with pytest.raises(PoisonEntry, match="a queue group has a setting that this release does not support"):
+    with pytest.raises(PoisonEntry, match=message("has-setting-that-this-release-does", owner="a queue group")):
         decode(record.SerializeToString(), VERSION)

@@ -32,6 +32,7 @@ from raftmq.core.metadata.virtual_hosts import VirtualHostCreated, VirtualHostDe
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
 from raftmq.settings import QueueSettings, TopicSettings
+from tests.support.messages import message
 from tests.support.metadata.image import created, registered, replica
 from tests.support.metadata.metadata_machine import entry
 from tests.support.metadata.rows import FIRST, HISTORY, RAISED
@@ -186,7 +187,7 @@ def test_deleted_records_leave_no_rows() -> None:
 def test_nothing_is_stored_or_truncated_before_the_cluster_version_allows_it() -> None:
     node = after([events.ClusterVersionRaised(METADATA_SNAPSHOTS - 1), registered(1), created(1, "orders", 1)])
     assert node.disk == {}
-    with pytest.raises(PoisonEntry, match="truncates the metadata log, which cluster version 12"):
+    with pytest.raises(PoisonEntry, match=message("truncates-metadata-log-which-cluster-version", cluster_version=12)):
         node.truncate(2)
     node.apply(RAISED)
     node.flush()
@@ -198,7 +199,7 @@ def test_a_truncation_moves_the_start_of_the_log_forward_and_leaves_the_image_al
     image = node.machine.image
     node.truncate(9)
     node.truncate(5)
-    with pytest.raises(PoisonEntry, match="which is beyond its own index"):
+    with pytest.raises(PoisonEntry, match=message("which-is-beyond-own-index")):
         node.truncate(node.machine.applied_index + 2)
     assert node.machine.image is image
     node.flush()

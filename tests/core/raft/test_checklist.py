@@ -27,6 +27,7 @@ from raftmq.core.raft.messages import (
 )
 from raftmq.core.raft.replica_state import LONG_AGO
 from raftmq.core.raft.types import Entry, EntryKind, Membership, Role, SnapshotMeta
+from tests.support.messages import message
 
 from .harness import ELECTION, HEARTBEAT, Cluster, Solo, append_reply, members, rejection, replica, vote_reply
 
@@ -182,7 +183,7 @@ def test_item_10_election_timeouts_are_randomized_each_time() -> None:
         drawn.add(deadline - solo.now)
         solo.tick(deadline - solo.now)
     assert len(drawn) > 20
-    with pytest.raises(ValueError, match="ten times"):
+    with pytest.raises(ValueError, match=message("election-timeout-must-be")):
         RaftConfig(election_timeout=999, heartbeat_interval=100)
 
 
@@ -271,7 +272,7 @@ def test_item_18_truncate_only_on_a_real_conflict(terms: list[int]) -> None:
 
 def test_item_19_never_truncate_what_is_committed() -> None:
     solo = Solo([1, 1, 2], term=2, commit=3)
-    with pytest.raises(AssertionError, match="are committed"):
+    with pytest.raises(AssertionError, match=message("leader-log-conflicts-with-this")):
         solo.append(2, 3, (1, 1), [3])
 
 
@@ -417,11 +418,11 @@ def test_item_27_nothing_beyond_the_commit_index_is_handed_out_to_apply() -> Non
 def test_item_35_a_change_waits_for_an_entry_of_the_own_term() -> None:
     solo = Solo(term=1)
     solo.lead(2)
-    with pytest.raises(MembershipRefused, match="until the leader has committed an entry in its term"):
+    with pytest.raises(MembershipRefused, match=message("until-leader-has-committed-entry")):
         solo.node.change_membership(members(1, 2))
     solo.acked(2, 1)
     assert solo.node.change_membership(members(1, 2)) == 2
-    with pytest.raises(MembershipRefused, match="not committed"):
+    with pytest.raises(MembershipRefused, match=message("previous-membership-change-is-not")):
         solo.node.change_membership(members(1, 2, 3))
 
 
@@ -477,7 +478,7 @@ def test_item_38_a_group_is_never_left_without_voters() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
-    with pytest.raises(MembershipRefused, match="at least one voter"):
+    with pytest.raises(MembershipRefused, match=message("at-least-one-voter")):
         solo.node.change_membership(members(learners=[1, 2, 3]))
 
 

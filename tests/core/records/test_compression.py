@@ -15,6 +15,7 @@ from raftmq.core.records.batch import check_batch, decode_records, make_batch
 from raftmq.core.records.compression import BLOCKS_MAX, RAW_SIZE_MAX, check_frame, compress, inflate
 from raftmq.errors import CorruptBatch, InvalidArgument, RaftmqError, Unimplemented
 from raftmq.v1 import types_pb2
+from tests.support.messages import message
 
 MIB = 1024 * 1024
 ZSTD, LZ4 = types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4
@@ -120,7 +121,7 @@ def test_the_broker_takes_any_whole_frame_and_nothing_that_readers_refuse(
 
 def test_a_frame_of_more_blocks_than_any_writer_makes_is_not_walked_to_its_end() -> None:
     header, empty_block = compress(ZSTD, b"x")[:6], bytes(3)
-    with pytest.raises(CorruptBatch, match="65536 blocks"):
+    with pytest.raises(CorruptBatch, match=message("are-not-whole-frame", blocks_max="65536")):
         check_frame(ZSTD, header + empty_block * (BLOCKS_MAX + 1), 1, "batch")
 
 

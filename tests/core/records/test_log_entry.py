@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, crc32c, decode, seal
+from tests.support.messages import message
 
 
 def sealed(previous_chain: bytes = CHAIN_START, inline: bytes = b"header", payload: bytes = b"records") -> LogEntry:
@@ -102,9 +103,14 @@ def resealed(position: int, value: int) -> bytes:
 
 @pytest.mark.parametrize(
     ("position", "value", "reason"),
-    [(0, 2, "has format 2"), (1, 9, "unknown kind 9"), (51, 7, "inline length of 7"), (51, 5, "inline length of 5")],
+    [
+        (0, 2, message("log-entry-has-format", fmt=2)),
+        (1, 9, message("log-entry-has-unknown-kind", kind=9)),
+        (51, 7, message("inline-length", inline_length=7)),
+        (51, 5, message("inline-length", inline_length=5)),
+    ],
 )
-def test_a_row_of_a_later_version_is_refused_with_the_reason(position: int, value: int, reason: str) -> None:
+def test_a_row_of_a_later_version_is_refused_with_the_reason(position: int, value: int, reason) -> None:
     with pytest.raises(CorruptEntry, match=reason):
         decode(resealed(position, value), None)
 

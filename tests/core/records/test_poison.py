@@ -4,6 +4,7 @@ import pytest
 
 from raftmq.core.records.state_machine import parse_strictly, unknown_field
 from raftmq.internal.v1 import peer_pb2, storage_pb2
+from tests.support.messages import message
 
 FIELD_99 = b"\x9a\x06\x01x"  # tag 99, length-delimited, one byte
 
@@ -14,7 +15,7 @@ def test_a_known_message_is_parsed() -> None:
 
 
 def test_an_unknown_field_is_refused_by_name() -> None:
-    with pytest.raises(ValueError, match="field 99 of PartitionCommand is not known"):
+    with pytest.raises(ValueError, match=message("not-known", body="field 99 of PartitionCommand")):
         parse_strictly(storage_pb2.PartitionCommand, FIELD_99)
 
 
@@ -28,5 +29,5 @@ def test_an_unknown_field_is_found_inside_messages_and_lists() -> None:
 
 @pytest.mark.parametrize("body", [b"\xff", b"\x12\x7fx", b"\x0b"])
 def test_broken_bytes_are_refused(body: bytes) -> None:
-    with pytest.raises(ValueError, match="are not a valid PartitionCommand"):
+    with pytest.raises(ValueError, match=message("are-not-valid", name="PartitionCommand")):
         parse_strictly(storage_pb2.PartitionCommand, body)

@@ -18,6 +18,7 @@ from raftmq.core.transactions.state_machine import Result, TransactionsMachine
 from raftmq.core.transactions.transaction import EPOCH_MAX, State, Transaction
 from raftmq.errors import FencedProducer, NotReady, PreconditionFailed, RaftmqError, TransactionAborted
 from tests.states import restarted
+from tests.support.messages import field
 
 PLACE = TopicPartition(7, 0)
 
@@ -123,7 +124,7 @@ def test_a_repeated_end_gets_the_same_answer_and_the_other_one_is_refused() -> N
     first = log.enlist(log.begin())
     ended = log.end(first, commit=True)
     assert log.end(first, commit=True) == ended
-    with pytest.raises(PreconditionFailed, match="committed"):
+    with pytest.raises(PreconditionFailed, check=field("transaction")):
         log.end(first, commit=False)
     later = log.enlist(log.finish(ended))
     assert log.end(first, commit=True) == later, "the next transaction is open, and stays so"

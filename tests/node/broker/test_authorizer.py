@@ -59,6 +59,7 @@ from tests.support.broker.authorizer import (
     refused,
 )
 from tests.support.broker.group_service import lead
+from tests.support.messages import says
 from tests.support.rpc import METHODS
 
 __all__ = ["guarded"]  # fixtures
@@ -223,7 +224,7 @@ async def test_a_call_that_waits_ends_when_its_right_is_taken_away(guarded: Node
     allow(guarded, Rule("billing", TOPIC, "*"))
     error = await waiting
     assert isinstance(error, PermissionDenied)
-    assert "billing no longer has permission" in error.message
+    assert says(error.message, "no-longer-has-permission", caller="billing")
     assert not others.done()
     others.cancel()
     await asyncio.wait({others})

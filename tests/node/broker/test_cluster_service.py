@@ -34,6 +34,7 @@ from tests.node.broker.fakes import (
 )
 from tests.node.coordinator.fakes import GroupsHost, ManualClock
 from tests.node.replica.world import World
+from tests.support.messages import message
 
 LIST_REPLICAS = "/raftmq.v1.Cluster/ListReplicas"
 
@@ -226,7 +227,7 @@ async def test_a_view_is_forwarded_once_and_not_to_unknown_nodes() -> None:
         error = await rejection(nodes[0].operators.DescribeCluster(request))
         assert (error.reason, error.field) == ("UNKNOWN_NODE", "node_id")
         request.node_id = 1
-        with pytest.raises(Unavailable, match="it reached node 2"):
+        with pytest.raises(Unavailable, match=message("request-is-for-node", node_id=2)):
             await nodes[1].calls.serve(
                 rpc_methods.DESCRIBE_CLUSTER.path, request.SerializeToString(), None, ANONYMOUS, forwarded=True
             )

@@ -27,6 +27,7 @@ from tests.clock import LoopClock
 from tests.node.broker.cluster import LEADER_WAIT_S, ORDERS, SINGLE, Node, rejection
 from tests.node.broker.fakes import image_of
 from tests.support.broker.group_service import COORDINATORS, commit, committed, join, lead
+from tests.support.messages import says
 
 
 async def test_the_first_member_has_the_coordinators_made_and_gets_everything(node: Node) -> None:
@@ -83,7 +84,12 @@ async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_othe
     offsets = ("orders", 0, 5), (SINGLE.name, 0, 7)
     await node.groups.CommitOffsets(commit(offsets[0], member_id="a", member_epoch=1))
     left = groups_pb2.DeleteOffsetsRequest(group="g", topic=groups_pb2.TopicPartitions(topic="orders"))
-    assert "members of consumer group g read topic orders" in str(await rejection(node.groups.DeleteOffsets(left)))
+    assert says(
+        str(await rejection(node.groups.DeleteOffsets(left))),
+        "members-of-consumer-group-read-topic",
+        name="g",
+        name2="orders",
+    )
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
     await node.groups.CommitOffsets(commit(offsets[1]))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", topics=[SINGLE.name]))

@@ -23,6 +23,7 @@ from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
+from tests.support.messages import message
 
 PRODUCE = "/raftmq.v1.Broker/Produce"
 SECRET = "the password is swordfish"
@@ -234,7 +235,7 @@ async def test_a_taken_port_is_an_error(node: Node) -> None:
     port = await first.start()
     second = ClientServer(f"127.0.0.1:{port}", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
     try:
-        with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1:{port}"):
+        with pytest.raises(OSError, match=message("cannot-listen", address=f"127.0.0.1:{port}")):
             await second.start()
     finally:
         await first.stop(0)

@@ -11,6 +11,7 @@ from raftmq.common import rpc_methods
 from raftmq.errors import PreconditionFailed, QueueFull, Unavailable
 from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
+from tests.support.messages import message
 
 HEADERS = [types_pb2.Header(name="tenant", value=b"7")]
 
@@ -53,7 +54,7 @@ def test_a_retry_after_a_lost_acknowledgement_makes_no_duplicates(
 
     with monkeypatch.context() as patch:
         patch.setattr(dispatcher, "call", failing)
-        with pytest.raises(Unavailable, match="stopped after 3 messages"):
+        with pytest.raises(Unavailable, match=message("stopped-after-messages", moved=3)):
             queues.ask("MoveBack", "dead")
     assert queues.ask("MoveBack", "dead").moved == 3
     assert (values(queues.take()), values(queues.take(topic="dead"))) == ([0, 1, 2], [])
@@ -89,8 +90,8 @@ def test_a_plan_accepts_duplicates_only_if_it_has_warned_of_them(queues: Queues)
 
 
 def test_only_a_dead_letter_queue_with_the_originals_is_moved(queues: Queues) -> None:
-    with pytest.raises(PreconditionFailed, match="not a dead-letter queue"):
+    with pytest.raises(PreconditionFailed, match=message("not-dead-letter-queue")):
         queues.ask("MoveBack")
     queues.declare(dead_letter_topic="dead")
-    with pytest.raises(PreconditionFailed, match="only copies"):
+    with pytest.raises(PreconditionFailed, match=message("has-only-copies-of-dead")):
         queues.ask("MoveBack", "dead")

@@ -14,6 +14,7 @@ from raftmq.node.broker.plans.service import MAKERS, PLANS_MAX
 from raftmq.v1 import plans_pb2
 from tests.node.broker.cluster import Node
 from tests.support.broker.authorizer import ADMIN, BILLING, EXCHANGE, allow, called, guarded, refused
+from tests.support.messages import says
 
 __all__ = ["guarded"]
 
@@ -54,7 +55,7 @@ async def test_a_plan_is_its_makers_for_as_long_as_the_rights_are(guarded: Node)
     assert isinstance(await refused(guarded, "Plans.ApplyPlan", apply, ADMIN), UnknownPlan)
     guarded.cluster.image = guarded.cluster.image.replay(RulesSet((Rule("billing", EXCHANGE, "events", 0),)))
     apply.validate_only = False
-    assert "billing may" in (await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message
+    assert says((await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message, "may-not", caller="billing")
 
 
 async def test_who_makes_many_plans_loses_the_own_ones(guarded: Node) -> None:

@@ -13,6 +13,7 @@ from raftmq.errors import InvalidArgument
 from raftmq.node.broker.queues.groups import settings_of, settings_to_proto
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2
+from tests.support.messages import message
 
 
 def test_what_is_unset_has_its_default() -> None:
@@ -31,7 +32,7 @@ def test_without_limit_on_attempts_no_message_comes_to_its_end() -> None:
 @pytest.mark.parametrize("name", ["processed_keys_max", "redrives_max", "backoff_factor_percent", "sample_one_in"])
 def test_0_is_refused_where_it_would_be_another_number(name: str) -> None:
     changes: dict[str, Any] = {name: 0}
-    with pytest.raises(InvalidArgument, match=f"{name} must be greater than 0") as refused:
+    with pytest.raises(InvalidArgument, match=message("must-be-greater-than-0", name=name)) as refused:
         queue_admin.settings_to_proto(replace(queue_admin.QueueSettings(), **changes))
     assert refused.value.field == f"settings.{name}"
     if name != "sample_one_in":

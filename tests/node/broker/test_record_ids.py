@@ -15,6 +15,7 @@ from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 from tests.states import restarted
+from tests.support.messages import message
 
 
 @pytest.fixture
@@ -73,7 +74,7 @@ def test_readers_get_no_ids_and_a_message_id_is_one_of_them(queues: Queues) -> N
     size = batch.header.ByteSize()
     batch.header.DiscardUnknownFields()
     assert batch.header.ByteSize() == size
-    with pytest.raises(InvalidArgument, match="already used for a different batch"):
+    with pytest.raises(InvalidArgument, match=message("already-used-for-different-batch")):
         queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
 
 

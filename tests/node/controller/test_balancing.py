@@ -19,6 +19,7 @@ from raftmq.node.controller.balancing import Balancer
 from raftmq.node.controller.reassignment_driver import DryRunOperation
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
+from tests.support.messages import message
 from tests.support.metadata.balance_plan import cluster as registered
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import replayed
@@ -71,7 +72,7 @@ def test_a_node_gets_its_share_and_a_second_balance_does_nothing(cluster: Nodes)
     cluster.pass_time(2)
     planned = ask(cluster, "balance")
     assert (planned.kind, planned.moves) == (OperationKind.BALANCE, 9)
-    with pytest.raises(PreconditionFailed, match="is already balancing the cluster"):
+    with pytest.raises(PreconditionFailed, match=message("already-balancing-cluster")):
         ask(cluster, "balance")
     cluster.until(is_over, 60)
     assert least >= 2, "every partition takes records all the time; of a third one a new leader has yet to hear"

@@ -15,6 +15,7 @@ from raftmq.errors import NoLeader
 from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.controller.controller import IMAGE_VERSION
 from tests.node.controller.nodes import Nodes, running
+from tests.support.messages import says
 
 
 @pytest.fixture
@@ -160,7 +161,7 @@ def test_a_replaced_disk_of_a_voter_waits_and_the_cluster_goes_on(cluster: Nodes
     down = cluster.others(cluster.leader())[0]
     cluster.replace_disk(down, store=4242)
     cluster.until(lambda: fenced(cluster, cluster.leader()) == [down])
-    assert "another disk" in cluster.process(down).waiting_for
+    assert says(cluster.process(down).waiting_for, "node-belongs-to-cluster")
     assert cluster.nodes[down].node_core is None
     assert cluster.create_topic("orders", replicas=2).topic_id == 1
 

@@ -23,6 +23,7 @@ from raftmq.node.controller.cluster_bootstrap import (
 )
 from raftmq.node.io_interfaces import StorageRefused
 from raftmq.node.storage.memory_store import MemoryStore
+from tests.support.messages import message, says
 
 NAME, SEED = "letters", b"seed of letters"
 VOTERS = (NodeId(1), NodeId(2), NodeId(3))
@@ -81,7 +82,7 @@ def test_a_formation_that_names_this_very_disk_is_adopted_whoever_else_is_silent
 def test_a_replaced_disk_waits_to_be_re_admitted_and_says_so() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     waits = decided(replica(3, 999), {1: empty(1), 2: cluster.answer(replica(2))})
-    assert "another disk" in reason(waits)
+    assert says(reason(waits), "node-belongs-to-cluster")
     assert "repair-node 3" in reason(waits)
 
 
@@ -90,10 +91,10 @@ def test_without_a_leader_a_replaced_disk_says_what_to_do_where_nodes_are_away_o
     led = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), has_controller=True)}))
     assert "cluster recover" not in led
     leaderless = reason(decided(replica(3, 999), {1: cluster.answer(replica(1))}))
-    assert "start the nodes that are down" in leaderless
+    assert says(leaderless, "start-nodes-that-are-down")
     assert "'raftmq cluster recover'" in leaderless
     vacant = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), vacant_nodes=[3])}))
-    assert "Run 'raftmq cluster repair-node 3'" in vacant
+    assert says(vacant, "that-disk-was-abandoned-so", repair="'raftmq cluster repair-node 3'")
     assert "Restore" not in vacant
 
 
@@ -113,26 +114,28 @@ def test_a_formation_that_names_this_disk_goes_before_one_that_does_not() -> Non
 
 def test_a_node_that_was_never_a_voter_waits_for_them_and_then_joins() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert "waiting for them" in reason(decided(replica(4), {1: empty(1), 2: empty(2), 3: empty(3)}))
+    assert says(reason(decided(replica(4), {1: empty(1), 2: empty(2), 3: empty(3)})), "waiting-for-them")
     assert decided(replica(4), {1: cluster.answer(replica(1))}) == cluster
 
 
 def test_a_newcomer_does_not_choose_between_clusters() -> None:
     one, two = formed(replica(1), replica(2), replica(3)), formed(replica(1), replica(2), replica(3, 999))
     waits = decided(replica(4), {1: one.answer(replica(1)), 2: two.answer(replica(2))})
-    assert "different clusters" in reason(waits)
+    assert says(reason(waits), "nodes-belong-to-different-clusters")
 
 
 def test_a_cluster_of_another_name_is_not_joined() -> None:
     """An address of the file is wrong, and leads into somebody else's cluster."""
     foreign = formed(replica(1), replica(2), replica(3), name="numbers")
     for me in (replica(4), replica(3)):
-        assert "is not named" in reason(decided(me, {1: foreign.answer(replica(1))}))
+        assert says(reason(decided(me, {1: foreign.answer(replica(1))})), "not-named")
 
 
 def test_a_formation_behind_a_wrong_address_is_not_adopted() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
-    assert "node 2 is listening on the peer address" in reason(decided(replica(3), {1: cluster.answer(replica(2))}))
+    assert says(
+        reason(decided(replica(3), {1: cluster.answer(replica(2))})), "node-is-listening-on-peer-address", node=2
+    )
 
 
 def test_the_cluster_id_tells_name_seed_and_every_pair_apart() -> None:
@@ -330,7 +333,7 @@ async def test_what_was_joined_is_on_disk_before_anybody_is_told() -> None:
 async def test_a_cluster_keeps_its_name() -> None:
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     await join(configuration(1).node(1), replica(1), store, answering({}), nothing_said)
-    with pytest.raises(StorageRefused, match="not named 'renamed'"):
+    with pytest.raises(StorageRefused, match=message("this-data-directory-belongs", name="'renamed'")):
         known_formation(store, "renamed")
 
 

@@ -9,6 +9,7 @@ from raftmq.node.controller import disk_rollback_detection
 from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _knows
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
+from tests.support.messages import says
 
 BOOT = BootCount(1)
 
@@ -90,7 +91,7 @@ def test_two_that_wait_for_each_other_are_given_up_by_whoever_goes_on() -> None:
         cluster.until(lambda: all(cluster.process(number).has_lost_history for number in copies))
         cluster.network.heal_all()
         cluster.pass_time(5)
-        assert "waiting for node 3" in cluster.process(2).waiting_for
+        assert says(cluster.process(2).waiting_for, "waiting-for-node", missing=3)
 
         made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
         assert [disk.node for disk in made.given_up] == [2, 3]

@@ -15,6 +15,7 @@ from raftmq.errors import AlreadyExists, PreconditionFailed, RaftmqError, Unknow
 from raftmq.settings import TopicSettings
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, move, spare, until_over
+from tests.support.messages import message, says
 
 
 @pytest.fixture
@@ -106,7 +107,7 @@ def test_a_move_that_waits_can_be_taken_back(cluster: Nodes) -> None:
     cluster.pass_time(3)
     leader = cluster.leader()
     operations = cluster.node_core(leader).operations
-    assert "is catching up" in operations.waits(operations.get(operation.id))
+    assert says(operations.waits(operations.get(operation.id)), "catching-up")
     ask(cluster, "cancel", operation.id)
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED
@@ -194,7 +195,7 @@ def test_a_node_is_drained_removed_and_does_not_come_back(cluster: Nodes) -> Non
     assert until_over(cluster, operation).state is OperationState.DONE
     cluster.pass_time(3)
     assert sorted(cluster.image(cluster.leader()).nodes) == [2, 3, 4]
-    with pytest.raises(PreconditionFailed, match="4 replicas need as many nodes"):
+    with pytest.raises(PreconditionFailed, match=message("only-are-registered", replicas=4)):
         cluster.create_topic("wide", replicas=4)  # not NotReady: nobody is waited for
     cluster.restart(gone)
     cluster.pass_time(5)

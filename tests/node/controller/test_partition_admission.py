@@ -13,6 +13,7 @@ from raftmq.core.metadata.image import Load
 from raftmq.errors import PreconditionFailed
 from raftmq.node.controller.partition_admission import LARGE, Capacity
 from raftmq.settings import TopicSettings
+from tests.support.messages import message
 
 NODES = [NodeId(1), NodeId(2), NodeId(3)]
 
@@ -67,7 +68,7 @@ async def test_a_large_topic_waits_for_the_leaders_of_the_one_before() -> None:
     await within(0, lambda deadline: made.turn(1_000, deadline))
     made.created(groups)
     await within(0, lambda deadline: made.turn(LARGE, deadline))  # a small one does not wait
-    with pytest.raises(PreconditionFailed, match=f"leaders of up to {2 * LARGE} partitions"):
+    with pytest.raises(PreconditionFailed, match=message("leaders-of-up-to-partitions", electing=2 * LARGE)):
         await within(0, lambda deadline: made.turn(1_000, deadline))
     waiting = asyncio.ensure_future(within(60, lambda deadline: made.turn(1_000, deadline)))
     await asyncio.sleep(0)

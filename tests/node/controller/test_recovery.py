@@ -14,6 +14,7 @@ from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.recovery import plan, produce, recover, repair, values
+from tests.support.messages import field, message
 
 
 @pytest.fixture
@@ -130,7 +131,7 @@ def test_a_node_that_others_hear_is_not_given_up(five: Nodes) -> None:
         five.network.cut(other, 1, Cut.DROP)
     five.pass_time(2)
     assert not plan(five, 2).id
-    with pytest.raises(PreconditionFailed, match=r"node 3 is still running: node 2 has heard from it"):
+    with pytest.raises(PreconditionFailed, match=message("node-is-still-running-node", node=3, heard=2)):
         plan(five, 1)
 
 
@@ -153,7 +154,7 @@ def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_on
     for group in terms:
         leader = five.leader(group)
         assert (era(five.group(leader, group).node.term) == 1) == (group in short)
-    with pytest.raises(PreconditionFailed, match="plan is out of date"):
+    with pytest.raises(PreconditionFailed, check=field("plan_id")):
         five.do(asked, five.node_core(asked).recovery.carry_out(made.id))
 
 

@@ -10,6 +10,7 @@ from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.node.controller.recovery import SURVEY
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
+from tests.support.messages import message
 
 
 def operate(cluster: Nodes, method: str, node: int) -> None:
@@ -39,9 +40,9 @@ def test_a_node_that_was_removed_is_told_so_whatever_it_asks() -> None:
         gone = cluster.others(cluster.leader())[0]
         remove(cluster, gone)
         core, other = cluster.node_core(gone), NodeId(cluster.leader())
-        with pytest.raises(PreconditionFailed, match=f"node {gone} was removed from the cluster"):
+        with pytest.raises(PreconditionFailed, match=message("node-was-removed-from-cluster", node=gone)):
             cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY.name, b"", 1_000))
-        with pytest.raises(NotReady, match="cannot forward calls to other nodes"):  # its clients fail over
+        with pytest.raises(NotReady, match=message("cannot-forward-calls-to-other-nodes")):  # its clients fail over
             cluster.do(gone, core.dispatcher._forwarder(other, "/raftmq.v1.Admin/ListTopics", b"", 1_000, NODE))
         cluster.restart(gone)
         cluster.pass_time(5)

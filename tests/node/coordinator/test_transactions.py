@@ -30,6 +30,7 @@ from raftmq.server.observe import metrics
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.transactions import SETTLES_S, Cluster
+from tests.support.messages import message
 from tests.support.observe.alerts import read
 
 
@@ -91,7 +92,7 @@ def test_an_end_can_be_repeated_and_not_reversed(cluster: Cluster) -> None:
     cluster.produce("one", transaction)
     following = cluster.end(transaction, commit=True)
     assert cluster.end(transaction, commit=True) == following
-    with pytest.raises(RaftmqError, match="was committed"):
+    with pytest.raises(RaftmqError, match=message("transaction-was-committed-so-cannot")):
         cluster.end(transaction, commit=False)
 
 

@@ -17,6 +17,7 @@ from raftmq.node.broker.monitoring.queue_trends import SAMPLES, QueueSample, Que
 from raftmq.node.broker.monitoring.rate_sampler import progress
 from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
+from tests.support.messages import says
 from tests.support.monitoring.explaining import snapshot
 
 KEY = (1, 7)
@@ -86,7 +87,7 @@ def test_partitions_are_counted_over_all_nodes() -> None:
 def test_the_age_of_a_groups_oldest_record_is_not_how_long_its_alert_has_lasted() -> None:
     group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
     (found,) = alerts.of_groups([group])
-    assert (found.HasField("lasting"), "the oldest is 40 min old" in found.detail) == (False, True)
+    assert (found.HasField("lasting"), says(found.detail, "oldest-is-old", lag_ms="40 min")) == (False, True)
 
 
 def test_a_queue_that_receives_dead_letters_may_be_a_work_queue_without_consumers() -> None:

@@ -16,6 +16,7 @@ from raftmq.node.broker.monitoring import diagnostics
 from raftmq.node.broker.monitoring.diagnostics import Explanation, duration
 from raftmq.node.broker.monitoring.group_diagnostics import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, queue_pb2
+from tests.support.messages import says
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
 
 NOW = 1_000_000_000
@@ -78,7 +79,7 @@ def test_a_process_that_hangs_is_ended_first() -> None:
     assert found is not None
     assert "hangs" in found.cause
     assert commands(found).startswith("kill -9 PID | systemctl start raftmq")
-    assert "nearly full when it last reported" in found.evidence[0]
+    assert says(found.evidence[0], "full-when-last-reported", value="nearly ")
 
 
 def seeing(**changes: object) -> Snapshot:
@@ -96,7 +97,7 @@ def test_a_slow_disk_is_named() -> None:
     seen = seeing(slow_sync_ms=1_500)
     found = diagnostics.explain_node(seen, 2)
     assert found is not None
-    assert "the node's disk is slow: a sync takes 1.5 s" in found.cause
+    assert says(found.cause, "node-disk-is-slow-sync-takes", slow_sync_ms="1.5")
     assert diagnostics.explain_cluster(seen).cause == "the disk of node 2 is slow: a sync takes 1.5 s"
 
 
@@ -125,7 +126,7 @@ def test_operations() -> None:
     )
     found = diagnostics.explain_operation(running, NOW)
     assert (found.cause, found.evidence[1]) == ("the operation is running: waits for orders/0", "3 of 5 replicas moved")
-    assert "operations cancel 7" in commands(found)
+    assert says(commands(found), "raftmq-cluster-operations-cancel", number=7)
     assert diagnostics.explain_operation(replace(running, state="done", ended_ms=NOW), NOW).level is Level.HEALTHY
 
 
@@ -197,7 +198,10 @@ def test_queue_groups(counts: dict[str, object], settings: dict[str, object], ca
 def test_a_queue_whose_consumer_holds_a_message_for_long_points_to_its_consumers() -> None:
     described = queue_pb2.DescribeGroupResponse(partitions=[queue_pb2.QueueCounts(ready=5, leased=2)])
     found = explain_queue(described, held_ms=240_000)
-    assert ("held a message for 4 min" in found.cause, "raftmq connection list" in commands(found)) == (True, True)
+    assert (says(found.cause, "held-message", held_ms="4 min"), "raftmq connection list" in commands(found)) == (
+        True,
+        True,
+    )
 
 
 def test_lengths_of_time_are_for_people() -> None:

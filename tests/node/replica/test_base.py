@@ -27,6 +27,7 @@ from raftmq.node.replica.compaction.segment import (
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import GENERATION, NODE
+from tests.support.messages import message
 from tests.support.replica.base import GENERATIONS, Log, Written, random_log
 
 EVERYTHING = 1 << 40
@@ -222,14 +223,14 @@ def test_damage_is_told() -> None:
         lambda: read_segment_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1)),
         lambda: found.step(log_start=log.next_offset),
     ):
-        with pytest.raises(StorageError, match="checksum"):
+        with pytest.raises(StorageError, match=message("record-of-compacted-segment-fails")):
             read()
     log.store.write([PutHeld(GENERATION, ((key, value),))])
     found.row = replace(found.row, records=1)
-    with pytest.raises(StorageError, match="do not match its stored totals"):
+    with pytest.raises(StorageError, match=message("do-not-match-stored-totals")):
         found.step(log_start=log.next_offset)
     log.store.write([PutHeld(GENERATION, ((ROW, b"?"),))])
-    with pytest.raises(StorageError, match="cannot be decoded"):
+    with pytest.raises(StorageError, match=message("cannot-be-decoded")):
         read_segment(log.store, GENERATION)
 
 

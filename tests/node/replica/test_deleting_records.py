@@ -11,6 +11,7 @@ from raftmq.errors import OffsetOutOfRange, PreconditionFailed
 from raftmq.node.replica.leader.append import Acks
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
+from tests.support.messages import message
 from tests.support.replica.deleting_records import delete
 from tests.support.replica.host import GROUP, Partition
 from tests.support.replica.queue_holding import Queue
@@ -81,6 +82,6 @@ def test_what_a_queue_keeps_until_it_is_acknowledged_is_not_deleted(queue: Queue
     queue.do(lead, queue.at(lead).queue_groups.set(keeps, 10_000))
     queue.park([b"parked"])
     queue.produce(lead, b"ready")
-    with pytest.raises(PreconditionFailed, match="offset 1"):
+    with pytest.raises(PreconditionFailed, match=message("work-queues-queue-groups-retain", needed=1)):
         delete(queue, 2)
     assert delete(queue, 1) == 1

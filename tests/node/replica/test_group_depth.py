@@ -26,6 +26,7 @@ from tests.limits import settings_for
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import append, request
 from tests.node.replica.queue_calls import ask, publish, receive, tokens_of
+from tests.support.messages import message
 from tests.support.replica.queue_holding import GROUP, Queue
 
 DROPPING = (Overflow.DROP_OLDEST, Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
@@ -114,7 +115,9 @@ def test_records_are_refused_while_the_group_is_too_far_behind(limited: Limited)
     for count in (2, 1):
         limited.put(batch(count))
     told = limited.listen()
-    with pytest.raises(QueueFull, match="queue group workers would have 4 records") as refused:
+    with pytest.raises(
+        QueueFull, match=message("queue-group-would-have", name="workers", depth=4, measure="records")
+    ) as refused:
         limited.put(batch())
     expected = {"measure": "records", "depth": "4", "limit": "3", "overflow": "REJECT", "queue_group": "workers"}
     assert refused.value.metadata == expected
@@ -208,7 +211,7 @@ def test_work_in_progress_completes_whichever_limit_is_exceeded(limited: Limited
     for offset, name in ((4, "workers"), (5, "others")):
         assert limited.hand_over(limited.take(1, name), name).base_offset == offset
     claims = limited.take(1)
-    with pytest.raises(QueueFull, match="workers would have 6 records"):
+    with pytest.raises(QueueFull, match=message("queue-group-would-have", name="workers", depth=6, measure="records")):
         limited.hand_over(claims, results=2)
 
 

@@ -27,6 +27,7 @@ from raftmq.node.replica.log import EntryCache
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import SECOND, formed
 from tests.node.replica.appends import append
+from tests.support.messages import message
 from tests.support.replica.host import GROUP, Partition, batch, error
 
 KIB = 1024
@@ -389,7 +390,7 @@ def test_leadership_is_handed_to_an_in_sync_replica_only(partition: Partition) -
     partition.run(100_000)
     with pytest.raises(PreconditionFailed):
         partition.host(lead).transfer(GROUP, NodeId(gone))
-    with pytest.raises(PreconditionFailed, match=f"node {lead} is already the leader"):
+    with pytest.raises(PreconditionFailed, match=message("node-is-already-leader", to=lead)):
         partition.host(lead).transfer(GROUP, NodeId(lead))
     assert partition.host(lead).transfer(GROUP, None) == other
     partition.until(lambda: partition.group(other, GROUP).can_serve(), seconds=2)

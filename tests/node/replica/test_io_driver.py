@@ -19,6 +19,7 @@ from raftmq.node.replica.io_rounds import PersistMark, ReadOrder, ReadResult, Ro
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.storage.memory_store import MemoryStore
 from tests.node.storage.build import LogBuilder, put
+from tests.support.messages import message
 
 
 class Disk:
@@ -271,7 +272,7 @@ async def test_a_stall_without_an_end_does_not_keep_a_node_from_stopping(monkeyp
 async def test_reading_without_a_descriptor_to_spare_finds_no_damage() -> None:
     async with running() as bench:
         bench.disk.read_error = StorageExhausted("Too many open files")
-        with pytest.raises(Unavailable, match="cannot be read on this node now"):
+        with pytest.raises(Unavailable, match=message("cannot-be-read-on-this-node")):
             await bench.driver.read_entries(Generation(1), LogIndex(1), LogIndex(2), 100)
         bench.pump.reads.append(ORDER)
         bench.driver.wake()

@@ -16,6 +16,7 @@ from raftmq.errors import (
 from raftmq.node.replica.leader.append import Acks, PendingAppend
 from tests.node.replica.appends import acked, request
 from tests.node.replica.world import World
+from tests.support.messages import message
 
 
 def test_the_preferred_replica_of_a_new_group_leads(world: World) -> None:
@@ -191,7 +192,7 @@ def test_batches_in_flight_are_refused_alike_while_leadership_is_handed_over(wor
     target = next(node.replica for number, node in world.nodes.items() if number != leader)
     world.group(leader).node.transfer_leadership(target, world.time.tick())
     for sequence in (0, 1):
-        with pytest.raises(NoLeader, match="handed over"):
+        with pytest.raises(NoLeader, match=message("leadership-is-being-handed-over")):
             world.produce(leader, b"a", producer=(9, 0, sequence))
 
 

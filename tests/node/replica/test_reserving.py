@@ -20,6 +20,7 @@ from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.outputs import Outputs
 from raftmq.node.replica.queues.settings import SettingsContext
 from tests.node.replica.world import GROUP as PARTITION
+from tests.support.messages import message
 from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased
 
 SHOP = ProducerId(7)
@@ -65,7 +66,7 @@ async def test_what_its_producer_sends_meanwhile_is_judged_as_if_it_were_applied
     assert not answers, "in flight"
     with pytest.raises(FencedProducer):
         setting.world.produce(setting.number, b"late", producer=(SHOP, 4, 0))
-    with pytest.raises(InvalidArgument, match="transaction open"):
+    with pytest.raises(InvalidArgument, match=message("producer-has-transaction-open")):
         setting.world.produce(setting.number, b"beside it", producer=(SHOP, 5, 0))
     assert await setting.reserve(1, 5) == [], "the transaction is open: nobody need be asked once more"
     setting.end(6)

@@ -8,6 +8,7 @@ from raftmq.core.records.log_entry import CorruptEntry, chain_follows
 from raftmq.node.io_interfaces import Anchor
 from raftmq.node.replica.log import LogEnd, Proposal
 from tests.node.storage.build import sealed
+from tests.support.messages import message
 
 VOTERS = Membership(frozenset({ReplicaId(NodeId(1), StoreId(11))}))
 
@@ -57,7 +58,7 @@ def test_offsets_count_records_and_the_chain_goes_on() -> None:
 def test_an_entry_of_a_leader_must_continue_this_log() -> None:
     end = LogEnd(Anchor(), None)
     outsider = sealed(previous_chain=b"elsewher", kind=EntryKind.NOOP, count=0)
-    with pytest.raises(CorruptEntry, match="does not continue"):
+    with pytest.raises(CorruptEntry, match=message("does-not-continue")):
         end.seal(entry(1, EntryKind.NOOP, outsider))
 
 

@@ -22,6 +22,7 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.rocksdb_wrapper import Database
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, mixed_log, put
 from tests.node.storage.conformance import read_all
+from tests.support.messages import message
 
 
 def number(value: int) -> bytes:
@@ -177,7 +178,7 @@ def test_a_key_outside_of_its_range_is_an_error(database: Database) -> None:
     with database.scan(Family.LOG, number(0), number(9)) as cursor:
         cursor._end = number(3)
         assert [cursor.next() for _ in range(3)] == [(number(at), b"value") for at in range(3)]
-        with pytest.raises(StorageError, match="out-of-range key"):
+        with pytest.raises(StorageError, match=message("out-of-range-key")):
             cursor.next()
 
 
@@ -330,7 +331,7 @@ def test_close_lets_go_of_open_cursors_and_leaves_no_log_to_replay(tmp_path: Pat
     with database.scan(Family.LOG, number(0), number(9)) as cursor:
         assert cursor.next() is not None
         database.close()
-        with pytest.raises(StorageError, match="closed"):
+        with pytest.raises(StorageError, match=message("rocksdb-store-was-closed-during")):
             cursor.next()
     assert sum(path.stat().st_size for path in (tmp_path / "db").glob("*.log")) == 0
     Database(tmp_path / "db", Tuning(), create=False).close()
@@ -349,7 +350,7 @@ def test_a_scan_that_is_never_begun_pins_nothing(tmp_path: Path) -> None:
 
 
 def test_a_missing_database_is_not_recreated(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match="does not exist"):
+    with pytest.raises(StorageError, match=message("does-not-exist")):
         Database(tmp_path / "db", Tuning(), create=False)
     database = Database(tmp_path / "db", Tuning(), create=True)
     fill(database, Family.LOG, 3)

@@ -24,6 +24,8 @@ from raftmq.node.storage.row_codec import (
     encode_replica,
 )
 from tests.node.storage.build import GENERATION, LogBuilder, row
+from tests.support import messages
+from tests.support.messages import message
 
 U63 = st.integers(0, 2**63 - 1)
 GENERATIONS = U63.map(Generation)
@@ -93,9 +95,9 @@ def test_a_key_of_another_length_is_refused(key: bytes) -> None:
 
 
 def test_a_key_of_another_generation_is_refused() -> None:
-    with pytest.raises(StorageError, match="scan of generation 3 returned a key of generation 4"):
+    with pytest.raises(StorageError, match=message("scan-of-generation-returned-key", generation=3, found=4)):
         keys.pair_number(keys.pair_key(Generation(4), 1), Generation(3))
-    with pytest.raises(StorageError, match="scan of generation 3"):
+    with pytest.raises(StorageError, match=message("scan-of-generation", generation=3)):
         keys.state_suffix(keys.state_key(Generation(4), StateKind.APPLIED, b""), Generation(3), StateKind.APPLIED)
 
 
@@ -136,19 +138,21 @@ def test_equal_replica_rows_have_equal_bytes(members: list[ReplicaId]) -> None:
 def test_a_replica_row_of_another_format_is_refused(fmt: int) -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.format = fmt
-    with pytest.raises(StorageError, match=f"format {fmt}, but this version reads 1"):
+    with pytest.raises(
+        StorageError, match=messages.message("format-but-this-version-reads", format=fmt, replica_format=1)
+    ):
         decode_replica(message.SerializeToString())
 
 
 def test_a_replica_row_with_an_unknown_field_is_refused() -> None:
-    with pytest.raises(StorageError, match="not known"):
+    with pytest.raises(StorageError, match=message("not-known")):
         decode_replica(encode_replica(row()) + b"\xa0\x06\x01")
 
 
 def test_a_learner_that_votes_is_refused() -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.memberships[0].membership.learners.add(node=1, store=1001)
-    with pytest.raises(StorageError, match="invalid Raft configuration"):
+    with pytest.raises(StorageError, match=messages.message("invalid-raft-configuration")):
         decode_replica(message.SerializeToString())
 
 

@@ -20,6 +20,7 @@ from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.sync_checkpoint import read_marker
 from raftmq.node.storage.verify import verify
 from tests.node.storage.build import NODE, row
+from tests.support.messages import message, says
 from tests.support.storage.rocks_store import abandon
 
 OPEN = "import sys; from raftmq.node.storage.rocksdb_store import RocksStore; RocksStore(sys.argv[1], node=1).close()"
@@ -144,7 +145,7 @@ def test_a_data_directory_of_another_user_is_not_passed_over_for_an_empty_one(
     path.chmod(0o777)
     owners[path] = OTHER_USER
     monkeypatch.setattr(os, "geteuid", lambda: OTHER_USER + 1)
-    with pytest.raises(StorageRefused, match="belongs to user"):
+    with pytest.raises(StorageRefused, match=message("belongs-to-user")):
         RocksStore(path, node=NODE)
     assert not (path / "data").exists()
 
@@ -154,7 +155,7 @@ def test_what_others_put_into_an_open_directory_is_refused(path: Path, owners: d
     path.chmod(0o777)
     planted = path / "db" / "CURRENT"
     owners[planted] = OTHER_USER
-    with pytest.raises(StorageRefused, match=f"{planted} belongs to user {OTHER_USER}"):
+    with pytest.raises(StorageRefused, match=message("could-be-written-by-other", path2=planted, owner=OTHER_USER)):
         RocksStore(path, node=NODE)
 
 
@@ -170,24 +171,24 @@ def test_links_are_refused(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     link = tmp_path / "link"
     link.symlink_to(path)
-    with pytest.raises(StorageRefused, match="not a symbolic link"):
+    with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
         RocksStore(link, node=NODE)
     (path / "db").rename(tmp_path / "elsewhere")
     (path / "db").symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(StorageRefused, match="symbolic link"):
+    with pytest.raises(StorageRefused, match=message("symbolic-link-replace")):
         RocksStore(path, node=NODE)
 
 
 def test_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(StorageRefused, match="data directory"):
+    with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
         RocksStore(tmp_path / "file", node=NODE)
 
 
 def test_the_directory_of_another_node_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     store.close()
-    with pytest.raises(StorageRefused, match="data directory of node 1, not of node 2"):
+    with pytest.raises(StorageRefused, match=message("data-directory-of-node-not", node=1, node2=2)):
         RocksStore(path, node=NodeId(2))
     again = RocksStore(path, node=NODE)
     assert again.identity.boot_count == store.identity.boot_count + 1
@@ -196,11 +197,11 @@ def test_the_directory_of_another_node_is_refused(path: Path) -> None:
 
 def test_a_directory_in_use_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
-    with pytest.raises(StorageRefused, match="in use by a running process"):
+    with pytest.raises(StorageRefused, match=message("in-use-by-running-process")):
         RocksStore(path, node=NODE)
     child = subprocess.run([sys.executable, "-c", OPEN, str(path)], capture_output=True, text=True, check=False)
     assert child.returncode != 0
-    assert "in use by a running process" in child.stderr
+    assert says(child.stderr, "in-use-by-running-process")
     store.close()
     subprocess.run([sys.executable, "-c", OPEN, str(path)], check=True)
 
@@ -219,7 +220,10 @@ def edit_identity(path: Path, value: bytes | None) -> None:
 def test_another_format_is_refused(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, b"\0\3 something newer")
-    with pytest.raises(StorageRefused, match="has format 3, but this version reads 1 and 2"):
+    with pytest.raises(
+        StorageRefused,
+        match=message("has-format-but-this-version-reads", fmt=3, store_format=1, segmented_store_format=2),
+    ):
         RocksStore(path, node=NODE)
 
 
@@ -242,14 +246,14 @@ def test_a_replica_whose_promises_cannot_be_read_keeps_the_node_from_starting(pa
 def test_a_database_that_forgot_its_name_is_refused(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, None)
-    with pytest.raises(StorageRefused, match="has no node identity"):
+    with pytest.raises(StorageRefused, match=message("has-no-node-identity")):
         RocksStore(path, node=NODE)
 
 
 def test_a_marker_without_a_database_is_refused(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "db").rename(tmp_path / "gone")
-    with pytest.raises(StorageRefused, match="no database"):
+    with pytest.raises(StorageRefused, match=message("has-sync-checkpoint-file")):
         RocksStore(path, node=NODE)
     assert not (path / "db").exists()
 
@@ -257,7 +261,7 @@ def test_a_marker_without_a_database_is_refused(path: Path, tmp_path: Path) -> N
 def test_a_database_without_its_current_file_is_rejected_and_not_recreated(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "db" / "CURRENT").unlink()
-    with pytest.raises(StorageRefused, match="cannot be opened"):
+    with pytest.raises(StorageRefused, match=message("cannot-be-opened")):
         RocksStore(path, node=NODE)
     assert not (path / "db" / "CURRENT").exists()
 

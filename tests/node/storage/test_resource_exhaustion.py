@@ -17,6 +17,7 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.sync_checkpoint import Marker, read_marker
 from tests.node.storage.build import NODE, mixed_log, put
 from tests.node.storage.conformance import read_all
+from tests.support.messages import message
 
 SHORT = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
@@ -75,7 +76,7 @@ def test_without_room_a_write_is_not_even_tried_and_goes_on_with_it(
     store.sync()
     setattr(system, lacks, 0)
     for _ in range(3):
-        with pytest.raises(StorageStalled, match="no space left"):
+        with pytest.raises(StorageStalled, match=message("no-space-left")):
             store.write([put(log.entries[2:])])
     assert read_all(store) == log.entries[:2]
     with pytest.raises(StorageExhausted):
@@ -91,7 +92,7 @@ def test_a_full_disk_is_not_opened_and_not_touched(tmp_path: Path, system: FileS
     RocksStore(path, node=NODE).close()
     before = sorted(path.rglob("*"))
     setattr(system, lacks, 0)
-    with pytest.raises(StorageExhausted, match="free disk space"):
+    with pytest.raises(StorageExhausted, match=message("free-disk-space")):
         RocksStore(path, node=NODE)
     assert sorted(path.rglob("*")) == before
     setattr(system, lacks, None)
@@ -116,7 +117,7 @@ def test_a_write_that_met_a_full_disk_is_final_and_the_next_process_goes_on(
         store.write([put(log.entries[2:])])
         with pytest.raises(StorageExhausted):
             store.sync()
-    with pytest.raises(StorageExhausted, match="after an earlier failure"):
+    with pytest.raises(StorageExhausted, match=message("after-earlier-failure")):
         store.write([])
     store.close()
     again = RocksStore(path, node=NODE)

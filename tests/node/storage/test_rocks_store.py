@@ -32,6 +32,7 @@ from tests.node.storage.build import (
     write_past_stalls,
 )
 from tests.node.storage.conformance import Harness, StoreConformance, read_all
+from tests.support.messages import message
 from tests.support.storage.rocks_store import abandon
 
 
@@ -98,7 +99,7 @@ def assert_dead(store: RocksStore) -> None:
         lambda: store.state(GENERATION, StateKind.APPLIED),
     ]
     for call in calls:
-        with pytest.raises(StorageError, match="after an earlier failure"):
+        with pytest.raises(StorageError, match=message("after-earlier-failure")):
             call()
 
 
@@ -116,7 +117,7 @@ def test_a_failed_write_is_final(path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
     with monkeypatch.context() as patch:
         patch.setattr(Database, "batch", poisoned)
-        with pytest.raises(StorageError, match="a write failed"):
+        with pytest.raises(StorageError, match=message("write-failed")):
             store.write([put(log.entries[2:])])
     assert_dead(store)
     store.close()
@@ -131,7 +132,7 @@ def test_a_failed_sync_of_the_marker_is_final(path: Path) -> None:
     store.write([put_row(term=1)])
     store.sync()
     os.close(store._marker._descriptor)
-    with pytest.raises(StorageError, match="sync checkpoint"):
+    with pytest.raises(StorageError, match=message("sync-checkpoint-file-that-records")):
         store.settle()
     assert_dead(store)
     with pytest.raises(OSError, match="Bad file descriptor"):
@@ -179,7 +180,7 @@ def test_a_flush_that_fails_at_the_end_is_told(path: Path) -> None:
     log = mixed_log(4)
     store.write([put(log.entries)])
     store._database._rocks.cancel_all_background(True)
-    with pytest.raises(StorageError, match="a flush of column family log failed"):
+    with pytest.raises(StorageError, match=message("flush-of-column-family-failed", family="log")):
         store.close()
     again = RocksStore(path, node=NODE)
     assert read_all(again) == log.entries
@@ -199,10 +200,10 @@ def test_a_payload_of_another_batch_is_refused(store: RocksStore) -> None:
     log = mixed_log(4)
     store.write([put(log.entries)])
     forge(store, Family.PAYLOAD, pair_key(GENERATION, 3), log.entries[1].payload)
-    with pytest.raises(StorageError, match="offset 3 fails its checksum"):
+    with pytest.raises(StorageError, match=message("offset-fails-checksum", base=3)):
         store.read_batches(GENERATION, Offset(0), Offset(9), EVERYTHING)
     assert len(store.read_batches(GENERATION, Offset(0), Offset(3), EVERYTHING)) == 1
-    with pytest.raises(StorageError, match="payload checksum mismatch"):
+    with pytest.raises(StorageError, match=message("payload-checksum-mismatch")):
         store.read_entries(GENERATION, LogIndex(1), LogIndex(4), EVERYTHING)
 
 
@@ -212,9 +213,9 @@ def test_a_missing_payload_is_an_error_of_both_reads(store: RocksStore) -> None:
     batch = store._database.batch()
     batch.delete(Family.PAYLOAD, pair_key(GENERATION, 3))
     store._database.write(batch)
-    with pytest.raises(StorageError, match="is missing"):
+    with pytest.raises(StorageError, match=message("batch-payload-with-key")):
         store.read_batches(GENERATION, Offset(0), Offset(9), EVERYTHING)
-    with pytest.raises(StorageError, match="is missing"):
+    with pytest.raises(StorageError, match=message("batch-payload-with-key")):
         store.read_entries(GENERATION, LogIndex(1), LogIndex(4), EVERYTHING)
 
 
@@ -223,7 +224,7 @@ def test_an_entry_under_the_key_of_another_is_refused(store: RocksStore) -> None
     log.noop()
     store.write([put(log.entries[:4])])
     forge(store, Family.LOG, pair_key(GENERATION, 9), log.entries[4].row)
-    with pytest.raises(StorageError, match="the key of log entry 9 holds entry 5"):
+    with pytest.raises(StorageError, match=message("key-of-log-entry-holds-entry", index=9, index2=5)):
         list(store.scan_headers(GENERATION, LogIndex(1)))
 
 
@@ -233,17 +234,17 @@ def test_a_hole_in_the_offsets_is_an_error(store: RocksStore) -> None:
     batch.delete(Family.OFFSETS, pair_key(GENERATION, 3))
     store._database.write(batch)
     for offset in (0, 3, 5):
-        with pytest.raises(StorageError, match="no batch holds offset"):
+        with pytest.raises(StorageError, match=message("no-batch-holds-offset")):
             store.read_batches(GENERATION, Offset(offset), Offset(9), EVERYTHING)
 
 
 def test_a_replica_row_under_the_key_of_another_group_is_refused(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     forge(store, Family.RAFT, group_key(GroupId(6)), encode_replica(row(5)))
-    with pytest.raises(StorageError, match="stored for Raft group 6 belongs to Raft group 5"):
+    with pytest.raises(StorageError, match=message("stored-for-raft-group-belongs", key=6, group=5)):
         store.replicas()
     store.close()
-    with pytest.raises(StorageRefused, match="stored for Raft group 6 belongs to Raft group 5"):
+    with pytest.raises(StorageRefused, match=message("stored-for-raft-group-belongs", key=6, group=5)):
         RocksStore(path, node=NODE)
 
 

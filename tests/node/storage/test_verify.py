@@ -21,6 +21,7 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import Report, Severity, verify
 from tests.node.storage.build import NODE
 from tests.node.storage.whole_disk import GROUPS, TRIMMED, TRIMMED_TO, make_disk, real_log
+from tests.support.messages import message, says
 from tests.support.storage.verify import errors, flip, write
 
 GENERATION = Generation(2)
@@ -102,7 +103,7 @@ def test_a_killed_node_with_half_a_record_at_its_end_is_whole(killed: Path, tmp_
     wal.write_bytes(content + content[:40])
     report = verify(path)
     assert report.is_sound
-    assert any("does not end with a whole record" in note for note in notes(report))
+    assert any(says(note, "does-not-end-with-whole-record") for note in notes(report))
 
 
 def test_what_is_left_over_is_noted(flushed: Path, tmp_path: Path) -> None:
@@ -123,7 +124,7 @@ def test_half_a_snapshot_is_nobodys_damage(flushed: Path, tmp_path: Path) -> Non
     store.close()
     report = verify(path)
     assert report.is_sound
-    assert any("a snapshot was being received" in note for note in notes(report))
+    assert any(says(note, "snapshot-was-being-received") for note in notes(report))
     assert not any("belongs to no replica" in note for note in notes(report))
 
 
@@ -140,27 +141,27 @@ def test_others_may_not_read_it_and_that_is_noted(flushed: Path, tmp_path: Path)
 
 
 def test_what_is_no_data_directory_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(StorageRefused, match="there is no directory"):
+    with pytest.raises(StorageRefused, match=message("there-is-no-directory")):
         verify(tmp_path / "nothing")
     file = tmp_path / "file"
     file.write_text("")
-    with pytest.raises(StorageRefused, match="there is no directory"):
+    with pytest.raises(StorageRefused, match=message("there-is-no-directory")):
         verify(file)
-    with pytest.raises(StorageRefused, match="not a raftmq data directory"):
+    with pytest.raises(StorageRefused, match=message("not-raftmq-data-directory")):
         verify(tmp_path)
     assert sorted(child.name for child in tmp_path.iterdir()) == ["file"]
 
 
 def test_a_link_is_refused(flushed: Path, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(flushed)
-    with pytest.raises(StorageRefused, match="not a symbolic link"):
+    with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
         verify(tmp_path / "link")
 
 
 def test_the_disk_of_a_running_node_is_refused(tmp_path: Path) -> None:
     store = RocksStore(tmp_path / "data", node=NODE)
     try:
-        with pytest.raises(StorageRefused, match="in use by a running process"):
+        with pytest.raises(StorageRefused, match=message("in-use-by-running-process")):
             verify(tmp_path / "data")
     finally:
         store.close()
@@ -233,14 +234,14 @@ def test_a_flipped_bit_in_the_write_ahead_log_is_found(killed: Path, tmp_path: P
     written = len(wal.read_bytes().rstrip(b"\0"))
     flip(wal, written * (2 * part + 1) // (2 * SLICES))
     report = verify(path)
-    assert any("synced writes are missing" in error for error in errors(report)), errors(report)
+    assert any(says(error, "synced-writes-are-missing") for error in errors(report)), errors(report)
 
 
 def test_a_write_ahead_log_that_was_cut_or_is_gone_is_found(killed: Path, tmp_path: Path) -> None:
     path = copied(killed, tmp_path)
     wal = largest(path, "*.log")
     wal.write_bytes(wal.read_bytes()[: wal.stat().st_size // 2])
-    assert any("synced writes are missing" in error for error in errors(verify(path)))
+    assert any(says(error, "synced-writes-are-missing") for error in errors(verify(path)))
     wal.unlink()
     assert not verify(path).is_sound
 
@@ -260,13 +261,13 @@ def test_one_slot_of_the_marker_may_be_torn_and_not_both(flushed: Path, tmp_path
     assert verify(path).is_sound
     assert any("slot 2" in note for note in notes(verify(path)))
     flip(path / "marker", 20)
-    assert any("cannot check whether synced writes are missing" in error for error in errors(verify(path)))
+    assert any(says(error, "cannot-check-whether-synced-writes") for error in errors(verify(path)))
 
 
 def test_the_marker_of_another_disk_is_found(flushed: Path, killed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     shutil.copy(killed / "marker", path / "marker")
-    assert any("it belongs to store" in error for error in errors(verify(path)))
+    assert any(says(error, "belongs-to-store") for error in errors(verify(path)))
 
 
 ENTRIES = real_log(40, seed=GROUP)
@@ -343,8 +344,8 @@ def test_a_row_that_does_not_fit_its_log_is_found(flushed: Path, tmp_path: Path)
     store.write([PutReplica(replace(row, hard_state=HardState(Term(1)), commit_index=LogIndex(99)))])
     store.close()
     found = errors(verify(path))
-    assert any("term is 1, but its log has entries of term 3" in error for error in found)
-    assert any("entries up to 99 were committed, but the log ends at 40" in error for error in found)
+    assert any(says(error, "term-is-but-log-has-entries", term=1, term2=3) for error in found)
+    assert any(says(error, "entries-up-to-were-committed", commit_index=99, index=40) for error in found)
 
 
 def test_an_anchor_that_the_log_does_not_follow_is_found(flushed: Path, tmp_path: Path) -> None:
@@ -352,13 +353,13 @@ def test_an_anchor_that_the_log_does_not_follow_is_found(flushed: Path, tmp_path
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(replace(store.replicas()[2], anchor=Anchor(offset=Offset(1))))])
     store.close()
-    assert any(f"checksum of the log does not match at entry {TRIMMED_TO}" in error for error in errors(verify(path)))
+    assert any(says(error, "checksum-of-log-does-not-match", index=TRIMMED_TO) for error in errors(verify(path)))
 
 
 def test_state_of_a_later_entry_than_the_stored_producers_is_found(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     write(path, PutState(GENERATION, StateKind.PRODUCER, b"short", b"\xff\xff"))
-    assert any("derived state cannot be read" in error for error in errors(verify(path)))
+    assert any(says(error, "derived-state-cannot-be-read") for error in errors(verify(path)))
 
 
 def test_a_damaged_file_does_not_drown_the_rest(flushed: Path, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.wire import inbound as serving
 from raftmq.node.transport.wire.grpc_call import Call
 from raftmq.node.transport.wire.http2_connection import Pings
+from tests.support.messages import says
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
 from .relay import Relay
@@ -211,7 +212,7 @@ async def test_the_listener_lets_go_of_a_peer_that_has_vanished(monkeypatch: pyt
         connections = [stream.connection for stream in link.two.server._streams.values()]
         link.relay.forward.clear()
         for connection in connections:
-            assert "a ping was not answered" in await asyncio.wait_for(connection.ended, TIMEOUT_S)
+            assert says(await asyncio.wait_for(connection.ended, TIMEOUT_S), "ping-was-not-answered")
 
 
 async def test_an_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:

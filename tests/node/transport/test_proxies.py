@@ -16,6 +16,7 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport import peer_rpc_client, peer_stream
 from raftmq.node.transport.peer_rpc_client import FORWARD_CONNECTIONS_MAX, ForwardChannel
 from raftmq.node.transport.wire.http2_connection import HEAD, PREFACE, Pings
+from tests.support.messages import message
 
 from .nodes import CLUSTER, TIMEOUT_S, Node
 from .relay import Relay
@@ -133,7 +134,7 @@ async def test_calls_beyond_the_stream_limit_use_more_connections_until_the_load
 
 async def test_the_number_of_connections_is_bounded(upstream: Upstream, channel: ForwardChannel) -> None:
     polls = await upstream.polls(channel, FORWARD_CONNECTIONS_MAX * STREAMS_MAX)
-    with pytest.raises(Unavailable, match=f"limit of {STREAMS_MAX} streams") as raised:
+    with pytest.raises(Unavailable, match=message("limit-of-streams", limit=STREAMS_MAX)) as raised:
         await call(channel, b"produce")
     assert raised.value.outcome is Outcome.NOT_APPLIED
     upstream.release.set()
@@ -183,7 +184,7 @@ async def test_a_black_hole_behind_the_proxy_ends_streams_and_calls(
         poll = asyncio.create_task(one.transport.forward(TWO, request(b"poll"), TIMEOUT_S))
         await upstream.arrived.get()
         ups, upstream.proxy.is_black_hole = len(one.recorder.ups), True
-        with pytest.raises(Unavailable, match="does not answer behind its proxy") as raised:
+        with pytest.raises(Unavailable, match=message("does-not-answer-behind-proxy")) as raised:
             await poll
         assert raised.value.outcome is Outcome.UNKNOWN
         assert not one.transport.is_connected(TWO)

@@ -19,6 +19,7 @@ from raftmq.node.transport import resolver
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_rpc_client import accepts_connections
 from raftmq.node.transport.resolver import Resolver
+from tests.support.messages import message
 from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node
@@ -119,5 +120,5 @@ async def test_an_address_outlives_a_server_failure_but_not_the_removal_of_its_n
 
 
 async def test_an_invalid_name_is_unavailable(pair: tuple[Node, Node]) -> None:
-    with pytest.raises(Unavailable, match="cannot resolve"):
+    with pytest.raises(Unavailable, match=message("cannot-resolve")):
         await pair[0].transport.identify("a..b", 1, peer_pb2.IdentifyRequest(), TIMEOUT_S)

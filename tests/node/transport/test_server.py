@@ -18,6 +18,8 @@ from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_stream import BOOT_METADATA
 from raftmq.node.transport.wire import inbound
 from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
+from tests.support import messages
+from tests.support.messages import says
 
 from .library import OPTIONS
 from .nodes import CLUSTER, TIMEOUT_S, Node, RawCall, append, heartbeat, hello, info, open_stream
@@ -109,7 +111,7 @@ async def test_nothing_is_accepted_before_there_is_a_cluster(node: Node, channel
     call = open_stream(channel)
     await call.write(hello(cluster_id=""))
     assert await code(call) is REFUSED
-    assert "not in a cluster yet" in str(await call.details())
+    assert says(str(await call.details()), "not-in-cluster-yet")
     node.server.cluster_id = CLUSTER
     await accepted(channel, hello())
 
@@ -127,7 +129,7 @@ async def test_a_boot_that_is_over_is_refused(node: Node, channel: aio.Channel) 
     call = open_stream(channel)
     await call.write(hello(boot=4))
     assert await code(call) is REFUSED
-    assert "boot count 4 of node 1 is stale" in str(await call.details())
+    assert says(str(await call.details()), "boot-count-of-node-is-stale", boot=4, node=1)
 
 
 async def test_another_store_of_a_node_has_boots_of_its_own(node: Node, channel: aio.Channel) -> None:
@@ -188,7 +190,7 @@ async def test_a_message_above_the_cap_ends_its_stream_only(node: Node, channel:
 async def test_one_port_takes_one_listener(node: Node) -> None:
     second = Node(3)
     second.port = node.port
-    with pytest.raises(OSError, match="cannot listen"):
+    with pytest.raises(OSError, match=messages.message("cannot-listen")):
         await second.start()
 
 

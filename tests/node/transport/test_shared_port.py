@@ -15,6 +15,7 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, origin
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.tls_compatibility_check import CutOff, check_encryption
+from tests.support.messages import message
 from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append
@@ -68,7 +69,7 @@ async def test_a_node_that_would_be_cut_off_does_not_start(
     async with _nodes(tmp_path, *kinds) as nodes:
         config = _config(nodes, tls)
         if refused:
-            with pytest.raises(CutOff, match=r"running nodes \(1, 2\) accept"):
+            with pytest.raises(CutOff, match=message("running-nodes-accept", others="1, 2")):
                 await check_encryption(config)
         else:
             await check_encryption(config)

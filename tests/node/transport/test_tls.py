@@ -21,6 +21,7 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_rpc_client import identify
 from tests.common.tls.files import node_pems, write_node
+from tests.support.messages import message, says
 from tests.support.transport.tls import AUTHORITY, secured
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, heartbeat, hello, open_stream
@@ -61,7 +62,7 @@ async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tup
 async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, Node], tmp_path: Path) -> None:
     """Though it has the right name, and would accept the caller."""
     impostor = await secured(tmp_path, 3, Authority.create("other")).start()
-    with pytest.raises(Unavailable, match="certificate verify failed"):
+    with pytest.raises(Unavailable, match=message("certificate-verify-failed")):
         await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), TIMEOUT_S)
     await impostor.stop()
 
@@ -114,7 +115,7 @@ async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node])
             if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
                 await stream.write(hello(1, to_node=2))
             assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
-            assert "its certificate is issued for" in str(await stream.details())
+            assert says(str(await stream.details()), "certificate-is-issued")
     assert two.recorder.frames == []
 
 
@@ -128,7 +129,7 @@ async def test_a_node_that_was_removed_may_only_ask_who_is_there(nodes: tuple[No
             if method.name != "Identify":
                 call = channel.stream_stream(f"/{service.full_name}/{method.name}", None, None)(timeout=TIMEOUT_S)
                 assert await call.code() is grpc.StatusCode.FAILED_PRECONDITION
-                assert "node 1 was removed from the cluster" in str(await call.details())
+                assert says(str(await call.details()), "node-was-removed-from-cluster", node=1)
         asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
         assert (await peer_pb2_grpc.PeerStub(channel).Identify(asked, timeout=TIMEOUT_S)).me.node == 2
     async with _channel(two, "x", node_name(1, CLUSTER), node_name(3, CLUSTER)) as channel:

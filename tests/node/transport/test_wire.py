@@ -21,6 +21,7 @@ from raftmq.node.transport.wire import http2_connection as http2
 from raftmq.node.transport.wire.http2_connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
 from raftmq.node.transport.wire.inbound import InboundCall, InboundConnection
 from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, OutboundConnection
+from tests.support.messages import message, says
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening
 
 
@@ -122,7 +123,7 @@ VIOLATIONS = {
 async def test_a_violation_ends_the_connection_and_its_calls(name):
     wire = echoing()
     wire.connection.data_received(VIOLATIONS[name])
-    assert "violated the HTTP/2 protocol" in wire.connection.reason
+    assert says(wire.connection.reason, "violated-http-2-protocol")
     assert not wire.connection.calls
     assert wire.take()[-17:][3] == frames.GoAwayFrame.type
 
@@ -188,7 +189,7 @@ async def test_who_asks_on_and_reads_no_answer_is_cut_off(monkeypatch):
     wire.connection.data_received(GREETING)
     wire.connection.pause_writing()
     wire.connection.data_received(frames.PingFrame(0).serialize() * 11)
-    assert "without reading the responses" in wire.connection.reason
+    assert says(wire.connection.reason, "without-reading-responses")
 
 
 async def test_answers_that_are_not_taken_get_no_more_room():
@@ -204,7 +205,7 @@ async def test_answers_that_are_not_taken_get_no_more_room():
     await asyncio.sleep(0)
     assert wire.take() == http2.window_update(1, CALL_WINDOW)
     wire.connection.data_received(part * 9)
-    assert "beyond its flow control window" in wire.connection.reason
+    assert says(wire.connection.reason, "beyond-flow-control-window")
     await waits
 
 
@@ -243,7 +244,7 @@ async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
     call = OutboundCall(wire.connection, "/a/B")
     page = frames.DataFrame(1, body, flags=["END_STREAM"]).serialize()
     wire.connection.data_received(response(1, http) + page if body else response(1, http, "END_STREAM"))
-    with pytest.raises(RaftmqError, match=f"HTTP status {http}") as raised:
+    with pytest.raises(RaftmqError, match=message("proxy-or-another-server-answered", headers=http)) as raised:
         await call.answer()
     assert (raised.value.metadata["grpc_code"], raised.value.outcome) == (code, Outcome.UNKNOWN)
     assert wire.connection.takes_calls
@@ -311,7 +312,7 @@ async def test_any_byte_is_a_sign_of_life_and_silence_is_counted_in_turns():
     for _ in range(3):
         assert not wire.connection.reason
         wire.connection._take_turn()
-    assert "a ping was not answered" in wire.connection.reason
+    assert says(wire.connection.reason, "ping-was-not-answered")
 
 
 async def test_overloaded_nodes_may_miss_more_pings():

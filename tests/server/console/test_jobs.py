@@ -18,6 +18,7 @@ from tests.server.console.api import Api
 from tests.server.console.conftest import TIMEOUT_MS, window
 from tests.server.console.visitor import HOSTILE, Visitor
 from tests.support.integration.logins import PASSWORD, Home, home
+from tests.support.messages import says
 
 __all__ = ["home"]
 
@@ -68,7 +69,7 @@ async def test_topics_and_records(page: Page) -> None:
 
     await user.follow("Settings")
     await user.fill("retention_ms", "7d")
-    assert "Older records will be deleted" in await user.do("Save")
+    assert says(await user.do("Save"), "older-records-will-be-deleted")
     await user.reads("retention 7 days")
 
 

@@ -23,6 +23,7 @@ from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.history import History
 from raftmq.testing.history.jsonl_recorder import Recorder, of
 from tests.support.chaos.verdict import FIRED
+from tests.support.messages import message, says
 from tests.testing.chaos import short_runs
 
 EXAMPLES = Path(__file__).parents[3] / "examples" / "chaos"
@@ -105,7 +106,7 @@ def test_an_application_that_is_idle_after_the_faults_makes_it_invalid() -> None
     ]
     found = verdict(recorded(*late_fault, progress(22, 6, 0), progress(22, 6, 0, "group audit")))
     assert found.level is Level.INVALID
-    assert "no message was processed after the last fault" in " ".join(found.reasons)
+    assert says(" ".join(found.reasons), "no-message-was-processed-after-last")
 
 
 def test_the_summary_shows_output_with_brackets_as_it_is() -> None:
@@ -129,19 +130,23 @@ def test_the_report_shows_the_output_among_the_faults(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "problem"),
     [
-        ("command: work", "command: work | tee out", "commands do not run in a shell"),
-        ("command: work", "command: []", "the command must not be empty"),
-        ("amqp: tasks", "topic: tasks", "set either 'topic' and 'group'"),
+        ("command: work", "command: work | tee out", message("commands-do-not-run-in-shell")),
+        ("command: work", "command: []", message("command-must-not-be-empty")),
+        ("amqp: tasks", "topic: tasks", message("set-either-topic-and-group")),
         (
             "shows: y",
             "shows: y\nfaults: [{fault: application, at: 1, process: wroker}]",
-            "there is no process 'wroker'",
+            message("there-is-no-process", process="wroker"),
         ),
-        ("shows: y", "shows: y\nfaults: [{fault: application, at: 1, count: 2}]", "must be at most 1"),
-        ("  queues: [{amqp: tasks}]\n  groups: [audit]\n  check: verify", "", "nothing can be verified"),
+        (
+            "shows: y",
+            "shows: y\nfaults: [{fault: application, at: 1, count: 2}]",
+            message("count-must-be-at-most", most=1),
+        ),
+        ("  queues: [{amqp: tasks}]\n  groups: [audit]\n  check: verify", "", message("nothing-can-be-verified")),
     ],
 )
-def test_a_mistake_is_rejected(old: str, new: str, problem: str) -> None:
+def test_a_mistake_is_rejected(old: str, new: str, problem) -> None:
     with pytest.raises(ExperimentError, match=problem):
         parse(TEXT.replace(old, new), source="x")
 

@@ -15,6 +15,7 @@ from raftmq.cli.main import build
 from raftmq.testing.chaos.experiment import find, load, parse
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE
 from tests.support.chaos.verdict import leave
+from tests.support.messages import says
 from tests.testing.history.events import final, good
 
 runner = CliRunner()
@@ -39,7 +40,7 @@ def test_a_violation_is_exit_code_1_with_its_evidence(tmp_path: Path) -> None:
 def test_a_run_that_shows_nothing_is_exit_code_5(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "check", str(leave(tmp_path, *good(), fired=False))])
     assert done.exit_code == 5
-    assert "did not fire" in done.output
+    assert says(done.output, "did-not-fire")
 
 
 @pytest.mark.parametrize(
@@ -62,14 +63,14 @@ def test_wrong_usage_is_exit_code_2(tmp_path: Path, arguments: list[str]) -> Non
 def test_a_configuration_with_too_few_nodes_is_refused(tmp_path: Path, name: str) -> None:
     done = runner.invoke(build(), ["chaos", "run", name, "--config", "cluster.yml", "--directory", str(tmp_path / "r")])
     assert done.exit_code == 2, done.output
-    assert "nodes to have an effect; this cluster has 3" in " ".join(done.output.split())
+    assert says(" ".join(done.output.split()), "nodes-to-have-effect-this-cluster", nodes=3)
     assert not (tmp_path / "r").exists()
 
 
 def test_a_folder_that_is_there_is_not_run_into(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "run", "kill-leader", "--directory", str(tmp_path)])
     assert done.exit_code == 2
-    assert "already exists" in done.output
+    assert says(done.output, "already-exists")
 
 
 def test_list_names_every_experiment() -> None:

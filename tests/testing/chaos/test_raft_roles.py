@@ -20,6 +20,7 @@ from raftmq.testing.chaos.raft_roles import RoleProof, Roles
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT
+from tests.support.messages import message, says
 from tests.testing.chaos import fake_arena
 from tests.testing.history.events import good, history
 
@@ -124,7 +125,7 @@ def test_a_fault_that_hit_its_role_passes(nodes: Nodes, role: str) -> None:
 def test_no_other_node_stands_in_for_a_missing_role(nodes: Nodes, role: str) -> None:
     for node, group in ((3, 0), (2, 1), (1, 2)):
         nodes.log(node, "ended", group, 1)
-    with pytest.raises(NotAsPlanned, match=f"no node had the role '{role}'"):
+    with pytest.raises(NotAsPlanned, match=message("no-node-had-role", role=role)):
         nodes.choose(role)
 
 
@@ -144,7 +145,7 @@ def test_hitting_a_replaced_leader_is_invalid(nodes: Nodes, role: str) -> None:
     proof.seen = nodes.arena.roles.now(proof.seen.partition)
     found = verdict(proof)
     assert found.level is Level.INVALID
-    assert f"was hit, but node {successor} led" in found.reasons[0]
+    assert says(found.reasons[0], "was-hit-but-node-led", leader=successor)
 
 
 def test_hitting_a_follower_that_became_the_leader_is_invalid(nodes: Nodes) -> None:
@@ -152,7 +153,7 @@ def test_hitting_a_follower_that_became_the_leader_is_invalid(nodes: Nodes) -> N
     (node,) = proof.nodes
     nodes.log(node, "began", 1, 2)
     proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(node)])
-    assert f"node {node} was not a follower of records/0" in verdict(proof).reasons[0]
+    assert says(verdict(proof).reasons[0], "node-was-not-follower", hit=node, group="records/0")
 
 
 def test_a_killed_leader_is_judged_by_its_own_last_lines(nodes: Nodes) -> None:
@@ -162,13 +163,13 @@ def test_a_killed_leader_is_judged_by_its_own_last_lines(nodes: Nodes) -> None:
     assert nodes.arena.roles.at_stop(proof.seen, [NodeId(2)]).leader == 2
     nodes.log(2, "ended", 1, 1)
     proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(2)])
-    assert "records/0 had no leader when node 2 was hit" in verdict(proof).reasons[0]
+    assert says(verdict(proof).reasons[0], "had-no-leader-when-node", group="records/0", hit=2)
 
 
 def test_a_role_without_a_proof_is_invalid() -> None:
     found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
     assert found.level is Level.INVALID
-    assert "there is no evidence that the target had the role 'leader'" in found.reasons[0]
+    assert says(found.reasons[0], "there-is-no-evidence-that-target", fault="leader")
 
 
 async def test_a_fault_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from raftmq.testing.chaos.experiment import ClusterPlan, WorkQueue
 from raftmq.testing.chaos.worker_supervisor import Task, WorkerProcesses
 from raftmq.testing.history.jsonl_recorder import beside
 from tests.integration.workload import until
+from tests.support.messages import message
 
 NAME = "worker-1.1"
 
@@ -72,5 +73,5 @@ async def test_a_worker_may_live_again_before_its_end_is_noticed(tmp_path: Path)
 
 
 async def test_a_worker_that_ends_by_itself_is_told_of(tmp_path: Path) -> None:
-    with pytest.raises(OSError, match=r"worker-1\.1 exited unexpectedly with status 1"):
+    with pytest.raises(OSError, match=message("exited-unexpectedly-with-status", name="worker-1.1", status=1)):
         await worker_processes(tmp_path, "/bin/false").run(NAME, task(), asyncio.Event())

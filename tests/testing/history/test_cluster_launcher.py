@@ -9,6 +9,7 @@ import pytest
 
 from raftmq.config import ClusterConfig, Limits, NodeEntry, Timeouts
 from raftmq.testing.history.cluster_launcher import HOST, configuration, free_ports
+from tests.support.messages import message
 
 
 def test_free_ports_are_different_and_are_not_given_twice() -> None:
@@ -21,7 +22,7 @@ def test_a_port_with_a_listener_is_not_free() -> None:
         taken.bind((HOST, 0))
         taken.listen()
         port = taken.getsockname()[1]
-        with pytest.raises(OSError, match="cannot find 1 free ports"):
+        with pytest.raises(OSError, match=message("cannot-find-free-ports", count=1)):
             free_ports(1, range(port, port + 1))
 
 

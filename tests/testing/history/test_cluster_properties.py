@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.testing.history.properties.recovery_limits import Bounds
+from tests.support.messages import says
 from tests.testing.history.events import fault, final, machine, metadata, observe, poll, resources, run, send
 
 
@@ -41,7 +42,7 @@ def test_c1_a_process_that_starts_may_have_to_catch_up() -> None:
 def test_c1_one_version_says_two_things() -> None:
     found = run("metadata-versions", metadata(1, 5), metadata(2, 6, replicas=(1, 3)))
     assert found.count == 1
-    assert "topic records" in found.violations[0]
+    assert says(found.violations[0], "topic-is-on-first", name="records")
 
 
 def test_c1_in_the_end_versions_differ() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.testing.history import properties
+from tests.support.messages import says
 from tests.testing.history.events import Events, final, run, with_transactions
 from tests.testing.history.group_lines import ask, commit, given, good_group, owns
 
@@ -98,7 +99,7 @@ def test_o3_a_zombie_commits() -> None:
 def test_o3_an_older_epoch_after_a_newer_one() -> None:
     parts = owns("a", 1, t=1), commit(1, "b", 2, 5, t=2, until=3), commit(2, "a", 1, 6, t=4, until=5)
     found = run("group-fencing", *parts)
-    assert any("in epoch 1" in violation for violation in found.violations)
+    assert any(says(violation, "committed-offset-in-epoch", epoch=1) for violation in found.violations)
 
 
 def test_o4_two_owners_under_one_epoch() -> None:

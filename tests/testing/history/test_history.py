@@ -10,6 +10,7 @@ import pytest
 from raftmq.testing.chaos.workloads.shared_state import decode, encode
 from raftmq.testing.history.history import NEVER, Outcome
 from raftmq.testing.history.jsonl_recorder import Recorder, beside, load, of
+from tests.support.messages import message
 from tests.testing.history.events import P, final, good, history, send
 
 
@@ -74,7 +75,7 @@ def test_what_processes_wrote_is_put_in_the_order_of_time(tmp_path: Path) -> Non
 def test_a_line_that_is_no_event_is_named(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     file.write_text('{"t":1,"f":"client","client":"a"}\n{"t":2}\n')
-    with pytest.raises(ValueError, match="line 2"):
+    with pytest.raises(ValueError, match=message("line-is-not-valid-event", number=2)):
         load(file)
 
 

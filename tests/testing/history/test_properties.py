@@ -10,6 +10,7 @@ from raftmq.testing.history.properties.check_result import KEPT_MAX
 from raftmq.testing.history.properties.log_integrity import fingerprints
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from raftmq.testing.history.properties.topics import HEARD_WITHIN_US
+from tests.support.messages import says
 from tests.testing.history.events import (
     Events,
     P,
@@ -103,7 +104,7 @@ def test_l5_bytes_that_no_workload_wrote() -> None:
 def test_l5_a_record_that_surely_was_not_stored() -> None:
     found = run("no-phantom", send(1, 10, t=1, until=2, outcome="fail"), final(10))
     assert found.count == 1
-    assert "it was not stored" in found.violations[0]
+    assert says(found.violations[0], "was-not-stored")
 
 
 def test_l5_a_record_in_another_partition_than_it_was_sent_to() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from raftmq.client import Client
 from raftmq.testing.sim import Cluster
+from tests.support.messages import message
 
 
 async def place_orders(client: Client, numbers: range) -> None:
@@ -58,7 +59,7 @@ def test_the_minority_side_refuses_and_the_record_arrives_when_it_is_healed() ->
 
 
 def test_a_test_that_is_a_coroutine_is_told_what_to_do() -> None:
-    with Cluster(nodes=1) as cluster, pytest.raises(RuntimeError, match=r"hand its coroutine to `cluster.run\("):
+    with Cluster(nodes=1) as cluster, pytest.raises(RuntimeError, match=message("hand-coroutine-to-cluster-run")):
         asyncio.run(place_orders(cluster.client(), range(1)))
 
 

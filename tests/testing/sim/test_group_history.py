@@ -17,6 +17,7 @@ from raftmq.testing.history.properties.groups import (
 )
 from raftmq.testing.sim.client_history import Answer, Partition
 from raftmq.testing.sim.consumer_group_workload import GroupHistory
+from tests.support.messages import says
 
 P = Partition("t0", 0)
 
@@ -40,7 +41,7 @@ def test_of_two_commits_at_a_time_the_higher_one_stays(history: GroupHistory, to
     assert not group_offsets(told).count
     assert not group_progress(told).count
     history.answered(history.asking(), [P], {P: 5})
-    assert "offset 5 was read at" in group_progress(told).violations[0]
+    assert says(group_progress(told).violations[0], "offset-was", offset=5, how="read")
 
 
 def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: GroupHistory, told: History) -> None:
@@ -49,7 +50,7 @@ def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: Gr
     history.answered(history.asking(), [Partition("t0", 1)], {})
     assert not group_offsets(told).count
     history.answered(history.asking(), [P], {})
-    assert "returned nothing" in group_offsets(told).violations[0]
+    assert says(group_offsets(told).violations[0], "nothing-although-offset-had-been", answer="returned")
 
 
 def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHistory, told: History) -> None:
@@ -74,7 +75,7 @@ def test_who_is_told_late_of_a_partition_takes_it_from_nobody(history: GroupHist
     history.given("b", P, 0)
     assert not group_owners(told).count
     history.given("a", P, 0)
-    assert "a received records" in group_owners(told).violations[0]
+    assert says(group_owners(told).violations[0], "received-records-at-without-owning", member="a")
 
 
 def test_who_is_no_member_may_commit_what_it_had_done_while_there_are_none(
@@ -86,4 +87,4 @@ def test_who_is_no_member_may_commit_what_it_had_done_while_there_are_none(
     assert not group_fencing(told).count
     (fenced,) = history.committing("b", 2, {P: 6})
     history.committed(fenced, Answer.OK)
-    assert "although a had owned the partition" in group_fencing(told).violations[0]
+    assert says(group_fencing(told).violations[0], "although-had-owned-partition", member="a")

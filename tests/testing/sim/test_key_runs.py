@@ -16,6 +16,7 @@ from raftmq.client._queue.acknowledgements import Settler
 from raftmq.errors import LeaseExpired
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import queue_pb2
+from tests.support import messages
 from tests.support.sim.billing import disturb
 
 Handle = Callable[[raftmq.QueueMessage], Awaitable[None]]
@@ -137,7 +138,7 @@ def test_nothing_is_done_behind_an_acknowledgement_that_fails(
     async def handle(message: raftmq.QueueMessage) -> None:
         await asyncio.sleep(0.01)
         if by_itself and (message.offset, message.attempt) == (2, 1):
-            with pytest.raises(LeaseExpired, match="an earlier message with the same key"):
+            with pytest.raises(LeaseExpired, match=messages.message("earlier-message-with-same-key")):
                 await message.ack()
 
     monkeypatch.setattr(Settler, "_call", losing)

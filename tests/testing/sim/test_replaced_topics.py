@@ -15,6 +15,7 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import StaleMember, UnknownTopic
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import types_pb2
+from tests.support.messages import message
 
 OLD, NEW = 10, 5
 
@@ -102,7 +103,7 @@ def test_a_record_of_the_deleted_topic_cannot_be_committed() -> None:
                 await cluster.spawn(place_orders(cluster.client(), 0, b"new", NEW))
                 new = await anext(aiter(consumer))
                 assert (old.value, new.value) == (b"old 0", b"new 0")
-                with pytest.raises(StaleMember, match="created again"):
+                with pytest.raises(StaleMember, match=message("topic-has-been-deleted")):
                     await consumer.commit(old)
             with pytest.raises(UnknownTopic):
                 async with client.transaction("biller") as transaction:

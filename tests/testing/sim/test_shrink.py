@@ -9,6 +9,7 @@ from raftmq.testing.sim import seed_runner as module
 from raftmq.testing.sim.scenario_generator import Plan, draw
 from raftmq.testing.sim.seed_runner import shrink
 from raftmq.testing.sim.simulation import Result
+from tests.support.messages import message
 
 SEED = next(seed for seed in range(1000) if len(draw(seed).steps) >= 15)
 
@@ -37,5 +38,5 @@ def test_a_failure_that_needs_no_fault_is_left_without_any(monkeypatch: pytest.M
 
 
 def test_a_seed_that_passes_cannot_be_shrunk() -> None:
-    with pytest.raises(ValueError, match="does not fail"):
+    with pytest.raises(ValueError, match=message("does-not-fail")):
         shrink(1)

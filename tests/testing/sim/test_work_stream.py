@@ -18,6 +18,7 @@ from raftmq.testing.sim.simulation import run_plan
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import queue_pb2
+from tests.support.messages import message
 from tests.testing.sim import expect_clean
 from tests.testing.sim.queue_plans import dense
 
@@ -98,7 +99,7 @@ def test_an_error_of_the_handler_reaches_the_client_and_ends_the_stream(backlog:
 def test_a_lost_request_times_out_and_the_next_calls_are_unary(backlog: Backlog) -> None:
     network = backlog.cluster.network
     network.conditions.call_loss = 1.0
-    with pytest.raises(DeadlineExceeded, match="timed out waiting for a response"):
+    with pytest.raises(DeadlineExceeded, match=message("timed-out-waiting-for-response")):
         backlog.receive()
     network.conditions.calm()
     assert [backlog.receive() for _ in range(2)] == [[3], [4]]
@@ -109,5 +110,5 @@ def test_a_stream_does_not_survive_a_restart_of_its_node(backlog: Backlog) -> No
     backlog.node.kill()
     backlog.node.store.kill()
     backlog.node.boot()
-    with pytest.raises(Unavailable, match="the stream was reset"):
+    with pytest.raises(Unavailable, match=message("stream-was-reset")):
         backlog.receive()

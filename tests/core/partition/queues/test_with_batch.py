@@ -16,6 +16,7 @@ from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2
 from raftmq.v1 import types_pb2
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
+from tests.support.messages import message
 
 
 def ack(*offsets: int, lease: int = 1, secret: bytes = SECRET) -> Settle:
@@ -59,7 +60,7 @@ def test_a_verdict_that_does_not_count_is_poison_and_changes_nothing(settles: tu
     partition.ack(LeaseId(1), 1)
     assert partition.machine.queues.objection(settles, 0)
     before = partition.machine.all_rows()
-    with pytest.raises(PoisonEntry, match="holds an invalid acknowledgement or rejection"):
+    with pytest.raises(PoisonEntry, match=message("holds-invalid-acknowledgement-or-rejection")):
         partition.machine.apply(entry(partition, *settles, producer=(5, 0, 0)))
     assert partition.machine.all_rows() == before
 

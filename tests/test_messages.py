@@ -1,0 +1,40 @@
+"""The snapshot of messages has the texts of the source, and follows them when they change."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support import messages
+from tests.support.messages.update import updated
+
+PLACE = "raftmq/example.py::read"
+TEXT = "offset {offset} is beyond {end}"
+
+
+def test_the_snapshot_is_current():
+    assert updated(messages.PLACES) == messages.PLACES, "run `make messages`"
+
+
+@pytest.mark.parametrize(
+    ("source", "place", "text"),
+    [
+        (
+            'def read(): raise E(f"there is no offset {offset} before {end}", "x")',
+            PLACE,
+            "there is no offset {offset} before {end}",
+        ),
+        ('def read(): raise E(f"offset {at} is beyond {self.last}")', PLACE, TEXT),
+        ('def check(): raise E(f"offset {offset} is beyond {end}")', "raftmq/example.py::check", TEXT),
+    ],
+    ids=["reworded", "variables renamed", "moved"],
+)
+def test_a_message_keeps_its_name(tmp_path, source, place, text):
+    (tmp_path / "raftmq").mkdir()
+    (tmp_path / "raftmq/example.py").write_text(source)
+    assert updated({PLACE: {"beyond": TEXT}}, tmp_path) == {place: {"beyond": text}}
+
+
+def test_a_message_matches_only_with_the_given_values(monkeypatch):
+    monkeypatch.setitem(messages._TEXTS, "beyond", TEXT)
+    found = [messages.says("offset 13 is beyond 9", "beyond", offset=offset) for offset in (13, 3, 9)]
+    assert found == [True, False, False]
