@@ -202,8 +202,8 @@ async def _share(client: raftmq.Client, topic: str) -> AsyncIterator[None]:
 
 async def _work(client: raftmq.Client, topic: str) -> AsyncIterator[None]:
     async with client.queue(topic, "workers") as worker:
-        async for message in worker:
-            await message.ack()
+        async for received in worker:
+            await received.ack()
             yield
 
 
