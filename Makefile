@@ -115,7 +115,7 @@ fix: $(STAMP) ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-messages: $(STAMP) ## Update the snapshot of the messages that tests name, after rewording or moving one
+messages: $(STAMP) ## Update the snapshot of the messages that tests name, after adding or rewording one
 	@$(BIN)/python -m tests.support.messages.update
 
 proto: $(STAMP) ## Generate the Python stubs and the API's descriptor set from proto/

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.support import messages
-from tests.support.messages.update import updated
+from tests.support.messages.update import missing, updated
 
 PLACE = "raftmq/example.py::read"
 TEXT = "offset {offset} is beyond {end}"
 
 
-def test_the_snapshot_is_current():
-    assert updated(messages.PLACES) == messages.PLACES, "run `make messages`"
+def test_the_source_has_every_text_of_the_snapshot():
+    assert missing(messages.PLACES) == [], "run `make messages`"
 
 
 @pytest.mark.parametrize(
@@ -25,13 +25,16 @@ def test_the_snapshot_is_current():
         ),
         ('def read(): raise E(f"offset {at} is beyond {self.last}")', PLACE, TEXT),
         ('def check(): raise E(f"offset {offset} is beyond {end}")', "raftmq/example.py::check", TEXT),
+        ('def check(): raise E(f"offset {at} is beyond {last}")', "raftmq/example.py::check", TEXT),
+        (f'def read(): raise E(f"{TEXT}", f"offset {{offset}} is before {{start}}")', PLACE, TEXT),
     ],
-    ids=["reworded", "variables renamed", "moved"],
+    ids=["reworded", "variables renamed", "moved", "moved and renamed", "another message added"],
 )
 def test_a_message_keeps_its_name(tmp_path, source, place, text):
     (tmp_path / "raftmq").mkdir()
     (tmp_path / "raftmq/example.py").write_text(source)
     assert updated({PLACE: {"beyond": TEXT}}, tmp_path) == {place: {"beyond": text}}
+    assert missing({PLACE: {"beyond": TEXT}}, tmp_path) == ([] if text == TEXT else ["beyond"])
 
 
 def test_a_message_matches_only_with_the_given_values(monkeypatch):

@@ -1,4 +1,4 @@
-"""The real ``raftmq`` command as a process, against the fake cluster of the client's tests."""
+"""The real ``raftmq`` command as a process, against simulated nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.client.fake_broker import FakeCluster, fake_cluster
+from tests.support.client.cluster import Cluster, simulated_cluster
 
 ROOT = Path(__file__).parents[2]
 
@@ -36,8 +36,13 @@ Command = Callable[..., Coroutine[Any, Any, Ended]]
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[FakeCluster]:
-    async with fake_cluster() as cluster:
+def nodes() -> int:
+    return 2
+
+
+@pytest.fixture
+async def cluster(nodes: int) -> AsyncIterator[Cluster]:
+    async with simulated_cluster(nodes) as cluster:
         yield cluster
 
 
@@ -83,6 +88,6 @@ def against(addresses: str, command: Command) -> Command:
 
 
 @pytest.fixture
-def client_command(cluster: FakeCluster, raftmq_command: Command) -> Command:
-    """The same, against the fake cluster."""
+def client_command(cluster: Cluster, raftmq_command: Command) -> Command:
+    """The same, against the simulated cluster."""
     return against(cluster.addresses, raftmq_command)

@@ -1,4 +1,4 @@
-"""The loads against a fake cluster: what they send, count and admit; and the processes that they run in."""
+"""The loads against simulated nodes: what they send, count and admit; and the processes that they run in."""
 
 from __future__ import annotations
 
@@ -24,11 +24,12 @@ from raftmq.cli.commands.bench.typical_app import BATCH_RECORDS, CALLERS, PlainP
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
 from raftmq.client._net import protobuf_conversion
+from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument, Outcome, Unavailable
 from raftmq.testing.history.statistics import Sample
 from tests.cli.repeating import Repeat
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.support.cli.bench_loads import FLOORS
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import message
 
 
@@ -44,7 +45,7 @@ class AtOnce(Signals):
 
 
 @pytest.fixture
-async def stage(cluster: FakeCluster) -> AsyncIterator[BenchCluster]:
+async def stage(cluster: Cluster) -> AsyncIterator[BenchCluster]:
     async with bench_cluster(Target(cluster.addresses, DEFAULT_CONFIG), None) as stage:
         yield stage
 
@@ -57,12 +58,12 @@ def setting(**changes: Any) -> Setting:
     return Setting(**{**chosen, **changes})
 
 
-def load(cluster: FakeCluster, pause_seconds: float = 0.0, **changes: Any) -> ProduceLoad:
+def load(cluster: Cluster, pause_seconds: float = 0.0, **changes: Any) -> ProduceLoad:
     chosen = setting(**changes)
     return ProduceLoad(cluster.addresses, "orders", (0, 1), chosen, chosen.records, pause_seconds)
 
 
-def there(cluster: FakeCluster) -> int:
+def there(cluster: Cluster) -> int:
     return sum(partition.end for partition in cluster.topics["orders"])
 
 
@@ -71,7 +72,7 @@ def there(cluster: FakeCluster) -> int:
 
 @pytest.mark.parametrize("batch", [10, 0])
 @pytest.mark.parametrize("acks", [Acks.ALL, Acks.LEADER])
-async def test_a_number_of_records_is_sent_and_counted(cluster: FakeCluster, batch: int, acks: Acks) -> None:
+async def test_a_number_of_records_is_sent_and_counted(cluster: Cluster, batch: int, acks: Acks) -> None:
     cluster.create("orders", partitions=2)
     produced = await load(cluster, batch=batch, acks=acks).run(AtOnce())
     assert (produced.acknowledged, there(cluster), produced.failures) == (95, 95, {})
@@ -80,7 +81,7 @@ async def test_a_number_of_records_is_sent_and_counted(cluster: FakeCluster, bat
     assert {len(value or b"") for partition in cluster.topics["orders"] for value in partition.values()} == {16}
 
 
-async def test_a_load_without_an_end_goes_on_until_it_is_told(cluster: FakeCluster) -> None:
+async def test_a_load_without_an_end_goes_on_until_it_is_told(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     signals = AtOnce()
     running = asyncio.ensure_future(load(cluster, records=None, pause_seconds=0.001).run(signals))
@@ -91,7 +92,7 @@ async def test_a_load_without_an_end_goes_on_until_it_is_told(cluster: FakeClust
     assert produced.acknowledged == there(cluster) > 0
 
 
-async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: FakeCluster) -> None:
+async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     cluster.script("Produce", Fault(refuse=InvalidArgument("no", field="batch")))
     produced = await load(cluster).run(AtOnce())
@@ -102,9 +103,9 @@ async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: FakeCluster
     assert unclear.unknown == 7
 
 
-def test_partitions_and_records_are_dealt_out_to_producers(cluster: FakeCluster) -> None:
+def test_partitions_and_records_are_dealt_out_to_producers(cluster: Cluster) -> None:
     cluster.create("orders", partitions=3)
-    topic = protobuf_conversion.topic(cluster.topic_info("orders"))
+    topic = protobuf_conversion.topic(cluster.call(rpc_methods.DESCRIBE_TOPIC, name="orders").topic)
     loads = setting(producers=2, records=7).loads("here", topic)
     assert [(load.partitions, load.records) for load in loads] == [([0, 2], 4), ([1], 3)]
     crowd = setting(producers=5, records=None, seconds=1).loads("here", topic)
@@ -124,7 +125,7 @@ def test_producers_are_added_up_from_the_first_that_began() -> None:
 # -- consuming ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_backlog_is_read_to_its_end_with_the_time_since_it_was_sent(cluster: FakeCluster) -> None:
+async def test_a_backlog_is_read_to_its_end_with_the_time_since_it_was_sent(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     produced = await load(cluster).run(AtOnce())
     ends = {number: partition.end for number, partition in enumerate(cluster.topics["orders"])}
@@ -134,7 +135,7 @@ async def test_a_backlog_is_read_to_its_end_with_the_time_since_it_was_sent(clus
     assert min(sample.latency for sample in consumed.samples) < consumed.samples[-1].at - produced.began
 
 
-async def test_a_reader_goes_on_until_the_ends_it_is_told(cluster: FakeCluster) -> None:
+async def test_a_reader_goes_on_until_the_ends_it_is_told(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await load(cluster).run(AtOnce())
     signals = AtOnce()
@@ -146,7 +147,7 @@ async def test_a_reader_goes_on_until_the_ends_it_is_told(cluster: FakeCluster) 
     assert (await reading).records == 185
 
 
-async def test_one_by_one_has_a_latency_for_every_record(cluster: FakeCluster) -> None:
+async def test_one_by_one_has_a_latency_for_every_record(cluster: Cluster) -> None:
     cluster.create("orders", partitions=1)
     answered = await SequentialLoad(cluster.addresses, "orders", 10, Acks.ALL, 0.2).run(AtOnce())
     assert len(answered.samples) == len(answered.sync) == there(cluster) > 0
@@ -155,7 +156,7 @@ async def test_one_by_one_has_a_latency_for_every_record(cluster: FakeCluster) -
 # -- benchmarks in processes of their own --------------------------------------------------------------------------
 
 
-async def test_produce_counts_what_is_there_and_leaves_no_topic(stage: BenchCluster, cluster: FakeCluster) -> None:
+async def test_produce_counts_what_is_there_and_leaves_no_topic(stage: BenchCluster, cluster: Cluster) -> None:
     result = await produce.measure(stage, FLOORS, setting(producers=2))
     assert result.passed
     assert result.checks[0].evidence == "95 acknowledged; the topic holds 95"
@@ -163,7 +164,7 @@ async def test_produce_counts_what_is_there_and_leaves_no_topic(stage: BenchClus
     assert cluster.topics == {}
 
 
-async def test_a_soak_counts_elections_and_finds_what_it_counted(stage: BenchCluster, cluster: FakeCluster) -> None:
+async def test_a_soak_counts_elections_and_finds_what_it_counted(stage: BenchCluster, cluster: Cluster) -> None:
     chosen = setting(records=None, seconds=0.2)
     found = await soak.measure(stage, FLOORS, chosen, keep=1_000_000)
     assert found.passed, found.checks
@@ -208,14 +209,14 @@ async def test_latency_is_set_against_call_and_sync(stage: BenchCluster) -> None
 
 
 async def test_a_benchmark_of_which_nothing_was_acknowledged_has_no_figures(
-    stage: BenchCluster, cluster: FakeCluster
+    stage: BenchCluster, cluster: Cluster
 ) -> None:
     cluster.script("Produce", *[Fault(refuse=InvalidArgument("no", field="batch"))] * 2)
     with pytest.raises(CommandError, match=r"no record was acknowledged.*INVALID_ARGUMENT"):
         await produce.measure(stage, FLOORS, setting(records=20))
 
 
-async def test_records_that_are_missing_or_too_many_fail_the_check(stage: BenchCluster, cluster: FakeCluster) -> None:
+async def test_records_that_are_missing_or_too_many_fail_the_check(stage: BenchCluster, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await load(cluster).run(AtOnce())
     assert (await counted(stage, "orders", 95, 0)).passed
@@ -224,9 +225,7 @@ async def test_records_that_are_missing_or_too_many_fail_the_check(stage: BenchC
     assert not (await counted(stage, "orders", 90, 4)).passed
 
 
-async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(
-    stage: BenchCluster, cluster: FakeCluster
-) -> None:
+async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(stage: BenchCluster, cluster: Cluster) -> None:
     with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
         await failover.measure(stage, FLOORS, 1, Victim.LEADER, size=10, batch=1)
     with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
@@ -308,10 +307,10 @@ def test_limits_and_timeouts_are_those_of_the_file(tmp_path: Path) -> None:
 
 
 async def test_a_plain_program_counts_what_it_sends_and_reads(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work(*_: object) -> int:
-        return 1  # the fake cluster has no queues
+        return 1  # this cluster's listeners do not serve the Work stream
 
     monkeypatch.setattr(PlainProgram, "_work", work)
     cluster.create("orders")

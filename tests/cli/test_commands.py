@@ -16,9 +16,11 @@ from raftmq import __version__
 from raftmq.cli.command_runner import RetryNotifier
 from raftmq.cli.main import main
 from raftmq.cli.offset_options import explain_out_of_range
-from raftmq.errors import InvalidArgument, NotEnoughReplicas, OffsetOutOfRange, OverflowDropped, QueueFull, RaftmqError
+from raftmq.common import rpc_methods
+from raftmq.errors import NotEnoughReplicas, OffsetOutOfRange, OverflowDropped, QueueFull, RaftmqError
+from raftmq.v1 import cluster_pb2
 from tests.cli.conftest import Command
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import says
 
 OK, FAILED, USAGE, UNAVAILABLE, REFUSED = range(5)
@@ -38,7 +40,7 @@ async def test_a_topic_is_created_listed_described_and_deleted(client_command: C
     created = await client_command("topic", "create", "orders", "--partitions", "2")
     assert (created.code, created.out) == (
         OK,
-        "created topic orders: 2 partitions, 2 replicas, min in sync 1, records kept forever\n",
+        "created topic orders: 2 partitions, 2 replicas, min in sync 2, records kept forever\n",
     )
     again = await client_command("topic", "create", "orders", "--exist-ok")
     assert (again.code, again.out) == (OK, created.out.replace("created", "there is"))
@@ -53,7 +55,7 @@ async def test_a_topic_is_created_listed_described_and_deleted(client_command: C
     assert (await client_command("topic", "list", "--json")).document == []
 
 
-async def test_several_topics_are_created_at_once(client_command: Command, cluster: FakeCluster) -> None:
+async def test_several_topics_are_created_at_once(client_command: Command, cluster: Cluster) -> None:
     created = await client_command("topic", "create", "mails,texts", "--queue", "work", "unused=1h", "--json")
     assert [topic["name"] for topic in created.document] == ["mails", "texts"]
     assert cluster.count("CreateTopics") == 1
@@ -62,7 +64,7 @@ async def test_several_topics_are_created_at_once(client_command: Command, clust
 async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> None:
     created = await client_command("topic", "create", "prices", "--compact")
     kept = "the latest record per key (compacted) kept forever, cleanup_policy=compact\n"
-    assert created.out == f"created topic prices: 1 partition, 2 replicas, min in sync 1, {kept}"
+    assert created.out == f"created topic prices: 3 partitions, 2 replicas, min in sync 2, {kept}"
     altered = await client_command("topic", "alter", "prices", "--compact", "cleanup_policy=compact_delete")
     assert altered.out.endswith("cleanup_policy=compact_delete\n"), "what is named counts"
     for options in (["--compact"], ["--cleanup-policy", "compact"]):
@@ -70,14 +72,14 @@ async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> 
         assert altered.out.endswith(kept)
 
 
-async def test_delete_asks_first(client_command: Command, cluster: FakeCluster) -> None:
+async def test_delete_asks_first(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("topic", "delete", "orders", stdin=b"n\n")
     assert ended.code != OK
     assert "orders" in cluster.topics
 
 
-async def test_the_oldest_records_are_deleted(client_command: Command, cluster: FakeCluster) -> None:
+async def test_the_oldest_records_are_deleted(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     async with raftmq.connect(cluster.addresses) as client, client.producer("orders") as producer:
         for number in range(5):
@@ -85,20 +87,20 @@ async def test_the_oldest_records_are_deleted(client_command: Command, cluster: 
     deleted = await client_command("topic", "delete-records", "orders", "--before", "1", "-p", "1", "--yes", "--json")
     assert deleted.document == [{"partition": 1, "before": 0, "after": 1}]
     assert (await client_command("topic", "delete-records", "orders", "--before", "latest", "--yes")).code == OK
-    assert cluster.kept_from == {("orders", 0): 3, ("orders", 1): 2}
+    assert [partition.bounds.log_start_offset for partition in cluster.topics["orders"]] == [3, 2]
     beyond = await client_command("topic", "delete-records", "orders", "--before", "9", "--yes")
     assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
 
 
 async def test_a_topic_gets_more_partitions_and_whoever_asks_is_told_of_its_keys(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
     cluster.create("orders", partitions=2)
     checked = await client_command("topic", "alter", "orders", "partitions=3", "--dry-run")
     assert (checked.code, len(cluster.topics["orders"])) == (OK, 2)
     grown = await client_command("topic", "alter", "orders", "partitions=3")
     assert "topic orders: 3 partitions" in grown.out
-    assert says(grown.err, "keys-spread-over-partitions-from-then", value="are", partitions=3, partitions2=2)
+    assert says(grown.err, "keys-spread-over-partitions-from-then", verb="are", partitions=3, before=2)
     same = await client_command("topic", "alter", "orders", "--partitions", "3")
     assert (same.code, same.err) == (OK, "")
     for word in ("partitions=0", "partitions=many", "partitions="):
@@ -167,7 +169,7 @@ async def test_debugging_shows_the_traceback(raftmq_command: Command) -> None:
 # -- produce and consume -----------------------------------------------------------------------------------------
 
 
-async def test_lines_go_in_and_come_out(client_command: Command, cluster: FakeCluster) -> None:
+async def test_lines_go_in_and_come_out(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     produced = await client_command("produce", "orders", stdin=b"one\ntwo\n\nthree")
     assert (produced.code, produced.out) == (OK, "")
@@ -176,7 +178,7 @@ async def test_lines_go_in_and_come_out(client_command: Command, cluster: FakeCl
     assert (consumed.code, consumed.out) == (OK, "one\ntwo\n\nthree\n")
 
 
-async def test_keys_stand_before_the_separator(client_command: Command, cluster: FakeCluster) -> None:
+async def test_keys_stand_before_the_separator(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", "--key-separator", ":", stdin=b"k:v:w\nplain\n:x\n")
     consumed = await client_command("consume", "orders", "--format", "json")
@@ -186,7 +188,7 @@ async def test_keys_stand_before_the_separator(client_command: Command, cluster:
     assert text.out == "k=v:w\nplain\n=x\n"
 
 
-async def test_lines_without_keys_are_spread_over_the_partitions(client_command: Command, cluster: FakeCluster) -> None:
+async def test_lines_without_keys_are_spread_over_the_partitions(client_command: Command, cluster: Cluster) -> None:
     partitions = cluster.create("orders", 3)
     await client_command("produce", "orders", stdin=b"".join(b"%d\n" % number for number in range(1000)))
     assert sum(len(partition.values()) for partition in partitions) == 1000
@@ -194,7 +196,7 @@ async def test_lines_without_keys_are_spread_over_the_partitions(client_command:
 
 
 async def test_a_file_with_an_invalid_row_sends_nothing(
-    client_command: Command, cluster: FakeCluster, tmp_path: Path
+    client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("orders")
     (tmp_path / "a.csv").write_text("id,name\n" + "1,Ann\n" * 20_000 + "2\n")
@@ -202,7 +204,7 @@ async def test_a_file_with_an_invalid_row_sends_nothing(
     assert (rejected.code, "line 20002" in rejected.err, partition.values()) == (USAGE, True, [])
 
 
-async def test_keys_are_deleted(client_command: Command, cluster: FakeCluster) -> None:
+async def test_keys_are_deleted(client_command: Command, cluster: Cluster) -> None:
     cluster.create("prices")
     deleted = await client_command("produce", "prices", "--deletions", stdin=b"socks\n\nred hat")
     assert deleted.err == "2 records acknowledged: 2 in partition 0\n"
@@ -216,7 +218,7 @@ async def test_keys_are_deleted(client_command: Command, cluster: FakeCluster) -
 
 
 async def test_a_list_from_excel_is_sent_as_it_is_meant(
-    client_command: Command, cluster: FakeCluster, tmp_path: Path
+    client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("orders")
     (tmp_path / "a.csv").write_bytes("id;name\r\n1;Jörg\r\n".encode("cp1252"))
@@ -249,7 +251,7 @@ async def test_what_is_wrong_about_files_is_told(
 
 
 async def test_json_and_csv_rows_are_sent_with_a_key_by_name(
-    client_command: Command, cluster: FakeCluster, tmp_path: Path
+    client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.create("orders")
     (tmp_path / "a.csv").write_text('id,name\n1,"x\ny"\n')
@@ -266,7 +268,7 @@ async def test_json_and_csv_rows_are_sent_with_a_key_by_name(
 
 
 async def test_a_row_that_is_none_is_named_and_those_before_it_are_sent(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
     (partition,) = cluster.create("orders")
     ended = await client_command("produce", "orders", "--format", "json", stdin=b'{"a":1}\n{"a":2}\nnonsense\n')
@@ -278,9 +280,7 @@ async def test_a_row_that_is_none_is_named_and_those_before_it_are_sent(
     assert "2 records were acknowledged before (2 in partition 0 at offsets 2 to 3):\nerror: " in scheduled.err
 
 
-async def test_files_are_read_one_after_the_other(
-    client_command: Command, cluster: FakeCluster, tmp_path: Path
-) -> None:
+async def test_files_are_read_one_after_the_other(client_command: Command, cluster: Cluster, tmp_path: Path) -> None:
     cluster.create("orders")
     (tmp_path / "a").write_text("1\n2")
     (tmp_path / "b").write_text("4\n")
@@ -289,7 +289,7 @@ async def test_files_are_read_one_after_the_other(
     assert cluster.topics["orders"][0].values() == [b"1", b"2", b"3", b"4"]
 
 
-async def test_a_long_file_is_sent_whole(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_long_file_is_sent_whole(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     lines = [b"%d %s" % (number, b"x" * 97) for number in range(5000)]
     produced = await client_command("produce", "orders", stdin=b"\n".join(lines))
@@ -297,7 +297,7 @@ async def test_a_long_file_is_sent_whole(client_command: Command, cluster: FakeC
     assert cluster.topics["orders"][0].values() == lines
 
 
-async def test_options_take_bytes_of_any_encoding(client_command: Command, cluster: FakeCluster) -> None:
+async def test_options_take_bytes_of_any_encoding(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     latin_1 = os.fsdecode("café".encode("latin-1"))
     produced = await client_command(
@@ -329,7 +329,7 @@ def test_what_fails_before_a_command_begins_has_words_and_a_code(
 
 
 async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
-    client_command: Command, cluster: FakeCluster, tmp_path: Path
+    client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("t")
     (tmp_path / "binary").write_bytes(b"one\n" + bytes(9 * 1024 * 1024))
@@ -341,36 +341,32 @@ async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
     assert "--message-id supports at most 10,000 records" in many.err
 
 
-async def test_a_missing_file_is_wrong_usage(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_missing_file_is_wrong_usage(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("produce", "orders", "nothing.txt")
     assert ended.code == USAGE
     assert "nothing.txt cannot be read: No such file or directory" in ended.err
 
 
-async def test_weaker_acks_are_sent_as_asked(client_command: Command, cluster: FakeCluster) -> None:
+async def test_weaker_acks_are_sent_as_asked(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     produced = await client_command("produce", "orders", "--acks", "leader", "--json", stdin=b"one\n")
     assert produced.document["acks"] == "LEADER"
 
 
-async def test_a_refused_record_ends_produce_with_its_reason(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_refused_record_ends_produce_with_its_reason(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("produce", "orders", "--partition", "7", stdin=b"one\n")
     assert ended.code == REFUSED
     assert "0 records were acknowledged before:\nerror: UNKNOWN_PARTITION: " in ended.err
 
 
-async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
-    client_command: Command, cluster: FakeCluster
-) -> None:
+async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     cluster.script("Produce", Fault(refuse=OverflowDropped("of 10 batches one is taken")))
     produced = await client_command("produce", "orders", stdin=b"one\n")
-    assert (
-        produced.code,
-        says(produced.err, "were-dropped-partition-is-full", dropped="0 records acknowledged\n1"),
-    ) == (OK, True), produced.err
+    assert (produced.code, produced.err.splitlines()[0]) == (OK, "0 records acknowledged")
+    assert says(produced.err, "were-dropped-partition-is-full", dropped=1)
 
 
 @pytest.mark.parametrize(
@@ -387,7 +383,7 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(
     ],
 )
 async def test_whoever_waits_is_told_once_why_nothing_happens(
-    client_command: Command, cluster: FakeCluster, rejection: RaftmqError, told: str
+    client_command: Command, cluster: Cluster, rejection: RaftmqError, told: str
 ) -> None:
     cluster.create("orders")
     cluster.script("Produce", *[Fault(refuse=rejection)] * 3)
@@ -409,7 +405,7 @@ def test_a_long_wait_is_told_again_but_seldom(capsys: pytest.CaptureFixture[str]
     assert said == [1, 31, 61]
 
 
-async def test_a_window_of_a_partition(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_window_of_a_partition(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await client_command("produce", "orders", "-p", "1", stdin=b"0\n1\n2\n3\n")
     consumed = await client_command("consume", "orders", "-p", "1", "--from", "1", "--max", "2")
@@ -429,17 +425,16 @@ async def test_a_window_of_a_partition(client_command: Command, cluster: FakeClu
         ("36500d", "0\n1\n"),
     ],
 )
-async def test_reading_begins_at_a_time(client_command: Command, cluster: FakeCluster, begin: str, out: str) -> None:
-    """All of the fake's records are appended at 1,700,000,000,000 ms."""
+async def test_reading_begins_at_a_time(client_command: Command, cluster: Cluster, begin: str, out: str) -> None:
+    """The records are appended in the first second of virtual time, which starts at 2023-11-14T22:13:20Z."""
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"0\n1\n")
+    cluster.set_time(cluster.time_ms + 3_600_000)
     consumed = await client_command("consume", "orders", "--from", begin)
     assert (consumed.code, consumed.out) == (OK, out)
 
 
-async def test_an_offset_that_no_partition_has_reached_is_refused(
-    client_command: Command, cluster: FakeCluster
-) -> None:
+async def test_an_offset_that_no_partition_has_reached_is_refused(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await client_command("produce", "orders", "-p", "1", stdin=b"0\n1\n")
     for_all = await client_command("consume", "orders", "--from", "2")
@@ -457,13 +452,12 @@ async def test_an_offset_that_no_partition_has_reached_is_refused(
 
 
 async def test_whoever_asks_for_records_that_are_gone_is_told_how_to_go_on(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
     (partition,) = cluster.create("orders")
     await client_command("produce", "orders", stdin=b"0\n1\n")
     await client_command("produce", "orders", stdin=b"2\n")
-    del partition.batches[0]
-    partition.log_start = 2
+    partition.trim(2)
     gone = await client_command("consume", "orders", "--from", "0")
     assert (gone.code, gone.out) == (REFUSED, "")
     assert says(gone.err, "records-before-are-gone-removed", start=2)
@@ -483,13 +477,13 @@ def test_a_group_whose_records_are_gone_is_told_of_its_reset() -> None:
     )
 
 
-async def test_latest_without_follow_is_nothing(client_command: Command, cluster: FakeCluster) -> None:
+async def test_latest_without_follow_is_nothing(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"old\n")
     assert (await client_command("consume", "orders", "--from", "latest")).out == ""
 
 
-async def test_follow_waits_for_what_comes(client_command: Command, cluster: FakeCluster) -> None:
+async def test_follow_waits_for_what_comes(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     consuming = asyncio.ensure_future(client_command("consume", "orders", "--follow", "--max", "1"))
     await cluster.called("Fetch", 1)
@@ -497,14 +491,14 @@ async def test_follow_waits_for_what_comes(client_command: Command, cluster: Fak
     assert (await consuming).out == "new\n"
 
 
-async def test_bytes_that_are_no_text_are_not_lost(client_command: Command, cluster: FakeCluster) -> None:
+async def test_bytes_that_are_no_text_are_not_lost(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"\xff\xfe\n")
     consumed = await client_command("consume", "orders", "--format", "json")
     assert json.loads(consumed.out)["value_base64"] == "//4="
 
 
-async def test_a_closed_pipe_is_not_a_traceback(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_closed_pipe_is_not_a_traceback(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     lines = b"".join(b"%d %s\n" % (number, b"x" * 90) for number in range(20_000))
     await client_command("produce", "orders", stdin=lines)
@@ -525,7 +519,7 @@ async def test_a_closed_pipe_is_not_a_traceback(client_command: Command, cluster
 # -- cluster -----------------------------------------------------------------------------------------------------
 
 
-async def test_status_as_json_names_health_and_nodes(client_command: Command, cluster: FakeCluster) -> None:
+async def test_status_as_json_names_health_and_nodes(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("cluster", "status", "--json")
     assert ended.document["health"] in ("healthy", "degraded")
@@ -533,40 +527,62 @@ async def test_status_as_json_names_health_and_nodes(client_command: Command, cl
     assert [node["info"]["node_id"] for node in ended.document["nodes"]] == [1, 2]
 
 
-async def test_leadership_is_moved(client_command: Command, cluster: FakeCluster) -> None:
+async def test_leadership_is_moved(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     ended = await client_command("cluster", "transfer-leader", "orders", "--partition", "1", "--to", "2")
     assert (ended.code, ended.out) == (OK, "transferred the leadership of partition 1 of orders\n")
-    assert [partition.leader for partition in cluster.topics["orders"]] == [1, 2]
-    refused = await client_command("cluster", "transfer-leader", "orders", "--to", "9")
+    assert [one.leader_node_id for one in cluster.call(rpc_methods.GET_METADATA).topics[0].partitions] == [1, 2]
+    cluster.call(rpc_methods.CREATE_TOPIC, name="alone", replication_factor=1, partitions=1, leader_node_id=1)
+    refused = await client_command("cluster", "transfer-leader", "alone", "--to", "2")
     assert refused.code == REFUSED
-    assert "PRECONDITION_FAILED: node 9 is not in sync" in refused.err
+    assert f"PRECONDITION_FAILED: {cluster.results(rpc_methods.TRANSFER_LEADER)[-1][1].message}" in refused.err
 
 
-async def test_an_operation_is_begun_and_waited_for(client_command: Command, cluster: FakeCluster) -> None:
+@pytest.mark.parametrize("nodes", [4])
+async def test_an_operation_is_begun_and_waited_for(client_command: Command, cluster: Cluster) -> None:
+    async def run_for_json(*arguments: str) -> tuple[int, str]:
+        document = (await client_command("cluster", *arguments, "--json")).document
+        return document["operation_id"], document["state"]
+
     cluster.create("orders")
-    moved = await client_command("cluster", "move-replica", "orders", "0", "--from", "1", "--to", "2")
-    assert (moved.code, moved.out) == (OK, "operation 1: move_replica orders/0 from 1 to 2: done\n")
-    assert "it catches up" in moved.err
-    for number, command in enumerate(("drain", "remove-node", "repair-node"), 2):
-        begun = await client_command("cluster", command, "2", "--no-wait", "--json")
-        assert (begun.document["operation_id"], begun.document["state"]) == (number, "running")
-    cancelled = await client_command("cluster", "operations", "cancel", "3")
-    assert (cancelled.code, cancelled.out) == (OK, "operation 3: remove_node 2: cancelled; it catches up\n")
-    again = await client_command("cluster", "operations", "cancel", "4", "--json")
-    assert (again.document["operation_id"], again.document["state"]) == (4, "cancelled")
+    a_second_later = Fault(first=lambda: cluster.pass_time(1))
+    cluster.script("GetOperation", None, a_second_later)
+    moved = await client_command("cluster", "move-replica", "orders", "0", "--from", "2", "--to", "4")
+    assert (moved.code, moved.out) == (OK, "operation 1: move_replica orders/0 from 2 to 4: done\n")
+    reason = cluster.results(rpc_methods.GET_OPERATION)[0][1].operation.reason
+    assert reason
+    assert reason in moved.err
+
+    assert await run_for_json("drain", "4", "--no-wait") == (2, "running")
+    cluster.script("GetOperation", a_second_later)
+    cancelled = await client_command("cluster", "operations", "cancel", "2")
+    reason = cluster.call(rpc_methods.GET_OPERATION, operation_id=2).operation.reason
+    assert (cancelled.code, cancelled.out) == (OK, f"operation 2: drain_node 4: cancelled; {reason}\n")
+    assert await run_for_json("drain", "4", "--no-wait") == (3, "running")
+    cluster.script("GetOperation", a_second_later)
+    assert await run_for_json("operations", "cancel", "3") == (3, "cancelled")
+    assert await run_for_json("drain", "2", "--no-wait") == (4, "running")
+    cluster.pass_time(2)
+    assert await run_for_json("remove-node", "2", "--no-wait") == (5, "running")
+    await cluster.disconnect(2)
+    cluster.pass_time(2)
+    await cluster.replace_disk(3)
+    assert await run_for_json("repair-node", "3", "--no-wait") == (6, "running")
     listed = await client_command("cluster", "operations", "--json")
-    assert [one["state"] for one in listed.document] == ["done", "running", "cancelled", "cancelled"]
-    assert "move_replica orders/0 from 1 to 2" in (await client_command("cluster", "operations")).out
+    assert [one["state"] for one in listed.document] == ["done", "cancelled", "cancelled", "done", "done", "running"]
+    assert "move_replica orders/0 from 2 to 4" in (await client_command("cluster", "operations")).out
 
 
-async def test_an_operation_can_be_checked_only(client_command: Command, cluster: FakeCluster) -> None:
-    checked = await client_command("cluster", "add-node", "4", "--peer", "127.0.0.1:9504", "--check")
-    assert (checked.code, checked.out.splitlines()[0]) == (OK, "add_node 4: the operation is possible")
-    assert "'raftmq cluster balance' gives node 4 its share" in checked.out
-    assert cluster.operations == []
+async def test_an_operation_can_be_checked_only(client_command: Command, cluster: Cluster) -> None:
+    _, host, port = cluster.start_machine()
+    checked = await client_command("cluster", "add-node", "3", "--peer", f"{host}:{port}", "--check")
+    assert (checked.code, checked.out.splitlines()[0]) == (
+        OK,
+        "add_node 3: the operation is possible; no replica to move",
+    )
+    assert "'raftmq cluster balance' gives node 3 its share" in checked.out
+    assert not cluster.call(rpc_methods.LIST_OPERATIONS).operations
     assert (await client_command("cluster", "add-node", "4", "--peer", "nowhere")).code == USAGE
-    cluster.script("AddNode", Fault(refuse=InvalidArgument("a host is 1 to 253 characters", field="peer_host")))
     missing = await client_command("cluster", "add-node", "4")
     assert (missing.code, "--peer must give the address at which other nodes reach it" in missing.err) == (USAGE, True)
     refused = await client_command("cluster", "operations", "cancel", "7")
@@ -575,43 +591,62 @@ async def test_an_operation_can_be_checked_only(client_command: Command, cluster
     assert (await client_command("cluster", "operations", "cancel")).code == USAGE
 
 
-async def test_a_balance_is_shown_first_and_then_made(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_balance_is_shown_first_and_then_made(client_command: Command, cluster: Cluster) -> None:
+    def as_if_large(response: cluster_pb2.BalanceResponse) -> None:
+        for move in response.operation.plan.moves:
+            move.bytes = 3_000_000
+            response.operation.plan.duration.FromSeconds(600)
+
+    cluster.call(
+        rpc_methods.CREATE_TOPIC, name="t", partitions=2, replication_factor=1, assignments=[{"node_ids": [1]}] * 2
+    )
+    cluster.edits["Balance"] = as_if_large
     checked = await client_command("cluster", "balance", "--check")
-    assert (checked.code, cluster.operations) == (OK, [])
+    assert (checked.code, list(cluster.call(rpc_methods.LIST_OPERATIONS).operations)) == (OK, [])
+    (move,) = cluster.results(rpc_methods.BALANCE)[0][1].operation.plan.moves
     assert "the operation is possible; 1 replica to move, 3.0 MB, about 10 minutes" in checked.out
-    assert "'raftmq cluster move-replica t 3 --from 2 --to 1'" in checked.out
+    assert f"'raftmq cluster move-replica t {move.partition} --from 2 --to 1'" in checked.out
     assert "2 -> 1" in checked.out
+    cluster.script("GetOperation", None, Fault(first=lambda: cluster.pass_time(3)))
     made = await client_command("cluster", "balance")
     assert made.code == OK
     assert says(made.out, "to-move", value="1 replica")
     assert "'raftmq cluster operations cancel 1'" in made.err
     assert made.out.endswith("operation 1: balance: done\n")
     again = await client_command("cluster", "balance")
-    assert (again.code, again.out) == (OK, "nothing to move: all have theirs\n")
+    reason = cluster.results(rpc_methods.BALANCE)[-1][1].operation.reason
+    assert (again.code, again.out) == (OK, f"nothing to move: {reason}\n")
     listed = await client_command("cluster", "operations", "--json")
     assert [one["kind"] for one in listed.document] == ["balance"]
 
 
 async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
+    version = cluster_pb2.ClusterVersion(version=5, newest=5)
+    cluster.edits["DescribeCluster"] = lambda response: response.version.CopyFrom(version)
+    cluster.script(
+        "RaiseClusterVersion",
+        Fault(answer=cluster_pb2.RaiseClusterVersionResponse(version={"version": 6, "newest": 6})),
+    )
     ready = await client_command("cluster", "upgrade")
     assert (ready.code, ready.out) == (
         OK,
         "the cluster uses version 5: that is the newest version that its nodes support\n",
     )
-    cluster.cluster_version.newest = 6
-    cluster.cluster_version.hold.version = 6
-    cluster.cluster_version.hold.away_node_ids.append(2)
+    version.newest = 6
+    version.hold.version = 6
+    version.hold.away_node_ids.append(2)
     asked = await client_command("cluster", "upgrade", stdin=b"n\n")
     assert "all nodes support 6, which adds:\n  6: queues that expire or drop large" in asked.out
     assert says(asked.out, "this-cannot-be-undone")
     assert says(asked.err, "down-if-was-rolled", away="node 2")
-    assert (asked.code, cluster.cluster_version.version) == (FAILED, 5)
+    assert (asked.code, cluster.count("RaiseClusterVersion")) == (FAILED, 0)
     ended = await client_command("cluster", "upgrade", "--yes")
-    assert (ended.code, cluster.cluster_version.version) == (OK, 6)
+    (raised,) = cluster.requests(rpc_methods.RAISE_CLUSTER_VERSION)
+    assert (ended.code, raised.version, raised.validate_only) == (OK, 6, False)
     assert ended.out.endswith("the cluster uses version 6\n")
-    cluster.cluster_version.newest = 7
-    cluster.cluster_version.behind_node_ids.append(2)
+    version.CopyFrom(cluster_pb2.ClusterVersion(version=6, newest=7))
+    version.behind_node_ids.append(2)
     early = await client_command("cluster", "upgrade", "--yes")
     assert (early.code, says(early.out, "version-requires-to-be-upgraded", newest=7, behind="node 2")) == (FAILED, True)

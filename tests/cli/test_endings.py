@@ -23,8 +23,8 @@ from raftmq.cli.input.record_parser import Input
 from raftmq.client import Acks
 from raftmq.errors import NoLeader, NotEnoughReplicas, Unavailable
 from tests.cli.conftest import ENVIRONMENT, Command
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.node.storage.whole_disk import make_disk
+from tests.support.client.cluster import Cluster, Fault
 
 OK, FAILED, INTERRUPTED = 0, 1, 130
 REFUSED = Fault(refuse=NotEnoughReplicas("1 of 2"))
@@ -71,7 +71,7 @@ async def test_a_disk_is_not_called_damaged_because_nobody_reads_about_it(
 
 
 @pytest.mark.parametrize("command", [("topic", "list"), ("topic", "list", "--json"), ("consume", "orders")])
-async def test_a_full_disk_beneath_the_output_is_no_bug(cluster: FakeCluster, command: tuple[str, ...]) -> None:
+async def test_a_full_disk_beneath_the_output_is_no_bug(cluster: Cluster, command: tuple[str, ...]) -> None:
     cluster.create("orders")
     async with raftmq.connect(cluster.addresses) as client, client.producer("orders") as producer:
         await producer.send(b"x")
@@ -84,7 +84,7 @@ async def test_a_full_disk_beneath_the_output_is_no_bug(cluster: FakeCluster, co
 
 
 @pytest.mark.parametrize(("closed", "out"), [("<&- 2>&-", b"[]\n"), (">&-", b"")])
-async def test_a_closed_stream_is_nobodys_trouble(cluster: FakeCluster, closed: str, out: bytes) -> None:
+async def test_a_closed_stream_is_nobodys_trouble(cluster: Cluster, closed: str, out: bytes) -> None:
     script = f'exec "$0" -m raftmq topic list --json --bootstrap {cluster.addresses} {closed}'
     listing = await asyncio.create_subprocess_exec(
         "sh", "-c", script, sys.executable, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT
@@ -92,9 +92,7 @@ async def test_a_closed_stream_is_nobodys_trouble(cluster: FakeCluster, closed: 
     assert (await listing.communicate(), listing.returncode) == ((out, b""), OK)
 
 
-async def test_whoever_waits_for_more_ends_when_nobody_reads_it_any_more(
-    cluster: FakeCluster, closed_pipe: int
-) -> None:
+async def test_whoever_waits_for_more_ends_when_nobody_reads_it_any_more(cluster: Cluster, closed_pipe: int) -> None:
     """`| head` has what it wanted, and the next record may never come."""
     cluster.create("orders")
     following = await started("consume", "orders", "--follow", "--bootstrap", cluster.addresses, out=closed_pipe)
@@ -125,7 +123,7 @@ def test_nothing_that_takes_time_is_imported_before_ctrl_c_is_minded() -> None:
     assert done.stdout == "\n"
 
 
-async def test_ctrl_c_says_what_is_waited_for_and_the_next_one_gives_up(cluster: FakeCluster) -> None:
+async def test_ctrl_c_says_what_is_waited_for_and_the_next_one_gives_up(cluster: Cluster) -> None:
     cluster.create("orders")
     cluster.script("Produce", *[REFUSED] * 10_000)
     producing = await started("produce", "orders", "--bootstrap", cluster.addresses)
@@ -156,7 +154,7 @@ async def lines(tmp_path: Path) -> AsyncIterator[Path]:
 
 
 async def test_whoever_ends_it_does_not_wait_for_the_delivery_timeout(
-    cluster: FakeCluster, lines: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, lines: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(produce, "DRAIN_TIMEOUT_S", 0)
     cluster.create("orders")
@@ -177,7 +175,7 @@ async def test_whoever_ends_it_does_not_wait_for_the_delivery_timeout(
 # -- questions without an answer -----------------------------------------------------------------------------------
 
 
-async def test_who_looks_something_up_is_told_soon_why_there_is_no_answer(cluster: FakeCluster) -> None:
+async def test_who_looks_something_up_is_told_soon_why_there_is_no_answer(cluster: Cluster) -> None:
     """The time is over, here at once: what was waited out is raised, whatever else failed since."""
     down = Unavailable("cannot connect")
     cluster.script("ListTopics", *[Fault(refuse=error) for error in (NoLeader("no quorum"), down, down, down)])
@@ -205,7 +203,7 @@ async def test_a_member_without_partitions_is_told(
     assert ("'raftmq group describe billing' shows who has them" in capsys.readouterr().err) == is_told
 
 
-async def test_a_reader_is_told_why_nothing_comes(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_reader_is_told_why_nothing_comes(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"one\n")
     cluster.script("Fetch", *[Fault(refuse=NoLeader("no quorum", retry_after_ms=1_100))] * 3)

@@ -7,13 +7,13 @@ import asyncio
 import raftmq
 from raftmq.errors import MessageTooLarge
 from tests.cli.conftest import Command
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 from tests.support.messages import says
 
 OK, USAGE, REFUSED = 0, 2, 4
 
 
-async def test_declared_bound_traced_published_to_and_deleted(client_command: Command, cluster: FakeCluster) -> None:
+async def test_declared_bound_traced_published_to_and_deleted(client_command: Command, cluster: Cluster) -> None:
     for topic in ("mails", "audit"):
         cluster.create(topic)
     await client_command("exchange", "declare", "spare", "--kind", "headers")
@@ -40,7 +40,7 @@ async def test_declared_bound_traced_published_to_and_deleted(client_command: Co
     assert sent.document == {
         "sent": 2, "unroutable": 0, "topics": {"audit": 2, "mails": 2}, "refused_by": [],
     }  # fmt: skip
-    assert cluster.partition("mails", 0).values() == cluster.partition("audit", 0).values() == [b"one", b"two"]
+    assert cluster.topics["mails"][0].values() == cluster.topics["audit"][0].values() == [b"one", b"two"]
 
     unbound = await client_command("exchange", "unbind", "events", "--topic", "mails", "-k", "orders.*.created")
     assert unbound.out == "unbound: exchange events, topic, alternate spare, 1 binding\n"
@@ -59,24 +59,20 @@ async def test_another_exchange_under_the_name_is_refused_with_what_helps(client
     assert "raftmq topic" not in refused.err
 
 
-async def test_run_again_under_its_id_a_publish_appends_nothing(client_command: Command, cluster: FakeCluster) -> None:
+async def test_run_again_under_its_id_a_publish_appends_nothing(client_command: Command, cluster: Cluster) -> None:
     cluster.create("t")
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     await client_command("exchange", "bind", "all", "-t", "t")
     lines = b"".join(b"%d\n" % number for number in range(1_200))
     for _ in range(2):
         ended = await client_command("publish", "all", "--message-id", "today", stdin=lines)
-        assert (
-            ended.code,
-            says(ended.err, "acknowledged-by-topic", value="1,200 records", topic="", value2="", offsets="t"),
-        ) == (OK, True)
-    assert cluster.partition("t", 0).values() == lines.split()
-    assert sorted(cluster.partition("t", 0).named) == ["today/1", "today/2", "today/3"]
+        assert ended.code == OK
+        assert says(ended.err, "acknowledged-by-topic", records="1,200 records", topic="t")
+    assert cluster.topics["t"][0].values() == lines.split()
+    assert [batch.header.message_id for batch in cluster.topics["t"][0].batches] == ["today/1", "today/2", "today/3"]
 
 
-async def test_where_scheduled_records_are_is_told_for_every_topic(
-    client_command: Command, cluster: FakeCluster
-) -> None:
+async def test_where_scheduled_records_are_is_told_for_every_topic(client_command: Command, cluster: Cluster) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     for topic in ("audit", "mails"):
         cluster.create(topic)
@@ -96,14 +92,14 @@ async def test_where_scheduled_records_are_is_told_for_every_topic(
 
 
 async def test_a_topic_that_refuses_is_told_beside_those_that_did_not(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
     for topic in "ab":
         cluster.create(topic)
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     for topic in "ab":
         await client_command("exchange", "bind", "all", "-t", topic)
-    cluster.exchanges.rejections["b"] = [MessageTooLarge("1 MiB")]
+    cluster.reject("b", MessageTooLarge("1 MiB"))
     ended = await client_command("publish", "all", "--json", stdin=b"x\n")
     assert ended.code == REFUSED
     assert "topic b" in ended.err
@@ -132,7 +128,7 @@ async def test_wrong_usage(client_command: Command) -> None:
     assert says(empty.err, "no-exchanges-yet")
 
 
-async def test_a_request_prints_its_reply(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_request_prints_its_reply(client_command: Command, cluster: Cluster) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic, 1)
 
@@ -148,7 +144,7 @@ async def test_a_request_prints_its_reply(client_command: Command, cluster: Fake
     assert (told.code, told.out) == (0, "1.20 for an apple\n")
 
 
-async def test_a_request_that_nobody_answers_says_so(client_command: Command, cluster: FakeCluster) -> None:
+async def test_a_request_that_nobody_answers_says_so(client_command: Command, cluster: Cluster) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic, 1)
     told = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")

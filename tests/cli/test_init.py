@@ -50,7 +50,7 @@ async def test_hosts_get_a_node_each(raftmq_command: Command, tmp_path: Path) ->
         ("broker-2", 9401, "/var/lib/raftmq"),
         ("192.0.2.1", 9402, "/var/lib/raftmq/n3"),
     ]
-    assert says(made.err, "raftmq-serve-node", host="broker-2", id="", option="2 --config 'new place/cluster.yml'")
+    assert says(made.err, "raftmq-serve-node", host="broker-2", id=2, option=" --config 'new place/cluster.yml'")
     assert says(made.err, "nothing-is-encrypted")
 
 

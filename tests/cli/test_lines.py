@@ -31,7 +31,7 @@ async def test_packed_lines_are_unpacked_unless_they_are_to_stay(tmp_path: Path)
     for kept in (await lines(tmp_path / "b"), await lines(tmp_path / "a.gz", ReadOptions(exact=True))):
         assert b"\n".join(kept) == packed.removesuffix(b"\n")
     (tmp_path / "a.gz").write_bytes(packed[:-4])
-    with pytest.raises(CommandError, match=message("cannot-be-read", path="a.gz", value="Compressed file ended")):
+    with pytest.raises(CommandError, match=message("cannot-be-read", file="a.gz", value="Compressed file ended")):
         await lines(tmp_path / "a.gz")
 
 

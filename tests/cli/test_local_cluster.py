@@ -227,7 +227,7 @@ async def test_a_node_that_has_ended_is_told_although_others_wait_for_it(cluster
     cluster.config_file.with_name("n1.shut").touch()
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start_all()
-    with pytest.raises(SupervisorError, match=message("node-exited-with-status", round=2, round2=1)):
+    with pytest.raises(SupervisorError, match=message("node-exited-log", node=2, status=" with status 1")):
         await cluster.wait_ready(cluster.nodes)
 
 

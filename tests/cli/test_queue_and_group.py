@@ -125,10 +125,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     assert [(one["breaker_opened"], one["breaker_trying"]) for one in document] == [(1, False), (0, False)]
     assert [one["breaker_open_until_ms"] is None for one in document] == [False, True]
     elsewhere = await command("queue", "resume", "jobs", "other", "-p", "1")
-    assert (elsewhere.code, says(elsewhere.out, "in-partition", count="closed", partition="", partition2=1)) == (
-        OK,
-        True,
-    )
+    assert (elsewhere.code, says(elsewhere.out, "breaker-is-closed", where="partition 1")) == (OK, True)
     assert cells(await command("queue", "describe", "jobs", "other"))[2][8] == "open"
     assert (await command("queue", "resume", "jobs", "other", "-p", "0")).code == OK
     repaired = await command("queue", "describe", "jobs", "other")

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+from raftmq.common import rpc_methods
+from raftmq.v1.admin_pb2 import Quota
 from tests.cli.conftest import Command
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 from tests.support.messages import says
 
 OK, USAGE = 0, 2
 
 
-async def test_quotas_are_set_listed_and_deleted(client_command: Command, cluster: FakeCluster) -> None:
+def quotas(cluster: Cluster) -> dict[str, Quota]:
+    return {quota.client_id: quota for quota in cluster.call(rpc_methods.LIST_QUOTAS).quotas}
+
+
+async def test_quotas_are_set_listed_and_deleted(client_command: Command, cluster: Cluster) -> None:
     none = await client_command("quota", "list")
     assert (none.code, none.out, none.err) == (OK, "", "no quotas: clients are not limited\n")
     named = await client_command("quota", "set", "app", "--produce-bytes", "1000000", "--fetch-bytes", "7")
     assert (named.code, named.out) == (OK, "set the quota of app\n")
     default = await client_command("quota", "set", "--requests", "10")
     assert default.out == "set the quota of everybody else\n"
-    assert cluster.quotas["app"].produce_bytes_per_s == 1_000_000
+    assert quotas(cluster)["app"].produce_bytes_per_s == 1_000_000
 
     table = await client_command("quota", "list")
     assert [line.split() for line in table.out.splitlines()[1:]] == [
@@ -30,20 +36,20 @@ async def test_quotas_are_set_listed_and_deleted(client_command: Command, cluste
     ]
 
     await client_command("quota", "set", "app", "--fetch-bytes", "0")
-    kept = cluster.quotas["app"]
+    kept = quotas(cluster)["app"]
     assert (kept.produce_bytes_per_s, kept.fetch_bytes_per_s) == (1_000_000, 0), "what is not named stays"
 
     deleted = await client_command("quota", "delete", "app")
-    assert (deleted.code, deleted.out, sorted(cluster.quotas)) == (OK, "deleted the quota of app\n", [""])
+    assert (deleted.code, deleted.out, sorted(quotas(cluster))) == (OK, "deleted the quota of app\n", [""])
 
 
-async def test_wrong_usage(client_command: Command, cluster: FakeCluster) -> None:
+async def test_wrong_usage(client_command: Command, cluster: Cluster) -> None:
     ended = await client_command("quota", "set", "app", "--requests", "-1")
-    assert (ended.code, "--requests" in ended.err, cluster.quotas) == (USAGE, True, {})
+    assert (ended.code, "--requests" in ended.err, quotas(cluster)) == (USAGE, True, {})
     nothing = await client_command("quota", "set", "app")
-    assert (nothing.code, "--requests" in nothing.err, cluster.quotas) == (USAGE, True, {}), "it would change nothing"
+    assert (nothing.code, "--requests" in nothing.err, quotas(cluster)) == (USAGE, True, {}), "it would change nothing"
     unset = await client_command("quota", "set", "", "--requests", "1")
-    assert (unset.code, says(unset.err, "must-not-be-empty"), cluster.quotas) == (USAGE, True, {}), "an unset variable"
+    assert (unset.code, says(unset.err, "must-not-be-empty"), quotas(cluster)) == (USAGE, True, {}), "an unset variable"
     told = await client_command("quota", "set", "--help")
     assert (
         told.code,

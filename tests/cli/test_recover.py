@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from raftmq.common import rpc_methods
+from raftmq.v1.cluster_pb2 import RecoverResponse
 from tests.cli.conftest import Command
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import says
 
 OK, REFUSED = 0, 4
+GROUP = {"leader_node_id": 1, "lost_node_ids": [2, 3], "high_watermark": 90, "log_end_offset": 100}
+PLAN = {
+    "plan_id": "c0ffee",
+    "given_up": [{"node_id": 2, "replaced": True}, {"node_id": 3}],
+    "groups": [GROUP, {**GROUP, "topic": "t", "newest_entry": {"seconds": 1_700_000_000}}],
+}
+"""The plan for a cluster that has one of its three disks left."""
 
 
-async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_command: Command) -> None:
+async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_command: Command, cluster: Cluster) -> None:
+    cluster.script("Recover", *(Fault(answer=RecoverResponse(**PLAN, done=done)) for done in (False, True)))
     planned = await client_command("cluster", "recover")
     assert planned.code == OK
     assert (
@@ -23,10 +34,13 @@ async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_comm
     assert done.code == OK
     assert says(done.out, "node-raftmq-cluster-repair-node-brings", node_id=2, first="", node_id2=2)
     assert "node 3: start it with an empty data directory, then 'raftmq cluster repair-node 3'" in done.out
+    assert [request.plan_id for request in cluster.requests(rpc_methods.RECOVER)] == ["", "c0ffee"]
 
 
-async def test_another_plan_is_refused(client_command: Command) -> None:
+async def test_another_plan_is_refused(client_command: Command, cluster: Cluster) -> None:
     refused = await client_command("cluster", "recover", "--confirm", "beef")
-    assert (refused.code, "another plan" in refused.err) == (REFUSED, True)
+    ((request, error),) = cluster.results(rpc_methods.RECOVER)
+    assert (refused.code, request.plan_id, error.message in refused.err) == (REFUSED, "beef", True)
+    cluster.script("Recover", Fault(answer=RecoverResponse(**PLAN)))
     told = await client_command("cluster", "recover", "--json")
     assert [group["lost"] for group in told.document["groups"]] == [[2, 3], [2, 3]]

@@ -38,10 +38,8 @@ async def test_what_is_published_goes_where_the_exchange_leads(command: Command)
     traced = await command("exchange", "trace", "events", "-k", "orders.eu.created", "--json")
     assert sorted(traced.document["topics"]) == ["audit", "mails"]
     created = await command("publish", "events", "-k", "orders.eu.created", stdin=b"one\ntwo\n")
-    assert (
-        created.code,
-        says(created.err, "acknowledged-by-topic", value="2 records", topic="", value2="", offsets="mails"),
-    ) == (OK, True), created.err
+    assert created.code == OK, created.err
+    assert says(created.err, "acknowledged-by-topic", records="2 records", topic="mails")
     assert (await command("publish", "events", "-k", "orders.eu.paid", stdin=b"three\n")).code == OK
     assert await read(command, "audit", 3) == ["one", "three", "two"]
     assert await read(command, "mails", 2) == ["one", "two"]

@@ -11,7 +11,7 @@ import pytest
 from raftmq.cli.time_options import meant_by, span, time_of
 from raftmq.core.records.batch import decode_records
 from tests.cli.conftest import Command
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 
 
 @pytest.mark.parametrize(
@@ -75,16 +75,18 @@ def test_a_time_that_clocks_leave_out_is_when_they_are_put_forward(local: str, u
 
 
 async def test_what_is_so_far_from_now_is_counted_by_the_clock_of_the_cluster(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
     """The sender's own was an hour behind, and what was to come in half an hour came at once."""
     hour_ms, timeout_ms = 3_600_000, 60_000
-    cluster.time_ms = 1_700_000_000_000 + hour_ms  # an hour after all records of the fake were appended
+    cluster.set_time(1_700_000_000_000 + hour_ms)
     (partition,) = cluster.create("orders")
+    now_ms = cluster.time_ms
     sent = await client_command("produce", "orders", "--deliver-at", "1h", "--expires-at", "2h", stdin=b"later\n")
     assert sent.code == 0
     (record,) = decode_records(partition.batches[0].header, partition.batches[0].records)
-    assert 0 <= record.deliver_at_ms - cluster.time_ms - hour_ms < timeout_ms
-    assert 0 <= record.expires_at_ms - cluster.time_ms - 2 * hour_ms < timeout_ms
+    assert 0 <= record.deliver_at_ms - now_ms - hour_ms < timeout_ms
+    assert 0 <= record.expires_at_ms - now_ms - 2 * hour_ms < timeout_ms
+    cluster.set_time(now_ms + hour_ms)
     assert (await client_command("consume", "orders", "--from", "90m")).out == "later\n"
     assert (await client_command("consume", "orders", "--from", "30m")).out == ""

@@ -2,33 +2,44 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 import raftmq
 from raftmq.errors import TransactionAborted
 from tests.cli.conftest import Command
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 
 OK, USAGE, REFUSED = 0, 2, 4
 
 
 async def test_a_program_that_hangs_is_found_and_its_transaction_ended(
-    client_command: Command, cluster: FakeCluster
+    client_command: Command, cluster: Cluster
 ) -> None:
-    cluster.create("bills")
+    def open_for_long(*transactions: Any) -> None:
+        for transaction in transactions:
+            if transaction.HasField("open_for"):
+                transaction.open_for.FromMilliseconds(7_500)
+
+    cluster.create("bills", partitions=4)
+    cluster.edits["ListTransactions"] = lambda told: open_for_long(*told.transactions)
+    cluster.edits["DescribeTransaction"] = lambda told: (open_for_long(told.transaction), told.groups.append("nightly"))
     assert (await client_command("transaction", "list")).err == "no transactions\n"
 
     async def hang(client: raftmq.Client) -> None:
         async with client.transaction("billing") as transaction:
-            await (await transaction.send("bills", b"a"))
+            await (await transaction.send("bills", b"a", partition=3))
             listed = await client_command("transaction", "list", "--state", "open")
             assert [line.split() for line in listed.out.splitlines()] == [
                 ["id", "state", "open", "for", "producer/epoch"],
-                ["billing", "open", "7.5", "s", "1001/0"],
+                ["billing", "open", "7.5", "s", "1/0"],
             ]
             described = await client_command("transaction", "describe", "billing")
             assert "billing: open for 7.5 s; if its application does not end it, it is aborted in 52 s" in described.out
             assert "partitions: bills/3\noffsets of consumer groups: nightly\n" in described.out
+            described = await client_command("transaction", "describe", "billing", "--json")
+            assert described.document["partitions"] == [["bills", 3]]
             aborted = await client_command("transaction", "abort", "billing", "--yes")
             assert (aborted.code, aborted.out) == (OK, "aborted the transaction of billing\n")
 
@@ -39,10 +50,10 @@ async def test_a_program_that_hangs_is_found_and_its_transaction_ended(
     assert again.out == "no transaction of billing is open\n"
     listed = await client_command("transaction", "list", "--json")
     assert listed.document == [
-        {"id": "billing", "state": "aborted", "open_ms": None, "producer_id": 1001, "producer_epoch": 1}
+        {"id": "billing", "state": "aborted", "open_ms": None, "producer_id": 1, "producer_epoch": 1}
     ]
     described = await client_command("transaction", "describe", "billing", "--json")
-    assert (described.document["timeout_ms"], described.document["partitions"]) == (60_000, [["bills", 3]])
+    assert (described.document["timeout_ms"], described.document["partitions"]) == (60_000, [])
 
 
 async def test_what_is_wrong_is_told(client_command: Command) -> None:

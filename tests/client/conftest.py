@@ -1,4 +1,4 @@
-"""A fake cluster of two nodes, and a client of it that backs off for a millisecond."""
+"""A simulated cluster, and a client of it that backs off for a millisecond."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 import raftmq
 from raftmq.client import Client, RetryPolicy, group_consumer
-from tests.client.fake_broker import FakeCluster, fake_cluster
 from tests.client.fake_group import Fetcher
 from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, simulated_cluster
 
 QUICK = RetryPolicy(initial_ms=1, max_ms=2)
 
@@ -21,13 +21,18 @@ async def clock() -> LoopClock:
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[FakeCluster]:
-    async with fake_cluster() as cluster:
+def nodes() -> int:
+    return 2
+
+
+@pytest.fixture
+async def cluster(nodes: int) -> AsyncIterator[Cluster]:
+    async with simulated_cluster(nodes) as cluster:
         yield cluster
 
 
 @pytest.fixture
-async def client(cluster: FakeCluster) -> AsyncIterator[Client]:
+async def client(cluster: Cluster) -> AsyncIterator[Client]:
     async with raftmq.connect(cluster.addresses, retry=QUICK) as client:
         yield client
 

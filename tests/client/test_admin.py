@@ -14,16 +14,18 @@ from raftmq import errors
 from raftmq.client import Client, NewRecord, NewTopic
 from raftmq.client.admin import Admin
 from raftmq.client.queue_admin import QueueChanges
+from raftmq.common import rpc_methods
 from raftmq.errors import Outcome
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, MoreTopicSettings
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
+from tests.support.client.consumer import fill
 
 
 async def test_topics(client: Client) -> None:
     created = await client.admin.create_topic("b", partitions=2)
     await client.admin.create_topic("a")
     assert (created.name, len(created.partitions), created.replication_factor) == ("b", 2, 2)
-    assert created.partitions[1].leader == 1
+    assert [partition.leader for partition in created.partitions] == [1, 2]
     assert [topic.name for topic in await client.admin.list_topics()] == ["a", "b"]
     assert await client.admin.describe_topic("b") == next(t for t in await client.admin.list_topics() if t.name == "b")
     with pytest.raises(errors.AlreadyExists) as caught:
@@ -67,7 +69,7 @@ def test_every_setting_has_a_typed_keyword_argument() -> None:
     assert QueueChanges.__annotations__.keys() == {setting.name for setting in QUEUE_GROUP_SETTINGS}
 
 
-async def test_addresses_may_be_a_list(cluster: FakeCluster) -> None:
+async def test_addresses_may_be_a_list(cluster: Cluster) -> None:
     async with raftmq.connect(cluster.addresses.split(",")) as client:
         assert client.cluster_id
     wrong: Any = 9401
@@ -76,7 +78,7 @@ async def test_addresses_may_be_a_list(cluster: FakeCluster) -> None:
     assert caught.value.field == "addresses"
 
 
-async def test_a_change_is_repeated_only_if_it_surely_did_not_happen(cluster: FakeCluster, client: Client) -> None:
+async def test_a_change_is_repeated_only_if_it_surely_did_not_happen(cluster: Cluster, client: Client) -> None:
     cluster.script("CreateTopic", Fault(refuse=errors.NoLeader("no controller")), Fault(lose_answer=True))
     with pytest.raises(errors.Unavailable) as caught:
         await client.admin.create_topic("t")
@@ -85,13 +87,13 @@ async def test_a_change_is_repeated_only_if_it_surely_did_not_happen(cluster: Fa
     assert [topic.name for topic in await client.admin.list_topics()] == ["t"]
 
 
-async def test_a_read_is_repeated_whatever_happened(cluster: FakeCluster, client: Client) -> None:
+async def test_a_read_is_repeated_whatever_happened(cluster: Cluster, client: Client) -> None:
     cluster.script("ListTopics", Fault(lose_answer=True), Fault(refuse=errors.NotReady("starting")))
     assert await client.admin.list_topics() == ()
     assert cluster.count("ListTopics") == 3
 
 
-async def test_offsets(cluster: FakeCluster, client: Client) -> None:
+async def test_offsets(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=3)
     cluster.move_leader("t", 1, 2)
     async with client.producer("t") as producer:
@@ -107,17 +109,22 @@ async def test_offsets(cluster: FakeCluster, client: Client) -> None:
         await client.list_offsets("nowhere")
 
 
-async def test_records_are_deleted_partition_by_partition(cluster: FakeCluster, client: Client) -> None:
-    cluster.create("t", partitions=3)
+async def test_records_are_deleted_partition_by_partition(cluster: Cluster, client: Client) -> None:
+    partitions = cluster.create("t", partitions=3)
+    for partition in partitions:
+        fill(partition, 2)
     cluster.script("DeleteRecords", Fault(lose_answer=True))
     assert await client.admin.delete_records("t", {2: 5, 0: 3}) == {0: 3, 2: 5}
-    assert (cluster.kept_from, cluster.count("DeleteRecords")) == ({("t", 0): 3, ("t", 2): 5}, 3)
+    assert ([one.bounds.log_start_offset for one in partitions], cluster.count("DeleteRecords")) == ([3, 0, 5], 3)
 
 
 async def test_producers_are_told_page_by_page(
-    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.create("t", partitions=3)
+    cluster.edits["DescribeProducers"] = lambda page: [
+        one.expires_in.FromSeconds(5) for partition in page.partitions for one in partition.producers
+    ]
     for partitions in ((0, 2), (2,)):
         async with client.producer("t") as producer:
             for partition in (*partitions, *partitions):
@@ -129,7 +136,8 @@ async def test_producers_are_told_page_by_page(
         (2, 1, 3),
     ]
     assert (everything[0].producer_epoch, everything[0].first_sequence) == (0, 0)
-    assert (everything[0].last_append_time_ms, everything[0].expires_in_ms) == (1_700_000_000_000, 5_000)
+    appended_ms = cluster.topics["t"][0].batches[-1].append_time_ms
+    assert (everything[0].last_append_time_ms, everything[0].expires_in_ms) == (appended_ms, 5_000)
     monkeypatch.setattr("raftmq.client.admin.PAGE", 2)
     assert await client.admin.describe_producers("t") == everything
     assert await client.admin.describe_producers("t", limit=1) == everything[:1]
@@ -152,7 +160,7 @@ async def test_producers_are_told_page_by_page(
     ],
 )
 async def test_a_number_that_none_can_be_is_refused_by_its_name(
-    cluster: FakeCluster, client: Client, call: Callable[[Client], Awaitable[object]], field: str
+    cluster: Cluster, client: Client, call: Callable[[Client], Awaitable[object]], field: str
 ) -> None:
     cluster.create("t")
     with pytest.raises(errors.InvalidArgument) as refused:
@@ -160,57 +168,85 @@ async def test_a_number_that_none_can_be_is_refused_by_its_name(
     assert refused.value.field == field
 
 
-async def test_the_cluster_as_its_operators_see_it(cluster: FakeCluster, client: Client) -> None:
+async def test_the_cluster_as_its_operators_see_it(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
+    cluster.edits["DescribeCluster"] = lambda told: [node.last_heard.FromMilliseconds(250) for node in told.nodes]
+    cluster.edits["ListReplicas"] = lambda told: [one.lag.update({2: 7}) for one in told.replicas if one.lag]
+    cluster_id = cluster.call(rpc_methods.GET_METADATA).header.cluster_id
     description = await client.cluster.describe()
-    assert (description.cluster_id, description.name, description.controller) == ("c1", "fake", 1)
+    assert (description.cluster_id, description.name, description.controller) == (cluster_id, "sim", 1)
     assert [(n.info.node_id, n.last_heard_ms, n.controller_voter) for n in description.nodes] == [
         (1, 250, True),
         (2, 250, True),
     ]
     # Each of these is answered by the node that was asked and no other.
-    for node_id in (1, 2):
-        (replica,) = await client.cluster.list_replicas(node_id)
-        assert (replica.topic, replica.role, replica.term, replica.lag) == ("t", "leader", node_id, {1: 0, 2: 7})
-        assert (await client.cluster.server_info(node_id)).boot_count == node_id
+    for node_id, role, lag in ((1, "leader", {2: 7}), (2, "follower", {})):
+        (replica,) = [one for one in await client.cluster.list_replicas(node_id) if one.topic == "t"]
+        assert (replica.role, replica.term, replica.lag) == (role, 1, lag)
+        assert (await client.cluster.server_info(node_id)).boot_count == 1
+        assert cluster.count("GetServerInfo", node_id) == 1
     with pytest.raises(errors.UnknownNode):
         await client.cluster.list_replicas(3)
 
 
-async def test_leadership_is_moved(cluster: FakeCluster, client: Client) -> None:
+async def test_leadership_is_moved(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     await client.cluster.transfer_leader("t", 0, to_node=2)
     async with client.producer("t") as producer:
         assert (await producer.send(b"a")).leader_epoch == 2
     assert cluster.count("Produce", 2) == 1
-    with pytest.raises(errors.PreconditionFailed) as caught:
-        await client.cluster.transfer_leader("t", 0, to_node=9)
-    assert caught.value.outcome is Outcome.NOT_APPLIED
+    cluster.call(rpc_methods.CREATE_TOPIC, name="alone", replication_factor=1, partitions=1, leader_node_id=1)
+    for node, refusal in ((2, errors.PreconditionFailed), (9, errors.UnknownNode)):
+        with pytest.raises(refusal) as caught:
+            await client.cluster.transfer_leader("alone", 0, to_node=node)
+        assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_operations_are_begun_watched_and_cancelled(cluster: FakeCluster, client: Client) -> None:
+@pytest.mark.parametrize("nodes", [4])
+async def test_operations_are_begun_watched_and_cancelled(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     checked = await client.cluster.drain_node(2, validate_only=True)
-    assert (checked.operation_id, checked.kind, checked.node_id, checked.moves) == (0, "drain_node", 2, 2)
-    begun = await client.cluster.move_replica("t", 0, 1, 2)
+    assert (checked.operation_id, checked.kind, checked.node_id, checked.moves) == (0, "drain_node", 2, 1)
+    begun = await client.cluster.move_replica("t", 0, 2, 4)
     assert (begun.operation_id, begun.kind, begun.state, begun.is_over) == (1, "move_replica", "running", False)
-    assert (begun.topic, begun.partition, begun.node_id, begun.to_node_id) == ("t", 0, 1, 2)
+    assert (begun.topic, begun.partition, begun.node_id, begun.to_node_id) == ("t", 0, 2, 4)
     seen: list[str] = []
-    over = await client.cluster.wait(1, timeout_ms=10_000, told=lambda operation: seen.append(operation.state))
-    assert (over.state, over.moves_left, over.started_ms, over.ended_ms) == ("done", 0, 1_000, 2_000)
-    assert seen == ["running", "done"]
-    for begin in (client.cluster.add_node, client.cluster.remove_node, client.cluster.repair_node):
-        assert (await begin(4)).state == "running"
-    assert (await client.cluster.cancel_operation(4)).state == "cancelled"
-    kinds = [operation.kind for operation in await client.cluster.operations()]
-    assert kinds == ["move_replica", "add_node", "remove_node", "repair_node"]
+    cluster.script("GetOperation", None, Fault(first=lambda: cluster.pass_time(1)))
+    over = await client.cluster.wait(1, timeout_ms=60_000, told=lambda operation: seen.append(operation.state))
+    wire = cluster.call(rpc_methods.GET_OPERATION, operation_id=1).operation
+    assert (over.state, over.moves_left, seen) == ("done", 0, ["running", "done"])
+    assert wire.started.ToMilliseconds() == over.started_ms < over.ended_ms == wire.ended.ToMilliseconds()
+
+    await client.cluster.drain_node(4)
+    assert (await client.cluster.cancel_operation(2)).state == "cancelling"
+    cluster.pass_time(1)
+    await client.cluster.drain_node(2)
+    cluster.pass_time(2)
+    assert (await client.cluster.remove_node(2)).state == "running"
+    await cluster.disconnect(2)
+    cluster.pass_time(2)
+    assert (await client.cluster.add_node(*cluster.start_machine())).state == "running"
+    cluster.pass_time(2)
+    await cluster.replace_disk(3)
+    assert (await client.cluster.repair_node(3)).state == "running"
+    assert [(operation.kind, operation.state) for operation in await client.cluster.operations()] == [
+        ("move_replica", "done"),
+        ("drain_node", "cancelled"),
+        ("drain_node", "done"),
+        ("remove_node", "done"),
+        ("add_node", "done"),
+        ("repair_node", "running"),
+    ]
     with pytest.raises(errors.UnknownOperation) as refused:
         await client.cluster.operation(99)
     assert refused.value.field == "operation_id"
 
 
-async def test_waiting_outlasts_a_controller_outage(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    await client.cluster.add_node(4)
+async def test_waiting_outlasts_a_controller_outage(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.cluster.add_node(*cluster.start_machine())
+    cluster.pass_time(2)
     failures = [errors.DeadlineExceeded("no quorum confirmed the read"), errors.NoLeader("no controller")]
     operation = type(client.cluster).operation
 
@@ -229,24 +265,24 @@ async def test_waiting_outlasts_a_controller_outage(client: Client, monkeypatch:
         await client.cluster.wait(99, timeout_ms=600_000)
 
 
-async def test_waiting_ends_before_an_operation_that_takes_longer(cluster: FakeCluster, client: Client) -> None:
-    await client.cluster.add_node(4)
+async def test_waiting_ends_before_an_operation_that_takes_longer(cluster: Cluster, client: Client) -> None:
+    await client.cluster.add_node(*cluster.start_machine())
     with pytest.raises(errors.DeadlineExceeded) as late:
         await client.cluster.wait(1, timeout_ms=0)
     assert late.value.outcome is Outcome.APPLIED
 
 
-async def test_all_topics_are_tried_and_the_first_error_is_raised(cluster: FakeCluster, client: Client) -> None:
+async def test_all_topics_are_tried_and_the_first_error_is_raised(cluster: Cluster, client: Client) -> None:
     cluster.create("there")
     with pytest.raises(errors.AlreadyExists) as refused:
         await client.admin.create_topics(["a", "there", NewTopic("b", partitions=2)])
     assert refused.value.metadata["topic"] == "there"
     found = await client.admin.create_topics(["b", "c", "a"], exist_ok=True)
-    assert [(topic.name, len(topic.partitions)) for topic in found] == [("b", 2), ("c", 1), ("a", 1)]
+    assert [(topic.name, len(topic.partitions)) for topic in found] == [("b", 2), ("c", 3), ("a", 3)]
 
 
-async def test_what_an_earlier_node_has_passed_over_is_not_taken_for_done(client: Client) -> None:
-    """The fake answers as those do: without the version of the metadata."""
+async def test_what_an_earlier_node_has_passed_over_is_not_taken_for_done(cluster: Cluster, client: Client) -> None:
+    cluster.edits["CreateTopic"] = lambda response: response.ClearField("metadata_version")
     with pytest.raises(errors.ClusterTooOld) as refused:
         await client.admin.create_topic("brief", unused_ms=1_000)
     assert refused.value.outcome is errors.Outcome.APPLIED

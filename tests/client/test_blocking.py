@@ -15,14 +15,15 @@ from raftmq.client import blocking
 from raftmq.client._blocking import admin_wrappers
 from raftmq.client.blocking import BlockingClient
 from raftmq.errors import Outcome, RaftmqError
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.support.client.blocking import program
+from tests.support.client.cluster import Cluster, Fault
+from tests.support.client.consumer import fill
 from tests.support.messages import message
 
 End = raftmq.RecordReceipt | RaftmqError
 
 
-async def test_send_and_receive(cluster: FakeCluster) -> None:
+async def test_send_and_receive(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         client.run(client.admin.create_topic("t", partitions=1))
         with client.producer("t", compression="lz4") as producer:
@@ -47,7 +48,7 @@ async def test_send_and_receive(cluster: FakeCluster) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "raftmq-client"]
 
 
-async def test_errors_are_raised_where_they_are_waited_for(cluster: FakeCluster) -> None:
+async def test_errors_are_raised_where_they_are_waited_for(cluster: Cluster) -> None:
     cluster.create("t")
 
     def work(client: BlockingClient) -> None:
@@ -63,10 +64,11 @@ async def test_errors_are_raised_where_they_are_waited_for(cluster: FakeCluster)
     await program(cluster, work)
 
 
-async def test_an_error_is_no_end(cluster: FakeCluster) -> None:
+async def test_an_error_is_no_end(cluster: Cluster) -> None:
     """Whoever iterates on after it must not take what was read for all that there is."""
     (partition,) = cluster.create("t")
-    partition.log_start = 3
+    fill(partition, 1)
+    partition.trim(3)
 
     def work(client: BlockingClient) -> None:
         with client.consumer("t", start=1) as consumer:
@@ -79,7 +81,7 @@ async def test_an_error_is_no_end(cluster: FakeCluster) -> None:
     await program(cluster, work)
 
 
-async def test_a_cluster_that_is_not_there_leaves_no_thread(cluster: FakeCluster) -> None:
+async def test_a_cluster_that_is_not_there_leaves_no_thread(cluster: Cluster) -> None:
     def main() -> None:
         with pytest.raises(errors.Unavailable), blocking.connect("127.0.0.1:1", connect_timeout_ms=50):
             pass
@@ -88,7 +90,7 @@ async def test_a_cluster_that_is_not_there_leaves_no_thread(cluster: FakeCluster
     assert not [thread for thread in threading.enumerate() if thread.name == "raftmq-client"]
 
 
-async def test_posting_never_waits_and_every_record_is_told_its_end(cluster: FakeCluster) -> None:
+async def test_posting_never_waits_and_every_record_is_told_its_end(cluster: Cluster) -> None:
     """Not even while nobody answers: the gate opens only after all are posted."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
@@ -118,7 +120,7 @@ async def test_posting_never_waits_and_every_record_is_told_its_end(cluster: Fak
     ]
 
 
-async def test_what_is_posted_is_bounded(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_is_posted_is_bounded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
@@ -145,7 +147,7 @@ async def test_what_is_posted_is_bounded(cluster: FakeCluster, monkeypatch: pyte
     await program(cluster, work)
 
 
-async def test_a_callback_that_fails_stops_nothing(cluster: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_callback_that_fails_stops_nothing(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     (partition,) = cluster.create("t")
     ends: list[End] = []
 
@@ -165,7 +167,7 @@ async def test_a_callback_that_fails_stops_nothing(cluster: FakeCluster, caplog:
 
 
 async def test_a_record_without_a_callback_is_not_lost_without_a_word(
-    cluster: FakeCluster, caplog: pytest.LogCaptureFixture
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """What can be known at once is raised, and the rest is logged."""
     (partition,) = cluster.create("t")
@@ -191,7 +193,7 @@ async def test_a_record_without_a_callback_is_not_lost_without_a_word(
     assert partition.values() == [b"b"]
 
 
-async def test_a_callback_may_be_asynchronous(cluster: FakeCluster) -> None:
+async def test_a_callback_may_be_asynchronous(cluster: Cluster) -> None:
     cluster.create("t")
     ends: list[End] = []
 
@@ -207,7 +209,7 @@ async def test_a_callback_may_be_asynchronous(cluster: FakeCluster) -> None:
     assert len(ends) == 1
 
 
-async def test_a_callback_may_end_the_program(cluster: FakeCluster) -> None:
+async def test_a_callback_may_end_the_program(cluster: Cluster) -> None:
     """The program must not hang when only the client's own thread has ended."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
@@ -232,7 +234,7 @@ async def test_a_callback_may_end_the_program(cluster: FakeCluster) -> None:
     assert partition.values() == [b"a", b"b", b"c"], "the others are delivered all the same"
 
 
-async def test_objects_can_be_opened_without_a_block(cluster: FakeCluster) -> None:
+async def test_objects_can_be_opened_without_a_block(cluster: Cluster) -> None:
     (partition,) = cluster.create("t")
 
     def main() -> None:
@@ -271,7 +273,7 @@ def test_every_part_of_a_message_is_known_to_type_checkers() -> None:
     assert known <= {*message.__annotations__, *vars(message)}
 
 
-async def test_what_is_asked_of_admin_and_the_like_can_be_waited_for(cluster: FakeCluster) -> None:
+async def test_what_is_asked_of_admin_and_the_like_can_be_waited_for(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         assert client.sync.admin.create_topic("t", partitions=1).name == "t"
         assert client.run(client.admin.describe_topic("t")).name == "t"
@@ -283,7 +285,7 @@ async def test_what_is_asked_of_admin_and_the_like_can_be_waited_for(cluster: Fa
     await program(cluster, work)
 
 
-async def test_whoever_forgets_to_wait_is_told_how(cluster: FakeCluster) -> None:
+async def test_whoever_forgets_to_wait_is_told_how(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         with pytest.warns(RuntimeWarning, match=r"call client.sync.admin.list_topics\(...\), or client.run\("):
             client.admin.list_topics()
@@ -291,7 +293,7 @@ async def test_whoever_forgets_to_wait_is_told_how(cluster: FakeCluster) -> None
     await program(cluster, work)
 
 
-async def test_a_consumer_with_a_group_is_a_member_of_it(cluster: FakeCluster) -> None:
+async def test_a_consumer_with_a_group_is_a_member_of_it(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)

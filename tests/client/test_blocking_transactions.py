@@ -10,14 +10,15 @@ from raftmq import errors
 from raftmq.client._blocking import transactions
 from raftmq.client._blocking.admin_wrappers import BlockingMessage
 from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
-from tests.client.fake_broker import FakeCluster, Fault
+from raftmq.common import rpc_methods
 from tests.client.fake_group import Told, consumer
 from tests.support.client.blocking import program
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.transacting import Ledger, Queue
 from tests.support.messages import message
 
 
-async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_records_count_together(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """However many there are."""
     monkeypatch.setattr(transactions, "POSTED_MAX", 100)
     (bills,), expected = cluster.create("bills"), [b"%d" % number for number in range(1_000)]
@@ -37,11 +38,11 @@ async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.
             transaction.send("bills", b"last", priority=1)
 
     await program(cluster, work)
-    assert cluster.transactions.values(bills) == [*expected, b"last"]
+    assert bills.values() == [*expected, b"last"]
     assert cluster.count("BeginTransaction") == 1
 
 
-async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
+async def test_what_is_wrong_is_raised(cluster: Cluster) -> None:
     (bills,) = cluster.create("bills")
 
     def send(client: BlockingClient, value: object, **schedule: int) -> None:
@@ -67,11 +68,11 @@ async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
             client.transaction("billing", client.consumer("bills", start=0))  # type: ignore[arg-type]
 
     await program(cluster, work)
-    assert cluster.transactions.values(bills) == []
+    assert bills.values() == []
 
 
 @pytest.mark.usefixtures("records")
-async def test_each_record_is_billed_once(cluster: FakeCluster) -> None:
+async def test_each_record_is_billed_once(cluster: Cluster) -> None:
     (bills,) = cluster.create("bills")
     failures = [2, 3]
 
@@ -96,11 +97,11 @@ async def test_each_record_is_billed_once(cluster: FakeCluster) -> None:
             bill(client, orders)
 
     await program(cluster, work)
-    assert cluster.transactions.values(bills) == [b"%d" % number for number in range(5)]
+    assert bills.values() == [b"%d" % number for number in range(5)]
 
 
 @pytest.mark.usefixtures("records")
-async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: FakeCluster) -> None:
+async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: Cluster) -> None:
     """A signal may interrupt it in the moment in which it gets one."""
     cluster.create("bills")
 
@@ -119,9 +120,9 @@ async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: FakeC
     await program(cluster, work)
 
 
-async def test_messages_are_acknowledged_together(cluster: FakeCluster) -> None:
+async def test_messages_are_acknowledged_together(cluster: Cluster) -> None:
     cluster.create("bills")
-    queue = Queue(3, cluster)
+    queue = Queue(3)
 
     def work(client: BlockingClient) -> None:
         async def take() -> BlockingMessage:
@@ -139,3 +140,4 @@ async def test_messages_are_acknowledged_together(cluster: FakeCluster) -> None:
 
     await program(cluster, work)
     assert (len(queue.reserved), queue.acked) == (3, [])
+    assert queue.reserved_for == [end.transaction for end in cluster.requests(rpc_methods.END_TRANSACTION)]

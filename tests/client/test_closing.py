@@ -11,18 +11,18 @@ from raftmq import errors
 from raftmq.client import Client
 from raftmq.errors import Outcome
 from tests.client.conftest import QUICK
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 
 
 @pytest.fixture
-async def opened(cluster: FakeCluster) -> Client:
+async def opened(cluster: Cluster) -> Client:
     return await raftmq.connect(cluster.addresses, retry=QUICK).__aenter__()
 
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(("stream", "method"), [(False, "Produce"), (True, "streamed")])
 async def test_a_producer_says_what_is_known_of_its_records(
-    cluster: FakeCluster, opened: Client, stream: bool, method: str
+    cluster: Cluster, opened: Client, stream: bool, method: str
 ) -> None:
     cluster.create("t")
     producer = await opened.producer("t", stream=stream).__aenter__()
@@ -42,7 +42,7 @@ async def test_a_producer_says_what_is_known_of_its_records(
 
 
 @pytest.mark.timeout(60)
-async def test_who_waits_for_the_picture_of_the_cluster_is_told(cluster: FakeCluster, opened: Client) -> None:
+async def test_who_waits_for_the_picture_of_the_cluster_is_told(cluster: Cluster, opened: Client) -> None:
     called = cluster.count("GetMetadata")
     cluster.script("GetMetadata", *[Fault(gate=asyncio.Event())] * 4)
     waiting = asyncio.ensure_future(opened.cluster.nodes())

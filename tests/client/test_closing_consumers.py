@@ -9,13 +9,13 @@ import pytest
 from raftmq.client import Client
 from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer
-from tests.client.fake_broker import FakeCluster
 from tests.client.fake_group import Coordinator, Told, consumer
+from tests.support.client.cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("records")
 
 
-async def test_who_waits_for_a_record_comes_to_the_end(cluster: FakeCluster, client: Client) -> None:
+async def test_who_waits_for_a_record_comes_to_the_end(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.consumer("t", start="latest", max_wait_ms=60_000) as reader:
         waiting = asyncio.ensure_future(anext(reader, None))
@@ -48,9 +48,7 @@ async def test_who_reads_in_another_thread_comes_to_the_end() -> None:
     await asyncio.to_thread(main)
 
 
-async def test_nothing_is_fetched_any_more_though_who_closes_it_is_cancelled(
-    cluster: FakeCluster, client: Client
-) -> None:
+async def test_nothing_is_fetched_any_more_though_who_closes_it_is_cancelled(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=3)
     async with client.consumer("t", start="latest", max_wait_ms=60_000) as reader:
         fetching = [task for task in asyncio.all_tasks() if task.get_name().startswith("raftmq-consumer-")]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
@@ -15,15 +15,31 @@ import raftmq
 from raftmq import errors
 from raftmq.client import Client, NewRecord
 from raftmq.client._consume import fetcher
-from raftmq.core.records.batch import gap_batch, make_batch
+from raftmq.core.records.batch import make_batch
+from raftmq.core.records.log_entry import crc32c
 from raftmq.v1 import types_pb2
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, Fault, Partition
 from tests.support.client.consumer import fill, take
 from tests.support.messages import message
 
 
-async def test_what_was_sent_is_read(cluster: FakeCluster, client: Client) -> None:
+def fill_each_second(cluster: Cluster, partitions: list[Partition]) -> Callable[[float], datetime]:
+    """Append a batch after 1, 2 and 3 seconds. Return a function that converts such seconds to a time."""
+    began = datetime.fromtimestamp(cluster.time_ms / 1000, UTC)
+    for _ in range(3):
+        cluster.pass_time(1)
+        for partition in partitions:
+            fill(partition, 1)
+    return lambda seconds: began + timedelta(seconds=seconds)
+
+
+def edit_batch(cluster: Cluster, offset: int, edit: Callable[[types_pb2.StoredBatch], object]) -> None:
+    """Change the batch at `offset` in every Fetch response."""
+    cluster.edits["Fetch"] = lambda found: [edit(batch) for batch in found.batches if batch.base_offset == offset]
+
+
+async def test_what_was_sent_is_read(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     sent = [
         NewRecord(b"v", key=b"k", headers=[("h", b"1"), ("h", b"2")], timestamp_ms=5),
@@ -40,17 +56,14 @@ async def test_what_was_sent_is_read(cluster: FakeCluster, client: Client) -> No
         (b"", None, (), None),
     ]
     assert [(r.topic, r.partition, r.offset, r.leader_epoch) for r in read] == [("t", 0, i, 1) for i in range(3)]
-    assert read[0].append_time_ms == 1_700_000_000_000
+    assert read[0].append_time_ms == cluster.topics["t"][0].batches[0].append_time_ms
 
 
-async def test_reading_ends_at_a_time_or_an_offset(cluster: FakeCluster, client: Client) -> None:
-    (partition,) = cluster.create("t")
-    values = fill(partition, 3)
-    for number, batch in enumerate(partition.batches):
-        batch.append_time_ms = 1_000 * (number + 1)
-    for until, end in ((datetime.fromtimestamp(2.5, UTC), 6), (datetime.fromtimestamp(9, UTC), 9), (4, 4), ({0: 5}, 5)):
+async def test_reading_ends_at_a_time_or_an_offset(cluster: Cluster, client: Client) -> None:
+    at = fill_each_second(cluster, cluster.create("t"))
+    for until, end in ((at(2.5), 6), (at(9), 9), (4, 4), ({0: 5}, 5)):
         async with client.consumer("t", start="earliest", until=until) as consumer:
-            assert [record.value async for record in consumer] == values[:end]
+            assert [record.value async for record in consumer] == [b"%d" % offset for offset in range(end)]
 
 
 @pytest.mark.parametrize("wrong", [1.5, timedelta(hours=-1), "noon", datetime(2026, 1, 1)])
@@ -61,13 +74,8 @@ def test_what_is_no_place_is_refused_by_name(field: str, wrong: Any) -> None:
     assert caught.value.field == field
 
 
-async def test_reading_begins_at_a_time(cluster: FakeCluster, client: Client) -> None:
-    topic = cluster.create("t", partitions=2)
-    for partition in topic:
-        fill(partition, 3)
-        for number, batch in enumerate(partition.batches):
-            batch.append_time_ms = 1_000 * (number + 1)
-    time = datetime.fromtimestamp(1.5, UTC)
+async def test_reading_begins_at_a_time(cluster: Cluster, client: Client) -> None:
+    time = fill_each_second(cluster, cluster.create("t", partitions=2))(1.5)
     bounds = await client.list_offsets("t", appended_at=time.astimezone(timezone(timedelta(hours=5))))
     assert [bound.offset_appended_at for bound in bounds] == [3, 3]
     async with client.consumer("t", start=time, until="high_watermark") as consumer:
@@ -77,7 +85,7 @@ async def test_reading_begins_at_a_time(cluster: FakeCluster, client: Client) ->
         assert [record async for record in consumer] == []
 
 
-async def test_a_time_without_a_zone_is_refused(cluster: FakeCluster, client: Client) -> None:
+async def test_a_time_without_a_zone_is_refused(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     with pytest.raises(errors.InvalidArgument) as caught:
         client.consumer("t", start=datetime(2026, 1, 1))
@@ -88,14 +96,16 @@ async def test_a_time_without_a_zone_is_refused(cluster: FakeCluster, client: Cl
 
 
 async def test_a_batch_that_cannot_be_inflated_is_an_error_after_all_that_come_before_it(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
-    values = fill(partition, 2)
+    values = fill(partition, 3)[:6]
     bomb = make_batch([types_pb2.Record(value=bytes(10_000))], codec=types_pb2.CODEC_ZSTD)
     bomb.records = bomb.records[:-4] + bytes(4)
-    bomb.header.ClearField("crc32c")
-    partition.append(bomb)
+    bomb.header.crc32c = crc32c(bomb.records)
+    edit_batch(
+        cluster, 6, lambda batch: batch.MergeFrom(types_pb2.StoredBatch(header=bomb.header, records=bomb.records))
+    )
     async with client.consumer("t", start="earliest") as consumer:
         assert await take(consumer, 6) == values
         with pytest.raises(errors.CorruptBatch, match="CODEC_ZSTD"):
@@ -103,7 +113,7 @@ async def test_a_batch_that_cannot_be_inflated_is_an_error_after_all_that_come_b
         assert consumer.position(0) == 6
 
 
-async def test_partitions_are_merged_and_each_keeps_its_order(cluster: FakeCluster, client: Client) -> None:
+async def test_partitions_are_merged_and_each_keeps_its_order(cluster: Cluster, client: Client) -> None:
     topic = cluster.create("t", partitions=3)
     everything = [fill(partition, batches=5) for partition in topic]
     async with client.consumer("t", start="earliest", until="high_watermark", max_bytes=1) as consumer:
@@ -113,7 +123,7 @@ async def test_partitions_are_merged_and_each_keeps_its_order(cluster: FakeClust
     assert {record.partition for record in read[:9]} == {0, 1, 2}
 
 
-async def test_batches_give_the_same_records(cluster: FakeCluster, client: Client) -> None:
+async def test_batches_give_the_same_records(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     everything = fill(partition, batches=4)
     async with client.consumer("t", start="earliest", until="high_watermark") as consumer:
@@ -127,7 +137,7 @@ async def test_batches_give_the_same_records(cluster: FakeCluster, client: Clien
 @pytest.mark.parametrize(
     "start, first", [("earliest", 0), ("latest", 12), (4, 4), ({0: 7}, 7)], ids=["earliest", "latest", "4", "map"]
 )
-async def test_where_it_starts(cluster: FakeCluster, client: Client, start: Any, first: int) -> None:
+async def test_where_it_starts(cluster: Cluster, client: Client, start: Any, first: int) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=4)
     async with client.consumer("t", start=start) as consumer:
@@ -137,7 +147,7 @@ async def test_where_it_starts(cluster: FakeCluster, client: Client, start: Any,
         assert consumer.position(0) == first + 1
 
 
-async def test_it_ends_where_the_end_was_or_where_it_is_told(cluster: FakeCluster, client: Client) -> None:
+async def test_it_ends_where_the_end_was_or_where_it_is_told(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=2)
     async with client.consumer("t", start=1, until="high_watermark") as consumer:
@@ -149,7 +159,7 @@ async def test_it_ends_where_the_end_was_or_where_it_is_told(cluster: FakeCluste
         assert [record async for record in consumer] == []
 
 
-async def test_it_waits_for_what_comes(cluster: FakeCluster, client: Client) -> None:
+async def test_it_waits_for_what_comes(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.consumer("t", start="latest", max_wait_ms=60_000) as consumer:
         waiting = asyncio.ensure_future(anext(consumer))
@@ -159,7 +169,7 @@ async def test_it_waits_for_what_comes(cluster: FakeCluster, client: Client) -> 
 
 
 async def test_of_those_who_wait_in_vain_at_a_node_one_is_answered_soon(
-    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (partition,) = cluster.create("t")
     monkeypatch.setattr(fetcher, "BUSY_WAIT_MS", 1)
@@ -181,13 +191,13 @@ async def test_of_those_who_wait_in_vain_at_a_node_one_is_answered_soon(
     assert not client._router.sentries
 
 
-async def test_the_leader_moves_and_its_node_dies(cluster: FakeCluster, client: Client) -> None:
+async def test_the_leader_moves_and_its_node_dies(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=2)
     async with client.consumer("t", start="earliest", max_wait_ms=60_000) as consumer:
         assert await take(consumer, 6) == [b"%d" % i for i in range(6)]
         await cluster.called("Fetch", 2)  # The long poll for what comes next.
-        await cluster.stop_node(1)
+        await cluster.disconnect(1)
         cluster.move_leader("t", 0, 2)
         fill(partition, batches=2)
         assert await take(consumer, 6) == [b"%d" % i for i in range(6, 12)]
@@ -197,7 +207,7 @@ async def test_the_leader_moves_and_its_node_dies(cluster: FakeCluster, client: 
         assert cluster.count("Fetch", 2) > before
 
 
-async def test_no_gap_and_no_repeat_under_faults(cluster: FakeCluster, client: Client) -> None:
+async def test_no_gap_and_no_repeat_under_faults(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     everything = fill(partition, batches=30)
     faults: Sequence[Fault | None] = [
@@ -214,7 +224,7 @@ async def test_no_gap_and_no_repeat_under_faults(cluster: FakeCluster, client: C
         assert [record.value async for record in consumer] == everything
 
 
-async def test_prefetch_is_bounded(cluster: FakeCluster, client: Client) -> None:
+async def test_prefetch_is_bounded(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     everything = fill(partition, batches=50)
     async with client.consumer("t", start=0, until="high_watermark", max_bytes=1, prefetch_bytes=1) as consumer:
@@ -227,10 +237,10 @@ async def test_prefetch_is_bounded(cluster: FakeCluster, client: Client) -> None
     assert [everything[0], *rest] == everything
 
 
-async def test_a_hole_is_raised_after_what_comes_before_it(cluster: FakeCluster, client: Client) -> None:
+async def test_a_hole_is_raised_after_what_comes_before_it(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=3)
-    del partition.batches[1]
+    cluster.edits["Fetch"] = lambda found: found.batches.pop(1)
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
         with pytest.raises(
@@ -240,40 +250,39 @@ async def test_a_hole_is_raised_after_what_comes_before_it(cluster: FakeCluster,
         assert consumer.position(0) == 3
 
 
-async def test_offsets_without_records_are_passed_over(cluster: FakeCluster, client: Client) -> None:
+async def test_offsets_without_records_are_passed_over(cluster: Cluster, client: Client) -> None:
     """A transaction has ended there, or was aborted: whoever is done with the record before is done with that."""
     (partition,) = cluster.create("t")
-    fill(partition, batches=3)
-    for position, base, size in ((1, 3, 3), (3, 9, 1)):
-        gap = gap_batch(size)
-        stored = types_pb2.StoredBatch(base_offset=base, header=gap.header, records=gap.records)
-        partition.batches[position : position + 1] = [stored]
+    for first in (0, 6):
+        partition.append(make_batch([types_pb2.Record(value=b"%d" % (first + i)) for i in range(3)]))
+        with pytest.raises(ZeroDivisionError):  # noqa: PT012
+            async with client.transaction("aborted") as transaction:
+                await asyncio.wait([await transaction.send("t", b"aborted") for _ in range(2)])
+                raise ZeroDivisionError
+        cluster.pass_time(0.1)
     async with client.consumer("t", start=0, until="high_watermark") as consumer:
         assert await take(consumer, 6) == [b"0", b"1", b"2", b"6", b"7", b"8"]
         assert [record async for record in consumer] == []
-        assert consumer.position(0) == partition.end == 10
+        assert consumer.position(0) == partition.end == 12
     async with client.consumer("t", start=9, until="high_watermark") as consumer:
         assert [record async for record in consumer] == []
-        assert consumer.position(0) == 10
+        assert consumer.position(0) == 12
 
 
-async def test_bytes_that_fail_their_checksum_are_not_given_out(cluster: FakeCluster, client: Client) -> None:
+async def test_bytes_that_fail_their_checksum_are_not_given_out(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=2)
-    damaged = bytearray(partition.batches[1].records)
-    damaged[-1] ^= 1
-    partition.batches[1].records = bytes(damaged)
+    edit_batch(cluster, 3, lambda batch: setattr(batch, "records", batch.records[:-1] + b"?"))
     async with client.consumer("t", start=0) as consumer:
         assert await take(consumer, 3) == [b"0", b"1", b"2"]
         with pytest.raises(errors.CorruptBatch, match=message("batch-at-offset-fails-checksum", base_offset=3)):
             await anext(consumer)
 
 
-async def test_trimmed_records_are_an_error_unless_chosen_otherwise(cluster: FakeCluster, client: Client) -> None:
+async def test_trimmed_records_are_an_error_unless_chosen_otherwise(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=3)
-    del partition.batches[0]
-    partition.log_start = 3
+    partition.trim(3)
     async with client.consumer("t", start=1) as consumer:
         with pytest.raises(errors.OffsetOutOfRange) as caught:
             await anext(consumer)
@@ -283,7 +292,7 @@ async def test_trimmed_records_are_an_error_unless_chosen_otherwise(cluster: Fak
         assert consumer.trimmed(0) == 2
 
 
-async def test_beyond_the_end_is_an_error_always(cluster: FakeCluster, client: Client) -> None:
+async def test_beyond_the_end_is_an_error_always(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=1)
     async with client.consumer("t", start=4, on_trimmed="earliest") as consumer:
@@ -291,9 +300,9 @@ async def test_beyond_the_end_is_an_error_always(cluster: FakeCluster, client: C
             await anext(consumer)
 
 
-async def test_nobody_answers_for_too_long(cluster: FakeCluster, client: Client, clock: LoopClock) -> None:
-    cluster.create("t", leader=0)
-    cluster.script("Fetch", *[Fault(first=clock.at_call(3, 61))] * 3)
+async def test_nobody_answers_for_too_long(cluster: Cluster, client: Client, clock: LoopClock) -> None:
+    cluster.create("t")
+    cluster.script("Fetch", *[Fault(first=clock.at_call(3, 61), refuse=errors.NoLeader("an election"))] * 3)
     async with client.consumer("t", start=0, unavailable_timeout_ms=60_000) as consumer:
         with pytest.raises(errors.NoLeader):
             await anext(consumer)
@@ -301,7 +310,7 @@ async def test_nobody_answers_for_too_long(cluster: FakeCluster, client: Client,
             await anext(consumer)
 
 
-async def test_parameters_are_checked(cluster: FakeCluster, client: Client) -> None:
+async def test_parameters_are_checked(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=2)
     wrong: dict[str, dict[str, Any]] = {
         "start": {},

@@ -10,13 +10,14 @@ import raftmq
 from raftmq import errors
 from raftmq.client import CORRELATION_ID, REPLY_TO, Client, NewRecord
 from raftmq.client.publishing import header
+from raftmq.common import rpc_methods
 from raftmq.core.records.batch import decode_records
 from raftmq.errors import Outcome
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, Fault
 
 
-async def routes(cluster: FakeCluster, client: Client) -> None:
+async def routes(cluster: Cluster, client: Client) -> None:
     """ "events" leads to "a" and "b" by ``x.#``, and to "b" alone by ``y``."""
     for topic in "ab":
         cluster.create(topic)
@@ -25,11 +26,11 @@ async def routes(cluster: FakeCluster, client: Client) -> None:
     await client.exchanges.bind("events", topic="b", routing_key="#")
 
 
-def values(cluster: FakeCluster) -> tuple[list[bytes], list[bytes]]:
-    return cluster.partition("a", 0).values(), cluster.partition("b", 0).values()
+def values(cluster: Cluster) -> tuple[list[bytes], list[bytes]]:
+    return cluster.topics["a"][0].values(), cluster.topics["b"][0].values()
 
 
-async def test_declared_bound_listed_traced_and_deleted(cluster: FakeCluster, client: Client) -> None:
+async def test_declared_bound_listed_traced_and_deleted(cluster: Cluster, client: Client) -> None:
     cluster.create("a")
     exchanges = client.exchanges
     await exchanges.declare("spare", "headers")
@@ -58,7 +59,7 @@ async def test_declared_bound_listed_traced_and_deleted(cluster: FakeCluster, cl
     [({}, "topic"), ({"topic": "a", "to_exchange": "b"}, "topic"), ({"topic": "a", "match": "some"}, "match")],
 )
 async def test_what_is_wrong_is_told_before_anybody_is_asked(
-    cluster: FakeCluster, client: Client, arguments: dict[str, str], field: str
+    cluster: Cluster, client: Client, arguments: dict[str, str], field: str
 ) -> None:
     with pytest.raises(errors.InvalidArgument) as caught:
         await client.exchanges.bind("events", **arguments)  # type: ignore[arg-type]
@@ -71,21 +72,19 @@ async def test_what_is_wrong_is_told_before_anybody_is_asked(
     assert cluster.count("Bind") + cluster.count("DeclareExchange") + cluster.count("Publish") == 0
 
 
-async def test_a_publish_tells_of_each_topic(cluster: FakeCluster, client: Client) -> None:
+async def test_a_publish_tells_of_each_topic(cluster: Cluster, client: Client) -> None:
     await routes(cluster, client)
     published = await client.publish("events", b"v", routing_key="x.1", headers=[("h", b"1")])
     assert [(topic.topic, topic.error, topic.receipts[0].base_offset) for topic in published.topics] == [
         ("a", None, 0), ("b", None, 0),
     ]  # fmt: skip
     assert (published.failed, published.routed) == ((), True)
-    [record] = decode_records((stored := cluster.partition("a", 0).batches[0]).header, stored.records)
+    [record] = decode_records((stored := cluster.topics["a"][0].batches[0]).header, stored.records)
     assert [(one.name, one.value) for one in record.headers] == [("h", b"1"), ("raftmq-routing-key", b"x.1")]
     assert stored.header.message_id == published.message_id != ""
 
 
-async def test_consumers_are_told_the_routing_key_however_it_was_published(
-    cluster: FakeCluster, client: Client
-) -> None:
+async def test_consumers_are_told_the_routing_key_however_it_was_published(cluster: Cluster, client: Client) -> None:
     await routes(cluster, client)
     cluster.create("replies")
     await client.publish_batch("events", [NewRecord(b"1"), NewRecord(b"2", headers=[("h", b"x")])], routing_key="x.1")
@@ -100,10 +99,10 @@ async def test_consumers_are_told_the_routing_key_however_it_was_published(
 
 
 async def test_what_some_topics_refuse_is_completed_and_nothing_is_there_twice(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     await routes(cluster, client)
-    cluster.exchanges.rejections["b"] = [errors.NoLeader("an election"), errors.NotEnoughReplicas("one of two")]
+    cluster.reject("b", errors.NoLeader("an election"), errors.NotEnoughReplicas("one of two"))
     cluster.script("Publish", Fault(lose_answer=True))
     published = await client.publish("events", b"v", routing_key="x")
     assert values(cluster) == ([b"v"], [b"v"])
@@ -111,12 +110,9 @@ async def test_what_some_topics_refuse_is_completed_and_nothing_is_there_twice(
     assert [topic.receipts[0].duplicate for topic in published.topics] == [True, False]
 
 
-async def test_what_a_topic_refuses_for_good_is_raised_and_says_who_has_it(
-    cluster: FakeCluster, client: Client
-) -> None:
+async def test_what_a_topic_refuses_for_good_is_raised_and_says_who_has_it(cluster: Cluster, client: Client) -> None:
     await routes(cluster, client)
-    too_large = [errors.MessageTooLarge("1 MiB") for _ in range(2)]
-    cluster.exchanges.rejections["b"] = list(too_large)
+    cluster.reject("b", *[errors.MessageTooLarge("1 MiB")] * 2)
     with pytest.raises(errors.MessageTooLarge) as caught:
         await client.publish("events", b"v", routing_key="x", message_id="m")
     assert caught.value.outcome is Outcome.UNKNOWN
@@ -129,10 +125,10 @@ async def test_what_a_topic_refuses_for_good_is_raised_and_says_who_has_it(
 
 
 async def test_the_time_is_over_and_the_topics_that_have_it_are_told(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)
-    cluster.exchanges.rejections["b"] = [errors.NoLeader("an election") for _ in range(100)]
+    cluster.reject("b", *[errors.NoLeader("an election")] * 100)
     cluster.script("Publish", None, None, Fault(first=lambda: clock.advance(60)))
     published = await client.publish("events", b"v", routing_key="x", raise_errors=False, timeout_ms=60_000)
     assert [(topic.topic, type(topic.error)) for topic in published.topics] == [
@@ -143,40 +139,40 @@ async def test_the_time_is_over_and_the_topics_that_have_it_are_told(
 
 
 async def test_a_rejection_does_not_hide_that_an_earlier_attempt_may_have_succeeded(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)
 
     def no_leader_from_here_on() -> None:
-        cluster.exchanges.rejections["b"] = [errors.NoLeader("an election") for _ in range(100)]
+        cluster.reject("b", *[errors.NoLeader("an election")] * 100)
 
     cluster.script(
         "Publish", Fault(lose_answer=True), Fault(first=no_leader_from_here_on), Fault(first=lambda: clock.advance(60))
     )
     with pytest.raises(errors.NoLeader) as caught:
         await client.publish("events", b"v", routing_key="y", timeout_ms=60_000)
-    assert cluster.partition("b", 0).values() == [b"v"]
+    assert cluster.topics["b"][0].values() == [b"v"]
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
 async def test_a_rejection_does_not_hide_that_a_later_attempt_may_have_succeeded(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)
-    cluster.exchanges.rejections["b"] = [errors.NoLeader("an election") for _ in range(2)]
+    cluster.reject("b", *[errors.NoLeader("an election")] * 2)
 
     def over() -> None:
-        cluster.exchanges.rejections["b"] = []
+        cluster.reject("b")
         clock.advance(60)
 
     cluster.script("Publish", None, None, Fault(first=over, lose_answer=True))
     with pytest.raises(errors.NoLeader) as caught:
         await client.publish("events", b"v", routing_key="y", timeout_ms=60_000)
-    assert cluster.partition("b", 0).values() == [b"v"]
+    assert cluster.topics["b"][0].values() == [b"v"]
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_the_unroutable(cluster: FakeCluster, client: Client) -> None:
+async def test_the_unroutable(cluster: Cluster, client: Client) -> None:
     await routes(cluster, client)
     await client.exchanges.declare("nowhere", "fanout")
     assert not (await client.publish("nowhere", b"v")).routed
@@ -187,15 +183,15 @@ async def test_the_unroutable(cluster: FakeCluster, client: Client) -> None:
         await client.publish("nope", b"v")
 
 
-async def test_whoever_declared_it_publishes_by_it(cluster: FakeCluster, client: Client) -> None:
+async def test_whoever_declared_it_publishes_by_it(cluster: Cluster, client: Client) -> None:
     """Whichever node is asked next: those that do not know of it yet say so, and the client asks again."""
     await routes(cluster, client)
     version = client.exchanges.version
-    assert version == cluster.exchanges.image.version > 0
+    assert version == cluster.results(rpc_methods.BIND)[-1][1].metadata_version > 0
     cluster.script("Publish", Fault(refuse=errors.NotReady("behind", field="min_metadata_version")))
     assert (await client.publish("events", b"v", routing_key="x")).routed
     await client.exchanges.declare("events", "topic")
-    assert client.exchanges.version == version
+    assert client.exchanges.version == cluster.results(rpc_methods.DECLARE_EXCHANGE)[-1][1].metadata_version >= version
 
 
 # -- requests and replies ----------------------------------------------------------------------------------------------
@@ -208,7 +204,7 @@ async def answer(client: Client, count: int) -> None:
             await client.reply(request, b"re: " + (request.value or b""), headers=[("by", b"me")])
 
 
-async def test_replies_find_their_requests(cluster: FakeCluster, client: Client) -> None:
+async def test_replies_find_their_requests(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     async with client.producer("replies") as producer:
@@ -225,7 +221,7 @@ async def test_replies_find_their_requests(cluster: FakeCluster, client: Client)
     assert len({header(reply, CORRELATION_ID) for reply in replies}) == 5
 
 
-async def test_a_request_by_exchange(cluster: FakeCluster, client: Client) -> None:
+async def test_a_request_by_exchange(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     await client.exchanges.declare("ask", "direct")
@@ -238,7 +234,7 @@ async def test_a_request_by_exchange(cluster: FakeCluster, client: Client) -> No
     assert reply.value == b"re: ?"
 
 
-async def test_a_request_that_nobody_answers(cluster: FakeCluster, client: Client) -> None:
+async def test_a_request_that_nobody_answers(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     with pytest.raises(errors.DeadlineExceeded) as caught:
@@ -246,7 +242,7 @@ async def test_a_request_that_nobody_answers(cluster: FakeCluster, client: Clien
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_what_asks_for_no_reply_gets_none(cluster: FakeCluster, client: Client) -> None:
+async def test_what_asks_for_no_reply_gets_none(cluster: Cluster, client: Client) -> None:
     cluster.create("quotes")
     async with client.producer("quotes") as producer:
         await producer.send(b"?", headers=[(CORRELATION_ID, b"1")])
@@ -259,7 +255,7 @@ async def test_what_asks_for_no_reply_gets_none(cluster: FakeCluster, client: Cl
             await requester.request(b"?")
 
 
-async def test_a_requester_that_is_closed_lets_nobody_wait(cluster: FakeCluster, client: Client) -> None:
+async def test_a_requester_that_is_closed_lets_nobody_wait(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     async with client.requester("replies") as requester:

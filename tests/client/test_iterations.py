@@ -12,8 +12,8 @@ from raftmq.client import Client
 from raftmq.client._net.event_loop import LoopThread, Waited
 from raftmq.client.blocking import BlockingGroupConsumer, BlockingWorker
 from raftmq.errors import NoLeader
-from tests.client.fake_broker import FakeCluster
 from tests.client.fake_group import Coordinator, Told, blocking_consumer, consumer
+from tests.support.client.cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("records")
 
@@ -28,7 +28,7 @@ async def _cancelled(batches: Any) -> None:
     assert waiting.cancelled()
 
 
-async def test_batches_go_on_after_a_pause(cluster: FakeCluster, client: Client) -> None:
+async def test_batches_go_on_after_a_pause(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer, client.consumer("t", start=0) as reader:
         batches = reader.batches()

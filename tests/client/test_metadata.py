@@ -11,9 +11,10 @@ import raftmq
 from raftmq import errors
 from raftmq.client import Client
 from raftmq.client._net.router import ClusterImage, Leader
+from raftmq.common import rpc_methods
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 
 
 def answer(
@@ -64,7 +65,7 @@ def test_another_clusters_answer_is_refused() -> None:
         image.merge(answer(2, leader=1, epoch=1, cluster="d"))
 
 
-async def test_one_refresh_serves_everybody(cluster: FakeCluster, client: Client) -> None:
+async def test_one_refresh_serves_everybody(cluster: Cluster, client: Client) -> None:
     gate = asyncio.Event()
     before = cluster.count("GetMetadata")
     cluster.script("GetMetadata", Fault(gate=gate))
@@ -77,7 +78,7 @@ async def test_one_refresh_serves_everybody(cluster: FakeCluster, client: Client
     assert [node.node_id for node in answers[0]] == [1, 2]
 
 
-async def test_a_refresh_asks_the_next_node(cluster: FakeCluster, client: Client) -> None:
+async def test_a_refresh_asks_the_next_node(cluster: Cluster, client: Client) -> None:
     cluster.script("GetMetadata", Fault(bare=grpc.StatusCode.UNAVAILABLE), Fault(refuse=errors.NotReady("starting")))
     cluster.script("GetMetadata", *[None] * 10)
     before = cluster.count("GetMetadata")
@@ -89,28 +90,22 @@ async def test_a_refresh_asks_the_next_node(cluster: FakeCluster, client: Client
 
 @pytest.mark.parametrize("failure", [None, errors.DeadlineExceeded("late"), errors.InternalError("a bug")])
 async def test_a_topic_that_one_node_does_not_know_yet(
-    cluster: FakeCluster, client: Client, failure: errors.RaftmqError | None
+    cluster: Cluster, client: Client, failure: errors.RaftmqError | None
 ) -> None:
     """And another one fails, before one that knows it is asked."""
     cluster.create("t")
-    info = cluster.topics.pop("t")
     cluster.script("GetMetadata", None, Fault(refuse=failure))
 
-    def appears_after_the_first_call(node_id: int, method: str) -> None:
-        cluster.calls.append((node_id, method))
-        if method == "GetMetadata" and cluster.count("GetMetadata") > before + 1:
-            cluster.topics["t"] = info
-
     before = cluster.count("GetMetadata")
-    cluster.note_call = appears_after_the_first_call  # type: ignore[method-assign]
+    cluster.edits["GetMetadata"] = lambda told: cluster.count("GetMetadata") > before + 1 or told.ClearField("topics")
     async with client.producer("t") as producer:
         await producer.send(b"a")
 
 
-async def test_any_bootstrap_address_will_do(cluster: FakeCluster) -> None:
+async def test_any_bootstrap_address_will_do(cluster: Cluster) -> None:
     addresses = f"127.0.0.1:1,{cluster.addresses}"
     async with raftmq.connect(addresses, retry=QUICK) as client:
-        assert client.cluster_id == "c1"
+        assert client.cluster_id == cluster.call(rpc_methods.GET_METADATA).header.cluster_id
 
 
 async def test_no_bootstrap_address_answers() -> None:
@@ -120,7 +115,7 @@ async def test_no_bootstrap_address_answers() -> None:
     assert caught.value.outcome is errors.Outcome.NOT_APPLIED
 
 
-async def test_the_address_map_says_where_to_dial(cluster: FakeCluster) -> None:
+async def test_the_address_map_says_where_to_dial(cluster: Cluster) -> None:
     real = dict(cluster.ports)
     asked: list[tuple[str, int]] = []
     cluster.create("t", leader=2)
@@ -154,11 +149,11 @@ def test_client_ids_that_no_node_takes(client_id: str) -> None:
     assert caught.value.field == "client_id"
 
 
-async def test_a_reply_of_another_cluster_is_no_acknowledgement(cluster: FakeCluster, client: Client) -> None:
+async def test_a_reply_of_another_cluster_is_no_acknowledgement(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
-        cluster.cluster_id = "c2"
+        cluster.edits["Produce"] = lambda response: setattr(response.header, "cluster_id", "another")
         with pytest.raises(errors.PreconditionFailed) as caught:
             await producer.send(b"b")
         assert caught.value.outcome is errors.Outcome.UNKNOWN

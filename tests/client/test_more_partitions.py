@@ -8,15 +8,15 @@ import pytest
 
 from raftmq.client import Client, Consumer
 from raftmq.errors import UnknownPartition
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.consumer import fill, take
 
 
-async def test_a_producer_spreads_keys_over_the_new_partitions(cluster: FakeCluster, client: Client) -> None:
+async def test_a_producer_spreads_keys_over_the_new_partitions(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=1)
     async with client.producer("t") as producer:
         await producer.send(b"0", key=b"0")
-        added = cluster.grow("t", 4)
+        added = cluster.alter("t", partitions=4)[2:]
         for number in range(1, 200):
             await producer.send(b"%d" % number, key=b"%d" % number)
             if all(partition.end for partition in added):
@@ -28,39 +28,37 @@ async def test_a_producer_spreads_keys_over_the_new_partitions(cluster: FakeClus
 
 
 @pytest.mark.parametrize("start", ["latest", "earliest"])
-async def test_new_partitions_are_read_from_their_first_record_on(
-    cluster: FakeCluster, client: Client, start: str
-) -> None:
-    [first] = cluster.create("t", partitions=1)
+async def test_new_partitions_are_read_from_their_first_record_on(cluster: Cluster, client: Client, start: str) -> None:
+    cluster.create("t", partitions=1)
     consumer: Consumer
     async with client.consumer("t", start=start) as consumer:  # type: ignore[arg-type]
-        [second] = cluster.grow("t", 2)
+        [second] = cluster.alter("t", partitions=2)[-1:]
         fill(second, 2)
         cluster.script("Fetch", *[Fault(refuse=UnknownPartition("a node that has yet to hear of it"))] * 3)
-        first.notify()
+        cluster.pass_time(31)  # the long poll of the first partition ends
         assert await take(consumer, 6) == second.values()
         assert consumer.partitions == (0, 1)
 
 
-async def test_partitions_that_were_there_are_not_taken_for_new(cluster: FakeCluster, client: Client) -> None:
+async def test_partitions_that_were_there_are_not_taken_for_new(cluster: Cluster, client: Client) -> None:
     """The client's metadata are of a time when the topic had one partition."""
     [first] = cluster.create("t", partitions=1)
     await client.list_offsets("t")
-    [second] = cluster.grow("t", 2)
+    [second] = cluster.alter("t", partitions=2)[-1:]
     fill(second, 2)
     async with client.consumer("t", start="latest") as consumer:
         fill(first, 1)
         assert await take(consumer, 3) == first.values()
 
 
-async def test_who_asked_for_certain_partitions_or_an_end_gets_no_others(cluster: FakeCluster, client: Client) -> None:
+async def test_who_asked_for_certain_partitions_or_an_end_gets_no_others(cluster: Cluster, client: Client) -> None:
     [first] = cluster.create("t", partitions=1)
     fill(first, 1)
     async with (
         client.consumer("t", start="earliest", partitions=[0]) as certain,
         client.consumer("t", start="earliest", until="high_watermark") as ending,
     ):
-        cluster.grow("t", 2)
+        cluster.alter("t", partitions=2)
         async with client.consumer("t", start="latest") as other:  # which refreshes the metadata
             assert other.partitions == (0, 1)
         await asyncio.sleep(0)

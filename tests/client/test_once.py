@@ -10,12 +10,12 @@ from raftmq import errors
 from raftmq.client import Client
 from raftmq.core.records.batch import decode_records
 from raftmq.errors import Outcome
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 
 RECORDS = [raftmq.NewRecord(b"a"), raftmq.NewRecord(b"b")]
 
 
-async def test_a_lost_answer_is_asked_for_again(cluster: FakeCluster, client: Client) -> None:
+async def test_a_lost_answer_is_asked_for_again(cluster: Cluster, client: Client) -> None:
     cluster.create("t", 1)
     faults = (Fault(lose_answer=True), Fault(refuse=errors.NoLeader("none")), Fault(bare=grpc.StatusCode.UNAVAILABLE))
     cluster.script("Produce", *faults)
@@ -23,10 +23,10 @@ async def test_a_lost_answer_is_asked_for_again(cluster: FakeCluster, client: Cl
     assert (receipt.duplicate, receipt.base_offset, receipt.count, receipt.attempts) == (True, 0, 2, 4)
     [again] = await client.send_once("t", RECORDS, message_id="m", acks=raftmq.Acks.QUORUM)
     assert (again.duplicate, again.attempts) == (True, 1)
-    assert cluster.partition("t", 0).values() == [b"a", b"b"]
+    assert cluster.topics["t"][0].values() == [b"a", b"b"]
 
 
-async def test_what_cannot_pass_is_raised_at_once(cluster: FakeCluster, client: Client) -> None:
+async def test_what_cannot_pass_is_raised_at_once(cluster: Cluster, client: Client) -> None:
     cluster.create("t", 1)
     cluster.script("Produce", Fault(refuse=errors.InvalidArgument("another batch", field="message_id")))
     with pytest.raises(errors.InvalidArgument) as refused:
@@ -38,7 +38,7 @@ async def test_what_cannot_pass_is_raised_at_once(cluster: FakeCluster, client: 
     assert cluster.count("Produce") == 1
 
 
-async def test_an_unknown_outcome_is_not_forgotten(cluster: FakeCluster, client: Client) -> None:
+async def test_an_unknown_outcome_is_not_forgotten(cluster: Cluster, client: Client) -> None:
     """The second attempt was surely refused; the first may have been stored all the same."""
     cluster.create("t", 1)
     cluster.script("Produce", Fault(lose_answer=True), Fault(refuse=errors.MessageTooLarge("since a moment ago")))
@@ -47,7 +47,7 @@ async def test_an_unknown_outcome_is_not_forgotten(cluster: FakeCluster, client:
     assert refused.value.outcome is Outcome.UNKNOWN
 
 
-async def test_records_of_a_batch_are_scheduled_as_single_ones_are(cluster: FakeCluster, client: Client) -> None:
+async def test_records_of_a_batch_are_scheduled_as_single_ones_are(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     later = raftmq.NewRecord(b"later", deliver_at_ms=5, expires_at_ms=7, priority=9)
     await client.send_once("t", [later], message_id="id", partition=0)

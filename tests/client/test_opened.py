@@ -14,8 +14,8 @@ from raftmq.client import Client
 from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.errors import UnknownTopic
 from raftmq.v1 import queue_pb2
-from tests.client.fake_broker import FakeCluster
 from tests.support import messages
+from tests.support.client.cluster import Cluster
 from tests.support.client.settling import Holder
 from tests.support.messages import message
 
@@ -27,7 +27,7 @@ MAKERS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
-async def test_what_is_not_open_says_so(cluster: FakeCluster, client: Client, make: Callable[[Any], Any]) -> None:
+async def test_what_is_not_open_says_so(cluster: Cluster, client: Client, make: Callable[[Any], Any]) -> None:
     cluster.create("t")
     with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
         await anext(make(client))
@@ -49,7 +49,7 @@ async def test_what_could_not_be_opened_is_not_open(client: Client, name: str) -
         await anext(source)
 
 
-async def test_another_event_loop_is_told_of(cluster: FakeCluster, client: Client) -> None:
+async def test_another_event_loop_is_told_of(cluster: Cluster, client: Client) -> None:
     """Nothing would wake there what waits: some calls never came back."""
     cluster.create("t")
 
@@ -72,7 +72,7 @@ async def test_another_event_loop_is_told_of(cluster: FakeCluster, client: Clien
             await asyncio.to_thread(elsewhere, call)
 
 
-async def test_a_child_process_is_told_of_fork(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_child_process_is_told_of_fork(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """gRPC works in none whose parent has used it: calls hung there, or the process ended by a signal."""
     cluster.create("t")
     after_fork = pytest.raises(RuntimeError, match=message("raftmq-cannot-be-used-after"))

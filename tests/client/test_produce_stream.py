@@ -22,7 +22,7 @@ from raftmq.errors import Outcome, RaftmqError
 from raftmq.node.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 
 if TYPE_CHECKING:
     from raftmq.client._produce.produce_stream import Call
@@ -35,7 +35,7 @@ def request(value: bytes, topic: str = "t") -> broker_pb2.ProduceRequest:
     return broker_pb2.ProduceRequest(topic=topic, partition=0, batch=batch)
 
 
-def unary_calls(cluster: FakeCluster) -> int:
+def unary_calls(cluster: Cluster) -> int:
     return cluster.count("Produce") - cluster.count("streamed")
 
 
@@ -43,7 +43,7 @@ def never(_: grpc.aio.AioRpcError) -> RaftmqError:
     raise AssertionError("the call does not fail")
 
 
-async def test_what_callers_hand_in_together_is_one_message(cluster: FakeCluster, client: Client) -> None:
+async def test_what_callers_hand_in_together_is_one_message(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         receipts = await asyncio.gather(*(producer.send(b"%d" % i) for i in range(64)))
@@ -53,7 +53,7 @@ async def test_what_callers_hand_in_together_is_one_message(cluster: FakeCluster
     assert (cluster.count("ProduceStream"), cluster.count("streamed"), unary_calls(cluster)) == (1, 2, 0)
 
 
-async def test_producers_share_a_stream_to_each_node_and_it_ends_with_the_client(cluster: FakeCluster) -> None:
+async def test_producers_share_a_stream_to_each_node_and_it_ends_with_the_client(cluster: Cluster) -> None:
     cluster.create("t", partitions=2)
     cluster.create("u")
     cluster.move_leader("t", 1, 2)
@@ -61,10 +61,10 @@ async def test_producers_share_a_stream_to_each_node_and_it_ends_with_the_client
         async with client.producer("t", stream=True) as one, client.producer("u", stream=True) as other:
             await asyncio.gather(one.send(b"a", partition=0), one.send(b"b", partition=1), other.send(b"c"))
         assert cluster.count("ProduceStream", 1) == cluster.count("ProduceStream", 2) == 1
-    await cluster.streams.ended()
+    await cluster.streams_ended()
 
 
-async def test_a_batch_that_is_refused_fails_alone(cluster: FakeCluster, client: Client) -> None:
+async def test_a_batch_that_is_refused_fails_alone(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         await producer.send(b"a")
@@ -77,7 +77,7 @@ async def test_a_batch_that_is_refused_fails_alone(cluster: FakeCluster, client:
 
 
 async def test_batches_in_flight_on_a_broken_stream_are_resent_and_stored_once(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True, max_batch_records=1) as producer:
@@ -92,7 +92,7 @@ async def test_batches_in_flight_on_a_broken_stream_are_resent_and_stored_once(
 
 
 async def test_without_idempotence_what_a_broken_stream_took_along_is_told_as_unknown(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True, idempotent=False) as producer:
@@ -104,7 +104,7 @@ async def test_without_idempotence_what_a_broken_stream_took_along_is_told_as_un
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_a_stream_follows_the_leader(cluster: FakeCluster, client: Client) -> None:
+async def test_a_stream_follows_the_leader(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         await producer.send(b"a")
@@ -117,7 +117,7 @@ async def test_a_stream_follows_the_leader(cluster: FakeCluster, client: Client)
 
 @pytest.mark.parametrize(("idempotent", "calls", "streamed"), [(True, 1, 3), (False, 4, 0)])
 async def test_by_default_only_an_idempotent_producer_pipelines_on_the_stream(
-    cluster: FakeCluster, client: Client, idempotent: bool, calls: int, streamed: int
+    cluster: Cluster, client: Client, idempotent: bool, calls: int, streamed: int
 ) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", idempotent=idempotent) as producer:
@@ -129,7 +129,7 @@ async def test_by_default_only_an_idempotent_producer_pipelines_on_the_stream(
 
 @pytest.mark.parametrize("fault", [LOST, Fault(refuse=errors.NoLeader("an election is in progress"))])
 async def test_by_default_a_batch_that_fails_on_the_stream_is_retried_in_a_call(
-    cluster: FakeCluster, client: Client, fault: Fault
+    cluster: Cluster, client: Client, fault: Fault
 ) -> None:
     (partition,) = cluster.create("t")
     cluster.script("streamed", None, fault)
@@ -140,7 +140,7 @@ async def test_by_default_a_batch_that_fails_on_the_stream_is_retried_in_a_call(
     assert unary_calls(cluster) == 2
 
 
-async def test_a_small_batch_does_not_overtake_a_large_one(cluster: FakeCluster, client: Client) -> None:
+async def test_a_small_batch_does_not_overtake_a_large_one(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     values = [b"first", b"opens the stream", b"x" * LOAD_BYTES, b"small"]
     async with client.producer("t", max_batch_records=1) as producer:
@@ -151,7 +151,7 @@ async def test_a_small_batch_does_not_overtake_a_large_one(cluster: FakeCluster,
     assert partition.values() == values
 
 
-async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: FakeCluster, client: Client) -> None:
+async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     cluster.script("streamed", None, Fault(gate=asyncio.Event()))
     producer = await client.producer("t").__aenter__()
@@ -170,7 +170,7 @@ async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: 
 # -- one stream -------------------------------------------------------------------------------------------------------
 
 
-async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: FakeCluster) -> None:
+async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Cluster) -> None:
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("streamed", Fault(gate=gate))
@@ -195,7 +195,7 @@ async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Fak
     assert stream.in_flight == 0
     await stream.close()
     await channel.close()
-    await cluster.streams.ended()
+    await cluster.streams_ended()
 
 
 class StuckCall:
@@ -334,7 +334,7 @@ def test_the_window_is_that_of_a_node() -> None:
     assert (WINDOW, WINDOW_BYTES) == (IN_FLIGHT_MAX, IN_FLIGHT_BYTES_MAX)
 
 
-async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: FakeCluster) -> None:
+async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: Cluster) -> None:
     cluster.create("t")
     cluster.script("streamed", Fault(gate=asyncio.Event()))
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
@@ -347,10 +347,10 @@ async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: FakeCl
     assert caught.value.outcome is Outcome.UNKNOWN
     await stream.close()
     await channel.close()
-    await cluster.streams.ended()
+    await cluster.streams_ended()
 
 
-async def test_a_stream_that_is_closed_before_it_was_opened_leaves_nobody_waiting(cluster: FakeCluster) -> None:
+async def test_a_stream_that_is_closed_before_it_was_opened_leaves_nobody_waiting(cluster: Cluster) -> None:
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
     stream = ProduceStream(channel._open_stream, never)
     waiting = asyncio.ensure_future(stream.produce(request(b"?"), timeout_ms=90_000))

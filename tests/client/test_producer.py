@@ -15,12 +15,13 @@ from raftmq import errors
 from raftmq.client import Acks, BatchReceipt, Client, NewRecord, Producer
 from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.v1 import broker_pb2, types_pb2
-from tests.client.fake_broker import FakeCluster, Fault
+from raftmq.v1 import types_pb2
 from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, Fault
 
 LOST = Fault(lose_answer=True)
 UNAVAILABLE = Fault(bare=grpc.StatusCode.UNAVAILABLE)
+BY_LEADER = {"leader_epoch": "1"}
 
 
 async def enqueue_batches(producer: Producer, count: int, size: int = 3) -> list[asyncio.Future[BatchReceipt]]:
@@ -36,14 +37,14 @@ def expected(count: int, size: int = 3) -> list[bytes]:
     return [f"{number}.{place}".encode() for number in range(count) for place in range(size)]
 
 
-async def test_a_receipt_tells_where_the_record_is(cluster: FakeCluster, client: Client) -> None:
+async def test_a_receipt_tells_where_the_record_is(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         first = await producer.send(b"a", key=b"k", headers=[("h", b"1")], timestamp_ms=5)
         second = await producer.send(None)
     assert (first.topic, first.partition, first.offset, second.offset) == ("t", 0, 0, 1)
     assert (first.leader_epoch, first.replicas, first.duplicate) == (1, (1, 2), False)
-    assert first.timestamp_ms == 1_700_000_000_000
+    assert first.timestamp_ms == partition.batches[0].append_time_ms
     assert first.batch.attempts == 1
     assert first.batch.latency_us > 0
     assert partition.values() == [b"a", b""]
@@ -51,7 +52,7 @@ async def test_a_receipt_tells_where_the_record_is(cluster: FakeCluster, client:
 
 @pytest.mark.parametrize("compression", ["zstd", "lz4"])
 async def test_batches_are_compressed_as_asked_and_consumers_undo_it(
-    cluster: FakeCluster, client: Client, compression: Literal["zstd", "lz4"]
+    cluster: Cluster, client: Client, compression: Literal["zstd", "lz4"]
 ) -> None:
     (partition,) = cluster.create("t")
     sent = [NewRecord(b"value %d of many that look alike" % i, key=b"k") for i in range(1000)]
@@ -68,14 +69,12 @@ async def test_batches_are_compressed_as_asked_and_consumers_undo_it(
 
 
 async def test_a_record_without_the_key_that_its_topic_needs_is_refused_before_it_spoils_a_batch(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("prices")
     async with client.producer("prices") as producer:
         await producer.send(b"before")
-        cluster.policies["prices"] = broker_pb2.CLEANUP_POLICY_COMPACT
-        cluster.version += 1
-        await client.admin.alter_topic("prices", retention_bytes=0)  # the client looks at the topic again
+        await client.admin.alter_topic("prices", cleanup_policy="compact")
         kept = [await producer.enqueue(b"%d" % n, b"k") for n in range(3)]
         for send in (
             lambda: producer.send(b"x"),
@@ -96,7 +95,7 @@ def test_an_unknown_compression_is_refused(client: Client) -> None:
     assert caught.value.field == "compression"
 
 
-async def test_a_conditional_append_fails_alone(cluster: FakeCluster, client: Client) -> None:
+async def test_a_conditional_append_fails_alone(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         first = await producer.send_batch([NewRecord(b"a")] * 2, partition=0, expected_offset=0)
@@ -119,7 +118,7 @@ async def test_a_conditional_append_fails_alone(cluster: FakeCluster, client: Cl
     assert partition.violations == []
 
 
-async def test_records_handed_in_together_travel_together(cluster: FakeCluster, client: Client) -> None:
+async def test_records_handed_in_together_travel_together(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         receipts = await asyncio.gather(*(producer.send_nowait(b"%d" % i) for i in range(500)))
@@ -128,7 +127,7 @@ async def test_records_handed_in_together_travel_together(cluster: FakeCluster, 
     assert cluster.count("Produce") == 1
 
 
-async def test_records_of_all_forms_share_a_batch_in_their_order(cluster: FakeCluster, client: Client) -> None:
+async def test_records_of_all_forms_share_a_batch_in_their_order(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     records = [
         NewRecord(b"0"),
@@ -157,7 +156,7 @@ async def test_records_of_all_forms_share_a_batch_in_their_order(cluster: FakeCl
     assert (batch.header.first_timestamp_ms, batch.header.last_timestamp_ms) == (0, 0)
 
 
-async def test_records_accumulate_while_a_batch_is_in_flight(cluster: FakeCluster, client: Client) -> None:
+async def test_records_accumulate_while_a_batch_is_in_flight(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", linger_ms=60_000) as producer:
         await producer.send(b"0")  # Idle: it leaves at once, whatever the linger.
@@ -175,7 +174,7 @@ async def test_records_accumulate_while_a_batch_is_in_flight(cluster: FakeCluste
     assert [batch.header.count for batch in partition.batches] == [1, 1, 2]
 
 
-async def test_but_not_longer_than_the_linger(cluster: FakeCluster, client: Client) -> None:
+async def test_but_not_longer_than_the_linger(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t", linger_ms=1) as producer:
         await producer.send(b"0")
@@ -189,7 +188,7 @@ async def test_but_not_longer_than_the_linger(cluster: FakeCluster, client: Clie
         await asyncio.gather(held, lingering)
 
 
-async def test_batches_are_full_by_bytes_and_by_records(cluster: FakeCluster, client: Client) -> None:
+async def test_batches_are_full_by_bytes_and_by_records(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", max_batch_bytes=1_000, max_batch_records=4) as producer:
         for size in (10, 10, 10, 10, 950, 10):
@@ -200,7 +199,7 @@ async def test_batches_are_full_by_bytes_and_by_records(cluster: FakeCluster, cl
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 @pytest.mark.parametrize("idempotent", [True, False])
 async def test_a_limit_that_is_lowered_meanwhile_costs_nobody_a_record(
-    cluster: FakeCluster, client: Client, idempotent: bool, compression: Literal["none", "zstd"]
+    cluster: Cluster, client: Client, idempotent: bool, compression: Literal["none", "zstd"]
 ) -> None:
     """In-flight and queued batches are split, and later batches are small. No record is lost or duplicated."""
     (partition,) = cluster.create("t")
@@ -213,7 +212,7 @@ async def test_a_limit_that_is_lowered_meanwhile_costs_nobody_a_record(
         receipts = [producer.send_nowait(value) for value in values[:40]]
         flushed = asyncio.ensure_future(producer.flush())
         await cluster.called("Produce", 2)
-        cluster.alter("t", 500)
+        cluster.alter("t", max_batch_bytes=1_024)
         gate.set()
         offsets = [(await receipt).offset for receipt in receipts]
         await flushed
@@ -222,20 +221,20 @@ async def test_a_limit_that_is_lowered_meanwhile_costs_nobody_a_record(
         offsets += [(await receipt).offset for receipt in receipts]
         assert producer.buffered_bytes == 0
         with pytest.raises(errors.MessageTooLarge):
-            producer.send_nowait(bytes(600))
+            producer.send_nowait(bytes(1_100))
         with pytest.raises(errors.MessageTooLarge):
-            await producer.send_batch([NewRecord(value) for value in values[:6]])
-        cluster.alter("t", 5_000)
+            await producer.send_batch([NewRecord(value) for value in values[:12]])
+        cluster.alter("t", max_batch_bytes=5_000)
         await client.cluster.nodes()  # refreshes
-        await producer.send(bytes(600))
+        await producer.send(bytes(1_100))
     assert offsets == list(range(1, 61))
     assert partition.values()[1:61] == values
     assert partition.violations == []
-    assert all(len(batch.records) <= 500 for batch in partition.batches[before:-1])
+    assert all(len(batch.records) <= 1_024 for batch in partition.batches[before:-1])
     assert cluster.count("InitProducer") == idempotent, "it went on in the same epoch"
 
 
-async def test_a_batch_that_may_be_stored_is_not_divided(cluster: FakeCluster, client: Client) -> None:
+async def test_a_batch_that_may_be_stored_is_not_divided(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(lose_answer=True, first=lambda: None), Fault(refuse=errors.MessageTooLarge("new")))
     async with client.producer("t") as producer:
@@ -247,7 +246,7 @@ async def test_a_batch_that_may_be_stored_is_not_divided(cluster: FakeCluster, c
     assert partition.values() == [b"0", b"1", b"2", b"3"]
 
 
-async def test_keys_go_to_their_partition_and_the_rest_in_whole_batches(cluster: FakeCluster, client: Client) -> None:
+async def test_keys_go_to_their_partition_and_the_rest_in_whole_batches(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=4)
     async with client.producer("t", max_batch_records=10) as producer:
         keyed = await asyncio.gather(*(producer.send_nowait(b"v", key=b"%d" % i) for i in range(20)))
@@ -259,7 +258,7 @@ async def test_keys_go_to_their_partition_and_the_rest_in_whole_batches(cluster:
     assert sorted(receipt.partition for receipt in whole) == [0, 1, 2, 3]
 
 
-async def test_a_lost_answer_is_no_duplicate(cluster: FakeCluster, client: Client) -> None:
+async def test_a_lost_answer_is_no_duplicate(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", LOST, LOST)
     async with client.producer("t") as producer:
@@ -268,7 +267,7 @@ async def test_a_lost_answer_is_no_duplicate(cluster: FakeCluster, client: Clien
     assert (receipt.offset, receipt.duplicate, receipt.batch.attempts) == (0, True, 3)
 
 
-async def test_go_back_n_after_a_rejection_in_the_middle(cluster: FakeCluster, client: Client) -> None:
+async def test_go_back_n_after_a_rejection_in_the_middle(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     # The first is accepted alone and opens the window; of the next eight the second is refused, so that the six
     # behind it meet a gap.
@@ -279,7 +278,7 @@ async def test_go_back_n_after_a_rejection_in_the_middle(cluster: FakeCluster, c
     assert cluster.count("Produce") == 9 + 7
 
 
-async def test_an_overtaken_batch_is_sent_again_in_order(cluster: FakeCluster, client: Client) -> None:
+async def test_an_overtaken_batch_is_sent_again_in_order(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", None, Fault(gate=gate))
@@ -293,7 +292,7 @@ async def test_an_overtaken_batch_is_sent_again_in_order(cluster: FakeCluster, c
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_order_and_no_duplicates_under_random_faults(cluster: FakeCluster, client: Client, seed: int) -> None:
+async def test_order_and_no_duplicates_under_random_faults(cluster: Cluster, client: Client, seed: int) -> None:
     rng = random.Random(seed)
     (partition,) = cluster.create("t")
     faults: list[Fault | None] = [
@@ -317,7 +316,7 @@ async def test_order_and_no_duplicates_under_random_faults(cluster: FakeCluster,
 
 @pytest.mark.parametrize("seed", range(25))
 async def test_every_outcome_is_true_when_the_delivery_time_is_short(
-    cluster: FakeCluster, client: Client, clock: LoopClock, seed: int
+    cluster: Cluster, client: Client, clock: LoopClock, seed: int
 ) -> None:
     """Some batches fail for good, some attempts are applied long after the client has given them up. Then still:
     acknowledged is stored once, NOT_APPLIED never, UNKNOWN at most once; and nothing overtakes.
@@ -361,11 +360,11 @@ async def test_every_outcome_is_true_when_the_delivery_time_is_short(
     assert partition.violations == []
 
 
-async def test_the_leader_moves_and_its_node_dies(cluster: FakeCluster, client: Client) -> None:
+async def test_the_leader_moves_and_its_node_dies(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await asyncio.gather(*await enqueue_batches(producer, 4))
-        await cluster.stop_node(1)
+        await cluster.disconnect(1)
         cluster.move_leader("t", 0, 2)
         receipt = await producer.send(b"after", partition=0)
         assert receipt.leader_epoch == 2
@@ -375,7 +374,7 @@ async def test_the_leader_moves_and_its_node_dies(cluster: FakeCluster, client: 
     assert partition.values() == [*expected(4), b"after", b"direct"]
 
 
-async def test_a_reply_tells_who_leads_now(cluster: FakeCluster, client: Client) -> None:
+async def test_a_reply_tells_who_leads_now(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
@@ -387,7 +386,7 @@ async def test_a_reply_tells_who_leads_now(cluster: FakeCluster, client: Client)
         assert cluster.count("Produce", 2) == 1
 
 
-async def test_without_idempotence_an_unknown_outcome_is_raised(cluster: FakeCluster, client: Client) -> None:
+async def test_without_idempotence_an_unknown_outcome_is_raised(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(refuse=errors.NoLeader("nobody")), LOST)
     async with client.producer("t", idempotent=False) as producer:
@@ -400,7 +399,7 @@ async def test_without_idempotence_an_unknown_outcome_is_raised(cluster: FakeClu
 
 
 async def test_without_idempotence_nothing_is_sent_again_from_the_window_either(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", idempotent=False, max_in_flight=2) as producer:
@@ -423,7 +422,7 @@ async def test_without_idempotence_nothing_is_sent_again_from_the_window_either(
     ],
 )
 async def test_the_delivery_time_ends_with_the_outcome_that_is_known(
-    cluster: FakeCluster, client: Client, clock: LoopClock, fault: Fault, outcome: Outcome
+    cluster: Cluster, client: Client, clock: LoopClock, fault: Fault, outcome: Outcome
 ) -> None:
     cluster.create("t")
     cluster.script("Produce", *[replace(fault, first=clock.at_call(3, 61))] * 3)
@@ -436,7 +435,7 @@ async def test_the_delivery_time_ends_with_the_outcome_that_is_known(
     assert caught.value.metadata["last_reason"] == fault.refuse.reason
 
 
-async def test_after_a_refused_batch_its_numbers_are_given_out_again(cluster: FakeCluster, client: Client) -> None:
+async def test_after_a_refused_batch_its_numbers_are_given_out_again(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", None, Fault(refuse=errors.MessageTooLarge("no")), *[None] * 2)
     cluster.script("Produce", Fault(refuse=errors.MessageTooLarge("no")))  # The probe that follows.
@@ -448,7 +447,7 @@ async def test_after_a_refused_batch_its_numbers_are_given_out_again(cluster: Fa
 
 
 async def test_a_batch_of_unknown_outcome_is_raised_and_the_rest_goes_on_under_a_new_epoch(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     (partition,) = cluster.create("t")
     late = Fault(refuse=errors.DeadlineExceeded("late"), first=clock.at_call(3, 61))
@@ -462,7 +461,7 @@ async def test_a_batch_of_unknown_outcome_is_raised_and_the_rest_goes_on_under_a
     assert cluster.count("InitProducer") == 2
 
 
-async def test_batches_in_flight_behind_it_fail_too(cluster: FakeCluster, client: Client, clock: LoopClock) -> None:
+async def test_batches_in_flight_behind_it_fail_too(cluster: Cluster, client: Client, clock: LoopClock) -> None:
     (partition,) = cluster.create("t")
     lost = Fault(refuse=errors.LeadershipLost("gone"), first=clock.at_call(4, 61))
     cluster.script("Produce", None, *[lost] * 4)  # Two together, and two of the first of them alone.
@@ -478,11 +477,11 @@ async def test_batches_in_flight_behind_it_fail_too(cluster: FakeCluster, client
     assert [batch.header.producer_epoch for batch in partition.batches] == [0, 1]
 
 
-async def test_an_expired_producer_starts_over(cluster: FakeCluster, client: Client) -> None:
+async def test_an_expired_producer_starts_over(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
-        partition.accepted.clear()
+        cluster.script("Produce", *[Fault(refuse=errors.UnknownProducer("expired", metadata=BY_LEADER))] * 2)
         await producer.send(b"b")
     assert partition.values() == [b"a", b"b"]
     assert [batch.header.first_sequence for batch in partition.batches] == [0, 0]
@@ -490,25 +489,24 @@ async def test_an_expired_producer_starts_over(cluster: FakeCluster, client: Cli
 
 
 async def test_a_deposed_leader_that_has_not_seen_the_last_batch_is_not_believed(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
-    partition.epoch = 7
-    stale = {"leader_epoch": "6"}
+    cluster.move_leader("t", 0, 2)
     async with client.producer("t") as producer:
         await producer.send(b"a", partition=0)
-        cluster.script("Produce", *[Fault(refuse=errors.OutOfOrderSequence("gap", metadata=stale))] * 2)
+        cluster.script("Produce", *[Fault(refuse=errors.OutOfOrderSequence("gap", metadata=BY_LEADER))] * 2)
         await producer.send(b"b", partition=0)
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_lost_records_end_the_partition_loudly(cluster: FakeCluster, client: Client) -> None:
+async def test_lost_records_end_the_partition_loudly(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a", partition=0)
         await producer.send(b"b", partition=0)
-        ((_epoch, window),) = partition.accepted.values()
-        window.pop()  # The server has forgotten a batch that it acknowledged.
+        forgotten = errors.OutOfOrderSequence("an acknowledged batch is missing", metadata=BY_LEADER)
+        cluster.script("Produce", *[Fault(refuse=forgotten)] * 2)
         with pytest.raises(errors.OutOfOrderSequence):
             await producer.send(b"c", partition=0)
         with pytest.raises(errors.OutOfOrderSequence):
@@ -516,29 +514,31 @@ async def test_lost_records_end_the_partition_loudly(cluster: FakeCluster, clien
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_a_fenced_producer_is_over(cluster: FakeCluster, client: Client) -> None:
+async def test_a_fenced_producer_is_over(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
-        partition.accepted[1] = (5, [])
+        newer = partition.batches[0].header
+        newer.producer_epoch = 5
+        newer.ClearField("crc32c")
+        partition.append(types_pb2.RecordBatch(header=newer, records=partition.batches[0].records))
         with pytest.raises(errors.FencedProducer) as caught:
             await producer.send(b"b")
         assert caught.value.outcome is Outcome.NOT_APPLIED
         assert producer.buffered_bytes == 0
-    assert partition.values() == [b"a"]
+    assert partition.values() == [b"a", b"a"]
 
 
-async def test_a_deleted_topic_ends_the_retries(cluster: FakeCluster, client: Client) -> None:
+async def test_a_deleted_topic_ends_the_retries(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
-        del cluster.topics["t"]
-        cluster.version += 1
+        cluster.delete("t")
         with pytest.raises(errors.UnknownTopic):
             await producer.send(b"b")
 
 
-async def test_a_node_that_is_behind_does_not_end_them(cluster: FakeCluster, client: Client) -> None:
+async def test_a_node_that_is_behind_does_not_end_them(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", *[Fault(refuse=errors.UnknownTopic("not yet"))] * 3)
     async with client.producer("t") as producer:
@@ -546,7 +546,7 @@ async def test_a_node_that_is_behind_does_not_end_them(cluster: FakeCluster, cli
     assert partition.values() == [b"a"]
 
 
-async def test_a_bad_record_fails_alone(cluster: FakeCluster, client: Client) -> None:
+async def test_a_bad_record_fails_alone(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t", partitions=1)
     async with client.producer("t") as producer:
         good = producer.send_nowait(b"good")
@@ -565,7 +565,7 @@ async def test_a_bad_record_fails_alone(cluster: FakeCluster, client: Client) ->
     assert partition.values() == [b"good"]
 
 
-async def test_closing_drains(cluster: FakeCluster, client: Client) -> None:
+async def test_closing_drains(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", linger_ms=60_000, max_in_flight=1) as producer:
         receipts = await enqueue_batches(producer, 3)
@@ -577,7 +577,7 @@ async def test_closing_drains(cluster: FakeCluster, client: Client) -> None:
         producer.send_nowait(b"too late")
 
 
-async def test_a_cancelled_close_says_what_is_known(cluster: FakeCluster, client: Client) -> None:
+async def test_a_cancelled_close_says_what_is_known(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     cluster.script("Produce", Fault(gate=asyncio.Event()))
     producer = client.producer("t", max_in_flight=1)
@@ -596,7 +596,7 @@ async def test_a_cancelled_close_says_what_is_known(cluster: FakeCluster, client
     ]
 
 
-async def test_a_caller_that_gives_up_does_not_hinder_its_batch(cluster: FakeCluster, client: Client) -> None:
+async def test_a_caller_that_gives_up_does_not_hinder_its_batch(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         given_up, other = producer.send_nowait(b"a"), producer.send_nowait(b"b")
@@ -605,18 +605,18 @@ async def test_a_caller_that_gives_up_does_not_hinder_its_batch(cluster: FakeClu
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_keyless_records_pass_by_partitions_without_a_leader(cluster: FakeCluster, client: Client) -> None:
-    topic = cluster.create("t", partitions=3)
-    topic[0].leader = topic[2].leader = 0
+async def test_keyless_records_pass_by_partitions_without_a_leader(cluster: Cluster, client: Client) -> None:
+    cluster.create("t", partitions=3)
+    cluster.edits["GetMetadata"] = lambda told: [
+        told.topics[0].partitions[at].ClearField("leader_node_id") for at in (0, 2)
+    ]
     async with client.producer("t", max_batch_records=1) as producer:
         receipts = await asyncio.gather(*(producer.send_nowait(b"v") for _ in range(4)))
     assert [receipt.partition for receipt in receipts] == [1, 1, 1, 1]
 
 
 @pytest.mark.parametrize("acks, idempotent", [(a, a in (Acks.ALL, Acks.QUORUM)) for a in Acks])
-async def test_idempotence_follows_from_acks(
-    cluster: FakeCluster, client: Client, acks: Acks, idempotent: bool
-) -> None:
+async def test_idempotence_follows_from_acks(cluster: Cluster, client: Client, acks: Acks, idempotent: bool) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", acks=acks) as producer:
         await producer.send(b"a")

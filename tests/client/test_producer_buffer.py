@@ -10,12 +10,12 @@ import pytest
 from raftmq import errors
 from raftmq.client import Client
 from raftmq.errors import Outcome
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 
 
 @pytest.mark.parametrize("key", [None, b"", b"key"])
 async def test_a_record_counts_the_same_however_it_is_handed_in(
-    cluster: FakeCluster, client: Client, key: bytes | None
+    cluster: Cluster, client: Client, key: bytes | None
 ) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
@@ -27,7 +27,7 @@ async def test_a_record_counts_the_same_however_it_is_handed_in(
             assert producer.buffered_bytes - between == between - before
 
 
-async def test_a_full_buffer_holds_the_sender_back(cluster: FakeCluster, client: Client) -> None:
+async def test_a_full_buffer_holds_the_sender_back(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
@@ -50,7 +50,7 @@ async def test_a_full_buffer_holds_the_sender_back(cluster: FakeCluster, client:
         assert producer.buffered_bytes == 0
 
 
-async def test_nobody_overtakes_who_was_waiting_for_room(cluster: FakeCluster, client: Client) -> None:
+async def test_nobody_overtakes_who_was_waiting_for_room(cluster: Cluster, client: Client) -> None:
     """Not in the moment either in which there is room and the one who waited has yet to learn of it."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
@@ -70,7 +70,7 @@ async def test_nobody_overtakes_who_was_waiting_for_room(cluster: FakeCluster, c
     assert partition.values() == [bytes(700), bytes(800), b"later"]
 
 
-async def test_a_loop_that_only_hands_in_lets_the_sender_run(cluster: FakeCluster, client: Client) -> None:
+async def test_a_loop_that_only_hands_in_lets_the_sender_run(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t", max_batch_bytes=1_000) as producer:
         first = await producer.enqueue(b"first")
@@ -82,7 +82,7 @@ async def test_a_loop_that_only_hands_in_lets_the_sender_run(cluster: FakeCluste
         assert producer.buffered_bytes < 32 << 20, "there was room all the time"
 
 
-async def test_an_enqueue_loop_yields_between_batches_and_not_within_them(cluster: FakeCluster, client: Client) -> None:
+async def test_an_enqueue_loop_yields_between_batches_and_not_within_them(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t", max_batch_bytes=1_000, linger_ms=0, max_in_flight=64) as producer:
         await producer.send(b"opens the pipeline")
@@ -91,7 +91,7 @@ async def test_an_enqueue_loop_yields_between_batches_and_not_within_them(cluste
     assert len(set(list(batches.values())[1:-1])) == 1, batches
 
 
-async def test_who_stops_waiting_for_room_leaves_the_line(cluster: FakeCluster, client: Client) -> None:
+async def test_who_stops_waiting_for_room_leaves_the_line(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))

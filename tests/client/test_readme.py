@@ -11,13 +11,13 @@ import pytest
 
 import raftmq
 from raftmq.client import Client
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 
 ROOT = Path(__file__).parents[2]
 
 
-def examples(page: str, cluster: FakeCluster) -> list[str]:
-    """Blocks of Python, for the fake cluster; what starts a program is left to the test."""
+def examples(page: str, cluster: Cluster) -> list[str]:
+    """Blocks of Python, for the simulated cluster; what starts a program is left to the test."""
     blocks: list[str] = re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
     return [
         re.sub(r'connect\("[^"]*"\)', f'connect("{cluster.addresses}")', block.replace("asyncio.run(main())", ""))
@@ -39,14 +39,14 @@ def known() -> dict[str, Any]:
 
 
 async def test_the_page_of_the_client(
-    cluster: FakeCluster, client: Client, known: dict[str, Any], capsys: pytest.CaptureFixture[str]
+    cluster: Cluster, client: Client, known: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     blocks = iter(examples("raftmq/client/README.md", cluster))
     for topic in ("orders", "lines", "invoices"):
         cluster.create(topic, 1)
     await run(next(blocks), known)()
     await run(next(blocks), known)(client, [b"1", b"2"])
-    assert cluster.partition("lines", 0).values() == [b"1", b"2"]
+    assert cluster.topics["lines"][0].values() == [b"1", b"2"]
 
     told: list[asyncio.Future[raftmq.RecordReceipt]] = []
     offer = run(next(blocks), known)

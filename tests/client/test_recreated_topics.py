@@ -2,40 +2,33 @@
 
 from __future__ import annotations
 
-import contextlib
-
 import pytest
 
 from raftmq import errors
 from raftmq.client import Client
 from raftmq.client.consumer import Start
 from raftmq.core.records.batch import partition_for_key
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, Fault, Partition
 
 KEY = b"k1"
 LIMIT_MS = 20_000
 """The timeout that ends a test in which the client never notices the new topic."""
 
 
-def recreated(cluster: FakeCluster) -> Fault:
-    """In the moment of a call."""
-
-    def make() -> None:
-        cluster.create("t")
-
-    return Fault(first=make)
+def recreate(cluster: Cluster, partitions: int = 1) -> list[Partition]:
+    cluster.delete("t")
+    return cluster.create("t", partitions)
 
 
-async def test_it_goes_on_and_deals_keys_to_the_partitions_that_there_are_now(
-    cluster: FakeCluster, client: Client
-) -> None:
+async def test_it_goes_on_and_deals_keys_to_the_partitions_that_there_are_now(cluster: Cluster, client: Client) -> None:
     """The leaders of the new topic count their epochs from the start, and are no deposed ones."""
-    (before,) = cluster.create("t")
-    before.epoch = 7
+    cluster.create("t", leader=2)
+    cluster.move_leader("t", 0, 1)
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         for value in (b"a", b"b"):
             await producer.send(value, key=KEY)
-        now = cluster.create("t", partitions=4)
+        now = recreate(cluster, partitions=4)
         receipts = [await producer.send(value, key=KEY) for value in (b"c", b"d", b"e")]
     home = partition_for_key(KEY, 4)
     assert [receipt.partition for receipt in receipts] == [0, home, home]
@@ -44,21 +37,21 @@ async def test_it_goes_on_and_deals_keys_to_the_partitions_that_there_are_now(
 
 
 async def test_what_may_have_been_stored_is_gone_with_the_old_topic_and_is_sent_again(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     cluster.create("t")
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a")
-        cluster.script("Produce", Fault(lose_answer=True), recreated(cluster))
+        cluster.script("Produce", Fault(lose_answer=True), Fault(first=lambda: recreate(cluster)))
         assert (await producer.send(b"b")).offset == 0
     assert cluster.topics["t"][0].values() == [b"b"]
 
 
-async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: FakeCluster, client: Client) -> None:
+async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=2)
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a", partition=1)
-        cluster.script("Produce", recreated(cluster))
+        cluster.script("Produce", Fault(first=lambda: recreate(cluster)))
         for value in (b"in flight", b"later"):
             with pytest.raises(errors.UnknownPartition):
                 await producer.send(value, partition=1)
@@ -66,32 +59,28 @@ async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Fake
 
 
 async def test_it_gets_over_an_unknown_producer_whatever_it_takes_that_for(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     """A leader that seems to be deposed is retried until the record times out. The next record starts over."""
-    (before,) = cluster.create("t")
-    before.epoch = 7
-    async with client.producer("t", delivery_timeout_ms=300) as producer:
+    cluster.create("t", leader=2)
+    cluster.move_leader("t", 0, 1)
+    async with client.producer("t", delivery_timeout_ms=60_000) as producer:
         await producer.send(b"a")
         await producer.send(b"b")
-        before.epoch = 1
-        before.accepted.clear()
+        stale = errors.UnknownProducer("no state", metadata={"leader_epoch": "1"})
+        cluster.script("Produce", *[Fault(refuse=stale, first=clock.at_call(3, 61))] * 3)
         with pytest.raises(errors.RaftmqError):
             await producer.send(b"c")
-        for _ in range(10):  # a slow machine may need more than one, too
-            with contextlib.suppress(errors.DeadlineExceeded):
-                assert (await producer.send(b"d")).offset == 2
-                break
-        else:
-            raise AssertionError("the producer never starts over")
+        assert (await producer.send(b"d")).offset == 2
+    assert cluster.topics["t"][0].batches[-1].header.first_sequence == 0
 
 
-async def test_a_consumer_does_not_go_on_in_the_middle_of_the_new_topic(cluster: FakeCluster, client: Client) -> None:
+async def test_a_consumer_does_not_go_on_in_the_middle_of_the_new_topic(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer, client.consumer("t", start="earliest") as consumer:
         await producer.send(b"a")
         assert (await anext(consumer)).value == b"a"
-        (now,) = cluster.create("t")
+        (now,) = recreate(cluster)
         for value in (b"b", b"c"):
             await producer.send(value)
         assert now.values() == [b"b", b"c"]
@@ -101,13 +90,13 @@ async def test_a_consumer_does_not_go_on_in_the_middle_of_the_new_topic(cluster:
 
 @pytest.mark.parametrize("start", [0, "earliest"])
 async def test_a_consumer_begins_with_the_topic_that_there_is_now(
-    cluster: FakeCluster, client: Client, start: Start
+    cluster: Cluster, client: Client, start: Start
 ) -> None:
     """All of it. The client still has the old one in its picture of the cluster."""
     cluster.create("t")
     async with client.consumer("t", start=start):
         pass
-    cluster.create("t", partitions=2)
+    recreate(cluster, partitions=2)
     async with client.consumer("t", start=start) as consumer, client.producer("t") as producer:
         assert consumer.partitions == (0, 1)
         await producer.send(b"b", partition=1)

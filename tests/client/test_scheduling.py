@@ -11,7 +11,7 @@ import raftmq
 from raftmq import errors
 from raftmq.client._net.router import ClusterClock, elapsed_ms
 from raftmq.core.records.batch import decode_records
-from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.cluster import Cluster, Fault
 
 NOW_MS = 4_000_000_000_000
 """By the cluster's clock: a century from here."""
@@ -20,8 +20,8 @@ TIMEOUT_MS = 60_000
 LATER = raftmq.NewRecord(b"later", deliver_after_ms=HOUR_MS)
 
 
-async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: FakeCluster) -> None:
-    cluster.time_ms = NOW_MS
+async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: Cluster) -> None:
+    cluster.set_time(NOW_MS)
     (partition,) = cluster.create("t")
     async with raftmq.connect(cluster.addresses) as client:
         assert 0 <= client.time_ms() - NOW_MS < TIMEOUT_MS
@@ -37,7 +37,7 @@ async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: FakeClust
 
 @pytest.mark.parametrize(("after_ms", "at_ms"), [(-1, 0), (1, NOW_MS), (2**62, 0)])
 async def test_a_delay_that_means_nothing_is_refused(
-    cluster: FakeCluster, client: raftmq.Client, after_ms: int, at_ms: int
+    cluster: Cluster, client: raftmq.Client, after_ms: int, at_ms: int
 ) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
@@ -58,8 +58,8 @@ def test_time_is_never_told_earlier_than_it_is() -> None:
     assert clock.time_ms() >= NOW_MS + 500
 
 
-async def test_without_an_event_loop_the_cluster_tells_the_time_as_well(cluster: FakeCluster) -> None:
-    cluster.time_ms = NOW_MS
+async def test_without_an_event_loop_the_cluster_tells_the_time_as_well(cluster: Cluster) -> None:
+    cluster.set_time(NOW_MS)
 
     def ask() -> int:
         with raftmq.blocking.connect(cluster.addresses) as client:

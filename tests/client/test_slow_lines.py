@@ -25,16 +25,16 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import Outcome
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
 from tests.node.transport.relay import Relay
+from tests.support.client.cluster import Cluster, Fault
 
 MIB = 1024 * 1024
 ASKED = broker_pb2.GetMetadataRequest()
 
 
 @pytest.fixture
-async def relay(cluster: FakeCluster) -> AsyncIterator[Relay]:
+async def relay(cluster: Cluster) -> AsyncIterator[Relay]:
     """Between a client and node 1."""
     relay = await Relay(cluster.ports[1]).start()
     yield relay
@@ -75,9 +75,7 @@ async def test_a_silent_node_is_given_up_long_before_its_calls_are_over(
     await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
 
 
-async def test_who_answers_something_small_is_only_busy(
-    cluster: FakeCluster, relay: Relay, channel: NodeChannel
-) -> None:
+async def test_who_answers_something_small_is_only_busy(cluster: Cluster, relay: Relay, channel: NodeChannel) -> None:
     gate = asyncio.Event()
     cluster.script("GetMetadata", Fault(gate=gate))
     call = asyncio.ensure_future(channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000))
@@ -87,7 +85,7 @@ async def test_who_answers_something_small_is_only_busy(
     await call
 
 
-async def test_what_is_large_has_more_time_than_the_node(cluster: FakeCluster, channel: NodeChannel) -> None:
+async def test_what_is_large_has_more_time_than_the_node(cluster: Cluster, channel: NodeChannel) -> None:
     await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)  # connected
     gate = asyncio.Event()
     cluster.script("GetMetadata", *[Fault(gate=gate)] * 3)
@@ -105,7 +103,7 @@ async def test_what_is_large_has_more_time_than_the_node(cluster: FakeCluster, c
 
 
 async def test_very_many_calls_are_spread_over_several_connections(
-    cluster: FakeCluster, relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALLS_MAX", 10)
     gate = asyncio.Event()
@@ -164,7 +162,7 @@ async def test_over_a_slow_line_each_partition_asks_for_less(clock: LoopClock, s
 
 
 async def test_less_is_in_flight_when_acknowledgements_are_slow(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     """The first batch takes 30 s of the client's clock, the others none until it has been seen how many are sent."""
     cluster.create("t")

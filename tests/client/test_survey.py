@@ -18,7 +18,8 @@ from raftmq.client.types import (
     PartitionDescription,
     TopicDescription,
 )
-from tests.client.fake_broker import FakeCluster, Fault
+from raftmq.common import rpc_methods
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import says
 
 
@@ -76,7 +77,10 @@ def test_the_newer_metadata_count_where_nobody_leads() -> None:
     assert len(joined({1: old, 4: empty}).nodes) == 3
 
 
-async def test_every_node_is_asked_and_who_cannot_be_is_asked_through_another(cluster: FakeCluster) -> None:
+async def test_every_node_is_asked_and_who_cannot_be_is_asked_through_another(cluster: Cluster) -> None:
+    older = cluster.call(rpc_methods.DESCRIBE_CLUSTER)
+    older.ClearField("view")
+    cluster.script("DescribeCluster", None, None, Fault(answer=older))
     async with raftmq.connect(cluster.addresses) as client:
         survey = await client.cluster.survey(named=[1, 2, 7])
     assert sorted(survey.views) == [1, 2]
@@ -85,7 +89,7 @@ async def test_every_node_is_asked_and_who_cannot_be_is_asked_through_another(cl
     assert cluster.count("DescribeCluster") == 3
 
 
-async def test_where_nobody_answers_the_reason_is_raised(cluster: FakeCluster) -> None:
+async def test_where_nobody_answers_the_reason_is_raised(cluster: Cluster) -> None:
     refused = Fault(refuse=errors.NotReady("still starting"))
     cluster.script("DescribeCluster", *[refused] * 10)
     async with raftmq.connect(cluster.addresses) as client:

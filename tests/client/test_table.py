@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,27 +14,25 @@ from raftmq import errors
 from raftmq.client import Client, Table
 from raftmq.client.blocking import BlockingClient
 from raftmq.client.table import TOMBSTONES_MAX
-from raftmq.common.ids import ProducerId
-from raftmq.core.records.batch import make_batch, transaction_end
+from raftmq.core.records.batch import make_batch
 from raftmq.v1 import types_pb2
-from tests.client.fake_broker import FakeCluster, Fault
-from tests.client.fake_partition import FakePartition
+from tests.clock import LoopClock
 from tests.support.client.blocking import program
+from tests.support.client.cluster import Cluster, Fault, Partition
 from tests.support.messages import message
 
 
-def put(partition: FakePartition, at_ms: int = 0, **values: str | None) -> None:
-    """A batch with these keys and values; None: a deletion."""
+def put(partition: Partition, **values: str | None) -> None:
+    """A batch with these keys and values, of which None is a deletion."""
     records = [types_pb2.Record(key=key.encode(), value=to_bytes(value)) for key, value in values.items()]
     partition.append(make_batch(records))
-    partition.batches[-1].append_time_ms = at_ms or partition.batches[-1].append_time_ms
 
 
 def to_bytes(value: str | None) -> bytes | None:
     return None if value is None else value.encode()
 
 
-async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster: FakeCluster, client: Client) -> None:
+async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", shoes="80")
     put(partition, socks="4", hat="20")
@@ -44,7 +43,10 @@ async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster:
         assert ("hat" in prices, "shoes" in prices, prices.get("shoes"), len(prices)) == (True, False, None, 2)
         assert (list(prices), list(prices.values())) == (["socks", "hat"], [4.0, 20.0])
         assert dict(prices.items()) == prices
-        assert (prices.record("socks").offset, prices.record("hat").append_time_ms) == (2, 1_700_000_000_000)
+        assert (prices.record("socks").offset, prices.record("hat").append_time_ms) == (
+            2,
+            partition.batches[1].append_time_ms,
+        )
         with pytest.raises(KeyError):
             prices.record("shoes")
         async with client.producer("prices") as producer:
@@ -57,7 +59,7 @@ async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster:
 
 
 async def test_keys_and_values_are_bytes_unless_the_program_says_how_to_read_them(
-    cluster: FakeCluster, client: Client
+    cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
     put(partition, a='{"b": 1}')
@@ -70,7 +72,7 @@ async def test_keys_and_values_are_bytes_unless_the_program_says_how_to_read_the
         assert refused.value.field == "value"
 
 
-async def test_changes_are_told_with_their_newest_value(cluster: FakeCluster, client: Client) -> None:
+async def test_changes_are_told_with_their_newest_value(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", hat="20")
     async with client.table("prices", key=str, value=int) as prices:
@@ -87,69 +89,75 @@ async def test_changes_are_told_with_their_newest_value(cluster: FakeCluster, cl
     assert await waiting == "end"
 
 
-async def test_offsets_without_records_at_the_end_are_not_waited_for(cluster: FakeCluster, client: Client) -> None:
+async def test_offsets_without_records_at_the_end_are_not_waited_for(cluster: Cluster, client: Client) -> None:
     """Such as the end of a transaction: no batch tells that the table has come so far."""
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=str) as table:
-        marker = transaction_end(ProducerId(7), 1, 1, 5, commit=True)
-        stored = types_pb2.StoredBatch(base_offset=partition.end, records=marker.payload)
-        stored.header.ParseFromString(marker.header_bytes)
-        partition.batches.append(stored)
-        partition.notify()
+        with pytest.raises(ZeroDivisionError):  # noqa: PT012
+            async with client.transaction("aborted") as transaction:
+                await (await transaction.send("t", b"2", key=b"a"))
+                raise ZeroDivisionError
+        cluster.pass_time(0.1)
         async with asyncio.timeout(60):
             await table.caught_up()
         assert dict(table) == {"a": b"1"}
 
 
-async def test_what_is_in_several_partitions_counts_by_its_time(cluster: FakeCluster, client: Client) -> None:
+async def test_what_is_in_several_partitions_counts_by_its_time(cluster: Cluster, client: Client) -> None:
     """The topic has got more partitions, and most keys have moved. The old ones may be read last."""
     first, second = cluster.create("t", partitions=2)
-    for old, new in ((first, second), (second, first)):
-        key = "a" if old is first else "b"
-        put(old, 10, **{key: "old", f"{key}-deleted": "old", f"{key}-again": "old"})
-        put(new, 20, **{key: "new", f"{key}-deleted": None, f"{key}-again": None})
-        put(new, 30, **{f"{key}-again": "new"})
+    for key, old in (("a", first), ("b", second)):
+        put(old, **{key: "old", f"{key}-deleted": "old", f"{key}-again": "old"})
+    for key, new in (("a", second), ("b", first)):
+        put(new, **{key: "new", f"{key}-deleted": None, f"{key}-again": None})
+        put(new, **{f"{key}-again": "new"})
     expected = {"a": "new", "b": "new", "a-again": "new", "b-again": "new"}
     async with client.table("t", key=str, value=str) as table:
         assert dict(table) == expected
-        (third,) = cluster.grow("t", 3)
-        put(third, 40, a="newer")
+        (third,) = cluster.alter("t", partitions=3)[-1:]
+        put(third, a="newer")
         await client.admin.alter_topic("t", retention_bytes=0)  # the client looks at the topic again
         await table.caught_up()
         assert dict(table) == expected | {"a": "newer"}
 
 
-async def test_an_open_table_ignores_a_value_that_arrives_after_its_tombstone(
-    cluster: FakeCluster, client: Client
-) -> None:
+async def test_an_open_table_ignores_a_value_that_arrives_after_its_tombstone(cluster: Cluster, client: Client) -> None:
     old, new = cluster.create("t", partitions=2)
+    # The old partition's batch was appended first, and arrives last.
+    cluster.edits["Fetch"] = lambda found: [
+        setattr(batch, "append_time_ms", 10) for batch in found.batches if batch.header.count == 2
+    ]
     async with client.table("t", key=str, value=str) as table:
-        put(new, 20, a=None)
+        put(new, a=None)
         await table.caught_up()
-        put(old, 10, a="deleted", b="kept")
+        put(old, a="deleted", b="kept")
         await table.caught_up()
         assert dict(table) == {"b": "kept"}
 
 
-async def test_tombstones_are_forgotten_once_all_partitions_are_read(cluster: FakeCluster, client: Client) -> None:
+async def test_tombstones_are_forgotten_once_all_partitions_are_read(cluster: Cluster, client: Client) -> None:
     first, _ = cluster.create("t", partitions=2)
-    put(first, 10, **dict.fromkeys(map(str, range(TOMBSTONES_MAX))))
+    put(first, **dict.fromkeys(map(str, range(TOMBSTONES_MAX))))
     async with client.table("t") as table:
         assert table._forgetting is not None
         await table._forgetting
         assert not table._tombstones
 
 
-async def test_it_outlives_leaders_and_silence(cluster: FakeCluster, client: Client) -> None:
+async def test_it_outlives_leaders_and_silence(cluster: Cluster, client: Client, clock: LoopClock) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=str, value=int, unavailable_timeout_ms=2_000) as table:
-        await cluster.stop_node(1)
+        cluster.script(
+            "ListOffsets", *[Fault(refuse=errors.NoLeader("an election"), first=partial(clock.advance, 1))] * 100
+        )
+        await cluster.disconnect(1)
         with pytest.raises(errors.RaftmqError) as silence:
             await table.caught_up()
         assert silence.value.retriable
         assert table["a"] == 1, "what is known stays"
+        cluster.forget_script("ListOffsets")
         changes = table.changes()
         cluster.move_leader("t", 0, 2)
         put(partition, a="2")
@@ -157,13 +165,13 @@ async def test_it_outlives_leaders_and_silence(cluster: FakeCluster, client: Cli
             assert await anext(changes) == ("a", 2)
 
 
-async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: FakeCluster, client: Client) -> None:
+async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=int.from_bytes) as table:
         changes = table.changes()
         cluster.script("Fetch", Fault(refuse=errors.DataLoss("a record is missing")))
-        partition.notify()
+        cluster.pass_time(31)  # the long poll ends
         with pytest.raises(errors.DataLoss):
             await anext(changes)
         for use in (lambda: table[0], lambda: len(table), lambda: 0 in table, lambda: list(table), table.changes):
@@ -173,7 +181,7 @@ async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: FakeCluster, 
             await table.caught_up()
 
 
-async def test_a_key_that_cannot_be_read_is_named(cluster: FakeCluster, client: Client) -> None:
+async def test_a_key_that_cannot_be_read_is_named(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     partition.append(make_batch([types_pb2.Record(key=b"\xff", value=b"")]))
     with pytest.raises(errors.InvalidArgument, match=message("key-at-cannot-be-decoded", key="b'\\xff'", at="t/0@0")):
@@ -187,7 +195,7 @@ async def test_a_topic_that_is_not_there(client: Client) -> None:
             pass
 
 
-async def test_any_thread_looks_things_up(cluster: FakeCluster) -> None:
+async def test_any_thread_looks_things_up(cluster: Cluster) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", hat="20")
 

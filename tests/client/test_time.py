@@ -22,8 +22,8 @@ from raftmq.common import rpc_methods
 from raftmq.errors import RaftmqError
 from raftmq.v1 import broker_pb2
 from tests.client.conftest import QUICK
-from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import message
 
 
@@ -31,7 +31,7 @@ def nobody_waits(error: RaftmqError, _: int) -> None:
     raise AssertionError(f"the next attempt after {error!r} would come too late")
 
 
-async def test_a_wait_that_would_end_too_late_is_not_begun(cluster: FakeCluster) -> None:
+async def test_a_wait_that_would_end_too_late_is_not_begun(cluster: Cluster) -> None:
     cluster.create("t")
     cluster.script("Produce", Fault(refuse=errors.QueueFull("full", retry_after_ms=60_001)))
     policy = RetryPolicy(on_wait=nobody_waits)
@@ -51,7 +51,7 @@ async def test_a_wait_that_would_end_too_late_is_not_begun(cluster: FakeCluster)
 
 @pytest.mark.parametrize("idempotent", [True, False])
 async def test_an_attempt_that_runs_out_of_time_does_not_hide_why_the_others_were_refused(
-    cluster: FakeCluster, client: Client, clock: LoopClock, idempotent: bool
+    cluster: Cluster, client: Client, clock: LoopClock, idempotent: bool
 ) -> None:
     cluster.create("t")
     cut_short = Fault(bare=grpc.StatusCode.DEADLINE_EXCEEDED, first=lambda: clock.advance(20))
@@ -107,7 +107,7 @@ async def test_what_a_node_said_counts_for_more_than_that_others_are_dead(
 # -- producer ids ------------------------------------------------------------------------------------------------------
 
 
-async def test_another_node_is_asked_for_a_producer_id(cluster: FakeCluster, client: Client) -> None:
+async def test_another_node_is_asked_for_a_producer_id(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     cluster.script("InitProducer", Fault(gate=asyncio.Event()))
     async with client.producer("t", request_timeout_ms=500, delivery_timeout_ms=30_000) as producer:
@@ -115,7 +115,7 @@ async def test_another_node_is_asked_for_a_producer_id(cluster: FakeCluster, cli
 
 
 async def test_all_partitions_fail_together_where_nobody_gives_out_producer_ids(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     cluster.create("t", partitions=6)
     refused = Fault(refuse=errors.NoLeader("no controller"), first=lambda: clock.advance(25))
@@ -130,7 +130,7 @@ async def test_all_partitions_fail_together_where_nobody_gives_out_producer_ids(
 
 
 async def test_who_gives_up_takes_the_producer_id_from_nobody(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     cluster.create("t", partitions=2)
     gate = asyncio.Event()
@@ -174,7 +174,7 @@ async def test_connecting_to_a_cluster_takes_as_long_as_it_may(silent: Address) 
 
 
 async def test_a_quota_makes_readers_wait_for_longer_than_a_node_may_fail(
-    cluster: FakeCluster, client: Client, clock: LoopClock
+    cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
@@ -186,7 +186,7 @@ async def test_a_quota_makes_readers_wait_for_longer_than_a_node_may_fail(
 
 
 async def test_a_frozen_node_does_not_take_all_the_time_to_connect(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(router, "QUICK_TIMEOUT_MS", 50)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
@@ -197,7 +197,7 @@ async def test_a_frozen_node_does_not_take_all_the_time_to_connect(
 
 @pytest.mark.parametrize("stream", [False, True])
 async def test_looking_for_another_node_is_part_of_the_delivery_time(
-    cluster: FakeCluster, client: Client, clock: LoopClock, stream: bool
+    cluster: Cluster, client: Client, clock: LoopClock, stream: bool
 ) -> None:
     cluster.create("t")
     frozen = asyncio.Event()

@@ -21,8 +21,8 @@ from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.traced import TracedWorker
 from raftmq.core.records.batch import decode_records
 from raftmq.v1 import queue_pb2, types_pb2
-from tests.client.fake_broker import FakeCluster
 from tests.support.client.blocking import program
+from tests.support.client.cluster import Cluster
 from tests.support.client.leases import Partition
 from tests.support.client.tracing import Spans, name, parent, spans
 
@@ -37,7 +37,7 @@ async def read(client: Client, topic: str) -> list[raftmq.ConsumedRecord]:
 
 
 async def test_a_record_carries_its_trace_and_baggage_to_the_work_on_it(
-    cluster: FakeCluster, client: Client, spans: Spans
+    cluster: Cluster, client: Client, spans: Spans
 ) -> None:
     cluster.create("orders")
     cluster.create("invoices")
@@ -76,9 +76,7 @@ async def test_a_record_carries_its_trace_and_baggage_to_the_work_on_it(
     }  # fmt: skip
 
 
-async def test_records_that_one_span_sends_share_their_headers(
-    cluster: FakeCluster, client: Client, spans: Spans
-) -> None:
+async def test_records_that_one_span_sends_share_their_headers(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("orders")
     async with client.producer("orders") as producer:
         with spans.tracer.start_as_current_span("import"):
@@ -95,7 +93,7 @@ async def test_records_that_one_span_sends_share_their_headers(
     ]  # fmt: skip
 
 
-async def test_headers_of_the_program_win(cluster: FakeCluster, client: Client, spans: Spans) -> None:
+async def test_headers_of_the_program_win(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("orders")
     async with client.producer("orders") as producer:
         await producer.send(b"a", headers=[OWN])
@@ -105,20 +103,20 @@ async def test_headers_of_the_program_win(cluster: FakeCluster, client: Client, 
     assert [header for header, _ in third.headers] == ["x", "traceparent"]
 
 
-async def test_a_record_that_just_fits_goes_without(cluster: FakeCluster, client: Client, spans: Spans) -> None:
+async def test_a_record_that_just_fits_goes_without(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("orders")
-    cluster.alter("orders", 1000)
+    cluster.alter("orders", max_batch_bytes=1_024)
     async with client.producer("orders") as producer:
-        await producer.send(bytes(840))
+        await producer.send(bytes(864))
         with pytest.raises(raftmq.MessageTooLarge):
-            await producer.send(bytes(1000))
+            await producer.send(bytes(1_024))
     [record] = await read(client, "orders")
     assert record.headers == ()
     assert [span.status.status_code for span in spans.named("send orders")] == [StatusCode.UNSET, StatusCode.ERROR]
     assert spans.named("send orders")[1].attributes["error.type"] == "MESSAGE_TOO_LARGE"  # type: ignore[index]
 
 
-async def test_who_repeats_a_call_sends_the_same_records(cluster: FakeCluster, client: Client, spans: Spans) -> None:
+async def test_who_repeats_a_call_sends_the_same_records(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("orders")
     for _ in range(2):
         with spans.tracer.start_as_current_span("attempt"):
@@ -129,9 +127,7 @@ async def test_who_repeats_a_call_sends_the_same_records(cluster: FakeCluster, c
     assert [span.kind for span in spans.named("send orders")] == [SpanKind.CLIENT] * 2
 
 
-async def test_what_an_exchange_distributes_carries_the_trace(
-    cluster: FakeCluster, client: Client, spans: Spans
-) -> None:
+async def test_what_an_exchange_distributes_carries_the_trace(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("a")
     await client.exchanges.declare("events", "fanout")
     await client.exchanges.bind("events", topic="a")
@@ -140,7 +136,7 @@ async def test_what_an_exchange_distributes_carries_the_trace(
     assert parent(record.headers) == name(spans.one("send events"))
 
 
-async def test_a_request_and_its_reply_belong_to_one_trace(cluster: FakeCluster, client: Client, spans: Spans) -> None:
+async def test_a_request_and_its_reply_belong_to_one_trace(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("questions")
     cluster.create("answers")
 
@@ -158,7 +154,7 @@ async def test_a_request_and_its_reply_belong_to_one_trace(cluster: FakeCluster,
     assert parent(reply.headers)[:32] == name(asking)[:32]
 
 
-async def test_posted_records_carry_the_context_of_their_thread(cluster: FakeCluster, spans: Spans) -> None:
+async def test_posted_records_carry_the_context_of_their_thread(cluster: Cluster, spans: Spans) -> None:
     cluster.create("orders")
 
     def work(client: BlockingClient) -> list[tuple[str, str]]:
@@ -234,7 +230,7 @@ async def test_a_loop_over_messages_works_on_each_within_its_trace(spans: Spans)
     assert len(spans.named("receive orders")) == 1
 
 
-async def test_a_library_that_has_imported_opentelemetry_changes_nothing(cluster: FakeCluster, client: Client) -> None:
+async def test_a_library_that_has_imported_opentelemetry_changes_nothing(cluster: Cluster, client: Client) -> None:
     cluster.create("orders")
     async with client.producer("orders") as producer:
         await producer.send(b"a")
@@ -251,7 +247,7 @@ def test_who_does_not_use_opentelemetry_does_not_import_it() -> None:
     assert run.stdout.split() == [Producer.__name__, "None", "False"]
 
 
-async def test_records_of_a_transaction_belong_to_the_trace(cluster: FakeCluster, client: Client, spans: Spans) -> None:
+async def test_records_of_a_transaction_belong_to_the_trace(cluster: Cluster, client: Client, spans: Spans) -> None:
     (bills,) = cluster.create("bills")
     with spans.tracer.start_as_current_span("bill"):
         async with client.transaction("billing") as transaction:

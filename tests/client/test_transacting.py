@@ -11,16 +11,17 @@ from raftmq import errors
 from raftmq.client import Client
 from raftmq.client._consume.commits import CommitMode
 from raftmq.client.queue import QueueMessage
-from tests.client.fake_broker import FakeCluster, Fault
+from raftmq.common import rpc_methods
 from tests.client.fake_group import KEY, Told, consumer
 from tests.clock import LoopClock
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.transacting import Ledger, Queue
 
 BILLING = "billing"
 
 
 @pytest.fixture
-def ledger(cluster: FakeCluster) -> Ledger:
+def ledger(cluster: Cluster) -> Ledger:
     return Ledger(cluster)
 
 
@@ -28,7 +29,7 @@ def ledger(cluster: FakeCluster) -> Ledger:
 class TestConsumer:
     @pytest.mark.parametrize("commit", ["after", "manual"])
     async def test_each_record_is_billed_once_whatever_fails(
-        self, cluster: FakeCluster, client: Client, ledger: Ledger, commit: CommitMode
+        self, cluster: Cluster, client: Client, ledger: Ledger, commit: CommitMode
     ) -> None:
         """The loop goes on after an error, as many do: the consumer gives again what was aborted."""
         (bills,) = cluster.create("bills")
@@ -45,11 +46,11 @@ class TestConsumer:
                     continue
                 if order.offset == 5:
                     break
-        assert cluster.transactions.values(bills) == [b"%d" % number for number in range(6)]
+        assert bills.values() == [b"%d" % number for number in range(6)]
         assert not failures
 
     async def test_records_may_be_taken_in_the_block(
-        self, cluster: FakeCluster, client: Client, ledger: Ledger, clock: LoopClock
+        self, cluster: Cluster, client: Client, ledger: Ledger, clock: LoopClock
     ) -> None:
         """The consumer does not commit them automatically, although they have been processed by then."""
         (bills,) = cluster.create("bills")
@@ -64,10 +65,10 @@ class TestConsumer:
                         assert ledger.committed == 0
                         assert is_good or 1 / 0
             assert (await anext(orders)).offset == 10
-        assert cluster.transactions.values(bills) == [b"%d" % number for number in range(10)]
+        assert bills.values() == [b"%d" % number for number in range(10)]
 
     async def test_who_does_not_know_whether_it_is_committed_is_not_given_it_twice(
-        self, cluster: FakeCluster, client: Client, ledger: Ledger
+        self, cluster: Cluster, client: Client, ledger: Ledger
     ) -> None:
         cluster.create("bills")
         gate = asyncio.Event()
@@ -77,17 +78,16 @@ class TestConsumer:
                 async with client.transaction(BILLING, orders) as transaction:
                     await transaction.send("bills", (await anext(orders)).value)
 
-            cluster.script("EndTransaction", Fault(gate=gate))
+            cluster.script("EndTransaction", Fault(answer_gate=gate))
             task = asyncio.create_task(work())
             await cluster.called("EndTransaction", 1)
-            cluster.transactions.end(BILLING, commit=True)  # it has arrived, and its answer is lost
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
             assert (await anext(orders)).offset == 1
 
     async def test_a_partition_that_was_lost_meanwhile_aborts(
-        self, cluster: FakeCluster, client: Client, ledger: Ledger
+        self, cluster: Cluster, client: Client, ledger: Ledger
     ) -> None:
         """Another member may have its records."""
         (bills,) = cluster.create("bills")
@@ -105,10 +105,10 @@ class TestConsumer:
                 await work()
             async with client.transaction(BILLING, orders) as transaction:
                 await transaction.send("bills", (await anext(orders)).value)
-        assert cluster.transactions.values(bills) == [b"0"]
+        assert bills.values() == [b"0"]
 
     async def test_a_partition_that_is_lost_while_its_offset_is_committed_aborts(
-        self, cluster: FakeCluster, client: Client, ledger: Ledger
+        self, cluster: Cluster, client: Client, ledger: Ledger
     ) -> None:
         """The transaction may have been restarted before these records, which would then be billed twice."""
         (bills,) = cluster.create("bills")
@@ -121,9 +121,9 @@ class TestConsumer:
 
             with pytest.raises(errors.StaleMember, match="orders/0"):
                 await work()
-        assert cluster.transactions.values(bills) == []
+        assert bills.values() == []
 
-    async def test_refused_offsets_abort(self, cluster: FakeCluster, client: Client, ledger: Ledger) -> None:
+    async def test_refused_offsets_abort(self, cluster: Cluster, client: Client, ledger: Ledger) -> None:
         (bills,) = cluster.create("bills")
         ledger.rejection = errors.StaleMember("others read it")
         async with consumer(ledger, Told()) as orders:
@@ -132,11 +132,9 @@ class TestConsumer:
                     await transaction.send("bills", (await anext(orders)).value)
             ledger.rejection = None
             assert (await anext(orders)).offset == 0
-        assert cluster.transactions.values(bills) == []
+        assert bills.values() == []
 
-    async def test_what_does_not_go_together_is_refused(
-        self, cluster: FakeCluster, client: Client, ledger: Ledger
-    ) -> None:
+    async def test_what_does_not_go_together_is_refused(self, cluster: Cluster, client: Client, ledger: Ledger) -> None:
         cluster.create("bills")
         async with consumer(ledger, Told()) as orders, consumer(Ledger(cluster), Told(), commit="before") as eager:
             await anext(orders)
@@ -152,9 +150,9 @@ class TestConsumer:
             await orders.commit({KEY: 1})
 
 
-async def test_messages_are_acknowledged_together(cluster: FakeCluster, client: Client) -> None:
+async def test_messages_are_acknowledged_together(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
-    queue = Queue(5, cluster)
+    queue = Queue(5)
     async with queue.worker() as worker, client.transaction(BILLING) as transaction:
         for _ in range(5):
             message = await anext(worker)
@@ -164,13 +162,14 @@ async def test_messages_are_acknowledged_together(cluster: FakeCluster, client: 
         assert queue.reserved == []
     assert queue.reserved == [b"%d" % number for number in range(5)]
     assert (queue.acked, queue.retried, queue.given_back) == ([], [], [])
-    assert len(cluster.transactions.values(bills)) == 5
+    assert len(bills.values()) == 5
+    assert queue.reserved_for == [end.transaction for end in cluster.requests(rpc_methods.END_TRANSACTION)]
 
 
-async def test_a_message_whose_transaction_is_aborted_is_tried_again(cluster: FakeCluster, client: Client) -> None:
+async def test_a_message_whose_transaction_is_aborted_is_tried_again(cluster: Cluster, client: Client) -> None:
     """Where its block, or the worker, hands back what has failed. Not a word of it is acknowledged."""
     cluster.create("bills")
-    queue, done = Queue(2, cluster), asyncio.Event()
+    queue, done = Queue(2), asyncio.Event()
 
     async def bill(message: QueueMessage) -> None:
         if message.offset:
@@ -188,9 +187,9 @@ async def test_a_message_whose_transaction_is_aborted_is_tried_again(cluster: Fa
     ]
 
 
-async def test_an_error_that_is_passed_over_acknowledges_nothing(cluster: FakeCluster, client: Client) -> None:
+async def test_an_error_that_is_passed_over_acknowledges_nothing(cluster: Cluster, client: Client) -> None:
     cluster.create("bills")
-    queue = Queue(1, cluster)
+    queue = Queue(1)
     async with queue.worker() as worker, await anext(worker) as message:
         try:
             async with client.transaction(BILLING) as transaction:
@@ -202,9 +201,9 @@ async def test_an_error_that_is_passed_over_acknowledges_nothing(cluster: FakeCl
     assert queue.retried == ["PreconditionFailed: the transaction was aborted: ZeroDivisionError: "]
 
 
-async def test_a_message_that_another_worker_has_aborts(cluster: FakeCluster, client: Client) -> None:
+async def test_a_message_that_another_worker_has_aborts(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
-    queue = Queue(2, cluster)
+    queue = Queue(2)
     queue.expired = {b"1"}
     async with queue.worker() as worker:
 
@@ -217,4 +216,4 @@ async def test_a_message_that_another_worker_has_aborts(cluster: FakeCluster, cl
 
         with pytest.raises(errors.LeaseExpired):
             await work()
-    assert cluster.transactions.values(bills) == []
+    assert bills.values() == []

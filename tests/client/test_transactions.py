@@ -9,22 +9,22 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client
+from raftmq.common import rpc_methods
 from raftmq.errors import Outcome, RaftmqError
-from tests.client.fake_broker import FakeCluster, Fault
-from tests.client.fake_transactions import not_ready
-from tests.support.messages import message
+from tests.support.client.cluster import Cluster, Fault
+from tests.support.messages import field, message
 
 
-async def test_records_count_once_the_block_has_ended(cluster: FakeCluster, client: Client) -> None:
+async def test_records_count_once_the_block_has_ended(cluster: Cluster, client: Client) -> None:
     bills, mails = cluster.create("bills", partitions=1), cluster.create("mails", partitions=1)
     for number in range(3):
         async with client.transaction("billing") as transaction:
             receipt = await transaction.send("bills", b"%d" % number, key=b"k")
             await transaction.send("mails", b"m%d" % number)
-            assert (await receipt).offset == number
-            assert len(cluster.transactions.values(bills[0])) == number, "nothing of it counts yet"
-        assert cluster.transactions.values(bills[0]) == [b"%d" % past for past in range(number + 1)]
-    assert cluster.transactions.values(mails[0]) == [b"m0", b"m1", b"m2"]
+            assert (await receipt).offset == 2 * number  # each commit takes an offset
+            assert len(bills[0].values()) == number, "nothing of it counts yet"
+        assert bills[0].values() == [b"%d" % past for past in range(number + 1)]
+    assert mails[0].values() == [b"m0", b"m1", b"m2"]
     assert (cluster.count("BeginTransaction"), cluster.count("EndTransaction"), cluster.count("InitProducer")) == (
         1,
         3,
@@ -32,7 +32,7 @@ async def test_records_count_once_the_block_has_ended(cluster: FakeCluster, clie
     )
 
 
-async def test_many_records_travel_together(cluster: FakeCluster, client: Client) -> None:
+async def test_many_records_travel_together(cluster: Cluster, client: Client) -> None:
     cluster.create("bills")
     for _ in range(2):
         async with client.transaction("billing") as transaction:
@@ -41,7 +41,7 @@ async def test_many_records_travel_together(cluster: FakeCluster, client: Client
     assert (cluster.count("Produce"), cluster.count("EndTransaction")) == (2, 2)
 
 
-async def test_an_error_of_the_program_aborts(cluster: FakeCluster, client: Client) -> None:
+async def test_an_error_of_the_program_aborts(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -52,14 +52,14 @@ async def test_an_error_of_the_program_aborts(cluster: FakeCluster, client: Clie
 
     with pytest.raises(ZeroDivisionError):
         await work()
-    assert (cluster.transactions.values(bills), cluster.transactions.open) == ([], set())
+    assert (bills.values(), list(await client.transactions.list("open"))) == ([], [])
     async with client.transaction("billing") as transaction:
         await transaction.send("bills", b"b")
-    assert cluster.transactions.values(bills) == [b"b"]
+    assert bills.values() == [b"b"]
     assert cluster.count("BeginTransaction") == 1
 
 
-async def test_nothing_is_ended_that_nothing_belongs_to(cluster: FakeCluster, client: Client) -> None:
+async def test_nothing_is_ended_that_nothing_belongs_to(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing"):
         pass
@@ -69,10 +69,10 @@ async def test_nothing_is_ended_that_nothing_belongs_to(cluster: FakeCluster, cl
     assert cluster.count("EndTransaction") == 0
     async with client.transaction("billing") as transaction:
         await transaction.send("bills", b"a")
-    assert cluster.transactions.values(bills) == [b"a"]
+    assert bills.values() == [b"a"]
 
 
-async def test_a_cancelled_block_aborts(cluster: FakeCluster, client: Client) -> None:
+async def test_a_cancelled_block_aborts(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -85,10 +85,10 @@ async def test_a_cancelled_block_aborts(cluster: FakeCluster, client: Client) ->
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert (cluster.transactions.values(bills), cluster.transactions.open) == ([], set())
+    assert (bills.values(), list(await client.transactions.list("open"))) == ([], [])
 
 
-async def test_a_caller_that_is_cancelled_during_a_commit_starts_over(cluster: FakeCluster, client: Client) -> None:
+async def test_a_caller_that_is_cancelled_during_a_commit_starts_over(cluster: Cluster, client: Client) -> None:
     """Whether it was committed is found out before the next one."""
     (bills,) = cluster.create("bills")
     gate = asyncio.Event()
@@ -105,23 +105,24 @@ async def test_a_caller_that_is_cancelled_during_a_commit_starts_over(cluster: F
         await task
     async with client.transaction("billing") as transaction:
         await transaction.send("bills", b"b")
-    assert cluster.transactions.values(bills) == [b"b"]
+    assert bills.values() == [b"b"]
 
 
-@pytest.mark.parametrize("fault", [Fault(lose_answer=True), Fault(refuse=not_ready())])
+@pytest.mark.parametrize(
+    "fault",
+    [Fault(lose_answer=True), Fault(refuse=errors.NotReady("the previous transaction is ending", retry_after_ms=1))],
+)
 @pytest.mark.parametrize("method", ["BeginTransaction", "Produce", "EndTransaction"])
-async def test_what_can_be_repeated_is_repeated(
-    cluster: FakeCluster, client: Client, method: str, fault: Fault
-) -> None:
+async def test_what_can_be_repeated_is_repeated(cluster: Cluster, client: Client, method: str, fault: Fault) -> None:
     (bills,) = cluster.create("bills")
     cluster.script(method, fault)
     for value in (b"a", b"b"):
         async with client.transaction("billing") as transaction:
             await transaction.send("bills", value)
-    assert cluster.transactions.values(bills) == [b"a", b"b"]
+    assert bills.values() == [b"a", b"b"]
 
 
-async def test_a_record_that_is_refused_aborts_all(cluster: FakeCluster, client: Client) -> None:
+async def test_a_record_that_is_refused_aborts_all(cluster: Cluster, client: Client) -> None:
     """Also those that were stored, and those that the program goes on to send."""
     bills, mails = cluster.create("bills")[0], cluster.create("mails")[0]
     cluster.script("Produce", None, Fault(refuse=errors.CorruptBatch("of all things")))
@@ -143,10 +144,10 @@ async def test_a_record_that_is_refused_aborts_all(cluster: FakeCluster, client:
 
     with pytest.raises(errors.CorruptBatch):
         await work()
-    assert (cluster.transactions.values(bills), cluster.transactions.values(mails)) == ([], [])
+    assert (bills.values(), mails.values()) == ([], [])
 
 
-async def test_whoever_is_taken_over_does_no_more(cluster: FakeCluster, client: Client) -> None:
+async def test_whoever_is_taken_over_does_no_more(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
         await transaction.send("bills", b"a")
@@ -168,18 +169,18 @@ async def test_whoever_is_taken_over_does_no_more(cluster: FakeCluster, client: 
         assert len(cluster.calls) == calls
         async with other.transaction("billing") as transaction:
             await transaction.send("bills", b"c")
-    assert cluster.transactions.values(bills) == [b"a", b"b", b"c"]
+    assert bills.values() == [b"a", b"b", b"c"]
 
 
 @pytest.mark.parametrize("is_sent", [True, False])
-async def test_a_transaction_that_took_too_long_is_told_so(cluster: FakeCluster, client: Client, is_sent: bool) -> None:
+async def test_a_transaction_that_took_too_long_is_told_so(cluster: Cluster, client: Client, is_sent: bool) -> None:
     """By the call that ends it, or by a partition that takes no more of it. The next one is as good as any."""
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
         async with client.transaction("billing", timeout_ms=1_000) as transaction:
             await (await transaction.send("bills", b"a"))
-            cluster.transactions.end("billing", commit=False)
+            cluster.pass_time(5)
             if is_sent:
                 await transaction.send("bills", b"b")
 
@@ -188,11 +189,11 @@ async def test_a_transaction_that_took_too_long_is_told_so(cluster: FakeCluster,
     assert caught.value.outcome is Outcome.NOT_APPLIED
     async with client.transaction("billing", timeout_ms=1_000) as transaction:
         await transaction.send("bills", b"c")
-    assert cluster.transactions.values(bills) == [b"c"]
+    assert bills.values() == [b"c"]
 
 
 async def test_an_end_that_nobody_answers_is_in_doubt(
-    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be committed: the next transaction finds out, and goes on."""
     monkeypatch.setattr("raftmq.client._produce.transaction_manager.WITHIN_MS_MIN", 1)
@@ -209,10 +210,10 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
     cluster.forget_script("EndTransaction")
     async with client.transaction("billing", timeout_ms=1_000) as transaction:
         await transaction.send("bills", b"b")
-    assert cluster.transactions.values(bills) == [b"a", b"b"]
+    assert bills.values() == [b"a", b"b"]
 
 
-async def test_one_at_a_time_under_an_id(cluster: FakeCluster, client: Client) -> None:
+async def test_one_at_a_time_under_an_id(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.PreconditionFailed, match=message("need-different-ids")):
@@ -221,10 +222,10 @@ async def test_one_at_a_time_under_an_id(cluster: FakeCluster, client: Client) -
         async with client.transaction("other") as beside:
             await beside.send("bills", b"b")
         await transaction.send("bills", b"a")
-    assert sorted(cluster.transactions.values(bills)) == [b"a", b"b"]
+    assert sorted(bills.values()) == [b"a", b"b"]
 
 
-async def test_what_comes_after_the_end_is_refused(cluster: FakeCluster, client: Client) -> None:
+async def test_what_comes_after_the_end_is_refused(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     transaction = client.transaction("billing")
     with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
@@ -233,15 +234,16 @@ async def test_what_comes_after_the_end_is_refused(cluster: FakeCluster, client:
         await transaction.send("bills", b"a")
     with pytest.raises(RuntimeError, match=message("transaction-has-ended-use-inside")):
         await transaction.send("bills", b"late")
-    assert cluster.transactions.values(bills) == [b"a"]
+    assert bills.values() == [b"a"]
 
 
-async def test_settings(cluster: FakeCluster, client: Client) -> None:
+async def test_settings(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     for timeout_ms, compression in ((1_000, "none"), (1_000, "lz4"), (2_000, "lz4")):
         async with client.transaction("billing", timeout_ms=timeout_ms, compression=compression) as transaction:  # type: ignore[arg-type]
             await transaction.send("bills", b"a" * 1_000)
-    assert cluster.transactions.timeouts_ms == [1_000, 2_000]
+    begins = cluster.requests(rpc_methods.BEGIN_TRANSACTION)
+    assert [begin.timeout.ToMilliseconds() for begin in begins] == [1_000, 2_000]
     assert [batch.header.codec > 0 for batch in bills.batches] == [False, True, True]
     for wrong, name in (({"id": ""}, "id"), ({"timeout_ms": 1}, "timeout_ms"), ({"consumer": "orders"}, "consumer")):
         with pytest.raises(errors.InvalidArgument) as caught:
@@ -249,7 +251,7 @@ async def test_settings(cluster: FakeCluster, client: Client) -> None:
         assert caught.value.field == name
 
 
-async def test_a_wrong_topic_is_told_at_once(cluster: FakeCluster, client: Client) -> None:
+async def test_a_wrong_topic_is_told_at_once(cluster: Cluster, client: Client) -> None:
     cluster.create("bills")
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.UnknownTopic):
@@ -259,28 +261,33 @@ async def test_a_wrong_topic_is_told_at_once(cluster: FakeCluster, client: Clien
 
 
 async def test_a_forgotten_id_is_initialized_again(
-    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a week without a transaction."""
     (bills,) = cluster.create("bills")
     for value in (b"a", b"b"):
         async with client.transaction("billing") as transaction:
             await transaction.send("bills", value)
-        cluster.transactions.users.clear()
+        cluster.script("EndTransaction", Fault(refuse=errors.UnknownTransaction("expired", field="transaction")))
         monkeypatch.setattr("raftmq.client._produce.transaction_manager.IDLE_S", -1)
-    assert cluster.transactions.values(bills) == [b"a", b"b"]
+    assert bills.values() == [b"a", b"b"]
+    assert [begin.producer_id for begin in cluster.requests(rpc_methods.BEGIN_TRANSACTION)] == [0, 0]
 
 
-async def test_they_are_listed_described_and_aborted(cluster: FakeCluster, client: Client) -> None:
-    cluster.create("bills")
+async def test_they_are_listed_described_and_aborted(cluster: Cluster, client: Client) -> None:
+    cluster.create("bills", partitions=4)
+    cluster.edits["DescribeTransaction"] = lambda told: told.groups.append("nightly")
 
     async def hang() -> None:
         async with client.transaction("billing") as transaction:
-            await (await transaction.send("bills", b"a"))
+            await (await transaction.send("bills", b"a", partition=3))
             assert [(one.id, one.state) for one in await client.transactions.list("open")] == [("billing", "open")]
+            cluster.pass_time(0.5)
             described = await client.transactions.describe("billing")
-            assert (described.open_ms, described.timeout_ms) == (7_500, 60_000)
-            assert (described.partitions, described.groups) == ((("bills", 3),), ("nightly",))
+            open_ms = cluster.results(rpc_methods.DESCRIBE_TRANSACTION)[0][1].transaction.open_for.ToMilliseconds()
+            assert described.open_ms == open_ms >= 500
+            assert (described.timeout_ms, described.partitions) == (60_000, (("bills", 3),))
+            assert described.groups == ("nightly",)
             assert await client.transactions.abort("billing")
             assert not await client.transactions.abort("billing")
 
@@ -288,10 +295,9 @@ async def test_they_are_listed_described_and_aborted(cluster: FakeCluster, clien
         await hang()
     async with client.transaction("billing") as transaction:
         await transaction.send("bills", b"b")
+    cluster.pass_time(0.1)
     assert [one.state for one in await client.transactions.list()] == ["committed"]
     with pytest.raises(errors.UnknownTransaction):
         await client.transactions.describe("nothing")
-    with pytest.raises(
-        errors.InvalidArgument, match=message("not-one", unknown="'closed'", operations="empty", everything="open")
-    ):
+    with pytest.raises(errors.InvalidArgument, match=r"'closed'.* empty, open", check=field("states")):
         await client.transactions.list("closed")  # type: ignore[arg-type]

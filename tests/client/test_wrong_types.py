@@ -8,7 +8,7 @@ import pytest
 
 from raftmq import errors
 from raftmq.client import Client, NewRecord
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 from tests.support.messages import message
 
 
@@ -29,7 +29,7 @@ from tests.support.messages import message
     ],
 )
 async def test_what_is_of_a_wrong_type_is_named(
-    cluster: FakeCluster, client: Client, given: dict[str, Any], field: str
+    cluster: Cluster, client: Client, given: dict[str, Any], field: str
 ) -> None:
     (partition,) = cluster.create("t", partitions=1)
     async with client.producer("t") as producer:
@@ -48,7 +48,7 @@ async def test_what_is_of_a_wrong_type_is_named(
     assert partition.values() == [b"good"]
 
 
-async def test_bare_bytes_are_no_records(cluster: FakeCluster, client: Client) -> None:
+async def test_bare_bytes_are_no_records(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=1)
     bare: Any = [b"text"]
     async with client.producer("t") as producer:
@@ -67,5 +67,5 @@ async def test_a_level_of_acknowledgement_is_not_told_as_to_other_brokers(client
     with pytest.raises(errors.InvalidArgument, match=message("all-quorum-leader-or-none-not", acks="'all'")) as caught:
         client.producer("t", acks=foreign)
     assert caught.value.field == "acks"
-    with pytest.raises(errors.InvalidArgument, match=message("must-be-not", text="all")):
+    with pytest.raises(errors.InvalidArgument, match=message("all-quorum-leader-or-none-not", acks="'all'")):
         await client.send_once("t", [NewRecord(b"")], message_id="m", acks=foreign)

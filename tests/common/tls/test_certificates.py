@@ -119,7 +119,7 @@ def test_a_client_takes_one_file_or_several(authority: Authority, tmp_path: Path
     assert whole.roots == authority.certificate
     assert Credentials(Tls(ca=tmp_path / "ca.pem", certificate=bundle)).pems.roots == authority.certificate
     assert Credentials(tmp_path / "ca.pem").pems == Pems(authority.certificate), "a file without a key: whom to trust"
-    with pytest.raises(CertificateError, match=message("cannot-be-read", path="nowhere.pem")):
+    with pytest.raises(CertificateError, match=message("pem-file-cannot-be-read", path="nowhere.pem")):
         Credentials(tmp_path / "nowhere.pem")
     with pytest.raises(CertificateError, match=message("client-key-was-given-without")):
         Credentials(Tls(key=bundle))

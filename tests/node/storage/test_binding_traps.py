@@ -350,7 +350,7 @@ def test_a_scan_that_is_never_begun_pins_nothing(tmp_path: Path) -> None:
 
 
 def test_a_missing_database_is_not_recreated(tmp_path: Path) -> None:
-    with pytest.raises(StorageError, match=message("does-not-exist")):
+    with pytest.raises(StorageError, match="does not exist"):  # RocksDB's text
         Database(tmp_path / "db", Tuning(), create=False)
     database = Database(tmp_path / "db", Tuning(), create=True)
     fill(database, Family.LOG, 3)

@@ -21,7 +21,7 @@ from raftmq.node.io_interfaces import Channel
 from raftmq.node.transport.liveness_probe import ProbeResult, probe
 from raftmq.node.transport.peer_rpc_client import identify
 from tests.common.tls.files import node_pems, write_node
-from tests.support.messages import message, says
+from tests.support.messages import says
 from tests.support.transport.tls import AUTHORITY, secured
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, heartbeat, hello, open_stream
@@ -62,7 +62,7 @@ async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tup
 async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, Node], tmp_path: Path) -> None:
     """Though it has the right name, and would accept the caller."""
     impostor = await secured(tmp_path, 3, Authority.create("other")).start()
-    with pytest.raises(Unavailable, match=message("certificate-verify-failed")):
+    with pytest.raises(Unavailable, match="certificate verify failed"):  # OpenSSL's text
         await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), TIMEOUT_S)
     await impostor.stop()
 

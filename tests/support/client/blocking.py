@@ -8,12 +8,12 @@ from typing import TypeVar
 
 import raftmq
 from raftmq.client.blocking import BlockingClient
-from tests.client.fake_broker import FakeCluster
+from tests.support.client.cluster import Cluster
 
 T = TypeVar("T")
 
 
-async def program(cluster: FakeCluster, work: Callable[[BlockingClient], T]) -> T:
+async def program(cluster: Cluster, work: Callable[[BlockingClient], T]) -> T:
     """Run `work` in a thread, as a program without a loop would."""
 
     def main() -> T:

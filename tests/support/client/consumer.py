@@ -5,15 +5,15 @@ from __future__ import annotations
 from raftmq.client import Consumer
 from raftmq.core.records.batch import make_batch
 from raftmq.v1 import types_pb2
-from tests.client.fake_broker import FakePartition
+from tests.support.client.cluster import Partition
 
 
-def fill(partition: FakePartition, batches: int, size: int = 3) -> list[bytes]:
+def fill(partition: Partition, batches: int, size: int = 3) -> list[bytes]:
     """Append the given number of batches with the given number of records each. The values are their offsets."""
-    for _ in range(batches):
-        first = partition.end
+    end = partition.end + batches * size
+    for first in range(partition.end, end, size):
         partition.append(make_batch([types_pb2.Record(value=b"%d" % (first + i)) for i in range(size)]))
-    return [b"%d" % offset for offset in range(partition.end)]
+    return [b"%d" % offset for offset in range(end)]
 
 
 async def take(consumer: Consumer, count: int) -> list[bytes | None]:

@@ -6,26 +6,28 @@ from collections.abc import Callable
 from typing import Any
 
 from raftmq import errors
-from raftmq.common import grpc_status
-from raftmq.v1 import groups_pb2, queue_pb2
-from tests.client.fake_broker import FakeCluster
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.v1 import groups_pb2, queue_pb2, types_pb2
 from tests.client.fake_group import Coordinator
+from tests.support.client.cluster import Cluster
 from tests.support.client.leases import Partition
 
 
 class Ledger(Coordinator):
     """Keeps what belongs to a transaction aside until its end."""
 
-    def __init__(self, cluster: FakeCluster) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         super().__init__()
-        self._transactions = cluster.transactions
-        self._pending: list[tuple[tuple[int, int], int]] = []
+        self._cluster = cluster
+        self._pending: list[tuple[Any, int]] = []
         self.rejection: errors.RaftmqError | None = None
         self.before_commit: Callable[[], object] = lambda: None
 
     async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
-        for identity, offset in self._pending:
-            if identity in self._transactions.committed:
+        ends = self._cluster.results(rpc_methods.END_TRANSACTION)
+        committed = [end.transaction for end, result in ends if end.commit and not isinstance(result, Exception)]
+        for transaction, offset in self._pending:
+            if transaction in committed:
                 self.committed = max(self.committed, offset)
         if not isinstance(request, groups_pb2.CommitOffsetsRequest) or not request.HasField("transaction"):
             return await super().once(method, request, timeout_ms=timeout_ms)
@@ -34,18 +36,17 @@ class Ledger(Coordinator):
         if self.rejection is not None:
             refused = groups_pb2.RefusedOffset(topic=one.topic, error=grpc_status.to_message(self.rejection))
             return groups_pb2.CommitOffsetsResponse(refused=[refused])
-        self._transactions.enlist(request.transaction)
-        self._pending.append((self._transactions.expect(request.transaction), one.offset))
+        self._pending.append((request.transaction, one.offset))
         return groups_pb2.CommitOffsetsResponse()
 
 
 class Queue(Partition):
     """Takes acknowledgements that belong to a transaction, too."""
 
-    def __init__(self, messages: int, cluster: FakeCluster) -> None:
+    def __init__(self, messages: int) -> None:
         super().__init__(messages)
-        self._transactions = cluster.transactions
         self.reserved: list[bytes] = []
+        self.reserved_for: list[types_pb2.Transaction] = []
         self.retried: list[str] = []
         self.expired: set[bytes] = set()
 
@@ -55,8 +56,8 @@ class Queue(Partition):
             return queue_pb2.RetryResponse()
         if not isinstance(request, queue_pb2.AckRequest) or not request.HasField("transaction"):
             return await super().to_partition(_topic, _partition, _select, request)
-        self._transactions.enlist(request.transaction)
         self.reserved += request.tokens
+        self.reserved_for.append(request.transaction)
         late = errors.LeaseExpired("another worker has it")
         return queue_pb2.AckResponse(
             failures=[

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from difflib import get_close_matches
 from functools import cache
+from itertools import chain
 from pathlib import Path
 
 from tests.support.messages import PLACES, SNAPSHOT
@@ -31,16 +32,37 @@ def updated(places: dict[str, dict[str, str]], root: Path = ROOT) -> dict[str, d
     return found
 
 
+def missing(places: dict[str, dict[str, str]], root: Path = ROOT) -> list[str]:
+    """Return the names whose text is nowhere in the source. Moving a message or renaming a variable loses no text."""
+    return [name for place, texts in places.items() for name, text in texts.items() if _find(root, place, text) is None]
+
+
+def _find(root: Path, place: str, text: str) -> str | None:
+    """Return the place that has this text with any names for its placeholders. `place` and its file come first."""
+    file = place.partition("::")[0]
+    in_file = templates(root, file)
+    others = (templates(root, other) for other in _files(root))
+    for found in chain([{place: in_file.get(place, [])}, in_file], others):
+        for now_at, texts in found.items():
+            if _literals(text) in map(_literals, texts):
+                return now_at
+    return None
+
+
+@cache
+def _files(root: Path) -> list[str]:
+    return sorted(str(path.relative_to(root)) for path in (root / "raftmq").rglob("*.py"))
+
+
 def _follow(root: Path, place: str, text: str, taken: set[str]) -> tuple[str, str]:
-    """Find a message unchanged in its place, with renamed variables, moved, or reworded, in this order."""
+    """Return a message's place and text. One that has only moved keeps the names of its placeholders."""
+    now_at = _find(root, place, text)
+    if now_at == place:
+        return place, text
     here = templates(root, place.partition("::")[0]).get(place, [])
-    if any(_literals(other) == _literals(text) for other in here):
-        return place, text  # tests keep their names for the placeholders
     closest = get_close_matches(text, [other for other in here if other not in taken], n=1, cutoff=0)
-    for path in sorted((root / "raftmq").rglob("*.py")):
-        for elsewhere, others in templates(root, str(path.relative_to(root))).items():
-            if text in others and not get_close_matches(text, closest, cutoff=0.6):
-                return elsewhere, text
+    if now_at is not None and not get_close_matches(text, closest, cutoff=0.6):
+        return now_at, text
     if not closest:
         raise SystemExit(f"{place} no longer has {text!r}. Correct its place in {SNAPSHOT}.")
     return place, closest[0]
