@@ -15,6 +15,10 @@ def quotas(cluster: Cluster) -> dict[str, Quota]:
     return {quota.client_id: quota for quota in cluster.call(rpc_methods.LIST_QUOTAS).quotas}
 
 
+def unwrapped(boxed: str) -> str:
+    return " ".join(boxed.replace("│", " ").split())
+
+
 async def test_quotas_are_set_listed_and_deleted(client_command: Command, cluster: Cluster) -> None:
     none = await client_command("quota", "list")
     assert (none.code, none.out, none.err) == (OK, "", "no quotas: clients are not limited\n")
@@ -49,10 +53,11 @@ async def test_wrong_usage(client_command: Command, cluster: Cluster) -> None:
     nothing = await client_command("quota", "set", "app")
     assert (nothing.code, "--requests" in nothing.err, quotas(cluster)) == (USAGE, True, {}), "it would change nothing"
     unset = await client_command("quota", "set", "", "--requests", "1")
-    assert (unset.code, says(unset.err, "must-not-be-empty"), quotas(cluster)) == (USAGE, True, {}), "an unset variable"
+    assert (unset.code, quotas(cluster)) == (USAGE, {}), "an unset variable"
+    assert says(unwrapped(unset.err), "must-not-be-empty")
     told = await client_command("quota", "set", "--help")
     assert (
         told.code,
         "[CLIENT]" in told.out,
-        says(" ".join(told.out.replace("│", " ").split()), "clients-without-their-own"),
+        says(unwrapped(told.out), "clients-without-their-own"),
     ) == (OK, True, True)
