@@ -196,8 +196,8 @@ async def test_leadership_is_moved(cluster: Cluster, client: Client) -> None:
         assert (await producer.send(b"a")).leader_epoch == 2
     assert cluster.count("Produce", 2) == 1
     cluster.call(rpc_methods.CREATE_TOPIC, name="alone", replication_factor=1, partitions=1, leader_node_id=1)
-    for node, refusal in ((2, errors.PreconditionFailed), (9, errors.UnknownNode)):
-        with pytest.raises(refusal) as caught:
+    for node, error in ((2, errors.PreconditionFailed), (9, errors.UnknownNode)):
+        with pytest.raises(error) as caught:
             await client.cluster.transfer_leader("alone", 0, to_node=node)
         assert caught.value.outcome is Outcome.NOT_APPLIED
 

@@ -601,6 +601,6 @@ def offset_of_a_deleted_topic(patch: Patch) -> None:
 
 
 @mutant(AREA, "tests/testing/sim/test_work_stream.py", "test_workers_in_push_mode_keep_the_invariants_of_queues")
-def push_stream_hides_refusals(patch: Patch) -> None:
+def push_stream_hides_rejections(patch: Patch) -> None:
     """A Work stream in push mode reports success for a settlement whose lease has expired."""
     rewrite(patch, worker_stream._Worker, "_settle", 'getattr(answer, "failures", ())', "()")
