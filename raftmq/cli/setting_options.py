@@ -98,7 +98,7 @@ def _plain_help(setting: Setting) -> str:
 def _option(setting: Setting, option: str) -> Any:
     flag = f"--{option.removesuffix('_ms').replace('_', '-')}"
     if setting.kind is Kind.BOOL:
-        return Annotated[bool | None, typer.Option(f"{flag}/--no-{flag[2:]}", help=_plain_help(setting))]
+        return Annotated[bool | None, typer.Option(flag, help=_plain_help(setting))]
     if setting.kind is Kind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
         return Annotated[choices | None, typer.Option(flag, help=_plain_help(setting))]

@@ -238,6 +238,7 @@ class BlockingMonitoring(_Part[Monitoring]):
     explain_queue = waited(Monitoring.explain_queue)
     explain_node = waited(Monitoring.explain_node)
     explain_operation = waited(Monitoring.explain_operation)
+    topic_size = waited(Monitoring.topic_size)
     trace_record = waited(Monitoring.trace_record)
     search_records = waited(Monitoring.search_records)
 
