@@ -21,6 +21,7 @@ from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
 from tests.support.integration.processes import configuration, started
+from tests.support.messages import says
 from tests.support.mirrors import read, write
 
 __all__ = ["raftmq_command"]
@@ -85,13 +86,13 @@ async def test_a_running_backup_takes_points_and_serves_their_age(cluster: Local
 @pytest.mark.parametrize(
     ("bucket", "variables", "cause"),
     [
-        ("misspelled", {}, "bucket does not exist"),
-        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong"}, "access is denied"),
-        (BUCKET, {"AWS_ACCESS_KEY_ID": READER_KEY_ID}, "access is denied"),
+        ("misspelled", {}, "no-such-bucket"),
+        (BUCKET, {"AWS_SECRET_ACCESS_KEY": "wrong"}, "bucket-access-denied"),
+        (BUCKET, {"AWS_ACCESS_KEY_ID": READER_KEY_ID}, "bucket-access-denied"),
     ],
 )
 async def test_a_wrong_bucket_key_or_permission_ends_the_command_at_once(
     raftmq_command: Command, seaweedfs: SeaweedFs, bucket: str, variables: dict[str, str], cause: str
 ) -> None:
     ended = await raftmq_command("backup", f"s3://{bucket}/p", "--every", "1m", **seaweedfs.environment | variables)
-    assert (ended.code, cause in " ".join(ended.err.split())) == (ExitCode.USAGE, True), ended.err
+    assert (ended.code, says(" ".join(ended.err.split()), cause)) == (ExitCode.USAGE, True), ended.err
