@@ -279,6 +279,24 @@ def test_a_mistake_is_named_by_its_path(text: str, problem: str) -> None:
     assert problems(text) == (problem,)
 
 
+@pytest.mark.parametrize(
+    ("keys", "path"),
+    [
+        ("roles: {grants: [{members_of: a, role: producer}]}", ".roles.grants[0]"),
+        ("roles: {grants: [{members_of: a, role: operator, topics: [a]}]}", ".roles.grants[0]"),
+        ("roles: {grants: [{members_of: a, role: consumer, topics: ['a*b']}]}", ".roles.grants[0]"),
+        ("roles: {grants: [{members_of: a, role: admin}]}", ".roles.grants[0].role"),
+        ("console: {client_id: a, redirect_urls: ['http://a/']}", ".console.redirect_urls[0]"),
+        ("console: {client_id: a, redirect_urls: ['https://a/mq']}", ".console.redirect_urls[0]"),
+        ("console: {client_id: a, redirect_urls: ['https://a:443/']}", ".console.redirect_urls[0]"),
+        ("console: {client_id: a, redirect_urls: ['https://a/']}", ""),  # the issuer is not an address
+    ],
+)
+def test_roles_and_logins_that_could_not_work_are_rejected(keys: str, path: str) -> None:
+    found = problems(NODES + "tls:\npermissions: {tokens: [{issuer: a, audience: b, keys: c, " + keys + "}]}")
+    assert [problem.partition(": ")[0] for problem in found] == [f"permissions.tokens[0]{path}"]
+
+
 def test_a_cluster_is_secured_if_unauthenticated_clients_can_do_nothing() -> None:
     for text, is_closed in (
         ("", False),

@@ -36,6 +36,7 @@ from raftmq.config.default_paths import ConfigError
 from raftmq.config.field_types import AddressText, Host, OptionalPath, PathText, Port, ReachableHost, beside_the_file
 from raftmq.config.field_types import Model as Model
 from raftmq.config.listeners import ADVERTISED_PORTS, ListenerEntry, ListenerName
+from raftmq.config.token_issuers import TokenIssuer as TokenIssuer
 from raftmq.core.raft.membership import majority
 
 CONTROLLER_VOTERS_MAX = 5
@@ -275,30 +276,6 @@ def _check_user(name: str) -> str:
     if problem := user_name_problem(name):
         raise ValueError(f"'{name}': {problem}")
     return name
-
-
-class TokenIssuer(Model):
-    """An identity provider whose JSON Web Tokens authenticate callers."""
-
-    issuer: Annotated[str, Field(min_length=1)]
-    """The value of a token's `iss` claim."""
-    audience: Annotated[str, Field(min_length=1)]
-    """One of the values of a token's `aud` claim."""
-    keys: Annotated[str, Field(min_length=1)]
-    """An https address, or a file with public keys (PEM or a JSON Web Key Set) relative to the configuration."""
-    claim: Annotated[str, Field(min_length=1)] = "sub"
-    """The claim that holds the user name."""
-
-    @field_validator("keys")
-    @classmethod
-    def _resolve(cls, value: str, info: ValidationInfo) -> str:
-        if value.startswith("https://"):
-            return value
-        if "://" in value:
-            raise ValueError(
-                "must be a file or start with https://, because the keys could otherwise be replaced in transit"
-            )
-        return str(beside_the_file(Path(value), info))
 
 
 class Permissions(Model):

@@ -32,6 +32,7 @@ from raftmq.common.auth.jwt_tokens import Issuer, TokenVerifier
 from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.principals import NODE, Caller, CallerKind
 from raftmq.common.auth.producer_id_ownership import ProducerOwners
+from raftmq.common.auth.token_groups import token_groups
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import (
     CONTROLLER_GROUP,
@@ -48,6 +49,7 @@ from raftmq.common.ids import (
 from raftmq.common.protobuf_conversion import to_fields
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.config import Address, NodeConfig
+from raftmq.config.token_issuers import TokenIssuer
 from raftmq.core.metadata.cluster_operations import is_given_up
 from raftmq.core.metadata.image import MetadataImage, is_vacant
 from raftmq.core.raft.config import RaftConfig
@@ -542,7 +544,8 @@ class NodeCore(ReplicaEvents):
             raise NotReady("this node is still starting")
         if call.method.startswith("/"):
             client_address.set(f"node {call.from_node}")
-            caller = Caller.let_in(call.caller.user) if call.HasField("caller") else NODE
+            groups = self.dispatcher.authenticator.groups(call.caller.group_ids)
+            caller = Caller.let_in(call.caller.user, groups) if call.HasField("caller") else NODE
             remaining_ms = call.remaining_ms or None
             response = await self.dispatcher.serve(call.method, call.request, remaining_ms, caller, forwarded=True)
         else:
@@ -550,13 +553,14 @@ class NodeCore(ReplicaEvents):
         return peer_pb2.ForwardResponse(response=response)
 
     async def _forward(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
+        user = peer_pb2.Caller(user=caller.name, group_ids=[group.id for group in caller.groups])
         call = peer_pb2.ForwardRequest(
             cluster_id=self._formation.cluster_id,
             from_node=self.me.node,
             method=method,
             request=request,
             remaining_ms=remaining_ms,
-            caller=None if caller.kind is CallerKind.NODE else peer_pb2.Caller(user=caller.name),
+            caller=None if caller.kind is CallerKind.NODE else user,
         )
         return (await self._links.forward(node, call, remaining_ms / 1000)).response
 
@@ -743,7 +747,12 @@ def _tokens(config: NodeConfig) -> TokenVerifier | None:
     permissions = config.cluster.permissions
     if permissions is None or not permissions.tokens:
         return None
-    return TokenVerifier(
-        Issuer(one.issuer, one.audience, one.keys if one.keys.startswith("https://") else Path(one.keys), one.claim)
-        for one in permissions.tokens
-    )
+    return TokenVerifier(map(_issuer, permissions.tokens))
+
+
+def _issuer(entry: TokenIssuer) -> Issuer:
+    keys = entry.keys if entry.keys.startswith("https://") else Path(entry.keys)
+    if entry.roles is None:
+        return Issuer(entry.issuer, entry.audience, keys, entry.claim)
+    groups = token_groups(entry.issuer, ((grant.members_of, grant.rules()) for grant in entry.roles.grants))
+    return Issuer(entry.issuer, entry.audience, keys, entry.claim, entry.roles.claim, groups)

@@ -7,8 +7,8 @@ import base64
 import json
 import ssl
 import time
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -454,9 +454,15 @@ def _kafka(home: Home, node: int, mechanism: str, settings: dict[str, Any]) -> d
     }
 
 
-def _with_token(home: Home, user: str, lifetime_s: int = 600, **settings: Any) -> dict[str, Any]:
-    claims = {"iss": "test", "aud": "raftmq", "sub": user, "exp": int(time.time()) + lifetime_s}
-    token = jwt.encode(claims, ISSUER_KEY, "ES256")
+def _token(user: str, lifetime_s: int = 600, groups: Sequence[str] = ()) -> str:
+    claims = {"iss": "test", "aud": "raftmq", "sub": user, "exp": int(time.time()) + lifetime_s, "groups": groups}
+    return jwt.encode(claims, ISSUER_KEY, "ES256")
+
+
+def _with_token(
+    home: Home, user: str, lifetime_s: int = 600, groups: Sequence[str] = (), **settings: Any
+) -> dict[str, Any]:
+    token = _token(user, lifetime_s, groups)
     return _kafka(home, 0, "OAUTHBEARER", {"oauth_cb": lambda _: (token, time.time() + 600), **settings})
 
 
@@ -515,6 +521,21 @@ def test_kafkas_admin_client_manages_users_and_acls_with_a_token(home: Home) -> 
     assert admin.describe_acls(of_clerk).result(60) == []
     results(admin.alter_user_scram_credentials([UserScramCredentialDeletion("clerk", ScramMechanism.SCRAM_SHA_512)]))
     assert _first_error(_kafka(home, 2, "SCRAM-SHA-512", as_clerk), "ledger.eu") == KafkaError._AUTHENTICATION
+
+
+async def test_the_groups_of_a_token_give_the_same_roles_in_every_protocol(home: Home) -> None:
+    async with raftmq.connect(home.addresses[0], tls=home.admin) as admin:
+        await admin.admin.create_topic("receipts")
+        await admin.admin.grant_role("till", "consumer", topics=["receipts"])
+    for groups, is_allowed in ((["tills"], True), (["others"], False)):
+        token = _token("till", groups=groups)
+        async with raftmq.connect(home.addresses[0], tls=home.admin, token=token) as client:
+            with nullcontext() if is_allowed else pytest.raises(PermissionDenied):
+                async with client.producer("receipts") as producer:
+                    await producer.send(b"record")
+        error = await asyncio.to_thread(_first_error, _with_token(home, "till", groups=groups), "receipts")
+        assert error == (None if is_allowed else KafkaError.CLUSTER_AUTHORIZATION_FAILED)  # for its producer id
+        assert home.page("/metrics", f"Bearer {token}")[0] == (200 if is_allowed else 403)
 
 
 def test_an_expired_token_does_not_sign_in_a_kafka_client(home: Home) -> None:

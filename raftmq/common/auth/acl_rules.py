@@ -197,14 +197,15 @@ def all_rules(rules: Rules) -> list[Rule]:
     return sorted(found, key=lambda rule: rule.key)
 
 
-def rights(rules: Rules, user: str, resource: Resource, name: str) -> int:
+def rights(rules: Rules, user: str, resource: Resource, name: str, granted: Iterable[UserRules] = ()) -> int:
     """Return the bitmask of operations that `user` may perform on the resource `name`, according to the ACL `rules`.
 
-    The cost depends on the number of distinct prefix lengths, not on the number of rules.
+    The rules in `granted` count like the user's own. The cost depends on the number of distinct prefix lengths, not on
+    the number of rules.
     """
     allowed = denied = 0
-    for who in (user, EVERYONE):
-        if (found := rules.get(who)) is not None:
+    for found in (rules.get(user), rules.get(EVERYONE), *granted):
+        if found is not None:
             for rule in found.matching(resource, name):
                 allowed |= rule.allow
                 denied |= rule.deny

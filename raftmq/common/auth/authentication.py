@@ -16,18 +16,19 @@ import hmac
 import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NoReturn, Protocol
 
 from raftmq.common.auth import rabbitmq_passwords
 from raftmq.common.auth.access_keys import AccessKey, Seeds, UnknownKey
-from raftmq.common.auth.jwt_tokens import CLOCK_SKEW_S, TokenVerifier
+from raftmq.common.auth.jwt_tokens import CLOCK_SKEW_S, Identity, TokenVerifier
 from raftmq.common.auth.login_throttle import GuessLimits, network_of
 from raftmq.common.auth.principals import NO_USER_IN_CERTIFICATE, Caller
 from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, is_blank, matches
 from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
+from raftmq.common.auth.token_groups import TokenGroup, stable_id
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import InvalidArgument, NotReady, Unauthenticated
 
@@ -147,10 +148,11 @@ class Authenticator:
         match scheme.lower():
             case "bearer" if credential.startswith(PREFIX):
                 session = self.session(credential)
-                caller, expires_s = Caller.user(session.name, session.proven_until_s), session.expires_s
+                caller = Caller.user(session.name, session.proven_until_s, self.groups(session.group_ids))
+                expires_s = session.expires_s
             case "bearer" if self._tokens is not None:
                 identity = await self._tokens.verify(credential)
-                caller, expires_s = Caller.user(identity.name, 0), min(expires_s, identity.expires_s)
+                caller, expires_s = _caller_of(identity), min(expires_s, identity.expires_s)
             case "bearer":
                 raise Unauthenticated(
                     "the token is not a session token of this cluster, and no other token issuers are configured"
@@ -182,7 +184,15 @@ class Authenticator:
             raise Unauthenticated(
                 "the session has ended: its user has logged out, was deleted or changed their password"
             )
+        issuer_ids = () if self._tokens is None else self._tokens.issuer_ids
+        if session.kind is SessionKind.OPENID and session.issuer_id not in issuer_ids:
+            raise Unauthenticated("the session comes from an issuer that this node does not accept: sign in again")
         return session
+
+    def groups(self, ids: Iterable[int]) -> frozenset[TokenGroup]:
+        """Return the groups that a session or a forwarded call names, without those that have no roles on this node."""
+        known = {} if self._tokens is None else self._tokens.groups
+        return frozenset(known[one] for one in ids if one in known)
 
     async def _by_password(self, credential: str, address: str) -> Caller:
         try:
@@ -283,11 +293,25 @@ class Authenticator:
         """
         if not Caller.user(name).name:
             raise Unauthenticated(NO_USER_IN_CERTIFICATE)
-        users, expires_s = self._users(), min(int(self._clock()) + lifetime_s, until_s)
-        while users.has_ended(name, expires_s):  # a login in the same second as a logout gets another session
-            expires_s += 1
-        token = self._signing(users).sign(Session(kind, name, version, expires_s))
-        return SignedIn(Caller.user(name), token, expires_s)
+        expires_s = min(int(self._clock()) + lifetime_s, until_s)
+        return self._issue(Caller.user(name), Session(kind, name, version, expires_s))
+
+    def _issue(self, caller: Caller, session: Session) -> SignedIn:
+        users = self._users()
+        while users.has_ended(session.name, session.expires_s):
+            # A login in the same second as a logout gets another session.
+            session = replace(session, expires_s=session.expires_s + 1)
+        return SignedIn(caller, self._signing(users).sign(session), session.expires_s)
+
+    async def verify_id_token(self, token: str, issuer: str, client_id: str, nonce: str) -> Caller:
+        """Return the user of an OpenID provider's ID token. Raises Unauthenticated or Unavailable."""
+        assert self._tokens is not None, "logins begin only at configured issuers"
+        return _caller_of(await self._tokens.verify_id_token(token, issuer, client_id, nonce))
+
+    def sign_in_by_openid(self, caller: Caller, issuer: str, lifetime_s: int) -> SignedIn:
+        """Issue a session token that keeps the groups of a caller from `verify_id_token`."""
+        expires_s, group_ids = int(self._clock()) + lifetime_s, tuple(sorted(group.id for group in caller.groups))
+        return self._issue(caller, Session(SessionKind.OPENID, caller.name, 0, expires_s, stable_id(issuer), group_ids))
 
     async def sign_in_by_password(
         self, credential: bytes, address: str, *, is_encrypted: bool, lifetime_s: int = LIFETIME_S
@@ -314,9 +338,7 @@ class Authenticator:
         if self._tokens is None:
             raise Unauthenticated("no token issuers are configured")
         identity = await self._tokens.verify(token)
-        caller = Caller.user(identity.name, 0)
-        if not caller.name:
-            raise Unauthenticated("the token does not contain a valid user name")
+        caller = _caller_of(identity)
         if claimed_name not in ("", caller.name):
             raise Unauthenticated("signing in on behalf of another user is not supported")
         is_overdue = identity.expires_s <= self._clock()  # it was accepted only because clocks may differ
@@ -337,6 +359,13 @@ class Authenticator:
         self._limits.failed(name, address)
         self.note_failure(name, address)
         raise Unauthenticated(WRONG)
+
+
+def _caller_of(identity: Identity) -> Caller:
+    caller = Caller.user(identity.name, 0, identity.groups)
+    if not caller.name:
+        raise Unauthenticated("the token does not contain a valid user name")
+    return caller
 
 
 def ended(session: Session, users: UserDirectory) -> bool:

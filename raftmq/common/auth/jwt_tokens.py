@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
+from raftmq.common.auth.token_groups import TokenGroup, claimed_groups, stable_id
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import Unauthenticated, Unavailable
 
@@ -56,6 +57,9 @@ class Issuer:
     """The file or https URL that has the issuer's public keys."""
     claim: str = "sub"
     """The claim that holds the user name."""
+    groups_claim: str = "groups"
+    groups: Mapping[str, TokenGroup] = field(default_factory=dict, compare=False)
+    """The issuer's groups that have roles, by name."""
 
 
 @frozen
@@ -63,6 +67,7 @@ class Identity:
     name: str
     expires_s: int
     """The expiry time, in seconds since the Unix epoch."""
+    groups: frozenset[TokenGroup] = frozenset()
 
 
 @frozen
@@ -95,6 +100,9 @@ class TokenVerifier:
         self._issuers = {issuer.issuer: issuer for issuer in issuers}
         self._keys = {name: _Keys() for name in self._issuers}
         self._clock = clock
+        self.issuer_ids = frozenset(map(stable_id, self._issuers))
+        self.groups = {group.id: group for issuer in self._issuers.values() for group in issuer.groups.values()}
+        """The groups of all issuers, by id."""
 
     async def verify(self, token: str) -> Identity:
         """Verify a token and return its identity.
@@ -102,10 +110,32 @@ class TokenVerifier:
         Raises Unauthenticated with the reason, or Unavailable if the token's key is unknown and the issuer's keys
         cannot be loaded.
         """
-        import jwt  # slow to import, and needed only where issuers are configured
-
         if len(token) > TOKEN_BYTES_MAX:
             raise Unauthenticated(f"the token has more than {TOKEN_BYTES_MAX} bytes")
+        issuer, keys = await self._signers(token)
+        return _identity(_checked(token, issuer, issuer.audience, keys), issuer)
+
+    async def verify_id_token(self, token: str, issuer_name: str, client_id: str, nonce: str) -> Identity:
+        """Verify the ID token that answers a login with this `nonce` (OpenID Connect Core, section 3.1.3.7).
+
+        Its audience is the client, not the cluster. Raises the same errors as `verify`.
+        """
+        issuer, keys = await self._signers(token)
+        if issuer.issuer != issuer_name:
+            raise Unauthenticated("the ID token comes from another issuer than the login")
+        claims = _checked(token, issuer, client_id, keys)
+        if claims.get("azp", client_id) != client_id:
+            raise Unauthenticated("the ID token was issued to another client")
+        if claims.get("nonce") != nonce:
+            raise Unauthenticated("the ID token belongs to another login")
+        if issuer.claim == "email" and claims.get("email_verified", True) not in (True, "true"):
+            raise Unauthenticated("the provider has not verified the user's email address")
+        return _identity(claims, issuer)
+
+    async def _signers(self, token: str) -> tuple[Issuer, list[_Key]]:
+        """Return the issuer that an unverified token names, and those of its keys that may have signed it."""
+        import jwt  # slow to import, and needed only where issuers are configured
+
         try:
             header = jwt.get_unverified_header(token)
             named = jwt.decode(token, options={"verify_signature": False}).get("iss")
@@ -115,7 +145,7 @@ class TokenVerifier:
         if issuer is None:
             raise Unauthenticated("the token's issuer is not one that this cluster accepts")
         keys = await self._fitting(issuer, str(header.get("kid", "")))
-        return _checked(token, issuer, [key for key in keys if header.get("alg") in key.algorithms])
+        return issuer, [key for key in keys if header.get("alg") in key.algorithms]
 
     async def _fitting(self, issuer: Issuer, key_id: str) -> list[_Key]:
         keys = self._keys[issuer.issuer]
@@ -139,13 +169,13 @@ class TokenVerifier:
                 keys.read_at, keys.problem = keys.tried_at, ""
 
 
-def _checked(token: str, issuer: Issuer, keys: Iterable[_Key]) -> Identity:
+def _checked(token: str, issuer: Issuer, audience: str, keys: Iterable[_Key]) -> dict[str, Any]:
     import jwt
 
     needed = ("exp", "iss", "aud", issuer.claim)
     for key in keys:
         try:
-            claims = claims_of(token, key.key, key.algorithms, issuer.audience, needed, issuer=issuer.issuer)
+            return claims_of(token, key.key, key.algorithms, audience, needed, issuer=issuer.issuer)
         except jwt.InvalidSignatureError:
             continue
         except jwt.ExpiredSignatureError:
@@ -154,11 +184,14 @@ def _checked(token: str, issuer: Issuer, keys: Iterable[_Key]) -> Identity:
             raise Unauthenticated("the token is meant for another audience than this cluster") from None
         except jwt.PyJWTError as error:
             raise Unauthenticated(f"the token cannot be used: {error}") from None
-        name = claims[issuer.claim]
-        if not isinstance(name, str) or not name:
-            raise Unauthenticated(f"the token's claim '{issuer.claim}' is not a valid user name")
-        return Identity(name, int(claims["exp"]))
     raise Unauthenticated("the token is not signed by a key of its issuer")
+
+
+def _identity(claims: Mapping[str, Any], issuer: Issuer) -> Identity:
+    name = claims[issuer.claim]
+    if not isinstance(name, str) or not name:
+        raise Unauthenticated(f"the token's claim '{issuer.claim}' is not a valid user name")
+    return Identity(name, int(claims["exp"]), claimed_groups(claims, issuer.groups_claim, issuer.groups))
 
 
 def claims_of(

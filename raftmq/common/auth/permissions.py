@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from raftmq.common.auth.acl_rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rule, Rules, is_own, rights
 from raftmq.common.auth.principals import Caller, CallerKind
+from raftmq.common.auth.token_groups import TokenGroup
 from raftmq.common.virtual_hosts import VirtualHost
 
 NAME_CHARACTERS = 250
@@ -23,6 +24,8 @@ def everything(_resource: Resource, _name: str) -> bool:
 
 
 _DESCRIBE = int(Operation.DESCRIBE)
+_Question = tuple[str, frozenset[TokenGroup], Resource, str]
+"""The key of a decision. It includes the groups, because they can differ between the credentials of one user."""
 
 
 class Permissions:
@@ -33,8 +36,8 @@ class Permissions:
         self.administrators = frozenset(administrators)
         self._rules = rules
         self._decided_by: Rules | None = None
-        self._decisions: dict[tuple[str, Resource, str], int] = {}
-        self._seen: set[tuple[str, Resource, str]] = set()
+        self._decisions: dict[_Question, int] = {}
+        self._seen: set[_Question] = set()
         """The resources that users could describe under earlier rules."""
 
     def rights(self, caller: Caller, resource: Resource, name: str) -> int:
@@ -52,7 +55,7 @@ class Permissions:
                 self._seen.clear()
             self._seen.update(known for known, allowed in self._decisions.items() if allowed & _DESCRIBE)
             self._decisions.clear()
-        key = (caller.name, resource, name)
+        key = (caller.name, caller.groups, resource, name)
         known = self._decisions.get(key)
         if known is None:
             if len(self._decisions) >= DECISIONS_MAX:
@@ -66,7 +69,7 @@ class Permissions:
 
         If so, an access-denied error reveals nothing new.
         """
-        return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
+        return (caller.name, caller.groups, resource, name[:NAME_CHARACTERS]) in self._seen
 
     def may_with_any(
         self, caller: Caller, resource: Resource, operation: Operation, vhost: VirtualHost | None = None
@@ -94,7 +97,7 @@ class Permissions:
         return any(rule.allow and rule.reaches(vhost.prefix) for rule in self._rules_of(caller))
 
     def _rules_of(self, caller: Caller) -> Iterator[Rule]:
-        users = map(self._rules().get, (caller.name, EVERYONE))
+        users = (*map(self._rules().get, (caller.name, EVERYONE)), *caller.granted)
         return (rule for its_rules in users if its_rules is not None for rule in its_rules.by_name.values())
 
     def may_describe(self, caller: Caller, resource: Resource, name: str) -> bool:
@@ -107,5 +110,5 @@ class Permissions:
         if caller.kind is not CallerKind.USER:
             return 0
         if resource is Resource.TOPIC and is_own(name):
-            return rights(rules, caller.name, Resource.CLUSTER, "") & Operation.DESCRIBE.value
-        return rights(rules, caller.name, resource, name)
+            return rights(rules, caller.name, Resource.CLUSTER, "", caller.granted) & Operation.DESCRIBE.value
+        return rights(rules, caller.name, resource, name, caller.granted)

@@ -7,10 +7,14 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import field
 from enum import Enum
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls import DOMAIN
+
+if TYPE_CHECKING:
+    from raftmq.common.auth.acl_rules import UserRules
+    from raftmq.common.auth.token_groups import TokenGroup
 
 USER_BYTES_MAX = 255
 """The maximum length of a user name in bytes, which equals the limit on the subject of an OpenID token."""
@@ -44,19 +48,26 @@ class Caller:
     name: str = ""
     proven_until_s: float = field(default=math.inf, compare=False)
     """The Unix time until which this is certainly the user, and not someone who has copied a token."""
+    groups: frozenset[TokenGroup] = frozenset()
+    """The groups with roles of which the caller's token makes it a member."""
 
     @classmethod
-    def user(cls, name: str, proven_until_s: float = math.inf) -> Caller:
+    def user(cls, name: str, proven_until_s: float = math.inf, groups: frozenset[TokenGroup] = frozenset()) -> Caller:
         """Return the caller for the user `name`, or `ANONYMOUS` if that is not a valid user name."""
-        return ANONYMOUS if user_name_problem(name) else cls(CallerKind.USER, name, proven_until_s)
+        return ANONYMOUS if user_name_problem(name) else cls(CallerKind.USER, name, proven_until_s, groups)
 
     @classmethod
-    def let_in(cls, name: str) -> Caller:
+    def let_in(cls, name: str, groups: frozenset[TokenGroup] = frozenset()) -> Caller:
         """Return the caller for a user name that a trusted certificate or another node has already authenticated.
 
         An invalid user name gives `UNNAMED`.
         """
-        return UNNAMED if user_name_problem(name) else cls(CallerKind.USER, name)
+        return UNNAMED if user_name_problem(name) else cls(CallerKind.USER, name, groups=groups)
+
+    @property
+    def granted(self) -> list[UserRules]:
+        """The ACL rules that the caller has through its groups."""
+        return [group.rules for group in self.groups]
 
     def __str__(self) -> str:
         return self.name or (ANONYMOUS if self is UNNAMED else self).kind.value

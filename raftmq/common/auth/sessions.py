@@ -1,6 +1,7 @@
 """Session tokens, which state who logged in and until when, with a signature that every node can verify.
 
     rmq1.BASE64URL(signature, kind, version, expiry, name)
+    rmq1.BASE64URL(signature, kind, version, expiry, issuer, number of groups, groups, name)    for OpenID Connect
 
 The signing key is derived from the cluster secret, which all nodes have. So a client logs in once, at any node, and no
 node keeps a session table that a restart would lose. A session ends when it expires, or when its user is deleted or
@@ -30,9 +31,13 @@ PROVEN_S = 120
 COOKIE_LIFETIME_S = LIFETIME_S - PROVEN_S
 """The lifetime of a browser session. It never proves knowledge of the password, as pages are left open on shared
 machines."""
+GROUPS_MAX = 200
+"""The maximum number of groups in a session. With the longest name, the token then still fits in a cookie."""
 _SIGNATURE_BYTES = 32
 _HEAD = struct.Struct(">BQQ")
 """Kind, version and expiry."""
+_PROVIDER = struct.Struct(">QB")
+"""The issuer's id and the number of groups."""
 
 
 class SessionKind(IntEnum):
@@ -41,6 +46,8 @@ class SessionKind(IntEnum):
     PASSWORD = 1
     CERTIFICATE = 2
     """The client authenticated with a certificate outside the TLS handshake. Its name need not be a known user."""
+    OPENID = 3
+    """The user logged in to the console at an OpenID provider."""
 
 
 @frozen
@@ -48,13 +55,16 @@ class Session:
     kind: SessionKind
     name: str
     version: int
-    """The user's version at login, or 0 for a CERTIFICATE session."""
+    """The user's version at login, or 0 unless this is a PASSWORD session."""
     expires_s: int
     """The expiry in seconds since the Unix epoch, which also identifies the session among those of its user."""
+    issuer_id: int = 0
+    group_ids: tuple[int, ...] = ()
+    """The user's groups at login. Only an OPENID session has an issuer and groups; see ``token_groups``."""
 
     @property
     def proven_until_s(self) -> int:
-        return self.expires_s - COOKIE_LIFETIME_S
+        return 0 if self.kind is SessionKind.OPENID else self.expires_s - COOKIE_LIFETIME_S
 
 
 class SessionSigner:
@@ -64,9 +74,15 @@ class SessionSigner:
         """
         assert secret, "a signature without a secret proves nothing"
         self._key = hmac.digest(secret, b"session " + cluster_id.encode(), "sha256")
+        # With a key of their own, these sessions are rejected by releases that would misread them.
+        self._openid_key = hmac.digest(self._key, b"\0openid", "sha256")
 
     def sign(self, session: Session) -> str:
-        content = _HEAD.pack(session.kind, session.version, session.expires_s) + session.name.encode()
+        content = _HEAD.pack(session.kind, session.version, session.expires_s)
+        if session.kind is SessionKind.OPENID:
+            count = len(session.group_ids)
+            content += _PROVIDER.pack(session.issuer_id, count) + struct.pack(f">{count}Q", *session.group_ids)
+        content += session.name.encode()
         return PREFIX + base64.urlsafe_b64encode(self._signature(content) + content).decode().rstrip("=")
 
     def read(self, token: str) -> Session | None:
@@ -82,7 +98,12 @@ class SessionSigner:
         if len(content) <= _HEAD.size or not hmac.compare_digest(signature, self._signature(content)):
             return None
         kind, version, expires_s = _HEAD.unpack_from(content)
-        return Session(SessionKind(kind), content[_HEAD.size :].decode(), version, expires_s)
+        rest, issuer_id, group_ids = content[_HEAD.size :], 0, ()
+        if kind == SessionKind.OPENID:
+            issuer_id, count = _PROVIDER.unpack_from(rest)
+            group_ids = struct.unpack_from(f">{count}Q", rest, _PROVIDER.size)
+            rest = rest[_PROVIDER.size + 8 * count :]
+        return Session(SessionKind(kind), rest.decode(), version, expires_s, issuer_id, group_ids)
 
     def _signature(self, content: bytes) -> bytes:
-        return hmac.digest(self._key, content, "sha256")
+        return hmac.digest(self._openid_key if content[0] == SessionKind.OPENID else self._key, content, "sha256")

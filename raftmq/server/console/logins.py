@@ -1,4 +1,4 @@
-"""Console sessions. A user logs in with a name and a password, and gets an HttpOnly session cookie."""
+"""Console sessions. A user logs in with a password or at an OpenID provider, and gets an HttpOnly session cookie."""
 
 from __future__ import annotations
 
@@ -7,17 +7,19 @@ import json
 from aiohttp import web
 
 from raftmq.common import rpc_methods
+from raftmq.common.auth.authentication import SignedIn
 from raftmq.common.auth.principals import Caller, CallerKind
 from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
 from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
+from raftmq.server.console.openid import ATTEMPT_LIFETIME_S, Attempt, Provider
 from raftmq.server.observe.authentication import accepts_passwords, by_connection, caller_of, session_cookie
 from raftmq.server.observe.endpoints import NO_STORE
 from raftmq.server.observe.http import read_body
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.v1 import access_pb2
 
-LOGIN_BYTES_MAX = 8 * 1024
+LOGIN_BYTES_MAX = 16 * 1024
 
 
 class Logins:
@@ -26,6 +28,9 @@ class Logins:
     def __init__(self, observed: NodeParts, gateway: Gateway) -> None:
         self._observed = observed
         self._gateway = gateway
+        permissions = observed.config.cluster.permissions
+        issuers = {one.issuer: one.console for one in (() if permissions is None else permissions.tokens)}
+        self._providers = {issuer: Provider(issuer, client) for issuer, client in issuers.items() if client is not None}
 
     async def who(self, request: web.Request) -> web.Response:
         """Report the user that the browser is authenticated as, and whether it needs to log in.
@@ -45,6 +50,7 @@ class Logins:
             "user": caller.name,
             "needsLogin": is_outside,
             "cluster": cluster,
+            "providers": [{"issuer": one.issuer, "name": one.name} for one in self._providers.values()],
             **({} if is_outside else self._nodes()),
         }
         response = web.json_response(fields, headers=NO_STORE)
@@ -62,7 +68,7 @@ class Logins:
         }
 
     async def login(self, request: web.Request) -> web.Response:
-        name, authenticator = self._cookie(request), self._gateway.calls().authenticator
+        authenticator = self._gateway.calls().authenticator
         user, password = await _credentials(request)
         signed_in = await authenticator.sign_in_by_password(
             f"{user}:{password}".encode(),
@@ -70,16 +76,58 @@ class Logins:
             is_encrypted=accepts_passwords(request),
             lifetime_s=COOKIE_LIFETIME_S,
         )
-        response = web.json_response({"user": signed_in.caller.name}, headers=NO_STORE)
-        response.set_cookie(
-            name,
-            signed_in.token,
-            httponly=True,
-            samesite="Strict",
-            secure=request.secure,
-            path="/",
-            max_age=authenticator.remaining_ms(signed_in) // 1000,
-        )
+        return self._logged_in(request, signed_in)
+
+    async def start_openid(self, request: web.Request) -> web.Response:
+        """Begin a login at a provider, and return the URL to which the page sends the browser."""
+        cookie = self._attempt_cookie(request)
+        issuer, redirect_url, page, prompt = await _strings(request, "issuer", "redirectUrl", "page", "prompt")
+        attempt = Attempt.new(issuer, redirect_url, page)
+        url = await self._provider(request, attempt).authorization_url(attempt, must_prompt=prompt == "login")
+        response = web.json_response({"url": url}, headers=NO_STORE)
+        _remember(response, cookie, attempt.encode(), ATTEMPT_LIFETIME_S, request)
+        return response
+
+    async def finish_openid(self, request: web.Request) -> web.Response:
+        """Complete a login with the parameters that the provider has appended to the console's URL."""
+        cookie, authenticator = self._attempt_cookie(request), self._gateway.calls().authenticator
+        [query] = await _strings(request, "query")
+        attempt = Attempt.decode(request.cookies.get(cookie, ""))
+        provider = self._provider(request, attempt)
+        try:
+            token = await provider.id_token(attempt, query)
+            caller = await authenticator.verify_id_token(
+                token, attempt.issuer, provider.client.client_id, attempt.nonce
+            )
+        except Unauthenticated:
+            authenticator.note_failure("", request.remote or "")
+            raise
+        assert self._observed.node_core is not None, "the node is serving"
+        await self._observed.node_core.controller.ensure_secret(CALL_MS)  # there is none before the first user
+        signed_in = authenticator.sign_in_by_openid(caller, attempt.issuer, provider.client.session_ms // 1000)
+        response = self._logged_in(request, signed_in, page=attempt.page)
+        _forget(response, cookie, request)
+        return response
+
+    def _provider(self, request: web.Request, attempt: Attempt) -> Provider:
+        """Return the provider of a login, if the configuration and the connection allow that login."""
+        if not accepts_passwords(request):  # a session is as secret as a password
+            raise Unauthenticated("a login is accepted over TLS only: connect with TLS")
+        provider = self._providers.get(attempt.issuer)
+        if provider is None:
+            raise InvalidArgument("this node has no console login for that issuer", field="issuer")
+        if attempt.redirect_url not in provider.client.redirect_urls:
+            raise InvalidArgument(
+                f"this address is not among the 'redirect_urls' for {provider.name}: open the console at "
+                f"{provider.client.redirect_urls[0]}",
+                field="redirectUrl",
+            )
+        return provider
+
+    def _logged_in(self, request: web.Request, signed_in: SignedIn, **fields: str) -> web.Response:
+        response = web.json_response({"user": signed_in.caller.name, **fields}, headers=NO_STORE)
+        remaining_s = self._gateway.calls().authenticator.remaining_ms(signed_in) // 1000
+        _remember(response, self._cookie(request), signed_in.token, remaining_s, request)
         return response
 
     async def logout(self, request: web.Request) -> web.Response:
@@ -105,9 +153,29 @@ class Logins:
         """Return the name of the session cookie. Raises NotReady while the node starts."""
         return session_cookie(request, self._gateway.calls().authenticator.cluster_id)
 
+    def _attempt_cookie(self, request: web.Request) -> str:
+        return f"{self._cookie(request)}-login"
+
+
+def _remember(response: web.Response, cookie: str, value: str, lifetime_s: int, request: web.Request) -> None:
+    response.set_cookie(
+        cookie, value, path="/", secure=request.secure, httponly=True, samesite="Strict", max_age=lifetime_s
+    )
+
 
 def _forget(response: web.Response, cookie: str, request: web.Request) -> None:
     response.del_cookie(cookie, path="/", secure=request.secure, httponly=True, samesite="Strict")
+
+
+async def _strings(request: web.Request, *names: str) -> list[str]:
+    """Return fields of the JSON object in the request's body. A missing field is empty."""
+    try:
+        fields = json.loads(await read_body(request, LOGIN_BYTES_MAX))
+    except (ValueError, RecursionError):
+        fields = None
+    if not isinstance(fields, dict) or not all(isinstance(fields.get(name, ""), str) for name in names):
+        raise InvalidArgument(f"the request must be a JSON object with strings for: {', '.join(names)}")
+    return [fields.get(name, "") for name in names]
 
 
 async def _credentials(request: web.Request) -> tuple[str, str]:

@@ -39,6 +39,8 @@ class Console:
         routes.add_get("/api/session", checked(self._logins.who))
         routes.add_post("/api/session", checked(self._logins.who))  # POST, so that browsers send the page's origin
         routes.add_post("/api/login", checked(self._logins.login))
+        routes.add_post("/api/openid/start", checked(self._logins.start_openid))
+        routes.add_post("/api/openid/finish", checked(self._logins.finish_openid))
         routes.add_post("/api/logout", checked(self._logins.logout))
         routes.add_post("/api/{service}/{method}", checked(self._gateway.respond))
 

@@ -170,7 +170,7 @@ def test_a_decision_holds_until_the_rules_change() -> None:
         permissions.rights(billing, TOPIC, str(number))
     assert len(permissions._decisions) <= DECISIONS_MAX
     permissions.rights(billing, TOPIC, "x" * 10_000_000)
-    assert max(len(name) for _, _, name in permissions._decisions) == NAME_CHARACTERS
+    assert max(len(name) for *_, name in permissions._decisions) == NAME_CHARACTERS
 
 
 def test_operations_in_words() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -29,6 +30,7 @@ OPTIONS = (
     "--no-startup-window",
 )  # fmt: skip
 TIMEOUT_MS = 90_000
+LOOPBACK = re.compile(r"(blob:)?https?://(127\.0\.0\.1|localhost):")
 
 
 @pytest.fixture
@@ -75,7 +77,7 @@ async def window(chromium: str, address: str) -> AsyncIterator[Page]:
         faults: list[str] = []
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda line: faults.append(line.text) if "Content Security" in line.text else None)
-        page.on("request", lambda request: None if "://127.0.0.1:" in request.url else faults.append(request.url))
+        page.on("request", lambda request: None if LOOPBACK.match(request.url) else faults.append(request.url))
         page.set_default_timeout(TIMEOUT_MS)
         expect.set_options(timeout=TIMEOUT_MS)
         yield page

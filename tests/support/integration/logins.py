@@ -10,6 +10,7 @@ import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,7 +29,13 @@ tls: {client_certificates: false}
 permissions:
   administrators: [admin]
   tokens:
-    - {issuer: test, audience: raftmq, keys: issuer.pem}
+    - issuer: test
+      audience: raftmq
+      keys: issuer.pem
+      roles:
+        grants:
+          - {members_of: tills, role: producer, topics: [receipts]}
+          - {members_of: tills, role: monitoring}
 """
 
 
@@ -79,15 +86,10 @@ class Home:
                 return error.code, error.read().decode()
 
 
-@pytest.fixture(scope="module")
-def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
-    folder = tmp_path_factory.mktemp("logins")
-    (folder / "cluster.yml").write_text(dump(configuration(folder)) + PERMISSIONS)
-    (folder / "issuer.pem").write_bytes(
-        ISSUER_KEY.public_key().public_bytes(
-            serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
-        )
-    )
+@contextmanager
+def running(folder: Path, config: ClusterConfig, sections: str) -> Iterator[Home]:
+    """Run a secured cluster. `sections` is the YAML of its ``tls`` and ``permissions``."""
+    (folder / "cluster.yml").write_text(dump(config) + sections)
     made = Home(folder, load(folder / "cluster.yml"))
     made.done("certs", "create")
     cluster = LocalCluster(made.config, config_file=folder / "cluster.yml")
@@ -98,8 +100,20 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
 
     try:
         asyncio.run(start())
-        made.done("user", "add", "billing", text=f"{PASSWORD}\n")
-        made.done("acl", "allow", "billing", "describe", "--cluster")
         yield made
     finally:
         asyncio.run(end(cluster))
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
+    folder = tmp_path_factory.mktemp("logins")
+    (folder / "issuer.pem").write_bytes(
+        ISSUER_KEY.public_key().public_bytes(
+            serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+        )
+    )
+    with running(folder, configuration(folder), PERMISSIONS) as made:
+        made.done("user", "add", "billing", text=f"{PASSWORD}\n")
+        made.done("acl", "allow", "billing", "describe", "--cluster")
+        yield made

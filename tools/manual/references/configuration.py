@@ -12,6 +12,7 @@ from pydantic.fields import FieldInfo
 
 from raftmq.config import models
 from raftmq.config.listeners import ListenerEntry
+from raftmq.config.token_issuers import ConsoleLogin, RoleGrant, TokenRoles
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from tools.manual.markdown import escape, page, replace_links, table
 
@@ -25,6 +26,9 @@ SECTIONS: dict[str, type[models.Model]] = {
     "`tls`": models.Tls,
     "`permissions`": models.Permissions,
     "`permissions.tokens`": models.TokenIssuer,
+    "`permissions.tokens.roles`": TokenRoles,
+    "`permissions.tokens.roles.grants`": RoleGrant,
+    "`permissions.tokens.console`": ConsoleLogin,
 }
 
 

@@ -40,4 +40,5 @@ def may_unbind_sources(request: Any, caller: Caller, image: MetadataImage) -> bo
     allowed to alter every exchange in the same virtual host, because any of those can be bound to the deleted one.
     """
     wildcard = VirtualHost.containing(request.name).wildcard
-    return not request.force or bool(rights(image.rules, caller.name, Resource.EXCHANGE, wildcard) & Operation.ALTER)
+    allowed = rights(image.rules, caller.name, Resource.EXCHANGE, wildcard, caller.granted)
+    return not request.force or bool(allowed & Operation.ALTER)

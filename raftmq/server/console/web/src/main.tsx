@@ -6,6 +6,7 @@ import { createHashRouter, Link } from "react-router";
 import { RouterProvider } from "react-router/dom";
 import { queries } from "./api/queries";
 import { Frame } from "./frame/Frame";
+import { finishLogin } from "./frame/openid";
 import { restoreTheme } from "./frame/theme";
 import { Access } from "./pages/access/Access";
 import { NodePage } from "./pages/cluster/NodePage";
@@ -50,13 +51,16 @@ const pages = [
   { path: "/nodes/:id", Component: NodePage },
   { path: "*", element: errorPage("Page not found") },
 ];
-const router = createHashRouter([
+const routes = [
   { Component: Frame, children: [{ errorElement: errorPage("This page failed to load"), children: pages }] },
-]);
+];
 
 restoreTheme();
-createRoot(document.getElementById("app") as HTMLElement).render(
-  <QueryClientProvider client={queries}>
-    <RouterProvider router={router} />
-  </QueryClientProvider>,
+// A login changes the URL, so it comes before the router.
+void finishLogin().then(() =>
+  createRoot(document.getElementById("app") as HTMLElement).render(
+    <QueryClientProvider client={queries}>
+      <RouterProvider router={createHashRouter(routes)} />
+    </QueryClientProvider>,
+  ),
 );

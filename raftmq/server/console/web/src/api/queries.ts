@@ -53,6 +53,8 @@ export interface Session {
   user: string;
   needsLogin: boolean;
   cluster: string;
+  /** The OpenID providers. A node of an earlier release omits them. */
+  providers?: { issuer: string; name: string }[];
   node?: number;
   others?: { node: number; host: string; port: number }[];
 }

@@ -28,7 +28,7 @@ export function Frame() {
       </main>
     );
   }
-  if (session.needsLogin) return <Login cluster={session.cluster} />;
+  if (session.needsLogin) return <Login session={session} />;
   return (
     <div className="frame">
       <button type="button" className="skip" onClick={() => main.current?.focus()}>

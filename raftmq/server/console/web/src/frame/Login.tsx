@@ -2,15 +2,24 @@
 
 import { useMutation } from "@tanstack/react-query";
 import { post } from "../api/client";
-import { queries } from "../api/queries";
+import { queries, type Session } from "../api/queries";
 import { Input, useFields } from "../parts/Fields";
 import { Failure } from "../parts/Loaded";
+import { loginFailure, startLogin } from "./openid";
 
-export function Login({ cluster }: { cluster: string }) {
+export function Login({ session: { cluster, providers = [] } }: { session: Session }) {
+  const failure = loginFailure.useValue();
   const [values, field] = useFields({ user: "", password: "" });
   const login = useMutation({
     mutationFn: () => post("login", values),
+    onMutate: () => loginFailure.set(null),
+    onError: loginFailure.set,
     onSuccess: () => queries.resetQueries(), // discard the previous user's data
+  });
+  const redirect = useMutation({
+    mutationFn: startLogin,
+    onMutate: () => loginFailure.set(null),
+    onError: loginFailure.set,
   });
   return (
     <main className="centered">
@@ -24,12 +33,23 @@ export function Login({ cluster }: { cluster: string }) {
         <h1 className="brand">
           <b>raftmq</b> <span>{cluster}</span>
         </h1>
-        <Input label="User" autoComplete="username" required autoFocus {...field("user")} />
+        {providers.map(({ issuer, name }) => (
+          <button
+            key={issuer}
+            className="main"
+            type="button"
+            disabled={redirect.isPending}
+            onClick={() => redirect.mutate(issuer)}
+          >
+            Log in with {name}
+          </button>
+        ))}
+        <Input label="User" autoComplete="username" required autoFocus={!providers.length} {...field("user")} />
         <Input label="Password" type="password" autoComplete="current-password" required {...field("password")} />
-        <button className="main" type="submit" disabled={login.isPending}>
+        <button className={providers.length ? undefined : "main"} type="submit" disabled={login.isPending}>
           Log in
         </button>
-        <Failure error={login.error} />
+        <Failure error={failure} />
       </form>
     </main>
   );

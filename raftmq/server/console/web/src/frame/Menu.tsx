@@ -7,6 +7,7 @@ import { post } from "../api/client";
 import { queries, type Session, useApi } from "../api/queries";
 import { showToast } from "../parts/Toast";
 import { Find } from "./Find";
+import { setLoggedOut } from "./openid";
 import { setTheme, useScheme } from "./theme";
 
 const PAGES = [
@@ -32,6 +33,7 @@ export function Menu({ session }: { session: Session }) {
   const other = useScheme() === "dark" ? "light" : "dark";
   const logout = useMutation({
     mutationFn: () => post("logout", {}),
+    onMutate: () => setLoggedOut(true),
     onError: (error) => showToast(error.message),
     onSettled: () => queries.resetQueries(),
   });

@@ -1,0 +1,254 @@
+"""The console's side of OpenID Connect: the authorization code flow with PKCE (RFC 7636).
+
+    page ──POST /api/openid/start───> a node: stores an `Attempt` in a cookie, and returns the provider's URL
+    browser ──> provider ──> the console's page, with ?code=...&state=...
+    page ──POST /api/openid/finish──> any node: exchanges the code for an ID token, and sets the session cookie
+
+Nodes keep nothing between the two requests, so a load balancer may send them anywhere. The provider redirects to the
+static page, and both requests come from that page. So they pass the same cross-site checks as any other call, and the
+node itself never redirects. The provider's tokens never reach the browser.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import json
+import re
+import secrets
+import ssl
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import astuple
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import parse_qsl, quote_plus, urlsplit
+
+import aiohttp
+import structlog
+from yarl import URL
+
+from raftmq.common.auth.jwt_tokens import FETCH_TIMEOUT_S
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.config.token_issuers import ConsoleLogin
+from raftmq.errors import Overloaded, Unauthenticated, Unavailable
+
+ATTEMPT_LIFETIME_S = 15 * 60
+"""The time that a user has at the provider."""
+DISCOVERY_KEPT_S = 60.0
+LOGINS_MAX = 8
+"""The number of requests that may wait for one provider. A provider that hangs must not fill the HTTP port."""
+RESPONSE_BYTES_MAX = 256 * 1024
+REASON_CHARACTERS_MAX = 300
+NOT_THIS_BROWSER = "the login has expired, or did not begin in this browser tab: log in again"
+_PAGE = re.compile(r"#/[!#-\[\]-~]{0,1500}")
+"""Matches a route of the console that fits in the cookie. As a URL fragment, it cannot lead to another site."""
+
+_log = structlog.get_logger(__name__)
+
+
+@frozen
+class Attempt:
+    """A login in progress, which the browser keeps in an HttpOnly cookie.
+
+    The state, the nonce and the code verifier are derived from `secret` by a one-way function. Someone who sees the
+    URLs of a login therefore cannot complete it, and cannot make another browser complete theirs. The cookie needs no
+    signature: its owner could get any valid content by starting a login, and the content is checked again at the end.
+    """
+
+    secret: str
+    issuer: str
+    redirect_url: str
+    page: str
+    """The route to return to, such as "#/queues", or ""."""
+
+    @classmethod
+    def new(cls, issuer: str, redirect_url: str, page: str) -> Attempt:
+        return cls(secrets.token_urlsafe(32), issuer, redirect_url, page if _PAGE.fullmatch(page) else "")
+
+    def encode(self) -> str:
+        return _base64(json.dumps(astuple(self)).encode())
+
+    @classmethod
+    def decode(cls, cookie: str) -> Attempt:
+        """Parse the result of `encode`. Raises Unauthenticated if the cookie is missing or damaged."""
+        try:
+            fields = json.loads(base64.urlsafe_b64decode(cookie + "=="))
+        except (ValueError, RecursionError):
+            fields = None
+        match fields:
+            case [str(secret), str(issuer), str(redirect_url), str(page)] if secret.isascii():
+                return cls(secret, issuer, redirect_url, page if _PAGE.fullmatch(page) else "")
+        raise Unauthenticated(NOT_THIS_BROWSER)
+
+    @property
+    def state(self) -> str:
+        return self._derive("state")
+
+    @property
+    def nonce(self) -> str:
+        return self._derive("nonce")
+
+    @property
+    def code_verifier(self) -> str:
+        return self._derive("code_verifier")
+
+    def _derive(self, purpose: str) -> str:
+        return _base64(hmac.digest(self.secret.encode(), f"{purpose} {self.issuer}".encode(), "sha256"))
+
+
+@frozen
+class _Discovery:
+    """What the login needs from a provider's metadata (OpenID Connect Discovery, section 3)."""
+
+    authorization_endpoint: URL
+    token_endpoint: URL
+    sends_issuer: bool
+    """Whether authorization responses name their issuer (RFC 9207)."""
+    wants_secret_in_body: bool
+    read_at: float
+
+
+class Provider:
+    """One OpenID provider. Its methods raise Unavailable if it cannot be used, or Overloaded."""
+
+    def __init__(self, issuer: str, client: ConsoleLogin) -> None:
+        self.issuer = issuer
+        self.client = client
+        self.name = client.name or urlsplit(issuer).hostname or issuer
+        self._discovery: _Discovery | None = None
+        self._trust: ssl.SSLContext | None = None
+        self._waiting = 0
+
+    async def authorization_url(self, attempt: Attempt, *, must_prompt: bool) -> str:
+        """Return the URL at which the user logs in. `must_prompt` makes the provider ignore its own session."""
+        parameters = {
+            "response_type": "code",
+            "client_id": self.client.client_id,
+            "redirect_uri": attempt.redirect_url,
+            "scope": " ".join(dict.fromkeys(("openid", *self.client.scopes))),
+            "state": attempt.state,
+            "nonce": attempt.nonce,
+            "code_challenge": _base64(hashlib.sha256(attempt.code_verifier.encode()).digest()),
+            "code_challenge_method": "S256",
+            **({"prompt": "login"} if must_prompt else {}),
+        }
+        return str((await self._discover()).authorization_endpoint.update_query(parameters))
+
+    async def id_token(self, attempt: Attempt, query: str) -> str:
+        """Check the `query` of the provider's redirect, and exchange its code for an ID token, which is not verified.
+
+        Raises Unauthenticated if the redirect belongs to another login, or if the provider has refused the login.
+        """
+        given = dict(parse_qsl(query if query.isascii() else ""))
+        if not hmac.compare_digest(given.get("state", "").encode(), attempt.state.encode()):
+            raise Unauthenticated(NOT_THIS_BROWSER)
+        discovery = await self._discover()
+        if given.get("iss", "" if discovery.sends_issuer else self.issuer) != self.issuer:
+            raise Unauthenticated(f"the response to the login does not come from {self.name}")
+        if "error" in given or "code" not in given:
+            raise self._refusal(given)
+        form = {
+            "grant_type": "authorization_code",
+            "code": given["code"],
+            "redirect_uri": attempt.redirect_url,
+            "code_verifier": attempt.code_verifier,
+        }
+        headers, secret = {}, await self._client_secret()
+        if secret and not discovery.wants_secret_in_body:  # RFC 6749, section 2.3.1
+            credential = f"{quote_plus(self.client.client_id)}:{quote_plus(secret)}".encode()
+            headers["Authorization"] = f"Basic {base64.b64encode(credential).decode()}"
+        else:
+            form |= {"client_id": self.client.client_id, **({"client_secret": secret} if secret else {})}
+        status, answer = await self._request("POST", discovery.token_endpoint, data=form, headers=headers)
+        if "error" in answer and status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise self._refusal(answer)
+        token = answer.get("id_token")
+        if status != HTTPStatus.OK or not isinstance(token, str) or not token.isascii():
+            raise self._unavailable(f"it answers with status {status} and no ID token")
+        return token
+
+    async def _client_secret(self) -> str:
+        path = self.client.client_secret_file
+        try:
+            return "" if path is None else (await asyncio.to_thread(path.read_text, "utf-8")).strip()
+        except (OSError, ValueError) as error:
+            raise self._unavailable("this node cannot read its 'client_secret_file'", error) from None
+
+    async def _discover(self) -> _Discovery:
+        """Return the provider's metadata. It is not kept for long, so that users learn here of a provider's outage."""
+        if self._discovery is not None and time.monotonic() - self._discovery.read_at < DISCOVERY_KEPT_S:
+            return self._discovery
+        status, found = await self._request("GET", f"{self.issuer.removesuffix('/')}/.well-known/openid-configuration")
+        if status != HTTPStatus.OK:
+            raise self._unavailable(f"it answers the request for its metadata with status {status}")
+        if (named := found.get("issuer")) != self.issuer:
+            raise self._unavailable(f"it calls itself {str(named)[:REASON_CHARACTERS_MAX]!r}, not {self.issuer!r}")
+        methods = found.get("token_endpoint_auth_methods_supported")
+        self._discovery = _Discovery(
+            self._endpoint(found, "authorization_endpoint"),
+            self._endpoint(found, "token_endpoint"),
+            sends_issuer=found.get("authorization_response_iss_parameter_supported") is True,
+            wants_secret_in_body=isinstance(methods, list) and "client_secret_basic" not in methods,
+            read_at=time.monotonic(),
+        )
+        return self._discovery
+
+    def _endpoint(self, metadata: dict[str, Any], name: str) -> URL:
+        try:
+            url = URL(metadata[name])
+        except (KeyError, TypeError, ValueError):
+            url = URL()
+        if url.scheme != "https" or not url.host or url.user or url.password:
+            raise self._unavailable(f"its '{name}' is not an https address")
+        return url
+
+    async def _request(self, method: str, url: str | URL, **options: Any) -> tuple[int, dict[str, Any]]:
+        """Return the status and the JSON object of a response. Any other body gives an empty object."""
+        body, timeout = bytearray(), aiohttp.ClientTimeout(FETCH_TIMEOUT_S)
+        try:
+            with self._limited():
+                self._trust = self._trust or await asyncio.to_thread(ssl.create_default_context)
+                async with (
+                    aiohttp.ClientSession(timeout=timeout, trust_env=True) as session,
+                    session.request(method, url, ssl=self._trust, allow_redirects=False, **options) as response,
+                ):
+                    async for chunk in response.content.iter_any():
+                        body += chunk
+                        if len(body) > RESPONSE_BYTES_MAX:
+                            raise self._unavailable(f"its response has more than {RESPONSE_BYTES_MAX} bytes")
+        except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise self._unavailable("this node cannot reach it", error) from None
+        try:
+            found = json.loads(body)
+        except (ValueError, RecursionError):
+            found = None
+        return response.status, found if isinstance(found, dict) else {}
+
+    @contextmanager
+    def _limited(self) -> Iterator[None]:
+        if self._waiting >= LOGINS_MAX:
+            raise Overloaded(f"too many logins are waiting for {self.name}: try again in a moment")
+        self._waiting += 1
+        try:
+            yield
+        finally:
+            self._waiting -= 1
+
+    def _refusal(self, answer: dict[str, Any]) -> Unauthenticated:
+        reason = ": ".join(str(answer[key]) for key in ("error", "error_description") if key in answer)
+        return Unauthenticated(f"{self.name} has refused the login: {reason[:REASON_CHARACTERS_MAX] or 'no code'}")
+
+    def _unavailable(self, reason: str, cause: Exception | None = None) -> Unavailable:
+        """Log a failure and return its error. Only the log has the `cause`, which may name internal hosts and files."""
+        self._discovery = None
+        detail = "" if cause is None else str(cause) or type(cause).__name__
+        _log.warning("login provider cannot be used", issuer=self.issuer, reason=reason, cause=detail)
+        return Unavailable(f"logging in with {self.name} is not possible now, because {reason}")
+
+
+def _base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")

@@ -1,0 +1,149 @@
+"""Roles from the groups in a token, and the sessions of users who log in at an OpenID provider."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from raftmq.common.auth.acl_rules import EVERYONE, Operation, Resource, Rule, with_rules
+from raftmq.common.auth.authentication import Authenticator
+from raftmq.common.auth.jwt_tokens import Issuer, TokenVerifier
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.principals import USER_BYTES_MAX, Caller
+from raftmq.common.auth.roles import Role, rules_of
+from raftmq.common.auth.sessions import GROUPS_MAX, Session, SessionKind, SessionSigner
+from raftmq.common.auth.token_groups import claimed_groups, token_groups
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.users import ClusterSecretSet
+from raftmq.errors import Unauthenticated
+from raftmq.node.broker.security.binding_permissions import may_unbind_sources
+from raftmq.v1.exchanges_pb2 import DeleteExchangeRequest
+
+KEY = ec.generate_private_key(ec.SECP256R1())
+GROUPS = token_groups(
+    "issuer",
+    [
+        ("shop", rules_of(Role.PRODUCER, EVERYONE, ["orders.*"])),
+        ("shop", rules_of(Role.CONSUMER, EVERYONE, ["orders.*"])),
+        ("platform", rules_of(Role.ADMINISTRATOR, EVERYONE)),
+    ],
+)
+USERS = MetadataImage().replay(ClusterSecretSet(b"secret")).users
+
+
+def member(*names: str) -> Caller:
+    return Caller.user("ada", groups=frozenset(GROUPS[name] for name in names))
+
+
+@pytest.mark.parametrize(
+    ("claim", "claims", "names"),
+    [
+        ("groups", {"groups": ["shop", "other", 7, ["platform"], {}]}, ["shop"]),
+        ("groups", {"groups": "platform"}, ["platform"]),
+        ("groups", {"groups": {"platform": True}}, []),
+        ("groups", {"groups": ["Platform", "platform "]}, []),
+        ("groups", {}, []),
+        ("realm.roles", {"realm": {"roles": ["shop", "platform"]}}, ["shop", "platform"]),
+        ("realm.roles", {"realm": ["shop"]}, []),
+        ("https://example.com/groups", {"https://example.com/groups": ["shop"]}, ["shop"]),
+    ],
+)
+def test_the_groups_that_a_claim_names(claim: str, claims: dict[str, Any], names: list[str]) -> None:
+    assert claimed_groups(claims, claim, GROUPS) == member(*names).groups
+
+
+def test_roles_add_up_belong_to_one_credential_and_yield_to_deny_rules() -> None:
+    own = [Rule("ada", Resource.TOPIC, "orders.secret", deny=63), Rule("ada", Resource.TOPIC, "*", Operation.CREATE)]
+    rules = with_rules({}, own)
+    permissions, always = Permissions((), lambda: rules), Operation.CREATE | Operation.DESCRIBE
+    assert permissions.rights(member("shop"), Resource.TOPIC, "orders.eu") == always | Operation.READ | Operation.WRITE
+    assert permissions.rights(member(), Resource.TOPIC, "orders.eu") == always
+    assert permissions.rights(member("shop"), Resource.TOPIC, "invoices") == always
+    assert permissions.rights(member("shop", "platform"), Resource.TOPIC, "orders.secret") == 0
+
+
+@pytest.mark.parametrize("names", [(), ("platform",)])
+def test_every_kind_of_check_sees_roles(names: tuple[str, ...]) -> None:
+    permissions, caller = Permissions((), dict), member(*names)
+    assert [
+        permissions.may_describe(caller, Resource.GROUP, "billing"),
+        permissions.may_describe(caller, Resource.TOPIC, "__groups"),
+        permissions.may_with_any(caller, Resource.TOPIC, Operation.WRITE),
+        permissions.may_use(caller, VirtualHost("live")),
+        may_unbind_sources(DeleteExchangeRequest(name="events", force=True), caller, MetadataImage()),
+    ] == [bool(names)] * 5
+
+
+def test_the_largest_session_fits_in_a_cookie() -> None:
+    session = Session(SessionKind.OPENID, "x" * USER_BYTES_MAX, 0, 2**40, 2**64 - 1, tuple(range(GROUPS_MAX)))
+    signer = SessionSigner(b"secret", "cluster")
+    assert signer.read(signer.sign(session)) == session
+    assert len(signer.sign(session)) < 3900
+
+
+class Nodes:
+    def __init__(self, keys: Path) -> None:
+        self.keys, self.now = keys, time.time()
+
+    def accepting(self, **groups: Any) -> Authenticator:
+        """Return a node that accepts the issuers named by the keywords."""
+        issuers = [Issuer(name, "raftmq", self.keys, "email", groups=its) for name, its in groups.items()]
+        return Authenticator(lambda: USERS, "cluster", TokenVerifier(issuers), lambda: self.now)
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Nodes:
+    (tmp_path / "keys").write_bytes(KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
+    return Nodes(tmp_path / "keys")
+
+
+def id_token(**changes: Any) -> str:
+    claims = {"iss": "issuer", "aud": "console", "exp": time.time() + 60, "nonce": "n", "email": "ada"}
+    return jwt.encode(claims | {"groups": ["platform"]} | changes, KEY, "ES256")
+
+
+async def caller(node: Authenticator, token: str) -> Caller:
+    return await node.identify(f"Bearer {token}", "", is_encrypted=True)
+
+
+async def test_a_group_of_another_issuer_is_another_group(nodes: Nodes) -> None:
+    other = token_groups("other", [("platform", rules_of(Role.MONITORING, EVERYONE))])
+    node = nodes.accepting(issuer=GROUPS, other=other)
+    assert await caller(node, id_token(aud="raftmq")) == member("platform")
+    [group] = node.groups(group.id for group in (await caller(node, id_token(aud="raftmq", iss="other"))).groups)
+    assert group is other["platform"]
+    assert group != GROUPS["platform"]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"nonce": "other"}, {"nonce": None}, {"aud": "raftmq"}, {"aud": ["console", "app"], "azp": "app"},
+        {"iss": "other"}, {"exp": 1}, {"email": "*"}, {"email_verified": False},
+    ],
+    ids=str,
+)  # fmt: skip
+async def test_an_id_token_must_answer_this_login(nodes: Nodes, changes: dict[str, Any]) -> None:
+    with pytest.raises(Unauthenticated):
+        await nodes.accepting(issuer=GROUPS, other={}).verify_id_token(id_token(**changes), "issuer", "console", "n")
+
+
+async def test_a_session_follows_each_nodes_configuration_until_it_expires(nodes: Nodes) -> None:
+    first, second = nodes.accepting(issuer=GROUPS), nodes.accepting(issuer=GROUPS)
+    user = await first.verify_id_token(id_token(), "issuer", "console", "n")
+    token = first.sign_in_by_openid(user, "issuer", 3600).token
+    known = await caller(second, token)
+    assert (known, known.proven_until_s) == (member("platform"), 0)
+    assert await caller(nodes.accepting(issuer={}), token) == member()
+    with pytest.raises(Unauthenticated):
+        await caller(nodes.accepting(other=GROUPS), token)
+    nodes.now += 3600
+    with pytest.raises(Unauthenticated):
+        await caller(second, token)

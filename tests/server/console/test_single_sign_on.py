@@ -1,0 +1,122 @@
+"""Logging in to the console of three real nodes, in a real browser, at a real OpenID provider."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from playwright.async_api import Page, Route, expect
+
+from raftmq.common.tls.certificate_authority import Authority, Use
+from tests.integration.clusters import configuration, free_ports
+from tests.server.console.conftest import window
+from tests.server.console.visitor import Visitor
+from tests.support.integration.logins import Home, running
+
+pytestmark = pytest.mark.integration
+
+PROVIDER = Path(__file__).with_name("provider")
+SECRET = "needs: +%/ escaping"
+
+
+def console(home: Home, node: int) -> str:
+    return f"https://127.0.0.1:{home.config.node(node).http_bind.port}/"
+
+
+@pytest.fixture(scope="module")
+def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
+    """A cluster without any user, whose console is registered at the address of node 1."""
+    node = shutil.which("node")
+    if node is None or not (PROVIDER / "node_modules" / "oidc-provider").is_dir():
+        pytest.skip("needs Node.js and oidc-provider: run 'npm ci --prefix tests/server/console/provider'")
+    folder, authority = tmp_path_factory.mktemp("single-sign-on"), Authority.create("provider")
+    pair, config = authority.issue("localhost", ["localhost"], Use.NODE), configuration(folder)
+    (folder / "provider.pem").write_bytes(pair.key + pair.certificate)
+    (folder / "provider-ca.pem").write_bytes(authority.certificate)
+    (folder / "secret").write_text(f"{SECRET}\n")
+    url = f"https://127.0.0.1:{config.nodes[0].http_port}/"
+    command = [node, PROVIDER / "provider.js", folder / "provider.pem", SECRET, url]
+    with (
+        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as provider,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        try:
+            patch.setenv("SSL_CERT_FILE", str(folder / "provider-ca.pem"))
+            patch.setenv("no_proxy", "*")
+            issuer, down = provider.stdout.readline().strip(), f"https://127.0.0.1:{free_ports(1)[0]}"
+            client = {"client_id": "console", "redirect_urls": [url]}
+            tokens = [
+                {
+                    "issuer": issuer, "audience": "raftmq", "keys": f"{issuer}/jwks",
+                    "roles": {"grants": [{"members_of": "platform", "role": "administrator"}]},
+                    "console": client | {"name": "Example", "client_secret_file": "secret", "scopes": ["groups"]},
+                },
+                {"issuer": down, "audience": "raftmq", "keys": f"{down}/jwks", "console": client | {"name": "Down"}},
+            ]  # fmt: skip
+            sections = {"tls": {"client_certificates": False}, "permissions": {"tokens": tokens}}
+            with running(folder, config, yaml.safe_dump(sections)) as started:
+                yield started
+        finally:
+            provider.kill()
+
+
+@pytest.fixture
+async def page(home: Home, chromium: str) -> AsyncIterator[Page]:
+    async with window(chromium, console(home, 1)) as opened:
+        yield opened
+
+
+async def log_in(page: Page, account: str) -> None:
+    await page.get_by_role("button", name="Log in with Example").click()
+    await Visitor(page).fill("Account", account)
+    await page.keyboard.press("Enter")
+
+
+async def call(page: Page, url: str, method: str, cookie: str = "", **fields: Any) -> int:
+    """Call the API with the browser's cookies or with the given one, and return the HTTP status."""
+    headers = {"Content-Type": "application/json", **({"Cookie": cookie} if cookie else {})}
+    return (await page.request.post(f"{url}api/{method}", data=fields or "{}", headers=headers)).status
+
+
+async def test_a_login_spans_nodes_gives_roles_and_ends_with_a_logout(home: Home, page: Page) -> None:
+    async def to_node_2(route: Route) -> None:
+        """Act as a load balancer."""
+        headers = await route.request.all_headers() | {"sec-fetch-site": "same-origin"}
+        await route.fulfill(response=await route.fetch(url=f"{console(home, 2)}api/openid/finish", headers=headers))
+
+    await page.route("**/api/openid/finish", to_node_2)
+    await page.goto("/#/nodes/2")
+    await log_in(page, "ada")
+    await Visitor(page).reads("ada on node 1")
+    assert page.url == f"{console(home, 1)}#/nodes/2"
+    [session] = [cookie for cookie in await page.context.cookies() if "raftmq" in cookie["name"]]
+    assert (session["httpOnly"], session["secure"], session["sameSite"]) == (True, True, "Strict")
+    for node in (1, 2, 3):  # two of them forward the call
+        assert await call(page, console(home, node), "Admin/CreateTopic", name=f"by-{node}") == 200
+
+    await page.get_by_role("button", name="Log out").click()
+    await log_in(page, "bob")  # the provider prompts, although it still has a session
+    await Visitor(page).reads("bob on node 1")
+    assert await call(page, console(home, 1), "Admin/CreateTopic", name="by-bob") == 403
+    assert await call(page, console(home, 1), "Access/WhoAmI", f"{session['name']}={session['value']}") == 401
+
+
+async def test_failed_logins_are_explained_and_give_no_session(home: Home, page: Page) -> None:
+    alert = page.get_by_role("alert")
+    await page.goto("/")
+    await page.get_by_role("button", name="Log in with Down").click()
+    await expect(alert).to_contain_text("cannot reach it")
+    await log_in(page, "")
+    await expect(alert).to_contain_text("access_denied: <b>no</b> name")
+    await page.goto("/?code=of-another-login&state=of-another-login")
+    await expect(alert).to_contain_text("did not begin in this browser")
+    assert await call(page, console(home, 1), "Access/WhoAmI") == 401
+    issuer = home.config.permissions.tokens[0].issuer
+    assert await call(page, console(home, 1), "openid/start", issuer=issuer, redirectUrl=console(home, 2)) == 400
+    assert await call(page, console(home, 1), "openid/start", issuer="other", redirectUrl=console(home, 1)) == 400
+    assert await call(page, console(home, 1), "openid/start", issuer=[issuer]) == 400
