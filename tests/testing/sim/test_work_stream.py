@@ -1,4 +1,4 @@
-"""Simulated workers send Receive calls on Work streams, and those streams suffer the faults of the network."""
+"""Simulated workers use both modes of the Work stream, and those streams suffer the faults of the network."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from raftmq.testing.sim.simulation import run_plan
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import queue_pb2
+from tests.support.messages import message
 from tests.testing.sim import expect_clean
 from tests.testing.sim.queue_plans import dense
 
@@ -30,6 +31,12 @@ def test_workers_receive_on_streams_under_faults_and_the_run_is_deterministic() 
     first, second = run_plan(plan), run_plan(plan)
     expect_clean([first], ANSWERED, "stream receives answered on a reused stream")
     assert (first.digest, first.states) == (second.digest, second.states)
+
+
+def test_workers_in_push_mode_keep_the_invariants_of_queues() -> None:
+    result = run_plan(replace(dense(2, ordered_by_key=False), receive_streams=True))
+    states = ("messages", "ack", "release", "retry", "extend", "settlements refused")
+    expect_clean([result], *(f"push streams: {state}" for state in states))
 
 
 def test_about_half_of_the_queue_seeds_use_streams() -> None:
@@ -92,7 +99,7 @@ def test_an_error_of_the_handler_reaches_the_client_and_ends_the_stream(backlog:
 def test_a_lost_request_times_out_and_the_next_calls_are_unary(backlog: Backlog) -> None:
     network = backlog.cluster.network
     network.conditions.call_loss = 1.0
-    with pytest.raises(DeadlineExceeded, match="timed out waiting for a response"):
+    with pytest.raises(DeadlineExceeded, match=message("timed-out-waiting-for-response")):
         backlog.receive()
     network.conditions.calm()
     assert [backlog.receive() for _ in range(2)] == [[3], [4]]
@@ -103,5 +110,5 @@ def test_a_stream_does_not_survive_a_restart_of_its_node(backlog: Backlog) -> No
     backlog.node.kill()
     backlog.node.store.kill()
     backlog.node.boot()
-    with pytest.raises(Unavailable, match="the stream was reset"):
+    with pytest.raises(Unavailable, match=message("stream-was-reset")):
         backlog.receive()
