@@ -11,7 +11,7 @@ without gRPC.
 
 from typing import TYPE_CHECKING
 
-from raftmq import _aliases, errors
+from raftmq import _aliases, _client_only, errors
 from raftmq.errors import *  # noqa: F403  re-exports all errors
 from raftmq.errors import Outcome, RaftmqError
 
@@ -53,6 +53,7 @@ else:
 from raftmq.version import __version__
 
 _aliases.install()
+_client_only.install()
 
 __all__ = [
     "Acks",

@@ -266,6 +266,13 @@ def test_documents_speak_of_the_project_only() -> None:
     assert found == []
 
 
+def test_nothing_tells_users_to_install_an_unpublished_name() -> None:
+    """Anyone could publish a package under that name."""
+    by_name = re.compile(r"""(?:pipx? install|uv add|uv tool install|uvx|poetry add)(?: -\S+)* ['"]?raftmq""")
+    texts = [path for path in tracked() if path.suffix in (".md", ".py", ".sh", ".tsx", ".yml") or not path.suffix]
+    assert [name(path) for path in texts if by_name.search(path.read_text(encoding="utf-8", errors="replace"))] == []
+
+
 def test_documents_name_files_that_exist() -> None:
     """By their path from the top, from the package or from the document; in a table, by the name alone."""
     paths = [name(path) for path in tracked()]

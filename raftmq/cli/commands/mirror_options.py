@@ -94,7 +94,7 @@ class SourceOptions:
         try:
             from raftmq.mirror.kafka_source import connect_kafka
         except ModuleNotFoundError as error:
-            hint = "install it with: pip install 'raftmq[kafka]'"
+            hint = "install it with: pip install confluent-kafka"
             raise CommandError(f"--from-kafka needs the package {error.name}", hint=hint) from None
         async with connect_kafka(self.from_kafka or "", config, warn) as source:
             yield source

@@ -213,7 +213,13 @@ async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.S
 
 async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
     """Log in with the client certificate, for listeners whose TLS handshake does not request it."""
-    from raftmq.common.auth.certificate_login import make_assertion  # slow to import, and seldom needed
+    try:
+        from raftmq.common.auth.certificate_login import make_assertion  # slow to import, and seldom needed
+    except ImportError as error:  # only raftmq-client is installed
+        raise Unauthenticated(
+            "this listener does not ask for certificates in the TLS handshake, so logging in with one needs the extra "
+            f"'certificate-login' of raftmq-client ({error}): install it, or use a password or a token"
+        ) from None
 
     await call.write(access_pb2.LoginRequest(mechanism=BY_CERTIFICATE))
     challenge = (await _read_response(call)).data.decode()

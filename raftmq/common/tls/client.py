@@ -10,8 +10,12 @@ import grpc
 import grpc.aio
 
 from raftmq.common.tls import Tls
-from raftmq.common.tls.certificates import check_pair, parse_all
 from raftmq.common.tls.pem import CertificateError, Pems, blocks, read
+
+try:
+    from raftmq.common.tls.certificates import check_pair, parse_all
+except ImportError:  # only raftmq-client is installed
+    from raftmq.common.tls.basic_checks import check_pair, parse_all  # type: ignore[assignment]
 
 Options = Sequence[tuple[str, int]]
 

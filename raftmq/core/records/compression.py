@@ -8,10 +8,14 @@ exceeded. ``check_frame`` decompresses nothing: it walks the block headers to th
 from __future__ import annotations
 
 import lz4.frame
-import zstandard
 
 from raftmq.errors import CorruptBatch, InvalidArgument, Unimplemented
 from raftmq.v1 import types_pb2
+
+try:
+    from raftmq.core.records import zstd_zstandard as zstd
+except ModuleNotFoundError:  # only raftmq-client is installed
+    from raftmq.core.records import zstd_stdlib as zstd  # type: ignore[no-redef]
 
 RAW_SIZE_MAX = 64 * 1024 * 1024
 """The maximum uncompressed size of a RecordSet in bytes, which a consumer must be able to hold in memory."""
@@ -23,7 +27,6 @@ this many takes about 10 ms.
 
 ZSTD_LEVEL = 3
 _ZSTD_RLE, _ZSTD_RESERVED = 1, 3
-_ZSTD_SIZE_UNKNOWN = (zstandard.CONTENTSIZE_UNKNOWN, 2**64 - 1)
 _KNOWN = (types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4)
 
 
@@ -35,7 +38,7 @@ def codec_name(codec: int) -> str:
 def compress(codec: types_pb2.Codec.ValueType, raw: bytes, zstd_level: int = ZSTD_LEVEL) -> bytes:
     """Compress `raw` into one frame whose header declares the uncompressed size."""
     if codec == types_pb2.CODEC_ZSTD:
-        return zstandard.ZstdCompressor(level=zstd_level).compress(raw)
+        return zstd.compress(raw, zstd_level)
     assert codec == types_pb2.CODEC_LZ4, f"{codec_name(codec)} is not for compressing"
     return bytes(lz4.frame.compress(raw, store_size=True))
 
@@ -93,7 +96,7 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
         raise CorruptBatch(error.message, field=error.field) from None
     try:
         raw = _unzstd(payload, raw_size) if codec == types_pb2.CODEC_ZSTD else _unlz4(payload, raw_size)
-    except (zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
+    except (zstd.Error, RuntimeError, EOFError, MemoryError):
         raise CorruptBatch(
             f"the records are not one complete {codec_name(codec)} frame that decompresses to {raw_size} bytes",
             field="batch.records",
@@ -110,18 +113,18 @@ def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
 def _zstd_size(payload: bytes, field: str) -> int | None:
     """Return the uncompressed size that a zstd frame declares, or None if it declares none."""
     try:
-        frame = zstandard.get_frame_parameters(payload)
-    except zstandard.ZstdError:
+        dictionary_id, window_size, raw_size = zstd.declared(payload)
+    except zstd.Error:
         raise CorruptBatch("the records do not begin with a zstd frame", field=f"{field}.records") from None
-    if frame.dict_id:
+    if dictionary_id:
         raise CorruptBatch("the zstd frame needs a dictionary, which is not supported", field=f"{field}.records")
-    if frame.window_size > RAW_SIZE_MAX:
+    if window_size > RAW_SIZE_MAX:
         # A reader would have to allocate it before it sees the first byte.
         raise CorruptBatch(
-            f"the zstd frame needs a window of {frame.window_size} bytes, but the limit is {RAW_SIZE_MAX}",
+            f"the zstd frame needs a window of {window_size} bytes, but the limit is {RAW_SIZE_MAX}",
             field=f"{field}.records",
         )
-    return None if frame.content_size in _ZSTD_SIZE_UNKNOWN else frame.content_size
+    return raw_size
 
 
 def _lz4_size(payload: bytes, field: str) -> int | None:
@@ -137,7 +140,7 @@ def _lz4_size(payload: bytes, field: str) -> int | None:
 
 def _zstd_end(payload: bytes) -> int | None:
     """Return where the first zstd frame ends (RFC 8878, section 3.1.1), or None if it is truncated or invalid."""
-    at, size = zstandard.frame_header_size(payload), len(payload)
+    (at, has_checksum), size = zstd.framing(payload), len(payload)
     for _ in range(BLOCKS_MAX):
         if at + 3 > size:
             return None
@@ -147,7 +150,7 @@ def _zstd_end(payload: bytes) -> int | None:
             return None
         at += 3 + (1 if kind == _ZSTD_RLE else header >> 3)
         if header & 1:
-            at += 4 if zstandard.get_frame_parameters(payload).has_checksum else 0
+            at += 4 if has_checksum else 0
             return at if at <= size else None
     return None
 
@@ -171,8 +174,15 @@ def _lz4_end(payload: bytes) -> int | None:
 
 def _unzstd(payload: bytes, raw_size: int) -> bytes:
     """Decompress a zstd frame into a buffer of `raw_size` bytes, so that a larger frame fails."""
-    decompressor = zstandard.ZstdDecompressor(max_window_size=RAW_SIZE_MAX)
-    return decompressor.decompress(payload, max_output_size=raw_size, allow_extra_data=False)
+    return zstd.decompress(payload, raw_size, RAW_SIZE_MAX)
+
+
+def unzstd_start(data: bytes) -> bytes:
+    """Decompress the first zstd frame in `data` to at most RAW_SIZE_MAX + 1 bytes. Raises RuntimeError, as lz4 does."""
+    try:
+        return zstd.decompress_start(data, RAW_SIZE_MAX + 1, RAW_SIZE_MAX)
+    except zstd.Error as error:
+        raise RuntimeError(error) from None
 
 
 def _unlz4(payload: bytes, raw_size: int) -> bytes:

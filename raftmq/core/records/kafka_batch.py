@@ -18,9 +18,8 @@ from collections.abc import Callable
 from typing import Any
 
 import lz4.frame
-import zstandard
 
-from raftmq.core.records.compression import RAW_SIZE_MAX
+from raftmq.core.records.compression import RAW_SIZE_MAX, unzstd_start
 from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch, InvalidArgument
@@ -281,17 +280,12 @@ def _unsnappy_block(block: bytes, limit: int) -> bytes:
         raise RuntimeError(error) from None  # the error type that lz4 raises
 
 
-def _unzstd(data: bytes) -> bytes:
-    with zstandard.ZstdDecompressor(max_window_size=RAW_SIZE_MAX).stream_reader(data) as stream:
-        return stream.read(RAW_SIZE_MAX + 1)
-
-
 _INFLATE: tuple[Callable[[bytes], bytes], ...] = (
     bytes,
     lambda data: _inflated(zlib.decompressobj(wbits=31), data),
     _unsnappy,
     lambda data: _inflated(lz4.frame.LZ4FrameDecompressor(), data),
-    _unzstd,
+    unzstd_start,
 )
 """The decompressors, indexed by Kafka's codec number. All but the first return at most RAW_SIZE_MAX + 1 bytes."""
 
@@ -299,7 +293,7 @@ _INFLATE: tuple[Callable[[bytes], bytes], ...] = (
 def _inflate(codec: int, data: bytes) -> bytes:
     try:
         raw = _INFLATE[codec](data)
-    except (zlib.error, zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
+    except (zlib.error, RuntimeError, EOFError, MemoryError):
         raise CorruptBatch("the records of a Kafka batch cannot be decompressed") from None
     if len(raw) > RAW_SIZE_MAX:
         raise CorruptBatch(f"the records decompress to more than {RAW_SIZE_MAX} bytes")

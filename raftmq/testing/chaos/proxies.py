@@ -66,7 +66,7 @@ def why_missing() -> str | None:
     try:
         import toxiproxy  # noqa: F401
     except ImportError:
-        return "the Python package toxiproxy-python is not installed (pip install 'raftmq[chaos]')"
+        return "the Python package toxiproxy-python is not installed (pip install toxiproxy-python)"
     if find_server() is None:
         return (
             f"toxiproxy-server was not found: add it to PATH, or set {BINARY_VARIABLE} to its path. Download it from "

@@ -81,7 +81,7 @@ async def test_without_its_library_a_load_is_not_begun(tmp_path: Path, monkeypat
     monkeypatch.setattr("raftmq.testing.chaos.workloads.kafka.find_spec", lambda _: None)
     verdict = await run(load(find("kafka-kill-leader")), tmp_path / "run")
     assert verdict.level is Level.UNAVAILABLE
-    assert verdict.reasons == ("kafka: this workload needs the package confluent-kafka: pip install 'raftmq[chaos]'",)
+    assert verdict.reasons == ("kafka: this workload needs the package confluent-kafka: pip install confluent-kafka",)
 
 
 @pytest.mark.slow

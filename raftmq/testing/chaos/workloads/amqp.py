@@ -40,7 +40,7 @@ def why_unavailable(*, tls: bool) -> str:
     """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
         return "this workload does not support TLS"
-    return "" if find_spec("pika") else "this workload needs the package pika: pip install 'raftmq[chaos]'"
+    return "" if find_spec("pika") else "this workload needs the package pika: pip install pika"
 
 
 def label(topic: str) -> str:

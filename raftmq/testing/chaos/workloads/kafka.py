@@ -31,7 +31,7 @@ def why_unavailable(*, tls: bool) -> str:
     return (
         ""
         if find_spec("confluent_kafka")
-        else "this workload needs the package confluent-kafka: pip install 'raftmq[chaos]'"
+        else "this workload needs the package confluent-kafka: pip install confluent-kafka"
     )
 
 

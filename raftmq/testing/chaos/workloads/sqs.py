@@ -38,7 +38,7 @@ def why_unavailable(*, tls: bool) -> str:
     """Return why this workload cannot run here, or an empty string if it can."""
     if tls:
         return "this workload does not support TLS"
-    return "" if find_spec("boto3") else "this workload needs the package boto3: pip install 'raftmq[chaos]'"
+    return "" if find_spec("boto3") else "this workload needs the package boto3: pip install boto3"
 
 
 def prepare(endpoints: Sequence[str]) -> None:

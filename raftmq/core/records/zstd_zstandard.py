@@ -1,0 +1,35 @@
+"""The zstd codec through the package ``zstandard``, which nodes use. ``zstd_stdlib`` has the same interface."""
+
+from __future__ import annotations
+
+import zstandard
+
+Error = zstandard.ZstdError
+_SIZE_UNKNOWN = (zstandard.CONTENTSIZE_UNKNOWN, 2**64 - 1)
+
+
+def compress(raw: bytes, level: int) -> bytes:
+    return zstandard.ZstdCompressor(level=level).compress(raw)
+
+
+def declared(frame: bytes) -> tuple[int, int, int | None]:
+    """Return the dictionary id, the window size and the uncompressed size, if any, in a frame's header."""
+    found = zstandard.get_frame_parameters(frame)
+    return found.dict_id, found.window_size, None if found.content_size in _SIZE_UNKNOWN else found.content_size
+
+
+def framing(frame: bytes) -> tuple[int, bool]:
+    """Return the size of a valid frame's header, and whether a checksum follows the last block."""
+    return zstandard.frame_header_size(frame), zstandard.get_frame_parameters(frame).has_checksum
+
+
+def decompress(frame: bytes, raw_size: int, window_max: int) -> bytes:
+    """Decompress exactly one frame into a buffer of `raw_size` bytes, so that a larger frame fails."""
+    decompressor = zstandard.ZstdDecompressor(max_window_size=window_max)
+    return decompressor.decompress(frame, max_output_size=raw_size, allow_extra_data=False)
+
+
+def decompress_start(data: bytes, size_max: int, window_max: int) -> bytes:
+    """Decompress at most `size_max` bytes of the first frame in `data`."""
+    with zstandard.ZstdDecompressor(max_window_size=window_max).stream_reader(data) as stream:
+        return stream.read(size_max)
