@@ -150,7 +150,7 @@ class Provider:
         if given.get("iss", "" if discovery.sends_issuer else self.issuer) != self.issuer:
             raise Unauthenticated(f"the response to the login does not come from {self.name}")
         if "error" in given or "code" not in given:
-            raise self._refusal(given)
+            raise self._rejection(given)
         form = {
             "grant_type": "authorization_code",
             "code": given["code"],
@@ -165,7 +165,7 @@ class Provider:
             form |= {"client_id": self.client.client_id, **({"client_secret": secret} if secret else {})}
         status, answer = await self._request("POST", discovery.token_endpoint, data=form, headers=headers)
         if "error" in answer and status < HTTPStatus.INTERNAL_SERVER_ERROR:
-            raise self._refusal(answer)
+            raise self._rejection(answer)
         token = answer.get("id_token")
         if status != HTTPStatus.OK or not isinstance(token, str) or not token.isascii():
             raise self._unavailable(f"it answers with status {status} and no ID token")
@@ -238,7 +238,7 @@ class Provider:
         finally:
             self._waiting -= 1
 
-    def _refusal(self, answer: dict[str, Any]) -> Unauthenticated:
+    def _rejection(self, answer: dict[str, Any]) -> Unauthenticated:
         reason = ": ".join(str(answer[key]) for key in ("error", "error_description") if key in answer)
         return Unauthenticated(f"{self.name} has refused the login: {reason[:REASON_CHARACTERS_MAX] or 'no code'}")
 

@@ -104,7 +104,7 @@ async def test_metadata_must_name_the_issuer_and_https_endpoints(scripted: Scrip
             await provider.authorization_url(attempt, must_prompt=False)
 
 
-async def test_a_refusal_differs_from_an_outage(scripted: Scripted) -> None:
+async def test_a_rejection_differs_from_an_outage(scripted: Scripted) -> None:
     scripted.answer = 400, {"error": "invalid_grant"}
     with pytest.raises(Unauthenticated):
         await scripted.finish()
