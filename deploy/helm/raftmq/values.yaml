@@ -1,21 +1,25 @@
 image:
   # No image is published. Build deploy/Dockerfile, push it to your registry, and name it here.
   repository: ""
+  # Give each build its own tag. If the tag stays the same, an upgrade restarts no pod.
   tag: latest
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The number of nodes. Raising it later starts more pods, which you then add with 'raftmq cluster add-node'.
+# The number of nodes. When it changes, the chart adds nodes, or drains and removes them.
 replicas: 3
 clusterDomain: cluster.local
+# How long a rolling update watches each ready pod before it stops the next one.
+minReadySeconds: 30
 
 # These apply to a pod: multiply them by nodeConfig.processes if you set it. A process uses about one core at most.
-# A CPU limit would delay its heartbeats, so there is none.
+# A CPU limit would delay its heartbeats, so there is none. The nodes use three quarters of the memory limit.
 resources:
   requests: {cpu: "1", memory: 1Gi}
   limits: {memory: 2Gi}
 
 persistence:
+  # It can be raised later if the storage class allows volume expansion.
   size: 100Gi
   storageClass: ""
 
@@ -24,6 +28,25 @@ antiAffinity: required
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
+podLabels: {}
+
+zones:
+  # Spreads the pods evenly over zones, and makes each pod's zone the rack of its node. This creates a ClusterRole.
+  enabled: false
+  label: topology.kubernetes.io/zone
+
+# On OpenShift, which assigns the ids, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+serviceAccount:
+  # Annotations of the chart's service accounts, for example for a cloud role that may use the backup's bucket.
+  annotations: {}
 
 tls:
   # A Secret with ca.pem, access.seed, and node-ID.pem and node-ID.key for each node. Without it, the chart creates a
@@ -31,10 +54,64 @@ tls:
   # Argo CD, cannot keep generated secrets: with them, set this and admin.existingSecret.
   existingSecret: ""
   validForDays: 365
+  certManager:
+    # Lets cert-manager issue and renew the node certificates, by default from the chart's authority.
+    enabled: false
+    # Your own issuer, such as {kind: ClusterIssuer, name: company}. It needs existingSecret, with ca.pem and access.seed.
+    issuerRef: {}
 
 admin:
   # A Secret whose key "password" is the first password of the user "admin". Without it, the chart creates one.
   existingSecret: ""
+
+metrics:
+  # Creates the user "prometheus", which can see everything except records.
+  enabled: false
+  # A Secret with the keys "username" (which must be "prometheus") and "password". Without it, the chart creates one.
+  existingSecret: ""
+  podMonitor:
+    # Tells the Prometheus Operator to scrape the nodes and the backup. It implies metrics.enabled.
+    enabled: false
+    labels: {}
+
+# Access to the bucket, for "backup" and "restore".
+bucket:
+  # A Secret of environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
+  existingSecret: ""
+  # A Secret whose key "key" encrypts the restore points: 64 hexadecimal digits.
+  keySecret: ""
+
+backup:
+  # s3://BUCKET/PREFIX. An empty value turns backups off.
+  url: ""
+  every: 1m
+  keep: 7d
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
+# Fills the volumes of a new release from a backup.
+restore:
+  url: ""
+  # A time such as 2026-01-31T08:00Z, or the id of a restore point. Without both, the newest one is restored.
+  at: ""
+  point: ""
+
+# Copies topics from another cluster into this one. Set fromRaftmq or fromKafka to HOST:PORT[,...].
+mirror:
+  fromRaftmq: ""
+  fromKafka: ""
+  topics: ["*"]
+  exclude: []
+  # Any of users, acls and quotas.
+  include: []
+  skipDeleted: false
+  # The user in a raftmq source.
+  user: ""
+  # A Secret for the source. For raftmq it has "ca.pem", and "password" if there is a user. For Kafka it has
+  # "kafka.properties". All its files are in /etc/raftmq/source.
+  existingSecret: ""
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
 
 # Access from outside Kubernetes, with one Service for each node.
 external:
@@ -44,13 +121,14 @@ external:
   annotations: {}
   loadBalancerSourceRanges: []
 
-# Further keys of cluster.yml. Keep limits.memory_bytes well below resources.limits.memory.
-config:
-  limits:
-    memory_bytes: 1610612736
+# Further keys of cluster.yml.
+config: {}
 # Further keys of each entry in "nodes", such as "listeners" or "processes".
 nodeConfig: {}
 # Topics, queues, exchanges, users and ACLs to create at start.
 definitions: {}
 # Further environment variables of the nodes, for example the passwords that "definitions" names.
 extraEnv: []
+# Further volumes of the nodes, for example for a listener's certificate.
+extraVolumes: []
+extraVolumeMounts: []

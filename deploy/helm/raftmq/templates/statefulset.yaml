@@ -1,4 +1,16 @@
 {{- $name := include "raftmq.name" . }}
+{{- $zones := (.Values.zones).enabled }}
+{{- $zoneLabel := (.Values.zones).label | default "topology.kubernetes.io/zone" }}
+{{- $restore := (.Values.restore).url }}
+{{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec }}
+{{- $claim := (first .volumeClaimTemplates).spec }}
+{{- if lt (include "raftmq.bytes" $.Values.persistence.size | int64) (include "raftmq.bytes" $claim.resources.requests.storage | int64) }}
+{{- fail (printf "persistence.size is %s now, and volumes cannot shrink" $claim.resources.requests.storage) }}
+{{- end }}
+{{- if ne ($claim.storageClassName | default "") ($.Values.persistence.storageClass | default "") }}
+{{- fail "persistence.storageClass cannot be changed" }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,39 +21,31 @@ spec:
   replicas: {{ .Values.replicas }}
   # A new cluster forms only when all of its nodes are up.
   podManagementPolicy: Parallel
-  # Gives a restarted node time to catch up before the next one stops.
-  minReadySeconds: 30
+  minReadySeconds: {{ dig "minReadySeconds" 30 .Values.AsMap }}
   selector:
     matchLabels: {{- include "raftmq.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "raftmq.labels" . | nindent 8 }}
+      labels: {{- merge (include "raftmq.labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         # Nodes read their configuration only at start, so a change must restart them.
-        checksum/config: {{ print (include "raftmq.clusterYml" .) (include "raftmq.definitionsYml" .) | sha256sum | quote }}
+        checksum/config: {{ include "raftmq.configChecksum" . | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
+      serviceAccountName: {{ $name }}
       automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "raftmq.podSettings" . | nindent 6 }}
       # A node transfers its leaderships within timeouts.shutdown_timeout_ms.
       terminationGracePeriodSeconds: 30
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
+      {{- if $zones }}
+      topologySpreadConstraints:
+        - topologyKey: {{ $zoneLabel }}
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {{- include "raftmq.selector" . | nindent 14 }}
       {{- end }}
       affinity:
         podAntiAffinity:
@@ -51,12 +55,51 @@ spec:
           {{- else }}
           requiredDuringSchedulingIgnoredDuringExecution: {{- toYaml (list $term) | nindent 12 }}
           {{- end }}
+      {{- if or $zones $restore }}
+      initContainers:
+        {{- if $zones }}
+        - name: zone
+          {{- include "raftmq.container" . | nindent 10 }}
+          command: [python3, /etc/raftmq/config/zone.py, $(MACHINE), {{ $zoneLabel | quote }}, /etc/raftmq/zone/name]
+          env:
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/raftmq/config, readOnly: true}
+            - {name: zone, mountPath: /etc/raftmq/zone}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+        {{- end }}
+        {{- if $restore }}
+        - name: restore
+          {{- include "raftmq.container" . | nindent 10 }}
+          command: [python3, -u, /etc/raftmq/config/restore.py]
+          {{- if (.Values.bucket).keySecret }}
+          args: [--key-file, /etc/raftmq/backup-key/key]
+          {{- end }}
+          {{- include "raftmq.bucketEnv" . | nindent 10 }}
+          env:
+            - {name: RAFTMQ_CONFIG, value: /etc/raftmq/config/cluster.yml}
+            - {name: RELEASE, value: {{ $name | quote }}}
+            - {name: RESTORE_URL, value: {{ $restore | quote }}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/raftmq/data}
+            - {name: config, mountPath: /etc/raftmq/config, readOnly: true}
+            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- if (.Values.bucket).keySecret }}
+            - {name: backup-key, mountPath: /etc/raftmq/backup-key, readOnly: true}
+            {{- end }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: raftmq
-          image: {{ printf "%s:%v" (required "set image.repository to an image built from deploy/Dockerfile" .Values.image.repository) .Values.image.tag | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "raftmq.container" . | nindent 10 }}
           # The pod's host name selects its node.
+          {{- if $zones }}
+          command: [sh, -c, 'read -r zone < /etc/raftmq/zone/name; export RAFTMQ_CFG_NODES_RACK="$zone"; exec raftmq serve']
+          {{- else }}
           args: [serve]
+          {{- end }}
           env:
             - {name: RAFTMQ_CONFIG, value: /etc/raftmq/config/cluster.yml}
             # These two let 'kubectl exec POD -- raftmq ...' log in.
@@ -89,22 +132,65 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftmq/data}
             - {name: config, mountPath: /etc/raftmq/config, readOnly: true}
             - {name: tls, mountPath: /etc/raftmq/tls, readOnly: true}
             - {name: admin, mountPath: /etc/raftmq/admin, readOnly: true}
+            {{- if include "raftmq.metricsSecret" . }}
+            - {name: metrics, mountPath: /etc/raftmq/metrics, readOnly: true}
+            {{- end }}
+            {{- if $zones }}
+            - {name: zone, mountPath: /etc/raftmq/zone, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ $name }}}
         - name: tls
+          {{- if (.Values.tls.certManager).enabled }}
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret:
+                  name: {{ include "raftmq.tlsSecret" . }}
+                  items: [{key: ca.pem, path: ca.pem}, {key: access.seed, path: access.seed}]
+              {{- range $id := untilStep 1 (add1 .Values.replicas | int) 1 }}
+              - secret:
+                  name: {{ $name }}-node-{{ $id }}
+                  items: [{key: tls.crt, path: node-{{ $id }}.pem}, {key: tls.key, path: node-{{ $id }}.key}]
+              {{- end }}
+          {{- else }}
           secret: {secretName: {{ include "raftmq.tlsSecret" . }}, defaultMode: 0440}
+          {{- end }}
         - name: admin
           secret: {secretName: {{ include "raftmq.adminSecret" . }}, defaultMode: 0440}
+        {{- with include "raftmq.metricsSecret" . }}
+        - name: metrics
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
+        {{- if $zones }}
+        - name: zone
+          emptyDir: {}
+        {{- end }}
+        {{- if or $zones $restore }}
+        # Only the init containers mount the token for the Kubernetes API.
+        - name: token
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+        {{- end }}
+        {{- if and $restore (.Values.bucket).keySecret }}
+        - name: backup-key
+          secret: {secretName: {{ .Values.bucket.keySecret }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

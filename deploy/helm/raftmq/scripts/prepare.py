@@ -1,0 +1,108 @@
+"""Runs before Helm changes a release. It checks the new configuration, and does what a StatefulSet cannot do itself.
+
+If it fails, Helm stops. Each step can be repeated. Only lowering ``replicas`` needs a working cluster, so an upgrade can
+still repair a broken one.
+"""
+
+import asyncio
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import kubernetes_api as api
+import membership
+
+from raftmq.config import ClusterConfig, ConfigError, load
+from raftmq.errors import RaftmqError
+from raftmq.server.definitions.file_schema import read_definitions
+
+RELEASE = os.environ["RELEASE"]
+POLL_S = 0.5
+
+
+def check_definitions(file: Path) -> None:
+    """Check all but the passwords, whose Secrets may not exist yet. Raises ConfigError."""
+    definitions, problems = read_definitions(file), []
+    variables = os.environ["NODE_VARIABLES"].split()
+    for name, user in definitions.users.items():
+        if (user.password_file is None) == (user.password_env is None):
+            problems.append(f"users.{name}: a user needs exactly one of 'password_file' and 'password_env'")
+        elif user.password_env is not None and user.password_env not in variables:
+            problems.append(f"users.{name}.password_env: extraEnv has no variable {user.password_env}")
+    for position, acl in enumerate(definitions.acls):
+        try:
+            acl.rules()
+        except (ValueError, RaftmqError) as error:
+            problems.append(f"acls[{position}]: {error}")
+    if problems:
+        raise ConfigError(file.name, problems)
+
+
+def scale_down(config: ClusterConfig, running: Any) -> None:
+    """Remove the surplus nodes while their pods still run. Their volumes can never rejoin, so they are deleted."""
+    for node in asyncio.run(membership.remove_nodes_above(len(config.nodes))):
+        if node <= running["spec"]["replicas"]:
+            api.call("DELETE", api.claim(RELEASE, node))
+
+
+def grow_volumes(config: ClusterConfig, size: str) -> None:
+    """Grow the claims, and delete the StatefulSet without its pods, because its claim template is immutable.
+
+    Helm then creates it anew, and it adopts the running pods. A claim is never shrunk, so that a rollback works.
+    """
+    for node in config.nodes:
+        claim = api.call("GET", api.claim(RELEASE, node.id))
+        if claim and _bytes(_size(claim)) < _bytes(size):
+            api.call("PATCH", api.claim(RELEASE, node.id), {"spec": {"resources": {"requests": {"storage": size}}}})
+            print(f"the volume of node {node.id} grows to {size}")
+    api.call("DELETE", api.stateful_set(RELEASE), {"propagationPolicy": "Orphan"})
+    while api.call("GET", api.stateful_set(RELEASE)):
+        time.sleep(POLL_S)
+
+
+def _size(claim: Any) -> str:
+    return str(claim["spec"]["resources"]["requests"]["storage"])
+
+
+def _bytes(quantity: str) -> float:
+    for power, letter in enumerate("KMGTPE", start=1):
+        if quantity.endswith(f"{letter}i"):
+            return float(quantity[:-2]) * 2.0 ** (10 * power)
+        if quantity.upper().endswith(letter):
+            return float(quantity[:-1]) * 10.0 ** (3 * power)
+    return float(quantity[:-1]) / 1000 if quantity.endswith("m") else float(quantity)
+
+
+def change_stateful_set(config: ClusterConfig, running: Any) -> None:
+    size, has_fewer_nodes = os.environ["VOLUME_SIZE"], len(config.nodes) < running["spec"]["replicas"]
+    has_new_size = round(_bytes(size)) != round(_bytes(_size(running["spec"]["volumeClaimTemplates"][0])))
+    if has_fewer_nodes and has_new_size:
+        # A drain can outlast Helm's timeout, and then nothing would create the StatefulSet again.
+        raise SystemExit("change persistence.size first, and lower replicas in a second upgrade")
+    if has_fewer_nodes:
+        scale_down(config, running)
+    elif has_new_size:
+        grow_volumes(config, size)
+
+
+def main() -> None:
+    file = Path(os.environ["RAFTMQ_CONFIG"])
+    config = load(file)
+    check_definitions(file.with_name("definitions.yml"))
+    print("the configuration is valid")
+    running = api.call("GET", api.stateful_set(RELEASE))
+    if "RESTORE_URL" in os.environ:
+        import restore
+
+        restore.plan(config, running)
+    if running:
+        change_stateful_set(config, running)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (ConfigError, RaftmqError) as failure:
+        sys.exit(str(failure))
