@@ -13,31 +13,13 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.append_order import AppendOrder
+from raftmq.protocols.kafka.fetch_reads import BackgroundReads
+from raftmq.protocols.kafka.fetch_sessions import FetchSession
+from raftmq.protocols.kafka.repeated_fetch import RepeatedFetch
 
 Address = tuple[str, int]
 Response = Mapping[str, Any]
 """The fields of a response, under their names in the protocol."""
-
-
-class PendingStarts:
-    """Tracks whether a connection has request tasks that were created but have not started to run yet.
-
-    Work that started immediately would overtake them.
-    """
-
-    def __init__(self) -> None:
-        self._left = 0
-
-    def __bool__(self) -> bool:
-        return self._left > 0
-
-    def add(self) -> None:
-        """Record that tasks were created in this event loop iteration and have not started yet."""
-        self._left += 1
-        asyncio.get_running_loop().call_soon(self._begun)
-
-    def _begun(self) -> None:
-        self._left -= 1
 
 
 class Session(ClientContext):
@@ -61,8 +43,16 @@ class Session(ClientContext):
         """Takes the client's next message in that exchange."""
         self.checking = asyncio.Lock()
         """Held while the login is checked for a request. The check may wait, and later requests must not overtake."""
-        self.pending_starts = PendingStarts()
         self.append_order = AppendOrder()
+        self.fetch_session: FetchSession | None = None
+        self.reads = BackgroundReads()
+        self.repeated_fetch = RepeatedFetch()
+
+    def close(self) -> None:
+        """Release what the connection's fetches have kept."""
+        self.reads.close()
+        if self.fetch_session is not None:
+            self.fetch_session.close()
 
     @property
     def quota_principal(self) -> str:
