@@ -28,6 +28,7 @@ nav:
       - Examples: examples/README.md
   - Operate:
       - docs/deploying.md
+      - docs/kubernetes.md
       - docs/processes.md
       - docs/configuration.md
       - docs/network.md

@@ -122,4 +122,4 @@ groups:
         expr: (raftmq_node_certificate_expires_seconds > 0) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run 'raftmq certs renew'."
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run 'raftmq certs renew' or 'helm upgrade'."

@@ -477,9 +477,8 @@ class NodeCore(ReplicaEvents):
 
     @property
     def missing(self) -> str:
-        """Describe which nodes are unreachable and what to do about it, while this node knows of no controller
-        leader."""
-        return self._discovery.missing
+        """Explain why this node knows of no controller leader: others are unreachable, or it has not been added."""
+        return self._discovery.missing or self._control_loop.admission_advice
 
     def start(self) -> None:
         """Dial the other nodes and start the replicas on this disk. A new disk gets a replica of the metadata Raft

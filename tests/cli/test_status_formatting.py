@@ -118,6 +118,11 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         ),
         (replace(GOOD, replicas={**GOOD.replicas, 3: None}), "degraded: node 3 down"),
         (
+            replace(GOOD, survey=Survey({}, {4: ""})),
+            "degraded: node 4 is not a member yet: once it is running, add it with "
+            "'raftmq cluster add-node 4 --peer HOST:PEER_PORT'",
+        ),
+        (
             replace(GOOD, cluster=replace(CLUSTER, nodes=(node(1), node(2, fenced=True), node(3)))),
             "degraded: node 2 fenced: the controller has not received its heartbeats",
         ),

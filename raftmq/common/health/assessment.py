@@ -222,8 +222,14 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
 
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     cluster, down = snapshot.cluster, snapshot.away
-    if down:
-        yield Finding(f"{snapshot.name_hosts(down)} down", down[0], is_urgent=True)
+    # A node that waits to be added answers no client. Without a controller, the list of members may be outdated.
+    members = {node.info.node_id for node in cluster.nodes}
+    outside = [node for node in down if node not in members and cluster.controller is not None]
+    if lost := [node for node in down if node not in outside]:
+        yield Finding(f"{snapshot.name_hosts(lost)} down", lost[0], is_urgent=True)
+    for node in outside:
+        advice = f"once it is running, add it with 'raftmq cluster add-node {node} --peer HOST:PEER_PORT'"
+        yield Finding(f"node {node} is not a member yet: {advice}", node)
     yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
         if node not in down:
@@ -292,7 +298,7 @@ def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
         when = f"expires in {duration(left_ms)}" if left_ms > 0 else "has expired: new connections fail"
-        text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew'"
+        text = f"the certificate of node {node} {when}. Renew it with 'raftmq certs renew' or 'helm upgrade'"
         yield Finding(text, node, is_urgent=left < timedelta(days=1))
 
 

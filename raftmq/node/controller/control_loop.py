@@ -129,6 +129,16 @@ class ControlLoop:
             return f"this node is rejected: {self.rejection}"
         return f"its maintenance loop is failing; see the log: {self._mistake}" if self._mistake else ""
 
+    @property
+    def admission_advice(self) -> str:
+        """How to add this node to the cluster, if it has never received the cluster's metadata, and otherwise ""."""
+        if self._controller.image.nodes or self._me.parent:
+            return ""
+        return (
+            f"if this node is new to the cluster, admit it: raftmq cluster add-node {self._me.id.node} "
+            f"--peer {self._me.peer_host}:{self._me.peer_port}"
+        )
+
     def _complain(self, error: RaftmqError) -> None:
         """Log an error only once per reason, because the next maintenance round will probably fail in the same way."""
         if error.reason != self._complained:
@@ -152,12 +162,9 @@ class ControlLoop:
             self.rejection = error.message
             raise
         except NoLeader:
-            if image.nodes or self._me.parent:
+            if not (advice := self.admission_advice):
                 raise
-            raise NotReady(
-                "no controller leader is reachable. If this node is new to the cluster, admit it: raftmq cluster "
-                f"add-node {self._me.id.node} --peer {self._me.peer_host}:{self._me.peer_port}"
-            ) from None
+            raise NotReady(f"no controller leader is reachable; {advice}") from None
 
     def _leave_bad_disks(self) -> None:
         """Move leaderships off this node while its disk is low on space or too slow."""

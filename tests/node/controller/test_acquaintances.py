@@ -24,6 +24,13 @@ def test_a_node_that_never_heard_of_the_controllers_leader_asks_who_there_is() -
         assert cluster.leader(topic.partitions[0].group) in cluster.nodes
 
 
+def test_a_node_that_waits_to_be_added_names_the_command() -> None:
+    with running() as cluster:
+        cluster.add().boot()
+        cluster.until(lambda: "raftmq cluster add-node 4 --peer" in cluster.node_core(4).missing)
+        assert cluster.node_core(cluster.leader()).missing == ""
+
+
 def join(cluster: Nodes) -> int:
     """Start a fourth node, and let it in; its number, once it is known."""
     node = cluster.add()

@@ -1,7 +1,7 @@
 """Runs before Helm changes a release. It checks the new configuration, and does what a StatefulSet cannot do itself.
 
-If it fails, Helm stops. Each step can be repeated. Only lowering ``replicas`` needs a working cluster, so an upgrade can
-still repair a broken one.
+If it fails, Helm stops. Each step can be repeated. Only lowering ``replicas`` needs a working cluster, so an upgrade
+can still repair a broken one.
 """
 
 import asyncio

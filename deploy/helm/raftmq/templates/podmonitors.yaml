@@ -12,15 +12,17 @@ spec:
   selector:
     matchLabels: {{- include "raftmq.selector" . | nindent 6 }}
   podMetricsEndpoints:
-    - port: console
+    {{- range until (int (.Values.nodeConfig.processes | default 1)) }}
+    - port: console{{ if . }}-{{ . }}{{ end }}
       path: /metrics
       scheme: https
       tlsConfig:
-        serverName: {{ $name }}.{{ .Release.Namespace }}.svc
-        ca: {secret: {name: {{ include "raftmq.tlsSecret" . }}, key: ca.pem}}
+        serverName: {{ $name }}.{{ $.Release.Namespace }}.svc
+        ca: {secret: {name: {{ include "raftmq.tlsSecret" $ }}, key: ca.pem}}
       basicAuth:
-        username: {name: {{ include "raftmq.metricsSecret" . }}, key: username}
-        password: {name: {{ include "raftmq.metricsSecret" . }}, key: password}
+        username: {name: {{ include "raftmq.metricsSecret" $ }}, key: username}
+        password: {name: {{ include "raftmq.metricsSecret" $ }}, key: password}
+    {{- end }}
 {{- if (.Values.backup).url }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -112,6 +112,9 @@ spec:
             - {name: client, containerPort: 9401}
             - {name: peer, containerPort: 9501}
             - {name: console, containerPort: 9601}
+            {{- range untilStep 1 (int .Values.nodeConfig.processes) 1 }}
+            - {name: console-{{ . }}, containerPort: {{ mul . ($.Values.nodeConfig.port_step | default 1) | add 9601 }}}
+            {{- end }}
             - {name: kafka, containerPort: 9092}
             - {name: amqp, containerPort: 5672}
             - {name: sqs, containerPort: 9324}

@@ -1,0 +1,96 @@
+"""The Helm chart's schema and rendered values. Tests with a control plane are in tests/integration/kubernetes."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from raftmq.config.loader import parse
+from tools import helm_schema
+
+CHART = helm_schema.FILE.parent
+GIB = 2**30
+needs_helm = pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed (see deploy/README.md)")
+
+
+def template(*values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
+    options = [f"--set={value}" for value in ("image.repository=raftmq", *values)]
+    command = ["helm", "template", "--kubeconfig=/dev/null", "raftmq", chart, *options]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+def rendered(kind: str, *values: str, chart: Path = CHART) -> Any:
+    done = template(*values, chart=chart)
+    assert done.returncode == 0, done.stderr
+    objects = filter(None, yaml.load_all(done.stdout, yaml.CSafeLoader))
+    return next(one for one in objects if (one["kind"], one["metadata"]["name"]) == (kind, "raftmq"))
+
+
+def test_the_schema_is_current() -> None:
+    assert helm_schema.FILE.read_text() == helm_schema.text_of_schema(), "run 'python -m tools.helm_schema'"
+
+
+@needs_helm
+def test_mistyped_keys_and_values_are_rejected() -> None:
+    mistakes = {
+        "replica": "replica=3",
+        "max_topic": "config.limits.max_topic=50",
+        "max_partitions": "config.limits.max_partitions=many",
+        "processes": "nodeConfig.processes=0",
+        "kafka_prot": "nodeConfig.listeners.apps.kafka_prot=9094",
+        "partition": "definitions.topics.orders.partition=3",
+        "memory": "resources.limits.memory=512m",
+        "size": "persistence.size=100GB",
+        "antiAffinity": "antiAffinity=prefered",
+        "every": "backup.every=hourly",
+        "url": "restore.url=backups/raftmq",
+    }
+    done = template(*mistakes.values())
+    assert done.returncode != 0
+    assert [key for key in mistakes if key not in done.stderr] == []
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ("replicas=3", 1.5 * GIB),
+        ("resources.limits.memory=1.5Gi", 1.125 * GIB),
+        ("resources.limits.memory=8G,nodeConfig.processes=4", 1.5e9),
+        ("resources.limits.memory=4294967296", 3 * GIB),
+        (f"config.limits.memory_bytes={GIB}", GIB),
+        (f"config.limits.memory_bytes={GIB},resources.limits.memory=1Gi", 0.75 * GIB),
+        ("config.limits.memory_bytes=0", 0),
+        ("resources.limits=null", 0),
+    ],
+)
+def test_the_memory_limit_follows_that_of_the_pod(values: str, expected: int) -> None:
+    assert parse(rendered("ConfigMap", values)["data"]["cluster.yml"]).limits.memory_bytes == expected
+
+
+@needs_helm
+def test_the_user_ids_can_be_left_to_the_platform() -> None:
+    ids = {"runAsUser", "runAsGroup", "fsGroup"}
+    pod = rendered("StatefulSet", *(f"podSecurityContext.{key}=null" for key in ids))["spec"]["template"]["spec"]
+    assert pod["securityContext"]["runAsNonRoot"]
+    assert not ids & pod["securityContext"].keys()
+
+
+@needs_helm
+def test_the_defaults_of_the_first_chart_give_the_same_pods(tmp_path: Path) -> None:
+    """``helm upgrade --reuse-values`` renders the new templates with the old chart's defaults."""
+    chart = shutil.copytree(CHART, tmp_path / "raftmq")
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    first = (
+        "image replicas clusterDomain resources persistence antiAffinity nodeSelector tolerations podAnnotations tls "
+        "admin external config nodeConfig definitions extraEnv"
+    )
+    del values["tls"]["certManager"]
+    values["config"] = {"limits": {"memory_bytes": 1610612736}}
+    (chart / "values.yaml").write_text(yaml.safe_dump({key: values[key] for key in first.split()}))
+    assert rendered("StatefulSet", chart=chart) == rendered("StatefulSet")
