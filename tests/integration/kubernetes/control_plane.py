@@ -130,7 +130,8 @@ def _machine(name: str, zone: str) -> dict[str, Any]:
 def _storage_class() -> dict[str, Any]:
     metadata = {"name": "disks", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}
     kind = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass"}
-    return kind | {"metadata": metadata, "provisioner": "test/disks", "allowVolumeExpansion": True}
+    volumes = {"provisioner": "test/disks", "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": True}
+    return {**kind, "metadata": metadata, **volumes}
 
 
 @contextmanager
@@ -140,7 +141,7 @@ def control_plane(folder: Path) -> Iterator[ControlPlane]:
     try:
         plane.host.mount(folder / "root")
         plane.host.run(
-            "mount -t tmpfs tmpfs /run && rm -f /etc/resolv.conf && echo nameserver 127.0.0.1 > /etc/resolv.conf"
+            f"mount -t tmpfs tmpfs /run && rm -f /etc/resolv.conf && echo nameserver {GATEWAY} > /etc/resolv.conf"
             f" && ip link set lo up && ip link add pods type bridge && ip address add {GATEWAY}/16 dev pods"
             " && ip link set pods address 02:00:00:00:00:01 up"
         )

@@ -1,7 +1,7 @@
 """Stands in for the kubelets, the volume provisioner and the DNS of a test's control plane, in its default namespace.
 
 A pod gets its own network, host name, user, variables and volumes. Its image is replaced by the raftmq that runs the
-tests, and resource limits are not enforced. The name of a Service leads directly to its pods, through /etc/hosts.
+tests, and resource limits are not enforced. The name of a Service leads directly to its pods.
 
 The program runs in the control plane's directory, and writes POD.log and POD.exec there.
 """
@@ -12,7 +12,9 @@ import base64
 import json
 import os
 import shlex
+import socket
 import ssl
+import struct
 import subprocess
 import sys
 import time
@@ -22,8 +24,9 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
 from pathlib import Path
+from socketserver import BaseRequestHandler, UDPServer
 from threading import Event, Thread
-from typing import Any
+from typing import Any, ClassVar
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -32,6 +35,8 @@ HERE, BASE = Path.cwd(), "/api/v1/namespaces/default"
 TOKEN = Path("tokens.csv").read_text().partition(",")[0]
 API_TLS, PROBE_TLS = ssl.create_default_context(cafile="api.crt"), ssl._create_unverified_context()
 POLL_S, RESTART_S, REFRESH_S = 0.5, 3, 5
+A_RECORD = bytes.fromhex("c00c 0001 0001 00000001 0004")
+"""The start of an answer: the name in the question, type A, class IN, one second to live, and four bytes of data."""
 _numbers = count(2)
 
 
@@ -236,17 +241,33 @@ def provision(claim: dict[str, Any]) -> None:
         api("/api/v1/persistentvolumes", "POST", {"metadata": {"name": name}, "spec": spec})
 
 
-def publish_names() -> None:
-    names = defaultdict(list, {"127.0.0.1": ["localhost"]})
+def service_addresses() -> dict[str, list[str]]:
+    names = defaultdict(list)
     for found in api("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")["items"]:
         service = f"{found['metadata']['labels']['kubernetes.io/service-name']}.default.svc"
         for endpoint in (one for one in found["endpoints"] or () if one["conditions"]["ready"]):
-            own = [f"{endpoint['hostname']}.{service}.cluster.local"] if "hostname" in endpoint else []
-            names[endpoint["addresses"][0]] += [service, f"{service}.cluster.local", *own]
-    text = "".join(f"{address} {name}\n" for address in sorted(names) for name in names[address])
-    if Path("/etc/hosts").read_text() != text:
-        Path("/etc/hosts.new").write_text(text)
-        Path("/etc/hosts.new").rename("/etc/hosts")
+            own = [f"{endpoint['hostname']}.{service}"] if "hostname" in endpoint else []
+            for name in (service, *own):
+                names[name] += endpoint["addresses"]
+    return dict(names)
+
+
+class Dns(BaseRequestHandler):
+    """Answers queries for IPv4 addresses (RFC 1035, section 4.1)."""
+
+    addresses: ClassVar[dict[str, list[str]]] = {}
+
+    def handle(self) -> None:
+        packet, connection = self.request
+        name, rest = [], packet[12:]
+        while length := rest[0]:
+            name.append(rest[1 : 1 + length].decode())
+            rest = rest[1 + length :]
+        question, wants_ipv4 = packet[12 : len(packet) - len(rest) + 5], rest[1:3] == b"\x00\x01"
+        known = self.addresses.get(".".join(name).lower().removesuffix(".cluster.local"), [])
+        records = [A_RECORD + socket.inet_aton(address) for address in known if wants_ipv4]
+        header = struct.pack("!2sBBHH4x", packet, 0x85, 0x80 if known else 0x83, 1, len(records))
+        connection.sendto(b"".join([header, question, *records]), self.client_address)
 
 
 class Logs(BaseHTTPRequestHandler):
@@ -263,11 +284,13 @@ def main() -> None:
     tls.load_cert_chain("api.crt", "api.key")
     logs.socket = tls.wrap_socket(logs.socket, server_side=True)
     Thread(target=logs.serve_forever, daemon=True).start()
+    Thread(target=UDPServer((GATEWAY, 53), Dns).serve_forever, daemon=True).start()
     pods: dict[str, Pod] = {}
     while True:
         try:
             for claim in api(f"{BASE}/persistentvolumeclaims")["items"]:
-                if claim["status"]["phase"] == "Pending":
+                is_scheduled = "volume.kubernetes.io/selected-node" in claim["metadata"].get("annotations", {})
+                if is_scheduled and claim["status"]["phase"] == "Pending":
                     provision(claim)
             for pod in api(f"{BASE}/pods?fieldSelector=spec.nodeName!=")["items"]:
                 if (uid := pod["metadata"]["uid"]) not in pods:
@@ -275,7 +298,7 @@ def main() -> None:
                     pods[uid].start()
                 if "deletionTimestamp" in pod["metadata"]:
                     pods[uid].deleted.set()
-            publish_names()
+            Dns.addresses = service_addresses()
         except OSError:
             traceback.print_exc()
         time.sleep(POLL_S)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.common.ids import NodeId
-from tests.node.controller.nodes import Nodes, running
+from tests.node.controller.nodes import SECOND, Nodes, running
 from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 
 
@@ -27,7 +27,8 @@ def test_a_node_that_never_heard_of_the_controllers_leader_asks_who_there_is() -
 def test_a_node_that_waits_to_be_added_names_the_command() -> None:
     with running() as cluster:
         cluster.add().boot()
-        cluster.until(lambda: "raftmq cluster add-node 4 --peer" in cluster.node_core(4).missing)
+        cluster.run(5 * SECOND)
+        assert "raftmq cluster add-node 4 --peer" in cluster.node_core(4).missing
         assert cluster.node_core(cluster.leader()).missing == ""
 
 
