@@ -122,7 +122,7 @@ groups:
         expr: (raftmq_node_certificate_expires_seconds > 0) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run 'raftmq certs renew'."
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days. Run 'raftmq certs renew' or 'helm upgrade'."
 
   # These rules expect a scrape job named "raftmq-backup" for 'raftmq backup --every --metrics'.
   - name: raftmq-backup
