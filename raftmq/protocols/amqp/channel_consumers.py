@@ -20,6 +20,7 @@ from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, preconditio
 from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE
 from raftmq.protocols.amqp.queue_interface import Message, Queue, Settlement
 from raftmq.protocols.amqp.queue_registry import REPLIES
+from raftmq.protocols.amqp.queue_set import QueueSet
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp import request_types
@@ -30,8 +31,6 @@ UNACKNOWLEDGED_MAX = 200_000
 CONSUMERS_MAX = 10_000
 """The maximum number of consumers per channel."""
 BUSY_FROM = 16
-PRUNE_FROM = 100
-"""A channel forgets deleted queues once it remembers more queues than this."""
 _DELIVER, _GET_OK = (methods.METHODS[name].code for name in ("basic.deliver", "basic.get_ok"))
 _QUEUE_AND_CONSUMER = itemgetter(0, 1)
 _TAG = struct.Struct(">Q?")
@@ -100,10 +99,9 @@ class ChannelSubscriber:
         self.consumers: dict[str, Consumer] = {}
         self.held: list[tuple[Settlement, dict[int, Unacknowledged]]] | None = None
         """Settlements that wait for ``tx.commit``. It is None unless the channel is transactional."""
-        self.touched: dict[Queue, None] = {}
+        self.touched: QueueSet[Queue] = QueueSet()
         """Queues with settlements that may not be durable yet."""
-        self._touched_max = PRUNE_FROM
-        self._dead_lettering: dict[Queue, None] = {}
+        self._dead_lettering: QueueSet[Queue] = QueueSet()
         """Queues whose dead letters may still be in flight."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
         self._acknowledged: list[Unacknowledged] = []
@@ -184,7 +182,7 @@ class ChannelSubscriber:
         del self.consumers[consumer.tag]
         if local_name(consumer.queue.key).startswith(REPLIES):
             self._channel.reply_queue = b""
-        self.touched[consumer.queue] = None
+        self.touched.add(consumer.queue)
         consumer.queue.remove(consumer)
 
     def cancelled(self, consumer: Consumer) -> None:
@@ -253,7 +251,7 @@ class ChannelSubscriber:
         if not no_ack and (timeout_ms := self._timeout_ms(queue, consumer)):
             self._timer.check_at(now + timeout_ms / 1000)
         if no_ack:
-            self.touched[queue] = None
+            self.touched.add(queue)
             queue.settle(Settlement.ACK, messages)
         elif consumer is not None:
             consumer.unsettled += len(messages)
@@ -316,14 +314,10 @@ class ChannelSubscriber:
                 self.unsettled -= len(messages)
                 self._resume(consumer)
             self._counts[_COUNTED[settlement]] += len(messages)
-            self.touched[queue] = None
+            self.touched.add(queue)
             if settlement is Settlement.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
-                self._dead_lettering[queue] = None
+                self._dead_lettering.add(queue)
             queue.settle(settlement, messages)
-        if len(self.touched) > self._touched_max:
-            self.touched = {queue: None for queue in self.touched if not queue.is_gone}
-            self._dead_lettering = {queue: None for queue in self._dead_lettering if not queue.is_gone}
-            self._touched_max = 2 * len(self.touched) + PRUNE_FROM
 
     def _too_late(self) -> None:
         """Close the connection because an acknowledgement arrived after the message's lease (visibility timeout) had
@@ -368,12 +362,12 @@ class ChannelSubscriber:
         The client then finds them if they are routed to the queue `wanted`.
         """
         for queue in [queue for queue in self._dead_lettering if queue is not wanted]:
-            del self._dead_lettering[queue]
+            self._dead_lettering.discard(queue)
             await queue.wait_for_dead_letters()
 
     async def flush(self) -> None:
         """Wait until all acknowledgements and rejections on this channel are durable."""
-        touched, self.touched = self.touched, {}
+        touched, self.touched = self.touched, QueueSet()
         for queue in touched:
             await queue.flush()
 

@@ -29,6 +29,7 @@ from raftmq.protocols.amqp.errors import AmqpError, Code, to_amqp_error
 from raftmq.protocols.amqp.flow_control import WRITE_BYTES
 from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, FRAME_OVERHEAD, HEARTBEAT, METHOD, PROTOCOL
 from raftmq.protocols.amqp.node_services import AmqpNode
+from raftmq.protocols.amqp.queue_set import QueueSet
 from raftmq.protocols.amqp.session import METHOD_S, Session
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.listener import HANDSHAKE_S, ConnectionRegistry, peer_of
@@ -98,7 +99,7 @@ class Connection(BaseConnection):
         """The next handshake method. It is None before the protocol header, and empty while it is the server's turn."""
         self._is_open = self._is_closing = self._is_garbled = self._is_throttled = False
         self._client: dict[str, Any] = {}
-        self._queues: set[MemoryQueue] = set()
+        self._queues: QueueSet[MemoryQueue] = QueueSet()
         self._heartbeat_s = 0
         self._heard_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -220,8 +221,6 @@ class Connection(BaseConnection):
             del self.channels[channel.number]
 
     def own(self, queue: MemoryQueue) -> None:
-        if len(self._queues) & 1_023 == 1_023:
-            self._queues = {known for known in self._queues if not known.is_gone}
         self._queues.add(queue)
 
     # -- the handshake -----------------------------------------------------------------------------------------------
