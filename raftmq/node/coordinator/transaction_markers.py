@@ -16,7 +16,6 @@ from raftmq.common.ids import GroupId, NodeId, ProducerId, Term
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata import feature_gates
-from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.core.transactions.transaction import End
@@ -61,7 +60,6 @@ class TransactionEnds:
         self._metadata = metadata
         self._waiting: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._topics: tuple[MetadataImage | None, dict[int, TopicRecord]] = None, {}
         self.peer_methods = END_TRANSACTIONS.handled_by(self.handle)
 
     def may_be_numbered(self) -> bool:
@@ -118,9 +116,7 @@ class TransactionEnds:
 
     def _partition(self, key: TopicPartition) -> GroupId | None:
         image = self._metadata.image
-        if self._topics[0] is not image:
-            self._topics = image, {topic.topic_id: topic for topic in image.topics.values()}
-        topic = self._topics[1].get(key.topic_id)
+        topic = image.topic_by_id(key.topic_id)
         if topic is not None:
             return topic.partitions[key.partition].group
         if image.has_heard_of(key.topic_id) and self._metadata.is_current():
