@@ -50,6 +50,7 @@ from raftmq.common.tls.node_credentials import PLAIN_TEXT, Security
 from raftmq.config import Address, NodeConfig
 from raftmq.core.metadata.cluster_operations import is_given_up
 from raftmq.core.metadata.image import MetadataImage, is_vacant
+from raftmq.core.metadata.immutable_maps import differences
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotReady, RaftmqError
@@ -627,11 +628,26 @@ class NodeCore(ReplicaEvents):
             self.queues.end_waits(grown)
             self.local_partitions.end_waits(set(grown))
             self._queue_maintenance.follow(self._image, image)
+            self._forget_deleted(self._image, image)
             self._adopt(image)
             if are_rules_new and self.dispatcher.authorizer is not None:
                 self.dispatcher.authorizer.rules_changed()
         self._reconciler.follow(image)
         self.controller.wake_waiting()
+
+    def _forget_deleted(self, before: MetadataImage, image: MetadataImage) -> None:
+        """Drop the traffic counters of deleted partitions and exchanges.
+
+        All counted partitions are checked, because a request may be counted just after its partition was deleted.
+        """
+        if any(new is None for _, new in differences(before.groups, image.groups)):
+            traffic = self.local_partitions.traffic
+            for group in [*traffic.produced, *traffic.fetched]:
+                if group not in image.groups and group < image.next_group_id:
+                    traffic.forget(group)
+        for old, new in differences(before.exchanges, image.exchanges):
+            if old is not None and new is None:
+                self.routed.forget(old.name)
 
     def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
         """Return the (topic, partition) that the Raft group `group` replicates, as far as this node knows."""

@@ -71,7 +71,7 @@ COUNTED_MAX = 200
 TRANSIENT_QUEUES = "(transient queues)"
 """The topic of the one result that all transient AMQP queues share. Their names may be secret."""
 OTHERS = "(others)"
-"""The name under which exchanges beyond the first COUNTED_MAX are counted. It is not a valid exchange name."""
+"""The name under which exchanges beyond COUNTED_MAX are counted. It is not a valid exchange name."""
 
 
 @dataclass(slots=True)
@@ -99,6 +99,10 @@ class RoutingCounts:
         if exchange not in self._counts and len(self._counts) >= COUNTED_MAX:
             exchange = OTHERS
         return self._counts.setdefault(exchange, ExchangeCounts())
+
+    def forget(self, exchange: str) -> None:
+        """Drop the counters of a deleted exchange, so that a later one can take its place."""
+        self._counts.pop(exchange, None)
 
     def snapshot(self) -> dict[str, ExchangeCounts]:
         return dict(sorted(self._counts.items()))

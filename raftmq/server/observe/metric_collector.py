@@ -131,8 +131,6 @@ def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None
     produced = (metrics.PRODUCED_BATCHES, metrics.PRODUCED_RECORDS, metrics.PRODUCED_BYTES)
     fetched = (metrics.FETCHED_BATCHES, metrics.FETCHED_RECORDS, metrics.FETCHED_BYTES)
     for flows, names in ((traffic.produced, produced), (traffic.fetched, fetched)):
-        for gone in [group for group in flows if group not in image.groups and group < image.next_group_id]:
-            traffic.forget(gone)
         for topic, flow in sorted(by_topic(flows, image).items()):  # a topic of a thousand partitions is one series
             for metric, value in zip(names, (flow.batches, flow.records, flow.bytes), strict=True):
                 readings.put(metric, value, topic)
