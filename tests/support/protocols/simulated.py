@@ -8,6 +8,7 @@ import struct
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
+from urllib.parse import urlencode
 
 from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
@@ -19,6 +20,7 @@ from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
 
 NODES = (1, 2, 3)
+PLAN = {"nodes": 3, "replication_factor": 3, "heartbeat_ms": 200, "election_ms": 2_000, "front_ends": True}
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -30,13 +32,24 @@ class SqsClient(Speaker):
 
     async def post(self, operation: str, body: bytes) -> Json:
         head = f"POST / HTTP/1.1\r\nHost: sim\r\nX-Amz-Target: AmazonSQS.{operation}\r\nContent-Length: {len(body)}"
+        status, content = await self._exchange(head, body)
+        if status != 200:
+            raise Refused(status, json.loads(content))
+        return json.loads(content)
+
+    async def query(self, action: str, **parameters: str) -> None:
+        """Send an SNS request in the query protocol. It must succeed."""
+        body = urlencode({"Action": action, "Version": "2010-03-31", **parameters}).encode()
+        form = "Content-Type: application/x-www-form-urlencoded"
+        head = f"POST / HTTP/1.1\r\nHost: sim\r\n{form}\r\nContent-Length: {len(body)}"
+        status, content = await self._exchange(head, body)
+        assert status == 200, content
+
+    async def _exchange(self, head: str, body: bytes) -> tuple[int, bytes]:
         self.writer.write(f"{head}\r\n\r\n".encode() + body)
         status_line, *lines = (await self.reader.readuntil(b"\r\n\r\n")).decode().lower().splitlines()
         length = next(int(line.partition(":")[2]) for line in lines if line.startswith("content-length:"))
-        status, response = int(status_line.split()[1]), json.loads(await self.reader.readexactly(length))
-        if status != 200:
-            raise Refused(status, response)
-        return response
+        return int(status_line.split()[1]), await self.reader.readexactly(length)
 
 
 class KafkaClient:
@@ -69,8 +82,8 @@ def _one_topic(name: str) -> bytes:
 class FrontEndCluster:
     """Three simulated nodes, and one client process that connects to them."""
 
-    def __init__(self, seed: int) -> None:
-        self.sim = SimCluster(Plan(seed, len(NODES), len(NODES), heartbeat_ms=200, election_ms=2_000, front_ends=True))
+    def __init__(self, seed: int, plan: Plan | None = None) -> None:
+        self.sim = SimCluster(plan or Plan(seed, **PLAN))
         self.process = self.sim.client_process("clients")
 
     def run(self, work: Coroutine[Any, Any, Any], limit_s: float = 120) -> Any:
@@ -112,8 +125,8 @@ class FrontEndCluster:
 
 
 @contextmanager
-def front_end_cluster(seed: int = 0) -> Iterator[FrontEndCluster]:
-    cluster = FrontEndCluster(seed)
+def front_end_cluster(seed: int = 0, plan: Plan | None = None) -> Iterator[FrontEndCluster]:
+    cluster = FrontEndCluster(seed, plan)
     sim = cluster.sim
     try:
         sim.start()

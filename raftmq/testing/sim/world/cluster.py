@@ -121,6 +121,16 @@ class SimCluster:
         with _quiet_logs():
             return self.agenda.run(self.agenda.now + micros, until or (lambda: False))
 
+    def skip(self, micros: int) -> None:
+        """Advance every clock by `micros` at once, without simulating that time. Timers that are then due fire late."""
+        for node in self.nodes.values():
+            node.clock.jump(micros)
+            if node.process is not None:
+                node.process.rearm()
+        for process in self.clients.values():
+            process.clock.jump(micros)
+            process.rearm()
+
     def expect(self, micros: int, holds: Callable[[], bool], complaint: str) -> None:
         """Run until `holds` returns true. Raises RecoveryTimeout after `micros` of virtual time."""
         if not self.run(micros, holds):

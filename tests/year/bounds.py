@@ -1,0 +1,122 @@
+"""Compares an old cluster with a new one, and lists the places in which the old one may hold more.
+
+Every listed place has a limit that does not depend on the cluster's age. Never list a place that grows with history:
+fix it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from tests.year.census import Census
+
+GROUPS = 8
+"""The Raft groups of a cluster at rest: five permanent topics, two internal topics and the controller."""
+QUEUES = 3
+NODES = 3
+TAIL_CACHE_BYTES = 20_000
+CAP = 4
+
+
+def lower_caps(patch: pytest.MonkeyPatch) -> None:
+    """Lower the caps of the broker's caches, so that a run reaches them and shows that they hold."""
+    for name in (
+        "raftmq.core.partition.queues.leases.SETTLED_MAX",
+        "raftmq.node.broker.queues.receive.TURNS_MAX",
+        "raftmq.node.replica.leader.append.PERSISTED_NOTES",
+        "raftmq.protocols.amqp.queue_set.PRUNE_FROM",
+        "raftmq.protocols.kafka.consumer_protocol.PATTERNS_MAX",
+        "raftmq.protocols.log_limiter.KEYS_MAX",
+    ):
+        patch.setattr(name, CAP)
+
+
+CACHES = {
+    # These drop entries when they reach a cap.
+    "EntryCache._entries": TAIL_CACHE_BYTES // 100,
+    "Leases._settled": QUEUES * 2 * CAP,
+    "Leases._workers": QUEUES * (3 * CAP + 1),
+    "LogLimiter._logged_at": 3 * CAP,
+    "MemberHandlers._patterns": CAP,
+    "PendingAcks._persisted": GROUPS * CAP,
+    "QueueSet._queues": 4 * (CAP + 2),  # two connections and their channels
+    "Queues._leased": 2 * (CAP + 2),  # weak references to the queues in those sets
+    "ReceiveMethod._turns": CAP,
+    "TimeIndexes._indexes": 1,  # for the one topic that is searched by time
+    # These hold only the last value that was used or computed.
+    "Channel._last_queue": 2,
+    "ChannelPublisher._envelope": 2,
+    "ChannelPublisher._method": 2,
+    "ClusterSnapshots._taken": 2,
+    "ControlLoop._balanced": 2,
+    "MetadataGroup._settled": 2,
+    "MetadataView._limits": 3 * GROUPS,
+    "Mover.run: found": 2,
+    "Mover.run: key": 2,
+    "Mover.run: name": 1,
+    "Mover.run: old": 1,
+}
+"""The most entries per node in each cache. A cache may remember the names of deleted things."""
+
+LIMITS = {
+    # Counters for each method of a protocol.
+    "CallCounts._counts": 120,
+    "SqsContext.requests": 60,
+    # One entry for each node, which appears on first use.
+    "Queues._nodes": NODES,
+    "Sessions._registered": 3 * NODES,
+    "Sessions._since": 3 * NODES,
+    # One entry for each Raft group or queue group that exists, which appears on first use.
+    "Barriers._applying": GROUPS,
+    "Barriers._watches": 5 * GROUPS,
+    "Coordinator._enlistments": 3,
+    "Coordinator._next_rest": 1,
+    "Deadlines._deadlines": 3 * GROUPS,
+    "EntryCacheBudget._held": 3 * GROUPS,
+    "GroupPositions._answers": 1,
+    "LocalQueues._drivers": GROUPS,
+    "LogMaintenance._prepared": GROUPS,
+    "QueueDriver.settings_context": GROUPS,
+    "Traffic.fetched": GROUPS,
+    "Traffic.produced": GROUPS,
+    "TransactionCoordinator._next_forget": 1,
+    "_Answer.asked": 1,
+    "_Answer.consumers": 1,
+    "disk: SUMMARY rows": GROUPS,
+    # The ends of the logs, which are below the size at which they are truncated.
+    "Catalog.logs": 4 * GROUPS,
+    "Extents._extents": 4 * GROUPS,
+    "LogTerms._firsts": 2 * GROUPS,
+    "LogTerms._terms": 2 * GROUPS,
+    "SegmentReader._opened": 2 * GROUPS,
+    "disk: SEGMENT rows": 2 * GROUPS,
+    "disk: log entries": 4 * GROUPS,
+    "disk: segment files": 2 * GROUPS,
+    # What the last few seconds left behind.
+    "ControlLoop._resting": GROUPS,
+    "InSyncSet._growth": 15 * GROUPS,
+    "ReplicaTimers._heap": 15 * GROUPS,
+    # Values of a fixed size.
+    "Handle._args": 32,
+    "PolicyRollout._applied_by": 2,
+    "SnapshotSender._sending": 2,
+    "outdated metadata images": 3,
+}
+"""The most items per node in other places. Nested items count too, so a pair in a list is three items."""
+
+
+def leaks(new: Sequence[Census], old: Sequence[Census]) -> list[str]:
+    """Describe what the nodes of the `old` cluster hold beyond those of the `new` one.
+
+    Places without a limit are compared by their sum over all nodes, because leaders move.
+    """
+    found = []
+    for place in sorted({place for census in old for place in census.counts}):
+        before, after = [census.counts[place] for census in new], [census.counts[place] for census in old]
+        limit = CACHES.get(place, LIMITS.get(place))
+        if sum(after) > sum(before) if limit is None else max(after) > limit:
+            found.append(f"{place}: the nodes held {before} when new, and now hold {after}")
+    names = {place: name for census in old for place, name in census.names.items()}
+    return found + [f"{place}: still holds {name}" for place, name in sorted(names.items())]

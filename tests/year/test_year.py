@@ -1,0 +1,28 @@
+"""One short seed of the simulated year. ``python -m tests.year`` runs more and longer ones."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tests.year.bounds import CACHES, GROUPS, leaks
+from tests.year.census import Census
+from tests.year.lifetime import run_seed
+
+
+def test_after_a_year_of_churn_nodes_hold_no_more_than_when_they_were_new() -> None:
+    outcome = run_seed(1, rounds=4)
+    assert outcome.restarts
+    assert outcome.leader_changes
+    assert not outcome.leaks, "\n".join(outcome.leaks)
+
+
+def test_a_place_may_move_between_nodes_but_may_not_grow_or_pass_its_limit() -> None:
+    def nodes(place: str, *counts: int) -> list[Census]:
+        return [Census(Counter({place: count})) for count in counts]
+
+    assert not leaks(nodes("Any._table", 2, 0), nodes("Any._table", 1, 1))
+    assert leaks(nodes("Any._table", 2, 0), nodes("Any._table", 2, 1))
+    assert not leaks(nodes("Traffic.produced", 0), nodes("Traffic.produced", GROUPS))
+    assert leaks(nodes("Traffic.produced", 0), nodes("Traffic.produced", GROUPS + 1))
+    assert leaks(nodes("ReceiveMethod._turns", 0), nodes("ReceiveMethod._turns", CACHES["ReceiveMethod._turns"] + 1))
+    assert leaks([Census()], [Census(names={"Any._name": "a deleted topic"})])
