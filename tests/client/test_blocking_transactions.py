@@ -10,13 +10,15 @@ from raftmq import errors
 from raftmq.client._blocking import transactions
 from raftmq.client._blocking.admin_wrappers import BlockingMessage
 from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
-from tests.client.fake_broker import FakeCluster, Fault
+from raftmq.common import rpc_methods
 from tests.client.fake_group import Told, consumer
 from tests.support.client.blocking import program
+from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.transacting import Ledger, Queue
+from tests.support.messages import message
 
 
-async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_records_count_together(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """However many there are."""
     monkeypatch.setattr(transactions, "POSTED_MAX", 100)
     (bills,), expected = cluster.create("bills"), [b"%d" % number for number in range(1_000)]
@@ -36,11 +38,11 @@ async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.
             transaction.send("bills", b"last", priority=1)
 
     await program(cluster, work)
-    assert cluster.transactions.values(bills) == [*expected, b"last"]
+    assert bills.values() == [*expected, b"last"]
     assert cluster.count("BeginTransaction") == 1
 
 
-async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
+async def test_what_is_wrong_is_raised(cluster: Cluster) -> None:
     (bills,) = cluster.create("bills")
 
     def send(client: BlockingClient, value: object, **schedule: int) -> None:
@@ -49,26 +51,28 @@ async def test_what_is_wrong_is_raised(cluster: FakeCluster) -> None:
             transaction.send("bills", value, **schedule)  # type: ignore[arg-type]
 
     def work(client: BlockingClient) -> None:
-        with pytest.raises(errors.InvalidArgument, match="must be bytes"):
+        with pytest.raises(errors.InvalidArgument, match=message("must-be-bytes-not")):
             send(client, "text")
-        with pytest.raises(errors.InvalidArgument, match="must be between 0 and 255, not 256"):
+        with pytest.raises(
+            errors.InvalidArgument, match=message("must-be-between-0-and-not", timestamp_max_ms=255, timestamp_ms=256)
+        ):
             send(client, b"", priority=256)
         with pytest.raises(errors.UnknownTopic), client.transaction("billing") as transaction:
             transaction.send("bils", b"a")
         cluster.script("Produce", Fault(refuse=errors.CorruptBatch("of all things")))
         with pytest.raises(errors.CorruptBatch):
             send(client, b"b")
-        with pytest.raises(RuntimeError, match="inside `with`"):
+        with pytest.raises(RuntimeError, match=message("transaction-is-not-open-use")):
             client.transaction("billing").send("bills", b"a")
-        with pytest.raises(errors.InvalidArgument, match="must be a GroupConsumer"):
+        with pytest.raises(errors.InvalidArgument, match=message("must-be-groupconsumer")):
             client.transaction("billing", client.consumer("bills", start=0))  # type: ignore[arg-type]
 
     await program(cluster, work)
-    assert cluster.transactions.values(bills) == []
+    assert bills.values() == []
 
 
 @pytest.mark.usefixtures("records")
-async def test_each_record_is_billed_once(cluster: FakeCluster) -> None:
+async def test_each_record_is_billed_once(cluster: Cluster) -> None:
     (bills,) = cluster.create("bills")
     failures = [2, 3]
 
@@ -93,11 +97,11 @@ async def test_each_record_is_billed_once(cluster: FakeCluster) -> None:
             bill(client, orders)
 
     await program(cluster, work)
-    assert cluster.transactions.values(bills) == [b"%d" % number for number in range(5)]
+    assert bills.values() == [b"%d" % number for number in range(5)]
 
 
 @pytest.mark.usefixtures("records")
-async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: FakeCluster) -> None:
+async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: Cluster) -> None:
     """A signal may interrupt it in the moment in which it gets one."""
     cluster.create("bills")
 
@@ -106,16 +110,19 @@ async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: FakeC
             return BlockingGroupConsumer(client._thread, consumer(Ledger(cluster), Told()))
 
         with client.run(make()) as orders:
-            with pytest.raises(errors.Unavailable, match="was interrupted"), client.transaction("billing", orders):
+            with (
+                pytest.raises(errors.Unavailable, match=message("transaction-is-aborted-because-application")),
+                client.transaction("billing", orders),
+            ):
                 client.run(orders._records._fill())
             assert next(orders).offset == 0
 
     await program(cluster, work)
 
 
-async def test_messages_are_acknowledged_together(cluster: FakeCluster) -> None:
+async def test_messages_are_acknowledged_together(cluster: Cluster) -> None:
     cluster.create("bills")
-    queue = Queue(3, cluster)
+    queue = Queue(3)
 
     def work(client: BlockingClient) -> None:
         async def take() -> BlockingMessage:
@@ -133,3 +140,4 @@ async def test_messages_are_acknowledged_together(cluster: FakeCluster) -> None:
 
     await program(cluster, work)
     assert (len(queue.reserved), queue.acked) == (3, [])
+    assert queue.reserved_for == [end.transaction for end in cluster.requests(rpc_methods.END_TRANSACTION)]

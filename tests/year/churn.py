@@ -46,8 +46,9 @@ class Churn:
         self.visits: tuple[Callable[[str], Awaitable[None]], ...] = (
             self.topic, self.queue_group, self.permanent_queue, self.consumer_group, self.transaction, self.table,
             self.settings, self.kafka_producer, self.kafka_transaction, self.kafka_classic_group, self.kafka_group,
-            self.amqp_queue, self.amqp_temporary_queue, self.amqp_permanent_queue, self.amqp_permanent_connection, self.amqp_without_acks, self.virtual_host, self.sqs_queue,
-            self.sqs_permanent_queue, self.sqs_move_task, self.sns_topic, self.user, self.unknown_names,
+            self.amqp_queue, self.amqp_temporary_queue, self.amqp_permanent_queue, self.amqp_permanent_connection,
+            self.amqp_without_acks, self.virtual_host, self.sqs_queue, self.sqs_permanent_queue, self.sqs_move_task,
+            self.sns_topic, self.user, self.unknown_names,
         )  # fmt: skip
 
     async def create_permanent_resources(self) -> None:

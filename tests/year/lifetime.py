@@ -17,7 +17,7 @@ from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
 from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.testing.sim.world.segment_mover import SegmentPlan
-from tests.support.protocols.simulated import NODES, PLAN, FrontEndCluster, front_end_cluster
+from tests.support.protocols.simulated import NODES, SETTINGS, FrontEndCluster, front_end_cluster
 from tests.year.bounds import CACHES, TAIL_CACHE_BYTES, leaks, lower_caps
 from tests.year.census import Census, take_census
 from tests.year.churn import DAY_MS, MARK, Churn
@@ -59,7 +59,9 @@ def run_seed(seed: int, rounds: int = ROUNDS) -> Outcome:
     """Simulate a year with this many rounds of visits. Odd seeds start their counters near the limits."""
     plan = SmallLogs(
         seed,
-        **PLAN,
+        len(NODES),
+        len(NODES),
+        **SETTINGS,
         metadata_log_bytes=500,
         tail_bytes=TAIL_CACHE_BYTES,
         segments=SEGMENTS,
@@ -69,7 +71,7 @@ def run_seed(seed: int, rounds: int = ROUNDS) -> Outcome:
         lower_caps(patch)
         if seed % 2:
             start_near_limits(patch, seed)
-        with front_end_cluster(seed, plan) as cluster:
+        with front_end_cluster(plan=plan) as cluster:
             return _Lifetime(cluster, seed).run(rounds)
 
 

@@ -20,7 +20,7 @@ from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
 
 NODES = (1, 2, 3)
-PLAN = {"nodes": 3, "replication_factor": 3, "heartbeat_ms": 200, "election_ms": 2_000, "front_ends": True}
+SETTINGS = {"heartbeat_ms": 200, "election_ms": 2_000, "front_ends": True}
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -80,10 +80,10 @@ def _one_topic(name: str) -> bytes:
 
 
 class FrontEndCluster:
-    """Three simulated nodes, and one client process that connects to them."""
+    """Simulated nodes, and one client process that connects to them."""
 
-    def __init__(self, seed: int, plan: Plan | None = None) -> None:
-        self.sim = SimCluster(plan or Plan(seed, **PLAN))
+    def __init__(self, plan: Plan) -> None:
+        self.sim = SimCluster(plan)
         self.process = self.sim.client_process("clients")
 
     def run(self, work: Coroutine[Any, Any, Any], limit_s: float = 120) -> Any:
@@ -125,14 +125,15 @@ class FrontEndCluster:
 
 
 @contextmanager
-def front_end_cluster(seed: int = 0, plan: Plan | None = None) -> Iterator[FrontEndCluster]:
-    cluster = FrontEndCluster(seed, plan)
+def front_end_cluster(seed: int = 0, nodes: int = len(NODES), plan: Plan | None = None) -> Iterator[FrontEndCluster]:
+    """Yield a cluster that has formed. A `plan` replaces the default one, and must have the same number of nodes."""
+    cluster = FrontEndCluster(plan or Plan(seed, nodes, nodes, **SETTINGS))
     sim = cluster.sim
     try:
         sim.start()
         sim.expect(
             60_000_000,
-            lambda: [len(core.controller.image.nodes) for core in sim.assemblies] == [len(NODES)] * len(NODES),
+            lambda: [len(core.controller.image.nodes) for core in sim.assemblies] == [nodes] * nodes,
             "the cluster did not form",
         )
         yield cluster
