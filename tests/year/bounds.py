@@ -101,6 +101,7 @@ LIMITS = {
     "ReplicaTimers._scheduled": GROUPS,
     # Values of a fixed size.
     "Handle._args": 32,
+    "HeartbeatAcks.timed": 2 * NODES,
     "PolicyRollout._applied_by": 2,
     "SnapshotSender._sending": 2,
     "outdated metadata images": 3,
