@@ -220,6 +220,7 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         "raftmq.blocking",
         "raftmq.pytest_plugin",
         "raftmq.sim",
+        "raftmq.testing.chaos.application.traced_node",
         "raftmq.testing.chaos.faulty_node",
         "raftmq.testing.chaos.workloads.worker_process",
     }

@@ -4,11 +4,11 @@ duration: 6s
 settle: 1s
 application:
   processes:
-    - {name: shop, command: python orders.py shop, role: producer}
-    - {name: worker, command: python orders.py idempotent-worker}
+    - {name: shop, command: '${RAFTMQ_CHAOS_PYTHON} orders.py shop', role: producer}
+    - {name: worker, command: '${RAFTMQ_CHAOS_PYTHON} orders.py idempotent-worker'}
   queues:
     - {topic: orders, group: billing}
-  check: python orders.py check
+  check: '${RAFTMQ_CHAOS_PYTHON} orders.py check'
 faults:
-  - {fault: application, process: worker, manner: kill, at: 0.5s, after_output: billed order, lasts: 0.5s}
+  - {fault: application, process: worker, when: acknowledging, at: 0.5s, lasts: 0.5s}
   - {fault: kill, target: leader, at: 4s, lasts: 2s}

@@ -437,5 +437,6 @@ def _classic_members(group: ConsumerGroup) -> list[groups_pb2.GroupMember]:
             topics=[topic for topic, _ in assignment],
             assigned=[groups_pb2.TopicPartitions(topic=topic, partitions=numbers) for topic, numbers in assignment],
         )
+        described.session_timeout.FromMilliseconds(member.session_timeout_ms)
         members.append(described)
     return members

@@ -17,6 +17,7 @@ A verdict rests on three rules:
   too few operations, or in which a check had nothing to examine.
 * *The history is kept*, and can be checked again by a later version with ``raftmq chaos check FOLDER``.
 
-The package uses only the client and the configuration. The exception is ``faulty_node``, which runs inside a node and
-wraps its frame receiver and its store. The caller provides the processes (``history.cluster_launcher.Processes``).
+The package uses only the client and the configuration. The exceptions are ``faulty_node`` and
+``application.traced_node``, which run inside a node and wrap parts of it. The caller provides the processes
+(``history.cluster_launcher.Processes``).
 """

@@ -15,6 +15,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.models import Limits
 from raftmq.testing.chaos import faults, shim, topology, workloads
+from raftmq.testing.chaos.application import triggers
 from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
@@ -156,7 +157,7 @@ def _main_topic(experiment: Experiment) -> str:
 def _attach(
     experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
 ) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
-    """Configure the nodes to use the LD_PRELOAD library and the fault injection wrapper, if a fault needs them."""
+    """Configure the nodes to use the LD_PRELOAD library and the wrappers that the experiment needs."""
     shims: dict[NodeId, Shim] = {}
     layers: dict[NodeId, Frames] = {}
     here = directory.resolve()
@@ -167,7 +168,13 @@ def _attach(
         shims = {node: Shim(library, here / f"{node}.cells", keeps_synced=keeps) for node in nodes}
     if any(issubclass(kind, Layered) for kind in kinds):
         layers = {node: Frames(here / f"{node}.frames", create=True) for node in nodes}
+    traced: tuple[str, ...] = ()
+    if experiment.application is not None:
+        traced = triggers.TriggerFiles(here.parent / triggers.FOLDER).prepare_nodes(
+            TOPIC if experiment.workloads else ""
+        )
     for node in nodes:
         launcher.select_release(node, previous=True)
-        launcher.set(node, [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment])
+        lines = [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment]
+        launcher.set(node, [*lines, *traced])
     return shims, layers

@@ -25,7 +25,7 @@ from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.cluster_setup import Settings as Settings
 from raftmq.testing.chaos.cluster_setup import start_cluster
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
-from raftmq.testing.chaos.fault_schema import DiskFull, FaultPlan, PowerCut, Targeted
+from raftmq.testing.chaos.fault_schema import DiskFull, FaultPlan, PowerCut, StrikeApplication, Targeted
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.live_view import View
@@ -288,10 +288,18 @@ class _Run:
             return
         async with self._turn:
             # A fault that repeats may run less often than scheduled. A single one must run, even if it is late.
-            if occurrence.plan.repeat is None or loop.time() < began + self.experiment.duration:
+            if self._must_run(occurrence.plan) or loop.time() < began + self.experiment.duration:
                 await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
+
+    def _must_run(self, plan: FaultPlan) -> bool:
+        """Return whether a fault runs even after the end of the duration. Each kill of a consumer can take a whole
+        session timeout, so a repeating fault of the application runs at least once."""
+        if plan.repeat is None:
+            return True
+        number = self.experiment.faults.index(plan)
+        return isinstance(plan, StrikeApplication) and all(entry["repeat_of"] != number for entry in self.log)
 
     async def _run_fault(self, number: int, plan: FaultPlan, lasts: float) -> None:
         loop = asyncio.get_running_loop()

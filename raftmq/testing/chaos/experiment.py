@@ -403,7 +403,10 @@ class BoundsPlan(Model):
     unavailable_s_min: Annotated[float, Field(gt=0), IN_SECONDS] | None = None
     """The minimum time without an acknowledgement, for faults during which no node may acknowledge a record."""
     resume_s: Annotated[float, Field(gt=0), IN_SECONDS] = 30
-    """The maximum time after each fault until the ``application`` processes messages again."""
+    """The maximum time after each fault until the ``application`` processes messages again.
+
+    After a kill, the session timeout of a consumer group and the lease of an ordered queue do not count.
+    """
     elections_max: Annotated[int, Field(ge=0)] | None = None
     """The maximum number of elections from the first fault until the last is healed, also for the controller."""
 
@@ -440,7 +443,8 @@ class Experiment(Model):
     one_at_a_time: bool = False
     """Whether each fault waits until the previous one is healed and all nodes are ready.
 
-    A fault that is still waiting at the end of ``duration`` is skipped.
+    A fault that is still waiting at the end of ``duration`` is skipped if it repeats. A fault of the application
+    occurs at least once.
     """
     duration: Annotated[float, Field(gt=0, le=24 * 3600), IN_SECONDS] = 30
     """The duration of the load with faults, in seconds. Faults that are still active at its end are healed."""

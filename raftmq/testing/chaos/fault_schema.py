@@ -16,6 +16,7 @@ Role = Literal["leader", "follower", "majority", "controller", "coordinator"]
 One = Literal["leader", "follower", "controller", "coordinator", "random"] | Annotated[int, Field(ge=1)]
 """Selects one node by its role, at random, or by its id."""
 Some = One | Literal["majority", "all"]
+Moment = Literal["received", "acknowledging", "acknowledged"]
 
 
 class Model(BaseModel):
@@ -456,11 +457,28 @@ class StrikeApplication(Timed):
     - cut: no client reaches any node, over any protocol.
     """
     process: str | None = None
-    """The name of the process to kill or pause. The default is any process."""
+    """The name of the process to kill or pause. The default is any process, or with ``when`` every consumer."""
     count: Annotated[int, Field(ge=1, le=64)] = 1
     """The number of instances to kill or pause, which are chosen at random."""
     after_output: Annotated[str, Field(min_length=1)] | None = None
     """Delays the fault until the process prints a line that contains this text, and then hits that instance."""
+    when: Moment | None = None
+    """Delays a kill until a moment in the life of a message, and then hits all instances of the process.
+
+    - received: 1 to 100 ms after the broker has handed out a message.
+    - acknowledging: when an acknowledgement or offset commit arrives, which is then lost.
+    - acknowledged: when an acknowledgement or offset commit arrives, which then takes effect.
+    """
+    topic: str | None = None
+    """The topic whose messages count for ``when``. The default is any topic of the application."""
+
+    @model_validator(mode="after")
+    def _check_moment(self) -> Self:
+        if self.when and (self.manner != "kill" or self.count > 1 or self.after_output):
+            raise ValueError("'when' kills all instances, so it takes no 'count', 'after_output' or other 'manner'")
+        if self.topic and not self.when:
+            raise ValueError("'topic' needs 'when'")
+        return self
 
     @model_validator(mode="after")
     def _cuts_everything(self) -> Self:

@@ -52,6 +52,7 @@ application:
   # groups: [analytics]
 
   # This command runs at the end. A non-zero exit status is a FAIL, and its last lines are the reason.
+  # If it prints the id of a wrong message, the report shows the life of that message.
   check: python check.py
 """
 _FAULTS = """
@@ -66,10 +67,29 @@ bounds:
   leader_s: 10s  # every partition has a leader this soon after the last fault
 """
 _APPLICATION_END = """\
+
+  # These kill the workers again and again, at the moments that reveal bugs. The broker detects these moments.
+  - fault: application
+    process: worker
+    when: acknowledged  # loses a message if a worker acknowledges before its work is durable
+    repeat: {begin: 0s, end: 20s, lasts: [0.2s, 1s], pause: [3s, 6s]}
+  - fault: application
+    process: worker
+    when: acknowledging  # the acknowledgement is lost, so a worker that is not idempotent does its work twice
+    repeat: {begin: 1s, end: 20s, lasts: [0.2s, 1s], pause: [3s, 6s]}
+  - fault: application
+    process: worker
+    when: received  # interrupts the work
+    repeat: {begin: 2s, end: 20s, lasts: [0.2s, 1s], pause: [3s, 6s]}
+  # This kills one instance, so the other must take over.
   - {fault: application, process: worker, manner: kill, at: 12s, lasts: 2s}
 
+one_at_a_time: true  # each fault waits until the one before it is healed
+
 bounds:
-  resume_s: 30s  # the application processes messages again this soon after each fault
+  # The application processes messages again this soon after each fault. The time for which a killed consumer keeps
+  # its partitions (its session timeout, 45 s by default with Kafka clients) does not count.
+  resume_s: 30s
 """
 
 

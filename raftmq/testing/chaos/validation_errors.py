@@ -67,6 +67,8 @@ def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails],
         text = f"the key {context['discriminator']} is required"
     elif words and isinstance(given, str):
         text = f"'{given}' is not a valid value; {suggestion(given, words)}"
+    elif detail["type"] == "string_pattern_mismatch" and location[-1] == "name":
+        text = f"'{given}' is not a valid name; {_EXPERIMENT_NAME if len(location) == 1 else _PROCESS_NAME}"
     elif detail["type"] in _TEXTS:
         text = _TEXTS[detail["type"]]
     else:
@@ -74,6 +76,8 @@ def _reworded(location: Location, section: Any, details: Sequence[ErrorDetails],
     return {"type": "value_error", "loc": location, "msg": text, "input": given, "ctx": {"error": text}}
 
 
+_EXPERIMENT_NAME = "use up to 61 lowercase letters, digits and hyphens, and begin with a letter or digit"
+_PROCESS_NAME = "use up to 31 lowercase letters, digits, hyphens and underscores, and begin with a letter"
 _TEXTS = {
     "too_short": "must not be empty",
     "tuple_type": "must be a list",

@@ -107,11 +107,15 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
             judged.append(
                 PropertyResult(check.name, said, wanted, found.examined, found.count, tuple(found.violations))
             )
+    judged.sort(key=lambda property_: not property_.name.startswith("application-"))
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
     broken += wrong
     (empty if _is_strained(events) else broken).extend(events.late)
     empty += _shows_nothing(experiment, judged, figures, faults)
     level = Level.FAIL if broken else Level.INVALID if empty else Level.PASS
+    if events.life and any(one.violations and one.name.startswith("application-") for one in judged):
+        steps = [f"{time / 1e6:9.3f} s  {text}" for time, text in events.life.steps]
+        figures["message_life"] = [events.life.title, *steps]
     return Verdict(experiment.name, level, tuple(broken + empty), tuple(judged), figures, tuple(faults))
 
 
@@ -263,7 +267,7 @@ def application_figures(events: History) -> dict[str, Any]:
         resumed = [(healed, application.resumed_at(samples, healed)) for _, healed in events.fault_spans]
         delays = [None if time is None else round((time - healed) / 1e6, 1) for healed, time in resumed]
         counts = {name: value for name, value in samples[-1]._asdict().items() if name != "time"}
-        found[source] = counts | {"resumed_after_s": delays}
+        found[source] = counts | {"resumed_after_s": delays, "takeover": application.takeover(events, source)}
     return found
 
 

@@ -503,6 +503,15 @@ class Progress(NamedTuple):
     discarded: int = 0
     retries: int = 0
     expired_leases: int = 0
+    takeover_ms: int = 0
+    """How long a killed consumer blocks the others: a group's session timeout, or the lease of an ordered queue."""
+
+
+class MessageLife(NamedTuple):
+    """What happened to one of the application's messages, as times with descriptions."""
+
+    title: str
+    steps: Sequence[tuple[int, str]]
 
 
 class OutputLine(NamedTuple):
@@ -512,12 +521,12 @@ class OutputLine(NamedTuple):
 
 
 class ProcessEvent(NamedTuple):
-    """The start of a process, or an exit that no fault caused."""
+    """The start of a process, an exit that no fault caused, or a fault's kill of consumers."""
 
     time: int
     process: str
     event: str
-    """One of "started", "finished", "crashed", "restarted" and, for the check command, "checked"."""
+    """One of "started", "finished", "crashed", "restarted", "killed" and, for the check command, "checked"."""
     status: int = 0
     output: Sequence[str] = ()
     """The last lines that the process printed."""
@@ -570,6 +579,7 @@ class History:
     """Whether the final counts showed that the application had no backlog. None if there is no application."""
     output: list[OutputLine] = field(default_factory=list)
     process_events: list[ProcessEvent] = field(default_factory=list)
+    life: MessageLife | None = None
     amiss: list[str] = field(default_factory=list)
     """Errors outside client operations, such as a node that exited unexpectedly or a log that cannot be read."""
     late: list[str] = field(default_factory=list)

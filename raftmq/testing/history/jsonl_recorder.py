@@ -63,6 +63,7 @@ The user's own application::
     {"f": "output", "process": "worker.1", "text": "billed order 7"}
     {"f": "process", "process": "worker.1", "event": "crashed", "status": 1, "output": [...]}
     {"f": "drained", "complete": true}                         the end of the wait for the backlog
+    {"f": "life", "title": "...", "steps": [[1200, "delivered"], ...]}                   see ``history.MessageLife``
 
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
@@ -92,6 +93,7 @@ from raftmq.testing.history.history import (
     History,
     Latest,
     Left,
+    MessageLife,
     Metadata,
     Observation,
     Outcome,
@@ -265,6 +267,7 @@ class Reader:
             "output": self._output,
             "process": self._process,
             "drained": self._drained,
+            "life": self._life,
             "queue": queues.queue,
             "deliver": queues.deliver,
             "verdict": queues.settlement,
@@ -410,6 +413,9 @@ class Reader:
     def _process(self, event: Mapping[str, Any]) -> None:
         result = event.get("status", 0), event.get("output", ())
         self.history.process_events.append(ProcessEvent(event["t"], event["process"], event["event"], *result))
+
+    def _life(self, event: Mapping[str, Any]) -> None:
+        self.history.life = MessageLife(event["title"], [(time, text) for time, text in event["steps"]])
 
     def _drained(self, event: Mapping[str, Any]) -> None:
         self.history.is_drained = event["complete"]

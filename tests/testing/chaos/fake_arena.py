@@ -223,7 +223,10 @@ async def arena(
                 rng=random.Random(1),
                 python="/bin/false",
                 worker_processes=worker_processes,
-                application=cast(Any, SimpleNamespace(instances={"worker": [worker_processes.workers[WORKER]]})),
+                application=cast(
+                    Any,
+                    SimpleNamespace(instances={"worker": [worker_processes.workers[WORKER]]}, note_kill=lambda _: None),
+                ),
             ),
             done,
         )

@@ -29,6 +29,13 @@ class ProgressWatcher:
             **{f"group {group}": partial(self._read_group, group) for group in plan.groups},
         }
         self._latest: dict[str, Counts] = {}
+        self._takeover_ms: dict[str, int] = {}
+        self._takeover_max_ms = round(plan.timeout * 1000)
+
+    @property
+    def takeover_s(self) -> float:
+        """The longest time for which a killed consumer blocks a queue or consumer group."""
+        return max(self._takeover_ms.values(), default=0) / 1000
 
     @property
     def idle(self) -> list[str]:
@@ -52,6 +59,9 @@ class ProgressWatcher:
     async def _record(self, source: str) -> Counts | None:
         with suppress(RaftmqError):  # it does not exist yet, or has no leader
             if (counts := await self._readers[source]()) is not None:
+                # A group has no members between a session's end and the next join, so keep the highest value.
+                takeover_ms = max(counts["takeover_ms"], self._takeover_ms.get(source, 0))
+                counts["takeover_ms"] = self._takeover_ms[source] = min(takeover_ms, self._takeover_max_ms)
                 self._latest[source] = counts
                 self._recorder.write("progress", source=source, **counts)
                 return counts
@@ -73,13 +83,16 @@ class ProgressWatcher:
             "discarded": total(*discarded),
             "retries": total("retried"),
             "expired_leases": total("expired_leases"),
+            "takeover_ms": group.settings.lease_ms if group.settings.ordered_by_key else 0,
         }
 
     async def _read_group(self, group: str) -> Counts | None:
-        partitions = (await self._client.groups.describe(group, timeout_ms=TIMEOUT_MS)).partitions
+        described = await self._client.groups.describe(group, timeout_ms=TIMEOUT_MS)
+        partitions = described.partitions
         if not partitions or any(partition.lag is None for partition in partitions):
             return None
         return {
             "done": sum(partition.committed or 0 for partition in partitions),
             "backlog": sum(partition.lag or 0 for partition in partitions),
+            "takeover_ms": max((member.session_timeout_ms for member in described.members), default=0),
         }

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Coroutine
+import time
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from string import Template
 from typing import Any
 
 from raftmq.client import Client
+from raftmq.testing.chaos.application import message_life, triggers
 from raftmq.testing.chaos.application.consumer_progress import POLL_S, ProgressWatcher
+from raftmq.testing.chaos.application.message_life import Kill
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
 from raftmq.testing.chaos.application.schema import ApplicationPlan, arguments_of
 from raftmq.testing.chaos.topology import Topology
@@ -29,15 +32,21 @@ class Application:
         self, plan: ApplicationPlan, topology: Topology, folder: Path, client: Client, recorder: Recorder
     ) -> None:
         self._plan = plan
+        self._client = client
         self._recorder = recorder
+        self._kills: list[Kill] = []
+        self.triggers = triggers.TriggerFiles(folder.resolve() / triggers.FOLDER)
+        self.trigger_lock = asyncio.Lock()
+        """Held by the fault that uses the trigger, until it is healed."""
         self._progress = ProgressWatcher(plan, client, recorder)
         self._tasks: list[asyncio.Task[None]] = []
         own = folder.resolve() / "application"
         (own / "state").mkdir(parents=True)
         variables = {
             **os.environ,
-            # This makes `python` and `raftmq` those of the running installation, even if it is not activated.
-            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
+            # The user's programs come first. `raftmq` is still found if its installation is not activated.
+            "PATH": os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)]),
+            "RAFTMQ_CHAOS_PYTHON": sys.executable,
             "PYTHONUNBUFFERED": "1",
             "RAFTMQ_CHAOS_DIR": str(own / "state"),
             **topology.client_environment,
@@ -52,6 +61,22 @@ class Application:
             for process in plan.processes
         }
         """The instances of each command, by its name."""
+
+    @property
+    def consumers(self) -> list[ApplicationProcess]:
+        return self._with_role("consumer")
+
+    @property
+    def wait_limit_s(self) -> float:
+        """How long to wait for progress: the timeout, plus the time for which a killed consumer may still block it."""
+        since_kill_s = (time.monotonic_ns() - self._kills[-1].time_ns) / 1e9 if self._kills else float("inf")
+        return self._plan.timeout + max(0.0, self._progress.takeover_s - since_kill_s)
+
+    def note_kill(self, processes: Sequence[ApplicationProcess]) -> None:
+        """Record that a fault is killing these processes, if any of them is a consumer."""
+        if names := ", ".join(process.name for process in processes if process in self.consumers):
+            self._kills.append(Kill(time.monotonic_ns(), names))
+            self._recorder.write("process", process=names, event="killed")
 
     async def start(self) -> None:
         """Run the setup, start the processes, and wait until every queue and consumer group shows progress.
@@ -85,7 +110,7 @@ class Application:
         Raises ApplicationError if the check does not finish in time.
         """
         await self._stop("producer")
-        deadline = asyncio.get_running_loop().time() + self._plan.timeout
+        deadline = asyncio.get_running_loop().time() + self.wait_limit_s
         while not (is_drained := await self._progress.is_drained()):
             if asyncio.get_running_loop().time() > deadline:
                 break
@@ -93,9 +118,14 @@ class Application:
         self._recorder.write("drained", complete=is_drained)
         await self._stop("consumer")
         await self._end_tasks()
+        status, events = 0, list(self.triggers.events())  # the check may read messages too
         if self._plan.check is not None:
             status, output = await self._run_once("check", self._plan.check)
             self._recorder.write("process", process="check", event="checked", status=status, output=output)
+        complaint = (self._environment.logs / "check.log").read_text(errors="replace") if status else ""
+        if life := await message_life.describe(self._client, events, self._kills, complaint):
+            steps = [((time_ns - self._recorder.began_ns) // 1000, text) for time_ns, text in life.steps]
+            self._recorder.write("life", title=life.title, steps=steps)
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -116,9 +146,11 @@ class Application:
             if isinstance(result, Exception):
                 raise result
 
+    def _with_role(self, role: str) -> list[ApplicationProcess]:
+        return [one for plan in self._plan.processes if plan.role == role for one in self.instances[plan.name]]
+
     async def _stop(self, role: str) -> None:
-        names = [plan.name for plan in self._plan.processes if plan.role == role]
-        await asyncio.gather(*(process.stop() for name in names for process in self.instances[name]))
+        await asyncio.gather(*(process.stop() for process in self._with_role(role)))
 
     async def _run_once(self, name: str, command: str | list[str]) -> tuple[int, list[str]]:
         """Run a command to its end, and return its exit status and last lines of output."""

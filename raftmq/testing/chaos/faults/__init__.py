@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.testing.chaos.fault_schema import Die, FaultPlan
+from raftmq.testing.chaos.fault_schema import Die, FaultPlan, StrikeApplication
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import (
     application,
@@ -67,6 +67,8 @@ def kind(plan: FaultPlan, means: Capabilities) -> type[Fault[Any]]:
     """Return the class that implements a fault, or a fallback class if root access or proxies are unavailable."""
     if isinstance(plan, Die) and plan.write is not None:
         return crash_points.DieAtWriteFault
+    if isinstance(plan, StrikeApplication) and plan.when is not None:
+        return application.KillAtMomentFault
     instead: dict[str, type[Fault[Any]]] = {}
     if means.why_no_proxies:
         instead |= _WITHOUT_PROXIES

@@ -51,6 +51,8 @@ def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
         f"The load ran for {experiment.duration:g} s with faults and {experiment.settle:g} s without. Seed: {seed}."
     )
     reasons = "".join(f"<p>{escape(reason)}</p>" for reason in verdict.reasons)
+    if life := verdict.figures.get("message_life"):
+        reasons += f"<p>{escape(life[0])}</p><pre>{escape(chr(10).join(life[1:]))}</pre>"
     return (
         f"<header><div><h1>{escape(experiment.name)}</h1><p>{escape(experiment.shows)}</p>"
         f'<p class="soft">{escape(facts)}</p></div>'

@@ -22,6 +22,7 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
         parts += map(Text, sentences(figures))
     parts.append(Text(f"{verdict.experiment}: {verdict.level.value}", style=STYLES[verdict.level]))
     parts += [Text(f"  {reason}") for reason in verdict.reasons]
+    parts += map(Text, figures.get("message_life", ()))
     if figures:
         parts.append(Text(f"report: {folder / REPORT_FILE}", style="dim"))
     return Group(*parts)
@@ -72,6 +73,8 @@ def _application(source: str, counts: dict[str, Any]) -> list[str]:
         said.append(f"Processing of {source} did not resume after a fault.")
     elif delays:
         said.append(f"After the end of each fault, processing of {source} resumed within {max(delays):g} s.")
+    if takeover := counts.get("takeover"):
+        said.append(takeover)
     return said
 
 
@@ -93,8 +96,15 @@ def _faults(verdict: Verdict) -> Table:
 
 
 def _properties(verdict: Verdict) -> Table:
+    """List the properties. For an application, those of the broker that hold share the last row."""
     table = Table("PROPERTY", "", "EXAMINED", "", box=None, pad_edge=False)
+    others = [judged for judged in verdict.judged if not judged.name.startswith("application-")]
+    merged = [judged for judged in others if judged.word == "holds"] if len(others) < len(verdict.judged) else []
     for judged in verdict.judged:
-        word = Text(judged.word, style={"violated": "red", "holds": "green"}.get(judged.word, "yellow"))
-        table.add_row(judged.name, word, f"{judged.examined:,}", Text("\n".join(judged.evidence[:EVIDENCE_SHOWN])))
+        if judged not in merged:
+            word = Text(judged.word, style={"violated": "red", "holds": "green"}.get(judged.word, "yellow"))
+            table.add_row(judged.name, word, f"{judged.examined:,}", Text("\n".join(judged.evidence[:EVIDENCE_SHOWN])))
+    if merged:
+        note = Text("raftmq's own guarantees, which the report lists", style="dim")
+        table.add_row("the broker", Text("holds", style="green"), f"{sum(one.examined for one in merged):,}", note)
     return table

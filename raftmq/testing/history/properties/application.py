@@ -60,11 +60,13 @@ def application_resumes(history: History, bounds: Bounds) -> Findings:
             if resumed is None:
                 violation = f"{source} made no progress after the fault that ended at {seconds(healed)}"
                 judge_time(history, found, violation, healed, history.end, 0)
-            elif _without_faults_s(history, healed, resumed) > bounds.resume_s:
+            elif _unexcused_s(history, source, healed, resumed) > bounds.resume_s:
                 violation = (
                     f"{source} made progress {(resumed - healed) / 1e6:.1f} s after the fault that ended at "
                     f"{seconds(healed)}; the limit is {bounds.resume_s:g} s"
                 )
+                if note := takeover(history, source):
+                    violation += f". {note}"
                 judge_time(history, found, violation, healed, resumed, bounds.resume_s)
     last_fault = max((injected for injected, _ in history.fault_spans), default=None)
     if last_fault is not None and history.progress and not _has_processed_since(history, last_fault):
@@ -79,10 +81,30 @@ def _has_processed_since(history: History, since: int) -> bool:
     )
 
 
-def _without_faults_s(history: History, begin: int, end: int) -> float:
-    """Return the seconds between two times during which no fault was active."""
-    faulty = sum(max(0, min(end, healed) - max(begin, injected)) for injected, healed in history.fault_spans)
-    return (end - begin - faulty) / 1e6
+def _unexcused_s(history: History, source: str, begin: int, end: int) -> float:
+    """Return the seconds between two times during which no fault was active and no killed consumer blocked `source`."""
+    counted, reached = 0, begin
+    for first, last in sorted([*history.fault_spans, *_takeovers(history, source)]):
+        counted += max(0, min(first, end) - reached)
+        reached = max(reached, last)
+    return (counted + max(0, end - reached)) / 1e6
+
+
+def _takeovers(history: History, source: str) -> list[tuple[int, int]]:
+    """Return the periods in which the broker had to assume that a killed consumer of `source` was still alive."""
+    lasts = history.progress[source][-1].takeover_ms * 1000
+    return [(event.time, event.time + lasts) for event in history.process_events if lasts and event.event == "killed"]
+
+
+def takeover(history: History, source: str) -> str:
+    """Explain the time after kills that does not count as a delay of `source`. Return "" if there is none."""
+    if not _takeovers(history, source):
+        return ""
+    held = "partitions until its session times out" if source.startswith("group ") else "keys until its lease expires"
+    return (
+        f"A killed consumer of {source} keeps its {held}, so the first "
+        f"{history.progress[source][-1].takeover_ms / 1000:g} s after a kill do not count against bounds.resume_s."
+    )
 
 
 def resumed_at(samples: Sequence[Progress], since: int) -> int | None:

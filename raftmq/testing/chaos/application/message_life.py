@@ -1,0 +1,145 @@
+"""Chooses the message that best explains a failure of the application, and lists what happened to it.
+
+Only the application's check knows which message is wrong. So the suspects are the messages that were in flight at a
+kill or were never acknowledged, and one whose key or value the check printed is preferred.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftmq.client import Client
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos.application.triggers import MessageEvent, text_of
+
+SUSPECTS_MAX = 200
+RECENT_NS = 1_000_000_000
+"""A message that was delivered or acknowledged this soon before a kill may still have been in the process's memory."""
+STEPS_MAX = 20
+READ_SECONDS = 20.0
+SHOWN_MAX = 80
+_WORD = re.compile(r"\w+(?:-\w+)*")
+
+
+class Position(NamedTuple):
+    topic: str
+    partition: int
+    offset: int
+
+
+class Kill(NamedTuple):
+    time_ns: int
+    processes: str
+
+
+class Life(NamedTuple):
+    title: str
+    steps: list[tuple[int, str]]
+
+
+async def describe(
+    client: Client, events: Sequence[MessageEvent], kills: Sequence[Kill], complaint: str
+) -> Life | None:
+    """Return the life of the likeliest victim, given the output of a failed check. None means there is no suspect."""
+    found = suspects(events, kills)
+    if not found:
+        return None
+    known = {Position(event.topic, event.partition, event.first): event.text for event in events if event.text}
+    wanted = found if complaint else found[:1]
+    texts = {position: known[position] for position in wanted if position in known}
+    texts |= await _read(client, [position for position in wanted if position not in known])
+    named = named_in(complaint, texts)
+    position = named or found[0]
+    which = "a message that the check names" if named else "a message that may be affected"
+    content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
+    title = f"The life of {which} ({position.topic}/{position.partition}, offset {position.offset}{content}):"
+    return Life(title, steps(position, events, kills))
+
+
+async def _read(client: Client, positions: Sequence[Position]) -> dict[Position, str]:
+    """Return the key and value of each message as text. Those that are deleted or not read in time are left out."""
+    texts = {}
+    with suppress(TimeoutError):
+        async with asyncio.timeout(READ_SECONDS):
+            for position in positions:
+                topic, partition, offset = position
+                with suppress(RaftmqError):
+                    reader = client.topic_consumer(topic, partitions=[partition], start=offset, until=offset + 1)
+                    async with reader:
+                        async for record in reader:
+                            texts[position] = text_of(record.key, record.value)
+    return texts
+
+
+def suspects(events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[Position]:
+    """Return the messages that a failure may have affected, the likeliest first."""
+
+    def positions(event: MessageEvent) -> list[Position]:
+        offsets = range(max(event.first, event.end - SUSPECTS_MAX), event.end)
+        return [Position(event.topic, event.partition, offset) for offset in reversed(offsets)]
+
+    acknowledged: set[Position] = set()
+    committed: Counter[tuple[str, int]] = Counter()
+    for event in events:
+        if event.kind == "acknowledged" and event.fired != "acknowledging":
+            acknowledged.update(positions(event))
+        elif event.kind == "committed" and event.fired != "acknowledging":
+            committed[event.topic, event.partition] = max(event.end, committed[event.topic, event.partition])
+    ordered = sorted(events, key=lambda event: event.time_ns)
+    deliveries = Counter(one for event in ordered if event.kind == "delivered" for one in positions(event))
+    recent = [event for event in ordered if any(0 <= kill.time_ns - event.time_ns < RECENT_NS for kill in kills)]
+    found = [
+        *(one for one in deliveries if one not in acknowledged and one.offset >= committed[one[:2]]),
+        *(one for event in ordered if event.fired for one in positions(event)),
+        *(one for one, count in deliveries.items() if count > 1),
+        *(one for event in reversed(recent) for one in positions(event)),
+    ]
+    return list(dict.fromkeys(found))[:SUSPECTS_MAX]
+
+
+def named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
+    """Return the first message of which `output` has a distinctive word, such as an id, or None.
+
+    A word is distinctive if only one of the messages has it.
+    """
+    words = {position: set(_WORD.findall(text)) for position, text in texts.items()}
+    counts = Counter(word for found in words.values() for word in found)
+    owners = {word: position for position, found in words.items() for word in found if counts[word] == 1}
+    return next((owners[word] for word in _WORD.findall(output) if word in owners), None)
+
+
+def steps(position: Position, events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[tuple[int, str]]:
+    """Return the deliveries and acknowledgements of a message and the kills among them, with their times."""
+    found: list[tuple[int, str]] = []
+    deliveries, is_done = 0, False
+    for event in sorted(events, key=lambda event: event.time_ns):
+        if (event.topic, event.partition) != position[:2] or position.offset >= event.end:
+            continue
+        if event.kind == "committed" and (is_done or not deliveries):
+            continue
+        if event.kind != "committed" and position.offset < event.first:
+            continue
+        if event.kind == "delivered":
+            deliveries, is_done = deliveries + 1, False
+            text = "delivered" if deliveries == 1 else f"delivered again (delivery {deliveries})"
+        else:
+            is_done = event.fired != "acknowledging"
+            text = "acknowledged" if event.kind == "acknowledged" else f"acknowledged by a commit of offset {event.end}"
+            if event.fired:
+                text += "; the application was stopped at once" + ("" if is_done else ", and this was lost")
+        found.append((event.time_ns, text))
+    if not found:
+        return []
+    begin, end = found[0][0], found[-1][0]
+    during = [kill for kill in kills if begin <= kill.time_ns <= end]
+    after = [kill for kill in kills if kill.time_ns > end and (not is_done or kill.time_ns < end + RECENT_NS)]
+    found += [(kill.time_ns, f"{kill.processes} killed") for kill in [*during, *after[:1]]]
+    found.sort()
+    if len(found) > STEPS_MAX:
+        found[STEPS_MAX - 2 : -1] = [(found[STEPS_MAX - 2][0], f"{len(found) - STEPS_MAX + 1} more events")]
+    return [*found, (found[-1][0], "never delivered again" if is_done else "never acknowledged")]

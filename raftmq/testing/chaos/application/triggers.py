@@ -1,0 +1,120 @@
+"""The files through which an experiment aims a kill at a delivery or an acknowledgement, and learns of each one.
+
+    experiment ──writes──> armed ──a node renames it──> claimed ──that node renames it──> done
+
+A rename is atomic, so exactly one node fires a trigger. That node stops the processes itself, because a detour through
+the experiment would take longer than the window of the bug. ``traced_node`` is the nodes' side.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from raftmq.testing.chaos.fault_schema import Moment
+from raftmq.testing.chaos.log_tail import LogTail
+
+FOLDER = "deliveries"
+DIRECTORY_VARIABLE, IGNORED_VARIABLE = "RAFTMQ_CHAOS_DELIVERIES", "RAFTMQ_CHAOS_IGNORED_TOPIC"
+TEXT_BYTES_MAX = 2_000
+
+EventKind = Literal["delivered", "acknowledged", "committed"]
+
+
+def text_of(key: bytes | None, value: bytes | None) -> str:
+    """Return the beginning of a message's key and value as text."""
+    return b" ".join(filter(None, (key, value)))[:TEXT_BYTES_MAX].decode(errors="replace")
+
+
+class MessageEvent(NamedTuple):
+    """The delivery or acknowledgement of the offsets from `first` to before `end`, or a commit of the offset `end`."""
+
+    time_ns: int
+    """The time on the monotonic clock, which all processes of a machine share."""
+    kind: EventKind
+    topic: str
+    partition: int
+    first: int
+    end: int
+    text: str = ""
+    """The content of a message that a queue delivered, because the queue may delete it once it is acknowledged."""
+    fired: Moment | None = None
+    """The moment of the trigger that this event fired. With "acknowledging", the event did not take effect."""
+
+
+@dataclass(frozen=True)
+class Trigger:
+    """An order to stop the process groups `pids`, `delay_s` after the next `moment` on `topic` or on any topic."""
+
+    moment: Moment
+    topic: str | None
+    pids: list[int]
+    delay_s: float = 0.0
+
+    def matches(self, kind: EventKind, topic: str) -> bool:
+        return (self.moment == "received") == (kind == "delivered") and self.topic in (None, topic)
+
+
+class TriggerFiles:
+    """The directory that holds the trigger of one run and each node's log of message events."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._armed, self._claimed, self._done = (directory / name for name in ("armed", "claimed", "done"))
+        self._tails: dict[Path, LogTail] = {}
+        self._events: list[MessageEvent] = []
+
+    def prepare_nodes(self, ignored_topic: str) -> tuple[str, ...]:
+        """Create the directory, and return the shell lines that start a node through ``traced_node``."""
+        self._directory.mkdir(exist_ok=True)
+        return (
+            f'export {DIRECTORY_VARIABLE}="{self._directory}" {IGNORED_VARIABLE}="{ignored_topic}"',
+            'set -- -m raftmq.testing.chaos.application.traced_node "$@"',
+        )
+
+    def arm(self, trigger: Trigger) -> None:
+        self._done.unlink(missing_ok=True)
+        draft = self._directory / "draft"
+        draft.write_text(json.dumps(asdict(trigger)))
+        draft.rename(self._armed)
+
+    def disarm(self) -> bool:
+        """Withdraw the trigger. Return False if a node has already claimed it."""
+        try:
+            self._armed.unlink()
+        except FileNotFoundError:
+            return False
+        return True
+
+    @property
+    def is_armed(self) -> bool:
+        return self._armed.exists()
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the processes are stopped, and the node has handled the request that fired the trigger."""
+        return self._done.exists()
+
+    def events(self) -> list[MessageEvent]:
+        """Return all events so far. Later calls append to the same list, which is not in time order."""
+        for path in self._directory.glob("*.jsonl"):
+            lines = self._tails.setdefault(path, LogTail(path)).new_lines()
+            self._events += (MessageEvent(*json.loads(line)) for line in lines)
+        return self._events
+
+    # -- in a node ---------------------------------------------------------------------------------------------------
+
+    def claim(self, kind: EventKind, topic: str) -> Trigger | None:
+        """Return the armed trigger if it waits for such an event and no other node has claimed it."""
+        try:
+            if not Trigger(**json.loads(self._armed.read_bytes())).matches(kind, topic):
+                return None
+            self._armed.rename(self._claimed)
+        except FileNotFoundError:
+            return None
+        return Trigger(**json.loads(self._claimed.read_bytes()))  # its pids may have been replaced meanwhile
+
+    def finish(self) -> None:
+        self._claimed.replace(self._done)

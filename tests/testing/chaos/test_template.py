@@ -1,0 +1,59 @@
+"""Runs the template of ``raftmq chaos new --application`` against a faulty and a correct worker of each protocol."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raftmq.testing.chaos import template
+from raftmq.testing.chaos.experiment import Experiment, parse
+from raftmq.testing.chaos.verdict import Level
+from tests.testing.chaos import short_runs
+
+APPLICATION = Path(__file__).with_name("ledger_app.py")
+SOURCES = {
+    "grpc": {},
+    "kafka": {"queues": [], "groups": ["billing"]},
+    "amqp": {"queues": [{"amqp": "orders"}]},
+    "sqs": {"queues": [{"sqs": "orders"}]},
+}
+
+
+def filled_in(protocol: str, worker: str) -> Experiment:
+    """Return the template with the commands and names that a user would enter. The faults stay as they are."""
+    document = yaml.safe_load(template.render("ledger", application=True))
+    command = [sys.executable, str(APPLICATION), protocol]
+    application = document["application"]
+    application |= {"setup": [*command, "setup"], "check": [*command, "check"], **SOURCES[protocol]}
+    for process, argument in zip(application["processes"], ("send", worker), strict=True):
+        process["command"] = [*command, argument]
+    document["faults"][0]["topic"] = "orders"
+    return parse(yaml.safe_dump(document | {"settle": 2}), source="ledger.yml")
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", SOURCES)
+async def test_a_worker_that_acknowledges_2_ms_before_its_commit_fails(tmp_path: Path, protocol: str) -> None:
+    _, verdict, _ = await short_runs.run(filled_in(protocol, "early"), tmp_path)
+    assert verdict.level is Level.FAIL, verdict.reasons
+    (violated,) = (judged for judged in verdict.judged if judged.violations)
+    assert violated.name == "application-check"
+    title, *steps = verdict.figures["message_life"]
+    assert title.split("'")[1] in violated.evidence[0].split()
+    assert "acknowledged" in steps[-3]
+    assert steps[-2].endswith("killed")
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("protocol", SOURCES)
+async def test_a_worker_that_commits_first_passes(tmp_path: Path, protocol: str) -> None:
+    _, verdict, _ = await short_runs.run(filled_in(protocol, "correct"), tmp_path)
+    assert verdict.level is Level.PASS, verdict.reasons
+    assert "message_life" not in verdict.figures
+    (counts,) = verdict.figures["application"].values()
+    assert counts["takeover_ms"] == (6_000 if protocol == "kafka" else 0)
