@@ -11,7 +11,7 @@ nodes:
     host: 127.0.0.1            # the address at which clients and other nodes reach this node
     client_port: 9401          # listener for clients (gRPC)
     peer_port: 9501            # listener for the other nodes (gRPC)
-    http_port: 9601            # /metrics for Prometheus, /healthz and /readyz
+    http_port: 9601            # the console, the HTTP API, /metrics and health checks
     kafka_port: 9701           # listener for Kafka clients; omit to disable
     amqp_port: 9801            # listener for RabbitMQ clients (AMQP 0-9-1); omit to disable
     sqs_port: 9901             # listener for Amazon SQS clients (HTTP); omit to disable

@@ -37,6 +37,7 @@ nav:
       - docs/console.md
       - docs/monitoring.md
       - docs/operating.md
+      - docs/upgrading.md
       - docs/backup.md
       - docs/tiered-storage.md
       - docs/disaster-recovery.md

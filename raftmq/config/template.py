@@ -89,7 +89,7 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
             (f"host: {_scalar(host)}", "the address at which clients and other nodes reach this node"),
             (f"client_port: {port}", "listener for clients (gRPC)"),
             (f"peer_port: {port + PEER_PORTS_FROM}", "listener for the other nodes (gRPC)"),
-            (f"http_port: {port + HTTP_PORTS_FROM}", "/metrics for Prometheus, /healthz and /readyz"),
+            (f"http_port: {port + HTTP_PORTS_FROM}", "the console, the HTTP API, /metrics and health checks"),
             (f"data: {_scalar(data)}", "this node's data directory, relative to this file"),
         ]
         kafka, rack = f"kafka_port: {port + KAFKA_PORTS_FROM}", f"rack: {'abc'[(number - 1) % 3]}"
