@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -189,7 +190,8 @@ class BackupLocation:
         async def work() -> None:
             with command_errors(), output.notices.status(escape(f"reading {self.location}")) as status:
                 key, store = read_key(self.key_file), open_bucket(self.location)
-                chosen.append(point := choose(await list_points(store), at_ms, self.point))
+                points = await list_points(store)
+                chosen.append(point := choose(points, at_ms, self.point, time.time_ns() // 1_000_000))
 
                 def progress(size: int) -> None:
                     status.update(f"downloading restore point {point.id}: {output.size(size)}")

@@ -54,7 +54,7 @@ from raftmq.node.transport.snapshot_codec import decode_part
 from raftmq.version import __version__
 
 AT_ONCE = 4
-"""Number of partitions that are read in parallel."""
+"""Number of partitions that are read in parallel. A node rejects further reads."""
 ENDS_AT_ONCE = 64
 """Number of partitions whose log end is requested in parallel. The requests are cheap, and a partition without a leader
 makes the backup wait."""
@@ -149,6 +149,8 @@ class BackupJob:
     now_ms: Callable[[], int]
     on_progress: Callable[[BackupProgress], None] = lambda _: None
     progress: BackupProgress = field(default_factory=BackupProgress)
+    at_once: int = AT_ONCE
+    """Number of partitions that are read in parallel."""
     _metadata: MetadataLog = field(default_factory=MetadataLog)
     _has_paged_state: bool = False
     _cut_ms: int = 0
@@ -208,12 +210,12 @@ class BackupJob:
             await self._take_states(stage)
         has_moved = await self._find_cut(wanted)
         # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
-        await _each([one for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS], self._take_log)
+        await _each([one for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS], self._take_log, self.at_once)
         is_retaken = False
         for stage in stages:
             if is_retaken:
                 await self._take_states([one for one in stage if one.topic.kind is not TopicKind.TRANSACTIONS])
-            is_retaken = any(await _each(stage, self._take_log)) or is_retaken
+            is_retaken = any(await _each(stage, self._take_log, self.at_once)) or is_retaken
         return await self._find_cut(wanted) or has_moved
 
     # -- metadata ----------------------------------------------------------------------------------------------------
@@ -275,7 +277,7 @@ class BackupJob:
                 self.progress.done -= one.is_counted
                 one.entry, one.is_counted = None, False
             await self._find_ends(left)
-            await _each([one for one in left if not one.problem], self._take_state)
+            await _each([one for one in left if not one.problem], self._take_state, self.at_once)
             left = [one for one in left if one.problem]
             self.progress.waiting_for = left[0].name if left else ""
             self.on_progress(self.progress)
@@ -488,12 +490,12 @@ class BackupJob:
         for example because its log was truncated past the entries read so far, start it over with a new state snapshot.
         """
         await self._find_ends(stage)
-        copied = await _each(stage, self._copy_tail)
+        copied = await _each(stage, self._copy_tail, self.at_once)
         failed = [one for one, is_copied in zip(stage, copied, strict=True) if not is_copied]
         for one in failed:
             one.problem = ""
         await self._take_states(failed)
-        await _each(failed, self._take_log)
+        await _each(failed, self._take_log, self.at_once)
         for one in failed:
             if one.is_readable:
                 self._tail(one).assume_dependencies()
@@ -672,7 +674,7 @@ def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
 
 
 async def _each(
-    stage: Sequence[_PartitionTask], work: Callable[[_PartitionTask], Awaitable[object]], at_once: int = AT_ONCE
+    stage: Sequence[_PartitionTask], work: Callable[[_PartitionTask], Awaitable[object]], at_once: int
 ) -> list[object]:
     """Call `work` for each partition in the list `stage`, at most `at_once` at a time. The first error cancels the
     others.

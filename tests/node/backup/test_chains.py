@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from itertools import count
 from random import Random
@@ -12,10 +13,12 @@ import pytest
 from raftmq.node.backup.bucket import layout
 from raftmq.node.backup.bucket.expiry import expired_chains
 from raftmq.node.backup.bucket.layout import AmbiguousPoint, Point, choose
-from raftmq.node.backup.file_format import NoBackup
+from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 from raftmq.node.object_store.interface import StoreUnavailable
+from raftmq.node.replica.snapshots.backup_reader import AT_ONCE
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
-from tests.node.backup.cluster import NOW_MS, running
+from tests.node.backup.cluster import NOW_MS, Running, created, running
+from tests.node.replica.world import GROUP
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import CLUSTER_ID, MINUTE_MS, Bucket
 
@@ -144,12 +147,83 @@ async def test_points_continue_while_a_new_chain_is_written(bucket: Bucket, monk
     assert bucket.problems == []
 
 
-async def test_a_clock_that_is_set_back_starts_a_new_chain(bucket: Bucket) -> None:
-    backup = bucket.process(running())
+class ManyPartitions(Running):
+    """All groups have what group 1 has, and always count as changed. `most` is the peak of concurrent state reads."""
+
+    reading = most = 0
+
+    async def log_end(self, group_id: int) -> int:
+        return await super().log_end(group_id and GROUP)
+
+    async def read_state(self, _group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+        self.reading += 1
+        self.most = max(self.most, self.reading)
+        try:
+            async for part in super().read_state(GROUP, min_index, node_id):
+                await asyncio.sleep(0)
+                yield part
+        finally:
+            self.reading -= 1
+
+
+async def test_a_new_chain_and_the_points_beside_it_share_the_reads_that_a_node_allows(bucket: Bucket) -> None:
+    one = running()
+    source, taken = ManyPartitions(one.world, one.metadata), asyncio.Queue[Point]()
+    source.metadata.add(created(2, "more", *range(2, 2 + 2 * AT_ONCE)))
+    backup = bucket.process(source)
     await bucket.take(backup)
+    assert source.most == AT_ONCE
+    bucket.now_ms += backup.full_every_ms
+    backup.on_point = lambda one: taken.put_nowait(one.point)
+    running_backup = asyncio.create_task(backup.run(MINUTE_MS))
+    kinds = {(await taken.get()).is_full for _ in range(2)}
+    running_backup.cancel()
+    await asyncio.wait([running_backup])
+    assert (kinds, source.most) == ({True, False}, AT_ONCE)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+async def test_a_point_is_not_listed_if_another_process_has_expired_its_objects(
+    bucket: Bucket, monkeypatch, is_full: bool
+) -> None:
+    source, put, hooks = running(), bucket.store.put, []
+    slow = bucket.process(source, pack_bytes=1)
+    other = bucket.process(source, keep_ms=1, full_every_ms=1)
+
+    async def overtake() -> None:
+        await bucket.take(other)
+        bucket.now_ms += MINUTE_MS
+        await other.expire()
+
+    async def put_and_stall(key: str, data: bytes) -> None:
+        if hooks and (hook := hooks.pop()):
+            await hook()
+        await put(key, data)
+
+    if not is_full:
+        await bucket.take(slow)
+    produce(source, b"value")
+    hooks += [overtake, None]
+    monkeypatch.setattr(bucket.store, "put", put_and_stall)
+    with suppress(DamagedBackup):
+        await bucket.take(slow)
+    last = await bucket.take(slow)
+    points = await bucket.points()
+    assert last in points
+    for point in points:
+        assert b"value" in await bucket.payloads(point)
+
+
+async def test_a_clock_that_is_set_back_hides_neither_the_age_nor_the_newest_point(bucket: Bucket) -> None:
+    backup = bucket.process(running())
+    stale = await bucket.take(backup)
     bucket.now_ms -= 60 * MINUTE_MS
     point = await bucket.take(backup)
-    assert (point.is_full, point.began_ms) == (True, bucket.now_ms)
+    assert (point.is_full, point.began_ms, backup.last_complete_ms) == (True, bucket.now_ms, bucket.now_ms)
+    with pytest.raises(AmbiguousPoint) as caught:
+        choose(await bucket.points(), now_ms=bucket.now_ms)
+    assert caught.value.choices == (point, stale)
+    assert choose([stale], now_ms=bucket.now_ms) == stale
 
 
 def point(minute: int, chain_minute: int = 0, cluster: str = "a", *, minutes: int = 0, complete: bool = True) -> Point:

@@ -16,7 +16,8 @@ since its parent. A *chain* is a full restore point with its descendants, and us
 
 Objects are never overwritten, and every listed restore point is usable whenever a process is killed:
 
-1. A manifest is written after its packs have been stored and read back.
+1. A manifest is written after its packs have been stored and read back, and right after a check that all objects that
+   it needs are still there.
 2. A chain is deleted from its newest manifest to its oldest, and its packs last.
 3. A chain is deleted only if a later, complete restore point is old enough to serve all times that are kept.
 4. A cluster writes and deletes only below its own id.

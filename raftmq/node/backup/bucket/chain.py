@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -50,18 +50,22 @@ class Chain:
                 states[group][number] = frame
         self.states |= states
 
-    async def check_present(self) -> None:
-        """Raise DamagedBackup if an object has been removed or truncated, for example by a lifecycle rule."""
+    async def check_present(self, new_packs: Mapping[str, int]) -> None:
+        """Raise DamagedBackup if an object of the chain, or one of `new_packs`, has been removed or truncated.
+
+        A lifecycle rule may have done that, or the expiry of another process.
+        """
         store = self.objects.store
+        sizes = self.sizes | {layout.pack_key(self.objects.chain, name): size for name, size in new_packs.items()}
         listed = {info.key: info.size for info in await retried(lambda: store.list(self.objects.chain))}
 
         async def look_for(key: str) -> None:
             with suppress(ObjectMissing):
-                if len(await store.get(key, self.sizes[key] - 1)) == 1:
+                if len(await store.get(key, sizes[key] - 1)) == 1:
                     return
             raise DamagedBackup(f"{store.url}/{key} is missing or has another size")
 
-        for key, size in self.sizes.items():
+        for key, size in sizes.items():
             if listed.get(key) != size:  # The listing may be out of date.
                 await retried(partial(look_for, key))
 

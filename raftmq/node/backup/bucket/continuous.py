@@ -13,11 +13,11 @@ from raftmq.errors import PreconditionFailed, RaftmqError
 from raftmq.node.backup.bucket import expiry, layout
 from raftmq.node.backup.bucket.chain import Chain, read_contents
 from raftmq.node.backup.bucket.encoding import Key, WrongKey
-from raftmq.node.backup.bucket.layout import Point
+from raftmq.node.backup.bucket.layout import CLOCK_STEP_MS, Point
 from raftmq.node.backup.bucket.objects import ChainObjects, list_points
 from raftmq.node.backup.bucket.writer import PACK_BYTES, PointWriter
 from raftmq.node.backup.file_format import DamagedBackup, Manifest
-from raftmq.node.backup.job import BackupJob, Source
+from raftmq.node.backup.job import AT_ONCE, BackupJob, Source
 from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
 
 DAY_MS = 86_400_000
@@ -25,8 +25,6 @@ EXPIRE_EVERY_MS = 3_600_000
 """The longest time between two searches for expired chains. Each lists all objects of the cluster."""
 RETRY_AFTER_S = 10.0
 """The longest pause after a failure. It doubles with each further failure, up to the interval."""
-CLOCK_STEP_MS = 60_000
-"""If the clock is set back further than this, a new chain starts, because ids must increase within a chain."""
 
 
 @frozen
@@ -66,9 +64,9 @@ class ContinuousBackup:
     _has_point: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
     async def take(self) -> Taken:
-        """Take one restore point. Raises RaftmqError, ObjectStoreError and NoBackup."""
-        chain = await self._intact_chain()
-        return await self._add_point(None if self._is_due(chain) else chain)
+        """Take one restore point. Raises RaftmqError, ObjectStoreError, DamagedBackup and NoBackup."""
+        chain = await self._current_chain()
+        return await self._extend(None if self._is_due(chain) else chain)
 
     async def expire(self) -> None:
         """Delete the chains that `keep_ms` does not need. Raises ObjectStoreError."""
@@ -79,16 +77,18 @@ class ContinuousBackup:
     async def run(self, every_ms: int) -> NoReturn:
         """Take a restore point every `every_ms` until cancelled, and retry after failures.
 
-        New chains and expiry have tasks of their own, so that restore points continue during a long full run. Raises
-        NoBackup, and PreconditionFailed if another cluster has replaced this one.
+        New chains and expiry have tasks of their own, so that restore points continue during a long full run. The two
+        runs then share the concurrent reads that a node allows, because rejected reads would leave partitions out.
+        Raises NoBackup, and PreconditionFailed if another cluster has replaced this one.
         """
 
         async def extend() -> None:
-            await self._add_point(await self._intact_chain())
+            chain = await self._current_chain()
+            await self._extend(chain, AT_ONCE // 2 if chain is not None and self._is_due(chain) else AT_ONCE)
 
         async def renew() -> None:
             if self._chain is not None and self._is_due(self._chain):
-                await self._add_point(None)
+                await self._add_point(None, AT_ONCE // 2)
 
         async def expire() -> None:
             await self._has_point.wait()
@@ -117,7 +117,7 @@ class ContinuousBackup:
                 retry_s = RETRY_AFTER_S
             except PreconditionFailed:
                 raise
-            except (RaftmqError, ObjectStoreError) as error:
+            except (RaftmqError, ObjectStoreError, DamagedBackup) as error:
                 self.failures += 1
                 self.on_problem(f"{failure}: {error}")
                 due, retry_s = min(due, now() + retry_s), min(2 * retry_s, every_ms / 1000)
@@ -126,14 +126,12 @@ class ContinuousBackup:
     def _is_due(self, chain: Chain | None) -> bool:
         return chain is None or self.now_ms() - layout.time_of(chain.objects.chain) >= self.full_every_ms
 
-    async def _intact_chain(self) -> Chain | None:
+    async def _current_chain(self) -> Chain | None:
         """Return the chain to which a restore point can be added, if there is one."""
         chain = self._chain
         try:
             if not self._has_resumed:
                 chain = self._chain = await self._resume()
-            if chain is not None:
-                await chain.check_present()
         except (DamagedBackup, WrongKey) as error:
             if isinstance(error, WrongKey) and self.key is None:
                 raise  # A forgotten option must not turn encryption off.
@@ -141,9 +139,10 @@ class ContinuousBackup:
             self.on_problem(f"starting a new chain: {reason}")
             self._chain = chain = None
         self._has_resumed = True
+        # Ids must increase within a chain, so it cannot continue after the clock was set back.
         if chain is not None and chain.last is not None and self.now_ms() < chain.last.began_ms - CLOCK_STEP_MS:
             self.on_problem("starting a new chain: the last restore point is in the future, so a clock is wrong")
-            self._chain = chain = None
+            self._chain = chain = self.last_complete_ms = None
         return chain
 
     async def _resume(self) -> Chain | None:
@@ -159,8 +158,22 @@ class ContinuousBackup:
         await chain.load_states(chain.groups)
         return chain
 
-    async def _add_point(self, chain: Chain | None) -> Taken:
-        """Add a restore point to `chain`, or start a new chain with a full one."""
+    async def _extend(self, chain: Chain | None, at_once: int = AT_ONCE) -> Taken:
+        """Add a restore point to `chain`, or start a new chain if there is none or it turns out to be damaged."""
+        if chain is not None:
+            try:
+                return await self._add_point(chain, at_once)
+            except DamagedBackup as error:
+                self.on_problem(f"starting a new chain: {error}")
+                if self._chain is chain:
+                    self._chain = None
+        return await self._add_point(None, at_once)
+
+    async def _add_point(self, chain: Chain | None, at_once: int) -> Taken:
+        """Add a restore point to `chain`, or start a new chain with a full one.
+
+        The caller must not wait between choosing `chain` and this call, which protects it from expiry.
+        """
         earliest_ms = chain.last.began_ms + 1 if chain and chain.last else 0
         point_id = layout.new_id(max(self.now_ms(), earliest_ms), self.rng)
         if chain is None:
@@ -168,7 +181,7 @@ class ContinuousBackup:
         writer = PointWriter(chain, point_id, self.pack_bytes)
         self._writing.append(chain.objects.chain)
         try:
-            job = BackupJob(self.source, writer, self.now_ms)
+            job = BackupJob(self.source, writer, self.now_ms, at_once=at_once)
             manifest = await job.run(self.cluster_name, self.cluster_id)
         except Exception:
             await writer.abandon()

@@ -20,6 +20,8 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.node.backup.file_format import NoBackup
 
 CHAINS = "chains"
+CLOCK_STEP_MS = 60_000
+"""A restore point that began further than this in the future shows that a clock is wrong, or was."""
 _ID = r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}"
 _CHAIN = rf"{CHAINS}/[0-9A-Za-z_-]+/({_ID})"
 _POINT = re.compile(rf"({_CHAIN})/points/({_ID})\.(0|[1-9][0-9]{{0,10}})(\.incomplete)?")
@@ -108,11 +110,13 @@ def points_in(keys: Iterable[str]) -> list[Point]:
     return sorted(points, key=lambda point: point.id)
 
 
-def choose(points: Sequence[Point], at_ms: int | None = None, point_id: str | None = None) -> Point:
+def choose(
+    points: Sequence[Point], at_ms: int | None = None, point_id: str | None = None, now_ms: int | None = None
+) -> Point:
     """Return the point with `point_id`, or else the newest one that had ended by `at_ms`. `points` is oldest first.
 
-    Raises NoBackup, or AmbiguousPoint if several clusters have such a point or if it lacks partitions that an earlier
-    one has.
+    Raises NoBackup, or AmbiguousPoint if several clusters have such a point, if it lacks partitions that an earlier one
+    has, or if it began after `now_ms`. A point from a clock that ran ahead would otherwise hide all that follow it.
     """
     if not points:
         raise NoBackup("there is no restore point at this location: check the bucket and the prefix")
@@ -127,6 +131,9 @@ def choose(points: Sequence[Point], at_ms: int | None = None, point_id: str | No
     newest = list({point.cluster_id: point for point in candidates}.values())
     if len(newest) > 1:
         raise AmbiguousPoint("this location has restore points of several clusters", newest)
+    if now_ms is not None and newest[0].began_ms > now_ms + CLOCK_STEP_MS >= candidates[0].began_ms:
+        past = next(point for point in reversed(candidates) if point.began_ms <= now_ms + CLOCK_STEP_MS)
+        raise AmbiguousPoint("the newest restore point is in the future, so a clock is or was wrong", [past, *newest])
     complete = [point for point in candidates if point.is_complete]
     if complete and not newest[0].is_complete:
         raise AmbiguousPoint("the newest restore point lacks partitions, unlike an older one", [complete[-1], *newest])

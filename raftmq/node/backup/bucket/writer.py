@@ -129,6 +129,7 @@ class PointWriter:
         for copy in changed:
             await self._store_state(copy)
         await self._packs.flush()
+        await chain.check_present(self._packs.sizes)
         existing = {file.group for file in manifest.files} | {missing.group for missing in manifest.missing}
         summary = replace(manifest, backup_id=digest_of(self._id.encode()).hex(), files=(), tails=())
         record = RestorePoint(
