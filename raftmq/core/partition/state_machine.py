@@ -577,6 +577,13 @@ class PartitionMachine(StateMachine):
         """Return how far one trim should go towards the offset `wanted`, so that applying it takes little time."""
         return min(self.queues.trim_step(wanted, TRIMMED_MAX), self.transactions.aborted.step(wanted, TRIMMED_MAX))
 
+    def trim_steps(self, first: Offset, wanted: Offset) -> list[Offset]:
+        """Return where to stop on the way from `first` to `wanted`, for trims that are all proposed at once."""
+        if wanted - first <= TRIMMED_MAX:
+            return []
+        steps = self.queues.trim_steps(first, wanted, TRIMMED_MAX)
+        return sorted(map(Offset, steps.union(self.transactions.aborted.steps(first, wanted, TRIMMED_MAX))))
+
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
         """Remove old records by advancing the log start towards `offset`. It never passes the end of the committed log,
         or a record that a work queue or an open transaction still needs.
@@ -584,12 +591,13 @@ class PartitionMachine(StateMachine):
         asked, stable = min(offset, self.next_offset), self.last_stable_offset
         wanted = max(self.log_start_offset, min(asked, stable))
         start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted
+        is_small = makes_room and start - self.log_start_offset < TRIMMED_MAX // 2
         self.log_start_offset = max(self.log_start_offset, start)
         if start >= wanted and asked <= stable:  # otherwise earlier entries still hold readable records
             self.raft_start = max(self.raft_start, index)
         self._forget_aborted(self.log_start_offset)
-        # This may be one of many steps (`trim_step`), whose rows must not pile up.
-        self.is_busy = not makes_room and (bool(self._dirty_aborted) or not self.queues.skips_in_bulk)
+        # This may be one of many steps (`trim_step`, `trim_steps`), whose rows must not pile up.
+        self.is_busy = not is_small and (bool(self._dirty_aborted) or not self.queues.skips_in_bulk)
 
     def _forget_aborted(self, below: Offset) -> None:
         for gone in self.transactions.forget(below):

@@ -113,6 +113,10 @@ class AbortedHistory:
         following = self._first + most
         return min(wanted, self._aborted[following].marker) if following < len(self._aborted) else wanted
 
+    def steps(self, first: Offset, wanted: Offset, most: int) -> list[Offset]:
+        """Return offsets that cut the range from `first` to `wanted` into parts in which `most` transactions ended."""
+        return [one.marker for one in self._aborted[self._position(first) + most : self._position(wanted) : most]]
+
     def between(self, first: Offset, end: Offset) -> list[Aborted]:
         """Return the transactions that may have records in [first, end), sorted by first offset."""
         found = self._aborted[self._position(first) : bisect_left(self._floors, end)]

@@ -10,16 +10,20 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from raftmq.common.ids import Offset
+from raftmq.core.metadata.topics import AlterTopic
 from raftmq.core.partition import message_id_pages, state_machine
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues import state_machine as queues
 from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.node.replica.log import EXTENTS_MAX
 from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.snapshots import capture, install
 from raftmq.node.replica.state_loading import load_machine
-from raftmq.settings import QueueSettings
+from raftmq.settings import DepthLimit, Overflow, QueueSettings
+from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
+from tests.node.replica.appends import append
 from tests.support.replica.large_state import LargeState
 from tests.support.replica.queue_holding import GROUP, TRIMMED_S
 from tests.support.steps import LongestStep, longest_step
@@ -27,6 +31,7 @@ from tests.support.steps import LongestStep, longest_step
 SMALL, LARGE = 1_024, 4_096
 GROWTH_MAX = 1.25
 ABORTED_SHARE = 8
+ENTRY_LINES = 100
 OPERATIONS = (
     "conversion to pages",
     "backup",
@@ -135,6 +140,21 @@ def measure_keys(size: int, run: Run) -> None:
         run("retention of records with keys", lambda: retain_nothing(cluster))
         assert cluster.state.counters[QueueCounter.SKIPPED] == size
 
+        controller = cluster.leader()
+        limited = AlterTopic("orders", {"max_depth_records": 1, "overflow": "drop_oldest"})
+        cluster.do(controller, cluster.at(controller).alter_topic(limited, 10_000))
+        cluster.pass_time(5)  # until the leader knows that there are no consumer groups
+        cluster.send_keys(size)
+        one = check_batch(make_batch([types_pb2.Record(key=b"last")]), max_batch_bytes=1 << 20)
+        limit = DepthLimit(max_records=1, overflow=Overflow.DROP_OLDEST)
+
+        def lower() -> None:
+            cluster.do(lead, append(cluster.host(lead), GROUP, one, depth=limit))
+            cluster.until_equal()
+
+        run("lower backlog limit", lower)
+        assert cluster.state.counters[QueueCounter.SKIPPED] == 2 * size
+
 
 def measure_aborted(size: int, run: Run) -> None:
     """Run the operations on `size` aborted transactions."""
@@ -186,3 +206,9 @@ def test_a_start_loads_pages_and_not_their_items(steps: dict[int, dict[str, Long
     """A node loads its state on a thread, so only the total work matters."""
     items = 5 * (LARGE - SMALL)  # ids, dead letters, delayed messages, and the held records of the last two
     assert steps[LARGE]["start"].lines - steps[SMALL]["start"].lines < items
+
+
+def test_a_lower_backlog_limit_costs_a_step_one_entry_per_slice(steps: dict[int, dict[str, LongestStep]]) -> None:
+    """The trims are proposed together, because the batch must follow them. They are applied one in each round."""
+    slices = (LARGE - SMALL) // state_machine.TRIMMED_MAX
+    assert steps[LARGE]["lower backlog limit"].lines - steps[SMALL]["lower backlog limit"].lines < slices * ENTRY_LINES

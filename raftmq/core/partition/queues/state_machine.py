@@ -183,6 +183,13 @@ class Queues:
                 wanted = Offset(next(islice(command_handlers.skipped(group, wanted, self._now), most, None), wanted))
         return wanted
 
+    def trim_steps(self, first: Offset, wanted: Offset, most: int) -> set[int]:
+        """Return offsets that cut the range from `first` to `wanted` into parts, of which a trim skips at most `most`
+        records of a group singly. `most` must be a power of two, and no larger than a page of offsets.
+        """
+        groups = (group for group in self.groups.values() if not command_handlers.skips_in_bulk(group))
+        return {start for group in groups for start in takewhile(wanted.__gt__, group.open.parts(most, first + 1))}
+
     def needs_reindex(self, op: QueueOp) -> bool:
         """Return whether the op rebuilds a group's indexes. That happens in slices only if no later op of the same
         entry concerns the group.

@@ -119,7 +119,7 @@ class DepthLimiter:
         self._group = group
         self._in_flight: deque[tuple[LogIndex, int]] = deque()
         self._in_flight_bytes = 0
-        self._start = Offset(0)
+        self.start = Offset(0)
         """The latest log start set by a trim of this term, which may not be applied yet."""
         self._turn = 0
         self._values = AppendedValues()
@@ -151,7 +151,7 @@ class DepthLimiter:
         limit = room.limit
         while self._in_flight and self._in_flight[0][0] <= applied:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
-        low = min(end, max(log_start, self._start, room.low or Offset(0)))
+        low = min(end, max(log_start, self.start, room.low or Offset(0)))
         size = _stored(batch)
         frontiers = [group.state.frontier for group in room.groups if group.values_only]
         values = value_bytes_of(batch) if frontiers else 0
@@ -187,7 +187,7 @@ class DepthLimiter:
             if room.kept_from is not None and start > max(room.kept_from, log_start):
                 raise self._full(batch, room, full)  # the oldest records may not be dropped
             room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
-            self._start = start
+            self.start = start
             return start
         elif limit.overflow is Overflow.SAMPLE and depth.beyond(limit, SAMPLED_UP_TO) is None:
             self._sample(batch, room, full)

@@ -343,6 +343,7 @@ class PartitionLeader:
         if len(machine.transactions):
             stable = machine.last_stable_offset  # an open transaction is not dropped: it may still commit
             room = replace(room, kept_from=stable if room.kept_from is None else min(room.kept_from, stable))
+        first = max(machine.log_start_offset, self._gate.start)
         try:
             start = self._gate.admit(
                 batch, room, replica.extents, machine.whole_from, replica.end_offset, machine.applied_index, stamp[1]
@@ -351,8 +352,16 @@ class PartitionLeader:
             if batch.transaction:  # no part of a transaction is dropped silently
                 raise QueueFull(dropped.message, metadata=dropped.metadata) from None
             raise
-        if start is not None:
-            body = commands.encode(commands.TrimCommand(start, makes_room=True))
+        if start is None:
+            return
+        # After a limit was lowered, one trim could take seconds to apply. The batch still follows the last step.
+        steps = machine.trim_steps(first, start)
+        try:
+            replica.node.expect_room(draft.size + (len(steps) + 1) * TRIM_BYTES_MAX)
+        except raft.TooMuchUncommitted:
+            steps = []
+        for step in (*steps, start):
+            body = commands.encode(commands.TrimCommand(step, makes_room=True))
             self._propose(Proposal(commands.VERSION, 0, body, stamp=stamp), EntryKind.COMMAND)
 
     def _expect_room(self, draft: Proposal) -> None:
