@@ -48,8 +48,8 @@ def export(
     try:
         from raftmq.node.backup.parquet_export import export_topic
     except ImportError as error:
-        hint = "pip install 'raftmq[parquet]'"
-        raise CommandError("exports need the parquet extra", hint=hint, code=ExitCode.USAGE) from error
+        hint = "install it with: pip install pyarrow"
+        raise CommandError("exports need the package pyarrow", hint=hint, code=ExitCode.USAGE) from error
     if file.exists():
         raise CommandError(f"{file} already exists, and is never overwritten", code=ExitCode.USAGE)
     if not file.parent.is_dir():

@@ -100,7 +100,7 @@ def _open_bucket(url: str, options: StoreOptions) -> ObjectStore:
     try:
         from raftmq.node.object_store.s3 import S3Store
     except ImportError as error:
-        raise StoreMisconfigured("buckets need the s3 extra: pip install 'raftmq[s3]'") from error
+        raise StoreMisconfigured("buckets need the package obstore: pip install obstore") from error
     return S3Store(bucket, prefix, options)
 
 
