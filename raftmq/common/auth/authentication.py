@@ -148,6 +148,7 @@ class Authenticator:
         match scheme.lower():
             case "bearer" if credential.startswith(PREFIX):
                 session = self.session(credential)
+                self._check_issuer(session)
                 caller = Caller.user(session.name, session.proven_until_s, self.groups(session.group_ids))
                 expires_s = session.expires_s
             case "bearer" if self._tokens is not None:
@@ -184,10 +185,17 @@ class Authenticator:
             raise Unauthenticated(
                 "the session has ended: its user has logged out, was deleted or changed their password"
             )
+        return session
+
+    def _check_issuer(self, session: Session) -> None:
+        """Raise Unauthenticated if the session comes from an issuer that this node does not accept.
+
+        `session` does not check this, because the controller must be able to revoke a session that only other nodes
+        accept, as happens while an issuer is added to one node after another.
+        """
         issuer_ids = () if self._tokens is None else self._tokens.issuer_ids
         if session.kind is SessionKind.OPENID and session.issuer_id not in issuer_ids:
             raise Unauthenticated("the session comes from an issuer that this node does not accept: sign in again")
-        return session
 
     def groups(self, ids: Iterable[int]) -> frozenset[TokenGroup]:
         """Return the groups that a session or a forwarded call names, without those that have no roles on this node."""

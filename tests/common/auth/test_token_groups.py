@@ -147,3 +147,9 @@ async def test_a_session_follows_each_nodes_configuration_until_it_expires(nodes
     nodes.now += 3600
     with pytest.raises(Unauthenticated):
         await caller(second, token)
+
+
+def test_a_controller_that_does_not_accept_the_issuer_can_still_read_a_session_to_revoke_it(nodes: Nodes) -> None:
+    signed_in = nodes.accepting(issuer=GROUPS).sign_in_by_openid(member(), "issuer", 3600)
+    session = nodes.accepting().session(signed_in.token)
+    assert (session.name, session.expires_s) == ("ada", signed_in.expires_s)
