@@ -159,12 +159,18 @@ class Logins:
 
 def _remember(response: web.Response, cookie: str, value: str, lifetime_s: int, request: web.Request) -> None:
     response.set_cookie(
-        cookie, value, path="/", secure=request.secure, httponly=True, samesite="Strict", max_age=lifetime_s
+        cookie, value, path="/", secure=_is_https(request), httponly=True, samesite="Strict", max_age=lifetime_s
     )
 
 
 def _forget(response: web.Response, cookie: str, request: web.Request) -> None:
-    response.del_cookie(cookie, path="/", secure=request.secure, httponly=True, samesite="Strict")
+    response.del_cookie(cookie, path="/", secure=_is_https(request), httponly=True, samesite="Strict")
+
+
+def _is_https(request: web.Request) -> bool:
+    """Return whether the browser uses HTTPS, possibly to a proxy that ends TLS. It must then never send the cookies
+    without TLS."""
+    return request.secure or request.headers.get("Origin", "").startswith("https://")
 
 
 async def _strings(request: web.Request, *names: str) -> list[str]:

@@ -13,6 +13,7 @@ import yaml
 from playwright.async_api import Page, Route, expect
 
 from raftmq.common.tls.certificate_authority import Authority, Use
+from raftmq.config.listeners import ListenerEntry
 from tests.integration.clusters import configuration, free_ports
 from tests.server.console.conftest import window
 from tests.server.console.visitor import Visitor
@@ -36,6 +37,9 @@ def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ho
         pytest.skip("needs Node.js and oidc-provider: run 'npm ci --prefix tests/server/console/provider'")
     folder, authority = tmp_path_factory.mktemp("single-sign-on"), Authority.create("provider")
     pair, config = authority.issue("localhost", ["localhost"], Use.NODE), configuration(folder)
+    plain = ListenerEntry(http_port=free_ports(1)[0], tls=False, allow_plain_text_passwords=True)
+    nodes = [one.model_copy(update={"listeners": {"proxy": plain}}) if one.id == 3 else one for one in config.nodes]
+    config = config.model_copy(update={"nodes": tuple(nodes)})
     (folder / "provider.pem").write_bytes(pair.key + pair.certificate)
     (folder / "provider-ca.pem").write_bytes(authority.certificate)
     (folder / "secret").write_text(f"{SECRET}\n")
@@ -104,6 +108,23 @@ async def test_a_login_spans_nodes_gives_roles_and_ends_with_a_logout(home: Home
     await Visitor(page).reads("bob on node 1")
     assert await call(page, console(home, 1), "Admin/CreateTopic", name="by-bob") == 403
     assert await call(page, console(home, 1), "Access/WhoAmI", f"{session['name']}={session['value']}") == 401
+
+
+async def test_cookies_stay_on_https_behind_a_proxy_that_ends_tls(home: Home, page: Page) -> None:
+    plain, are_secure = f"http://127.0.0.1:{home.config.nodes[2].listeners['proxy'].http_port}/", []
+
+    async def without_tls(route: Route) -> None:
+        headers = await route.request.all_headers() | {"sec-fetch-site": "same-origin"}
+        response = await route.fetch(url=route.request.url.replace(console(home, 1), plain), headers=headers)
+        are_secure.extend("; Secure" in one["value"] for one in response.headers_array if one["name"] == "Set-Cookie")
+        await route.fulfill(response=response)
+
+    await page.route("**/api/**", without_tls)
+    await page.goto("/")
+    await log_in(page, "ada")
+    await Visitor(page).reads("ada on node 3")
+    await page.unroute_all(behavior="ignoreErrors")
+    assert are_secure == [True] * 3  # the attempt, the session, and the attempt's deletion
 
 
 async def test_failed_logins_are_explained_and_give_no_session(home: Home, page: Page) -> None:
