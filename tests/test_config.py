@@ -298,6 +298,13 @@ def test_roles_and_logins_that_could_not_work_are_rejected(keys: str, path: str)
     assert [problem.partition(": ")[0] for problem in found] == [f"permissions.tokens[0]{path}"]
 
 
+@pytest.mark.parametrize("keys", ["roles: {grants: []}", "console: {client_id: a, redirect_urls: ['https://a/']}"])
+def test_a_second_entry_for_an_issuer_cannot_silently_replace_the_first(keys: str) -> None:
+    entry = "issuer: 'https://a/', keys: c, audience: "
+    text = NODES + "tls:\npermissions: {tokens: [{" + entry + "raftmq}, {" + entry + "console, " + keys + "}]}"
+    assert [problem.partition(": ")[0] for problem in problems(text)] == ["permissions.tokens[1].issuer"]
+
+
 def test_a_cluster_is_secured_if_unauthenticated_clients_can_do_nothing() -> None:
     for text, is_closed in (
         ("", False),

@@ -610,6 +610,8 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
             "permissions: this section requires 'tls', because without certificates any client could claim to be any "
             "user. A listener with 'tls: false' then lets clients log in without TLS"
         )
+    if config.permissions is not None:
+        yield from _repeated_issuers(config.permissions.tokens)
     yield from _impossible_defaults(config)
     yield from _unsafe_times(config.timeouts)
     limits = config.limits
@@ -622,6 +624,20 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
             f"limits.max_message_bytes: {limits.max_message_bytes} cannot carry a batch of "
             f"limits.max_batch_bytes; it must be at least {room}"
         )
+
+
+def _repeated_issuers(tokens: Sequence[TokenIssuer]) -> Iterator[str]:
+    """Report an issuer with several entries, of which nodes would use only the last.
+
+    Earlier releases accept that, so it is an error only with the keys that they do not have.
+    """
+    for position, entry in enumerate(tokens):
+        is_repeated = sum(other.issuer == entry.issuer for other in tokens) > 1
+        if is_repeated and (entry.roles is not None or entry.console is not None):
+            yield (
+                f"permissions.tokens[{position}].issuer: another entry has the same issuer; put 'roles' and 'console' "
+                "in a single entry for it"
+            )
 
 
 def _duplicates(nodes: Sequence[NodeEntry]) -> Iterator[str]:
