@@ -8,7 +8,7 @@ COPY pyproject.toml README.md LICENSE ./
 COPY chaos chaos
 COPY proto proto
 COPY raftmq raftmq
-RUN python3 -m venv /opt/raftmq && /opt/raftmq/bin/pip install --no-cache-dir '.[s3]'
+RUN python3 -m venv /opt/raftmq && /opt/raftmq/bin/pip install --no-cache-dir '.[s3,kafka]'
 
 FROM ${PYTHON_IMAGE}
 # A new volume takes its owner from these directories.
