@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from tests.integration.containers.runtime import DEPLOY, wait_until
@@ -22,9 +21,13 @@ class Release:
     def __init__(self, plane: ControlPlane, name: str) -> None:
         self.plane, self.name = plane, name
 
-    def install(self, *values: str, chart: Path = CHART, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def install(
+        self, *values: str, options: tuple[str, ...] = WAIT, check: bool = True
+    ) -> subprocess.CompletedProcess[str]:
+        """Run the manual's command, which also repeats an installation that has failed."""
         values = ("image.repository=raftmq", "image.tag=1", "minReadySeconds=0", *values)
-        return self.plane.helm("install", self.name, chart, *WAIT, *(f"--set={one}" for one in values), check=check)
+        options = (*options, *(f"--set={one}" for one in values))
+        return self.plane.helm("upgrade", "--install", self.name, CHART, *options, check=check)
 
     def upgrade(self, *values: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         options = ("--reuse-values", *WAIT, *(f"--set={one}" for one in values))
@@ -32,6 +35,10 @@ class Release:
 
     def uninstall(self) -> None:
         self.plane.helm("uninstall", self.name, "--wait")
+
+    def delete_stateful_set(self) -> None:
+        """Leave the pods without their StatefulSet, as an interrupted growth of the volumes does."""
+        self.plane.kubectl("delete", "statefulset", self.name, "--cascade=orphan")
 
     def raftmq(self, *arguments: str, text: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
         return self.plane.execute(f"{self.name}-0", "raftmq", *arguments, text=text, check=check)

@@ -55,9 +55,23 @@ def test_a_backup_is_restored_to_a_time_and_only_once(plane: ControlPlane, bucke
     original.uninstall()
 
     restored, values = Release(plane, "raftmq-restored"), (*bucket, f"restore.url={URL}", f"restore.at={at}")
-    restored.install(*values, "admin.existingSecret=raftmq-original-admin")
+    values = (*values, "admin.existingSecret=raftmq-original-admin")
+    # After this failure, Helm runs the restore as an upgrade.
+    assert restored.install("config.timeouts.election_timeout_ms=200", check=False).returncode != 0
+    restored.install(*values)
     assert restored.healthy_nodes().keys() == {1, 2, 3}
     assert restored.has_orders()
+    restored.delete_stateful_set()
+    restored.upgrade()
     restored.replace_volume(3)
     assert plane.log("raftmq-restored-2").count("restored as of") == 1
     restored.uninstall()
+    assert "data-raftmq-restored-* exist" in restored.install(*values, check=False).stderr
+
+
+def test_a_node_does_not_start_empty_if_its_restore_was_not_planned(plane: ControlPlane) -> None:
+    release, log = Release(plane, "raftmq-unplanned"), plane.folder / "raftmq-unplanned-0.log"
+    release.install("replicas=1", f"restore.url={URL}", options=("--no-hooks",))
+    release.wait_until(lambda: log.exists() and "has no plan" in log.read_text())
+    assert [pod["status"]["phase"] for pod in release.pods().values()] == ["Pending"]
+    release.uninstall()

@@ -10,12 +10,14 @@ from typing import Any
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S = 30
+CONTENT_TYPES = {"PATCH": "application/merge-patch+json", "APPLY": "application/apply-patch+yaml"}
 
 
 def call(method: str, path: str, body: object = None) -> Any:
-    """Return the response, or None if the object does not exist. Any other error ends the program.
+    """Return the response, or None if the object to get or delete does not exist. Any other error ends the program.
 
-    ``{namespace}`` in `path` stands for the pod's namespace.
+    ``{namespace}`` in `path` stands for the pod's namespace. The method ``APPLY`` creates or updates an object with
+    server-side apply. Unlike a POST, a Role can limit that to one name.
     """
     path = path.replace("{namespace}", (ACCOUNT / "namespace").read_text())
     connection = HTTPSConnection(
@@ -26,13 +28,15 @@ def call(method: str, path: str, body: object = None) -> Any:
     )
     headers = {
         "Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}",
-        "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json",
+        "Content-Type": CONTENT_TYPES.get(method, "application/json"),
     }
+    if method == "APPLY":
+        method, path = "PATCH", f"{path}?fieldManager=raftmq&force=true"
     connection.request(method, path, None if body is None else json.dumps(body), headers)
     response = connection.getresponse()
     text = response.read().decode()
     connection.close()
-    if response.status == HTTPStatus.NOT_FOUND:
+    if response.status == HTTPStatus.NOT_FOUND and method in ("GET", "DELETE"):
         return None
     if response.status >= HTTPStatus.BAD_REQUEST:
         raise SystemExit(f"Kubernetes refused {method} {path}: {text}")
@@ -47,5 +51,5 @@ def claim(release: str, node: int) -> str:
     return f"/api/v1/namespaces/{{namespace}}/persistentvolumeclaims/data-{release}-{node - 1}"
 
 
-def restore_tickets(release: str) -> str:
-    return f"/api/v1/namespaces/{{namespace}}/configmaps/{release}-restore"
+def config_map(name: str) -> str:
+    return f"/api/v1/namespaces/{{namespace}}/configmaps/{name}"

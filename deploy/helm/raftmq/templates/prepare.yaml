@@ -19,7 +19,7 @@ kind: Role
 metadata: {{- include "raftmq.prepareMetadata" . | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get, delete]}
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-restore], verbs: [patch]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-restore], verbs: [get, create, patch]}
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, patch, delete]
@@ -37,16 +37,17 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "raftmq.prepareMetadata" . | nindent 2 }}
 data: {{- include "raftmq.files" . | nindent 2 }}
-{{- if (.Values.restore).url }}
 ---
-# Holds the tickets of scripts/restore.py.
+# scripts/restore.py creates this ConfigMap. The hook only deletes it, so that a later release does not inherit its plan.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-restore
   labels: {{- include "raftmq.labels" . | nindent 4 }}
-  annotations: {helm.sh/hook: pre-install}
-{{- end }}
+  annotations:
+    helm.sh/hook: post-delete
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+data: {}
 ---
 apiVersion: batch/v1
 kind: Job
