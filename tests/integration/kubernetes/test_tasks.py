@@ -49,14 +49,38 @@ def test_a_value_that_only_a_node_can_check_fails_before_it_reaches_a_pod(releas
 
 def test_scaling_moves_partitions_and_restarts_no_node(release: Release) -> None:
     before = release.pod_ids()
-    for _ in range(2):  # the second round needs a new volume for node 4
-        release.upgrade("replicas=4")
-        assert release.healthy_nodes()[4]["replicas"] > 0
+
+    def scale_down() -> None:
         release.upgrade("replicas=3")
         release.wait_until(lambda: len(release.claims()) == 3)
         assert release.healthy_nodes().keys() == {1, 2, 3}
+
+    release.upgrade("replicas=4")
+    assert release.healthy_nodes()[4]["replicas"] > 0
+    release.delete_stateful_set()
+    scale_down()
+
+    release.upgrade("replicas=5")  # node 4 needs a new volume
+    assert release.healthy_nodes()[4]["replicas"] > 0
+    release.raftmq("topic", "create", "wide", "--partitions=1", "--replicas=4")
+    refused = release.upgrade("replicas=3", check=False).stderr
+    assert "wide has 4 replicas" in refused
+    assert "draining" not in refused
+    release.raftmq("topic", "delete", "wide", "--yes")
+    scale_down()
     assert release.pod_ids() == before
     assert release.has_orders()
+
+
+def test_nodes_that_do_not_run_are_not_dropped(plane: ControlPlane) -> None:
+    stopped = Release(plane, "raftmq-stopped")
+    stopped.install("replicas=4", "nodeSelector.machine=none", options=("--no-hooks",))
+    stopped.wait_until(lambda: len(stopped.claims()) == 4)
+    plane.kubectl("scale", "statefulset", stopped.name, "--replicas=0")
+    assert "--replicas=4" in stopped.install("replicas=3", check=False).stderr
+    stopped.uninstall()
+    assert "data-raftmq-stopped-3" in stopped.install("replicas=3", check=False).stderr
+    assert len(stopped.claims()) == 4
 
 
 def test_volumes_grow_without_a_restart(release: Release) -> None:

@@ -6,11 +6,12 @@ from collections.abc import Awaitable
 
 import raftmq
 from raftmq.client import Client
-from raftmq.client.types import OperationDescription
+from raftmq.client.types import ClusterDescription, OperationDescription
 from raftmq.config import ClusterConfig, load
 from raftmq.errors import RaftmqError
 
 RETRY_S = 2
+QUORUM_NODES = 3
 OPERATION_TIMEOUT_MS = 24 * 3600 * 1000
 
 
@@ -34,18 +35,44 @@ async def _finish_running(client: Client) -> None:
             await client.cluster.wait(operation.operation_id, timeout_ms=OPERATION_TIMEOUT_MS)
 
 
+def check_remaining_nodes(cluster: ClusterDescription, last: int) -> None:
+    """End the program unless the nodes up to `last` can take over from all the others.
+
+    The cluster checks each drain alone, and counts on nodes that are about to leave too. A drain that it has accepted
+    would then wait forever for a node to move its replicas to.
+    """
+    hosts = [node for node in cluster.nodes if not node.info.parent_node_id]
+    if all(node.info.node_id <= last for node in hosts):
+        return
+    staying = {node.info.node_id for node in hosts if node.info.node_id <= last and not node.leaving}
+    if len(staying) < (least := min(QUORUM_NODES, len(hosts))):
+        raise SystemExit(f"only {len(staying)} nodes would remain, but the controller quorum needs {least}")
+    for topic in cluster.topics:
+        if topic.replicas > len(staying):
+            raise SystemExit(f"only {len(staying)} nodes would remain, but {topic.name} has {topic.replicas} replicas")
+    for node in cluster.nodes:
+        if node.info.fenced and (node.info.parent_node_id or node.info.node_id) in staying:
+            raise SystemExit(f"node {node.info.node_id} is down: start or repair it before you lower replicas")
+
+
 async def remove_nodes_above(last: int) -> list[int]:
     """Drain and remove the nodes with a higher id than `last`, and return all such nodes that were ever removed."""
     async with _connect() as client:
+        # The first check keeps this run from waiting for an earlier drain that cannot finish.
+        check_remaining_nodes(await client.cluster.describe(), last)
         await _finish_running(client)
-        hosts = [node for node in (await client.cluster.describe()).nodes if not node.info.parent_node_id]
-        leaving = [node for node in hosts if node.info.node_id > last]
+        cluster = await client.cluster.describe()
+        check_remaining_nodes(cluster, last)
+        leaving = [node for node in cluster.nodes if not node.info.parent_node_id and node.info.node_id > last]
+        to_drain = [node.info.node_id for node in leaving if not node.leaving]
+        for node_id in to_drain:
+            await client.cluster.drain_node(node_id, validate_only=True)
         # The drains run together, so that no replica moves to a node that is about to leave too.
         drains: list[OperationDescription] = []
         try:
-            for node in (node for node in leaving if not node.leaving):
-                print(f"draining node {node.info.node_id}")
-                drains.append(await client.cluster.drain_node(node.info.node_id))
+            for node_id in to_drain:
+                print(f"draining node {node_id}")
+                drains.append(await client.cluster.drain_node(node_id))
         except RaftmqError:
             for drain in drains:
                 await _undo(client, drain)

@@ -13,6 +13,7 @@ from typing import Any
 
 import kubernetes_api as api
 import membership
+import yaml
 
 from raftmq.config import ClusterConfig, ConfigError, load
 from raftmq.errors import RaftmqError
@@ -40,10 +41,29 @@ def check_definitions(file: Path) -> None:
         raise ConfigError(file.name, problems)
 
 
-def scale_down(config: ClusterConfig, running: Any) -> None:
+def installed_nodes(running: Any) -> int:
+    """Return the number of nodes before this change, or 0 for a new release.
+
+    The StatefulSet alone does not tell, because it may have been scaled by hand, or deleted by `grow_volumes`.
+    """
+    installed = api.call("GET", api.config_map(RELEASE))
+    configured = len(yaml.safe_load(installed["data"]["cluster.yml"])["nodes"]) if installed else 0
+    return max(configured, running["spec"]["replicas"] if running else 0)
+
+
+def check_no_volume_is_left_out(config: ClusterConfig) -> None:
+    """Refuse to install fewer nodes on the volumes of an uninstalled release, which would drop nodes undrained."""
+    if api.call("GET", api.claim(RELEASE, len(config.nodes) + 1)):
+        raise SystemExit(
+            f"the claim data-{RELEASE}-{len(config.nodes)} may belong to a node that was not drained: install with "
+            "one replica for each claim, and lower replicas in an upgrade"
+        )
+
+
+def scale_down(config: ClusterConfig, nodes_before: int) -> None:
     """Remove the surplus nodes while their pods still run. Their volumes can never rejoin, so they are deleted."""
     for node in asyncio.run(membership.remove_nodes_above(len(config.nodes))):
-        if node <= running["spec"]["replicas"]:
+        if node <= nodes_before:
             api.call("DELETE", api.claim(RELEASE, node))
 
 
@@ -76,13 +96,20 @@ def _bytes(quantity: str) -> float:
 
 
 def change_stateful_set(config: ClusterConfig, running: Any) -> None:
-    size, has_fewer_nodes = os.environ["VOLUME_SIZE"], len(config.nodes) < running["spec"]["replicas"]
-    has_new_size = round(_bytes(size)) != round(_bytes(_size(running["spec"]["volumeClaimTemplates"][0])))
+    size, nodes_before = os.environ["VOLUME_SIZE"], installed_nodes(running)
+    size_before = _size(running["spec"]["volumeClaimTemplates"][0]) if running else size
+    has_fewer_nodes, has_new_size = len(config.nodes) < nodes_before, round(_bytes(size)) != round(_bytes(size_before))
     if has_fewer_nodes and has_new_size:
         # A drain can outlast Helm's timeout, and then nothing would create the StatefulSet again.
         raise SystemExit("change persistence.size first, and lower replicas in a second upgrade")
-    if has_fewer_nodes:
-        scale_down(config, running)
+    if has_fewer_nodes and running and not running["spec"]["replicas"]:
+        raise SystemExit(
+            f"nodes must run to be drained: run 'kubectl scale statefulset/{RELEASE} --replicas={nodes_before}' first"
+        )
+    if not nodes_before:
+        check_no_volume_is_left_out(config)
+    elif has_fewer_nodes:
+        scale_down(config, nodes_before)
     elif has_new_size:
         grow_volumes(config, size)
 
@@ -97,8 +124,7 @@ def main() -> None:
         import restore
 
         restore.plan(config, running)
-    if running:
-        change_stateful_set(config, running)
+    change_stateful_set(config, running)
 
 
 if __name__ == "__main__":

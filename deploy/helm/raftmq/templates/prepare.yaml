@@ -19,6 +19,7 @@ kind: Role
 metadata: {{- include "raftmq.prepareMetadata" . | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get, delete]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}], verbs: [get]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-restore], verbs: [get, create, patch]}
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
