@@ -24,11 +24,11 @@ def template(*values: str, chart: Path = CHART) -> subprocess.CompletedProcess[s
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
-def rendered(kind: str, *values: str, chart: Path = CHART) -> Any:
+def rendered(kind: str, *values: str, name: str = "raftmq", chart: Path = CHART) -> Any:
     done = template(*values, chart=chart)
     assert done.returncode == 0, done.stderr
     objects = filter(None, yaml.load_all(done.stdout, yaml.CSafeLoader))
-    return next(one for one in objects if (one["kind"], one["metadata"]["name"]) == (kind, "raftmq"))
+    return next(one for one in objects if (one["kind"], one["metadata"]["name"]) == (kind, name))
 
 
 def test_the_schema_is_current() -> None:
@@ -94,3 +94,13 @@ def test_the_defaults_of_the_first_chart_give_the_same_pods(tmp_path: Path) -> N
     values["config"] = {"limits": {"memory_bytes": 1610612736}}
     (chart / "values.yaml").write_text(yaml.safe_dump({key: values[key] for key in first.split()}))
     assert rendered("StatefulSet", chart=chart) == rendered("StatefulSet")
+
+
+@needs_helm
+@pytest.mark.parametrize("replicas", [3, 100])
+def test_the_hook_cannot_delete_the_claim_of_a_node_that_stays(replicas: int) -> None:
+    values = (f"replicas={replicas}", "tls.existingSecret=tls")
+    rules = rendered("Role", *values, name="raftmq-prepare")["rules"]
+    (rule,) = (one for one in rules if "persistentvolumeclaims" in one["resources"] and "delete" in one["verbs"])
+    assert f"data-raftmq-{replicas}" in rule["resourceNames"]
+    assert not {f"data-raftmq-{index}" for index in range(replicas)} & set(rule["resourceNames"])

@@ -23,9 +23,14 @@ rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-restore], verbs: [get, create, patch]}
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
-    verbs: [get, patch, delete]
-    # These are the claims of the 100 nodes that a cluster can have.
-    resourceNames: [{{ range until 100 }}data-{{ $name }}-{{ . }}, {{ end }}]
+    verbs: [get, patch]
+    resourceNames: [{{ range until (int .Values.replicas) }}data-{{ $name }}-{{ . }}, {{ end }}]
+  # Only the claims of surplus nodes may be deleted. A cluster has at most 100 nodes. The list is never empty, because
+  # that would allow every name.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [get, delete]
+    resourceNames: [{{ range untilStep (int .Values.replicas) 101 1 }}data-{{ $name }}-{{ . }}, {{ end }}]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
