@@ -104,3 +104,15 @@ def test_the_hook_cannot_delete_the_claim_of_a_node_that_stays(replicas: int) ->
     (rule,) = (one for one in rules if "persistentvolumeclaims" in one["resources"] and "delete" in one["verbs"])
     assert f"data-raftmq-{replicas}" in rule["resourceNames"]
     assert not {f"data-raftmq-{index}" for index in range(replicas)} & set(rule["resourceNames"])
+
+
+@needs_helm
+@pytest.mark.parametrize("source", ["mirror.fromKafka={0}:1", "mirror.fromRaftmq={0}:1,mirror.user={0}"])
+def test_kubernetes_expands_nothing_in_the_text_of_a_value(source: str) -> None:
+    text, escaped = "a$(RAFTMQ_USER)$$b", "a$$(RAFTMQ_USER)$$$$b"
+    buckets = "backup.url=s3://b/{0},restore.url=s3://b/{0},restore.at={0},restore.point={0}"
+    values = f"{source},mirror.existingSecret=s,mirror.topics[0]={{0}},mirror.exclude[0]={{0}},{buckets}"
+    done = template(values.format(text))
+    assert done.returncode == 0, done.stderr
+    assert text not in done.stdout
+    assert done.stdout.count(escaped) == values.count("{0}") + 1  # both the hook and the pods get restore.url

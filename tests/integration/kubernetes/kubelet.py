@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import shlex
 import socket
 import ssl
@@ -69,6 +70,11 @@ def stored_files(kind: str, source: dict[str, Any]) -> dict[str, bytes]:
         raise
     files = {key: base64.b64decode(value) if kind == "secret" else value.encode() for key, value in data.items()}
     return {item["path"]: files[item["key"]] for item in source["items"]} if "items" in source else files
+
+
+def expand(text: str, variables: dict[str, str]) -> str:
+    """Replace $$ by $, and $(NAME) by the variable if it exists."""
+    return re.sub(r"\$\$|\$\(([^)]*)\)", lambda at: "$" if at[0] == "$$" else variables.get(at[1], at[0]), text)
 
 
 class Pod(Thread):
@@ -149,7 +155,12 @@ class Pod(Thread):
         for source in container.get("envFrom", ()):
             found |= {key: value.decode() for key, value in stored_files("secret", source["secretRef"]).items()}
         for one in container.get("env", ()):
-            found[one["name"]] = self._field(one["valueFrom"]) if "valueFrom" in one else one.get("value", "")
+            if "valueFrom" not in one:
+                found[one["name"]] = expand(one.get("value", ""), found)
+            elif secret := one["valueFrom"].get("secretKeyRef"):
+                found[one["name"]] = stored_files("secret", secret)[secret["key"]].decode()
+            else:
+                found[one["name"]] = self._field(one["valueFrom"])
         return found
 
     def _prefix(self, container: dict[str, Any], variables: dict[str, str]) -> list[str]:
@@ -185,9 +196,7 @@ class Pod(Thread):
     def _run_once(self, container: dict[str, Any]) -> int:
         variables = self._variables(container)
         prefix, command = self._prefix(container, variables), container.get("command", ["raftmq"])
-        command = [*command, *container.get("args", ())]
-        for name, value in variables.items():
-            command = [word.replace(f"$({name})", value) for word in command]
+        command = [expand(word, variables) for word in (*command, *container.get("args", ()))]
         Path(f"{self.name}.exec").write_text(json.dumps(prefix))
         print(now(), self.name, shlex.join(command))
         with Path(f"{self.name}.log").open("ab") as log:

@@ -70,3 +70,8 @@ envFrom: [{secretRef: {name: {{ . }}}}]
 requests: {cpu: 100m, memory: 128Mi}
 limits: {memory: 512Mi}
 {{- end }}
+
+{{/* Quotes text for a container's arguments or variables, in which Kubernetes would expand $(NAME) and $$. */}}
+{{- define "raftmq.literal" -}}
+{{ replace "$" "$$" . | quote }}
+{{- end }}

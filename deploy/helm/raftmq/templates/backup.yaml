@@ -21,7 +21,7 @@ spec:
           {{- include "raftmq.container" . | nindent 10 }}
           args:
             - backup
-            - {{ quote .Values.backup.url }}
+            - {{ include "raftmq.literal" .Values.backup.url }}
             - --every={{ .Values.backup.every | default "1m" }}
             - --keep={{ .Values.backup.keep | default "7d" }}
             - --metrics=0.0.0.0:9602

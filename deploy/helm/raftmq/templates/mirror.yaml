@@ -31,17 +31,17 @@ spec:
             - mirror
             - run
             {{- if $mirror.fromKafka }}
-            - {{ print "--from-kafka=" $mirror.fromKafka | quote }}
+            - {{ print "--from-kafka=" $mirror.fromKafka | include "raftmq.literal" }}
             {{- if $mirror.existingSecret }}
             - --kafka-config=/etc/raftmq/source/kafka.properties
             {{- end }}
             {{- else }}
-            - {{ print "--from-raftmq=" $mirror.fromRaftmq | quote }}
+            - {{ print "--from-raftmq=" $mirror.fromRaftmq | include "raftmq.literal" }}
             {{- if $mirror.existingSecret }}
             - --source-tls=/etc/raftmq/source/ca.pem
             {{- end }}
             {{- with $mirror.user }}
-            - {{ print "--source-user=" . | quote }}
+            - {{ print "--source-user=" . | include "raftmq.literal" }}
             - --source-password-file=/etc/raftmq/source/password
             {{- end }}
             {{- end }}
@@ -49,13 +49,15 @@ spec:
             - --include={{ . }}
             {{- end }}
             {{- range $mirror.exclude }}
-            - {{ print "--exclude=" . | quote }}
+            - {{ print "--exclude=" . | include "raftmq.literal" }}
             {{- end }}
             {{- if $mirror.skipDeleted }}
             - --skip-deleted
             {{- end }}
             - --
-            {{- $mirror.topics | default (list "*") | toYaml | nindent 12 }}
+            {{- range $mirror.topics | default (list "*") }}
+            - {{ include "raftmq.literal" . }}
+            {{- end }}
           env: {{- include "raftmq.loginEnv" . | nindent 12 }}
           resources: {{- toYaml ($mirror.resources | default dict) | nindent 12 }}
           volumeMounts:

@@ -89,7 +89,7 @@ spec:
             {{- if (.Values.restore).url }}
             {{- range $key, $value := .Values.restore }}
             {{- if $value }}
-            - {name: RESTORE_{{ upper $key }}, value: {{ quote $value }}}
+            - {name: RESTORE_{{ upper $key }}, value: {{ include "raftmq.literal" $value }}}
             {{- end }}
             {{- end }}
             {{- end }}

@@ -80,7 +80,7 @@ spec:
           env:
             - {name: RAFTMQ_CONFIG, value: /etc/raftmq/config/cluster.yml}
             - {name: RELEASE, value: {{ $name | quote }}}
-            - {name: RESTORE_URL, value: {{ $restore | quote }}}
+            - {name: RESTORE_URL, value: {{ include "raftmq.literal" $restore }}}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftmq/data}
