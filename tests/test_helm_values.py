@@ -116,3 +116,12 @@ def test_kubernetes_expands_nothing_in_the_text_of_a_value(source: str) -> None:
     assert done.returncode == 0, done.stderr
     assert text not in done.stdout
     assert done.stdout.count(escaped) == values.count("{0}") + 1  # both the hook and the pods get restore.url
+
+
+@needs_helm
+def test_a_restore_gets_the_variables_of_the_node_but_keeps_the_keys_of_its_bucket() -> None:
+    names = ("RAFTMQ_CFG_CLUSTER", "AWS_ACCESS_KEY_ID", "RELEASE")
+    extra = [f"extraEnv[{index}].name={name},extraEnv[{index}].value=extra" for index, name in enumerate(names)]
+    pod = rendered("StatefulSet", "restore.url=s3://b", "bucket.existingSecret=b", *extra)["spec"]["template"]["spec"]
+    (restore,) = pod["initContainers"]
+    assert [one["name"] for one in restore["env"] if one["value"] == "extra"] == ["RAFTMQ_CFG_CLUSTER"]

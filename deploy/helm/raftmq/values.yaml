@@ -127,7 +127,8 @@ config: {}
 nodeConfig: {}
 # Topics, queues, exchanges, users and ACLs to create at start.
 definitions: {}
-# Further environment variables of the nodes, for example the passwords that "definitions" names.
+# Further environment variables of the nodes and their restore, for example the passwords that "definitions" names, or the
+# keys for tiered storage.
 extraEnv: []
 # Further volumes of the nodes, for example for a listener's certificate.
 extraVolumes: []

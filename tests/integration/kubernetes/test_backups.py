@@ -55,7 +55,10 @@ def test_a_backup_is_restored_to_a_time_and_only_once(plane: ControlPlane, bucke
     original.uninstall()
 
     restored, values = Release(plane, "raftmq-restored"), (*bucket, f"restore.url={URL}", f"restore.at={at}")
-    values = (*values, "admin.existingSecret=raftmq-original-admin")
+    plane.put_secret("tiered", {"id": "not for the backup"})
+    key = "extraEnv[0].valueFrom.secretKeyRef"
+    tiered = ("extraEnv[0].name=AWS_ACCESS_KEY_ID", f"{key}.name=tiered", f"{key}.key=id")
+    values = (*values, *tiered, "admin.existingSecret=raftmq-original-admin")
     # After this failure, Helm runs the restore as an upgrade.
     assert restored.install("config.timeouts.election_timeout_ms=200", check=False).returncode != 0
     restored.install(*values)

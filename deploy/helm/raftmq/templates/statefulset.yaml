@@ -81,6 +81,13 @@ spec:
             - {name: RAFTMQ_CONFIG, value: /etc/raftmq/config/cluster.yml}
             - {name: RELEASE, value: {{ $name | quote }}}
             - {name: RESTORE_URL, value: {{ include "raftmq.literal" $restore }}}
+            {{- range .Values.extraEnv }}
+            {{- /* The keys for tiered storage must not replace those for the backup's bucket, as env would envFrom. */}}
+            {{- $isForBucket := and ($.Values.bucket).existingSecret (hasPrefix "AWS_" .name) }}
+            {{- if not (or $isForBucket (has .name (list "RAFTMQ_CONFIG" "RELEASE" "RESTORE_URL"))) }}
+            - {{ toJson . }}
+            {{- end }}
+            {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftmq/data}
