@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftmq.client.types import NodeDescription
+from raftmq.client.types import NodeDescription, TopicDescription
 from tools import helm_schema
 
 check_remaining_nodes = runpy.run_path(str(helm_schema.FILE.parent / "scripts/membership.py"))["check_remaining_nodes"]
@@ -21,7 +21,7 @@ def five_hosts(*, down: int = 0, drained: int = 0, replicas: int = 3) -> Any:
         SimpleNamespace(info=NodeDescription(node, "", 0, "", node == down, parent), leaving=node == drained)
         for node, parent in parents.items()
     ]
-    return SimpleNamespace(nodes=nodes, topics=[SimpleNamespace(name="orders", replicas=replicas)])
+    return SimpleNamespace(nodes=nodes, topics=[TopicDescription("orders", 1, (), replicas)])
 
 
 @pytest.mark.parametrize(

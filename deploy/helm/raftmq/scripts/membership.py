@@ -48,8 +48,8 @@ def check_remaining_nodes(cluster: ClusterDescription, last: int) -> None:
     if len(staying) < (least := min(QUORUM_NODES, len(hosts))):
         raise SystemExit(f"only {len(staying)} nodes would remain, but the controller quorum needs {least}")
     for topic in cluster.topics:
-        if topic.replicas > len(staying):
-            raise SystemExit(f"only {len(staying)} nodes would remain, but {topic.name} has {topic.replicas} replicas")
+        if (replicas := topic.replication_factor) > len(staying):
+            raise SystemExit(f"only {len(staying)} nodes would remain, but {topic.name} has {replicas} replicas")
     for node in cluster.nodes:
         if node.info.fenced and (node.info.parent_node_id or node.info.node_id) in staying:
             raise SystemExit(f"node {node.info.node_id} is down: start or repair it before you lower replicas")
