@@ -35,9 +35,9 @@ def five_hosts(*, down: int = 0, drained: int = 0, replicas: int = 3) -> Any:
     ],
 )
 def test_scaling_down_is_refused_if_a_drain_could_not_finish(cluster: Any, last: int, reason: str) -> None:
-    with pytest.raises(SystemExit) as refusal:
+    with pytest.raises(SystemExit) as error:
         check_remaining_nodes(cluster, last)
-    assert reason in str(refusal.value)
+    assert reason in str(error.value)
 
 
 @pytest.mark.parametrize(
