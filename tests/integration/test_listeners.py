@@ -300,7 +300,8 @@ async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: st
                         assert outcome != "OK" or HIDDEN not in said, where
                     assert [topic.name for topic in await admin.admin.list_topics()] == [HIDDEN]
         refused = {where for where, (_, outcome, _) in (await walk(ADMIN)).items() if outcome in REFUSED}
-        assert {where for where in refused if where[0] != "peer_port"} == set()
+        # Only the browser that began a single sign-on can finish it.
+        assert {where for where in refused if where[0] != "peer_port"} == {("http_port", "/api/openid/finish")}
         assert _most_memory_mib(cluster.pid(NodeId(1))) < MEMORY_MIB
     finally:
         await end(cluster)

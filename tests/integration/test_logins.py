@@ -542,7 +542,7 @@ async def test_the_groups_of_a_token_give_the_same_roles_in_every_protocol(home:
                 async with client.producer("receipts") as producer:
                     await producer.send(b"record")
         error = await asyncio.to_thread(_first_error, _with_token(home, "till", groups=groups), "receipts")
-        assert error == (None if is_allowed else KafkaError.CLUSTER_AUTHORIZATION_FAILED)  # for its producer id
+        assert error == (None if is_allowed else KafkaError.TOPIC_AUTHORIZATION_FAILED)
         assert home.page("/metrics", f"Bearer {token}")[0] == (200 if is_allowed else 403)
 
 

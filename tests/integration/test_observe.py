@@ -140,6 +140,7 @@ async def test_every_metric_of_a_node_at_work_is_in_the_catalogue_and_the_other_
     """Of nodes whose memory is limited, or that have a certificate."""
     elsewhere |= {"raftmq_mirror_lag", "raftmq_mirror_report_age_seconds"}  # These need a mirrored topic.
     elsewhere |= {"raftmq_mirror_differences"}
+    elsewhere |= {one.name for one in CATALOGUE if one.name.startswith("raftmq_tier_")}  # See test_tiered_storage.
     waiting = {"raftmq_queue_stuck", "raftmq_queue_oldest_age_seconds"}  # These need a backlog at a sample.
     families, elsewhere = families - waiting, elsewhere | waiting
     known = {metric.name for metric in CATALOGUE} - {"raftmq_node_boot_count"} - elsewhere

@@ -18,6 +18,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config.models import TieredStorage
 from raftmq.errors import PreconditionFailed
 from raftmq.node.backup import offline_reader
+from raftmq.server.observe.metrics import CATALOGUE
 from raftmq.testing.history.cluster_launcher import HOST, entry, started, with_nodes
 from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
@@ -115,6 +116,7 @@ async def test_every_protocol_reads_evicted_records(
         assert described["remote_bytes"] > 55_000
         async with ClientSession() as http, http.get(f"http://{HOST}:{node.http_port}/metrics") as response:
             metrics = dict(line.rsplit(" ", 1) for line in (await response.text()).splitlines() if line[:1] == "r")
+        assert {one.name for one in CATALOGUE if "_tier_" in one.name} <= {name.split("{")[0] for name in metrics}
         assert float(metrics["raftmq_tier_read_bytes_total"]) > 2 * 55_000
         assert float(metrics[f'raftmq_tier_remote_bytes{{topic="{TOPIC}"}}']) >= described["remote_bytes"]
 

@@ -132,7 +132,9 @@ class ControlLoop:
     @property
     def admission_advice(self) -> str:
         """How to add this node to the cluster, if it has never received the cluster's metadata, and otherwise ""."""
-        if self._controller.image.nodes or self._me.parent:
+        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        has_entries = group is not None and group.node.last_index > 0  # they are applied only once there is a leader
+        if has_entries or self._controller.image.nodes or self._me.parent:
             return ""
         return (
             f"if this node is new to the cluster, admit it: raftmq cluster add-node {self._me.id.node} "

@@ -177,6 +177,9 @@ class FakeHost:
     def wall_ms(self) -> int:
         return 0
 
+    def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
+        return None
+
     def disk_of(self, node: NodeId) -> DiskLevel:
         return DiskLevel.LOW if node == 2 else DiskLevel.AMPLE
 
