@@ -32,7 +32,7 @@ COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
 @client_command
 async def backup(
     target: Target,
-    location: Annotated[
+    directory: Annotated[
         str,
         typer.Argument(
             metavar="DESTINATION",
@@ -62,13 +62,13 @@ async def backup(
     With --every, the command keeps running and takes restore points. A bucket's address and keys come from
     AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     """
-    if bucket == BucketOptions() and not is_bucket(location):
-        await _to_directory(target, Path(location), data, as_json=as_json)
+    if bucket == BucketOptions() and not is_bucket(directory):
+        await _to_directory(target, Path(directory), data, as_json=as_json)
     elif data is not None:
         raise typer.BadParameter(
             "it writes a single backup to a new directory, not restore points", param_hint="--data"
         )
-    elif missing := (await backup_bucket.back_up(target, location, bucket, as_json=as_json)).manifest.missing:
+    elif missing := (await backup_bucket.back_up(target, directory, bucket, as_json=as_json)).manifest.missing:
         raise _incomplete(missing)
 
 

@@ -27,7 +27,7 @@ REPLICA_FIELDS = (
 
 @edge()
 def verify(
-    location: Annotated[
+    directory: Annotated[
         str,
         typer.Argument(
             metavar="LOCATION",
@@ -53,14 +53,14 @@ def verify(
     from raftmq.node.io_interfaces import StorageRefused
     from raftmq.node.storage.verify import verify as check
 
-    directory, named = Path(location), BackupLocation(location, at, point, key_file, scratch)
-    if named.needs_bucket or is_bucket(location) or is_backup(directory):
+    path, named = Path(directory), BackupLocation(directory, at, point, key_file, scratch)
+    if named.needs_bucket or is_bucket(directory) or is_backup(path):
         with named.opened() as local:
             backup.verify(local, as_json=as_json)
         return
     try:
         with output.notices.status(escape(f"reading {directory}")):
-            reports = [check(one) for one in (directory, *process_directories(directory).values())]
+            reports = [check(one) for one in (path, *process_directories(path).values())]
     except StorageRefused as error:
         raise CommandError(str(error), code=ExitCode.USAGE) from error
     is_sound = all(report.is_sound for report in reports)

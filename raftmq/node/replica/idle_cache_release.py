@@ -73,7 +73,7 @@ class IdleMemory:
     """A background task that releases memory when the node is idle.
 
     `unwritten` returns the size of RocksDB's memtables and caches in bytes, and `flush` frees them on a separate
-    thread. `caches` must include every large cache, even one that expires by itself, because what is freed after a
+    thread. `caches` must include every large cache, even one that expires automatically, because what is freed after a
     release stays with the allocator. `failed` is called if the disk fails.
     """
 

@@ -26,7 +26,7 @@ from raftmq.node.replica import queues as package
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.queues import read_ahead
 from raftmq.node.replica.queues.deliveries import read_deliveries
-from raftmq.node.replica.queues.group_leader import PATIENCE_MS
+from raftmq.node.replica.queues.group_leader import ARRIVAL_WAIT_MS
 from raftmq.node.replica.queues.outputs import ReadRecords
 from raftmq.node.replica.queues.pending_receives import NOTHING, Leased
 from raftmq.node.replica.queues.queue_leader import QueueLeader
@@ -164,7 +164,7 @@ def test_a_call_does_not_wait_for_all_of_a_long_log_of_scheduled_records():
     for _ in range(3):  # the settings, and two enqueues
         partition.run()
         assert call.outcome is None
-    partition.now += PATIENCE_MS
+    partition.now += ARRIVAL_WAIT_MS
     partition.advance()
     assert call.outcome is NOTHING
     assert partition.reads, "the next enqueue has begun already"

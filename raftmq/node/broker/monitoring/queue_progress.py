@@ -122,9 +122,9 @@ class _Past:
 
     def diagnose(self, wall_ms: int) -> tuple[State, int, Suspect | None]:
         """Return the state, how long it has lasted, and the message that causes it."""
-        now, patience_ms = self.backlog, max(STUCK_MS, 3 * median_low(self.pauses) * INTERVAL_MS)
+        now, timeout_ms = self.backlog, max(STUCK_MS, 3 * median_low(self.pauses) * INTERVAL_MS)
         stalled_ms = self.stalled * INTERVAL_MS
-        is_stalled = stalled_ms >= patience_ms
+        is_stalled = stalled_ms >= timeout_ms
         if (one := now.failing) and one.failures >= (2 if is_stalled or one.blocks_key else FAILURES):
             lasting_ms = wall_ms - one.since_ms if one.since_ms else stalled_ms
             if lasting_ms >= STUCK_MS:
@@ -132,9 +132,9 @@ class _Past:
         if one := now.held:
             lasting_ms = wall_ms - one.since_ms if one.since_ms else stalled_ms
             if one.blocks_key or (is_stalled and now.size):
-                is_hung = lasting_ms >= patience_ms
+                is_hung = lasting_ms >= timeout_ms
             else:
-                is_hung = lasting_ms >= max(HELD_MAX_MS, patience_ms)
+                is_hung = lasting_ms >= max(HELD_MAX_MS, timeout_ms)
             if is_hung:
                 return _blocking(one, monitoring_pb2.QUEUE_STATE_HUNG_CONSUMER), lasting_ms, one
         if self.growing and not is_stalled and now.acknowledged and not now.is_rate_limited:

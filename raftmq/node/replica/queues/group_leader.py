@@ -11,7 +11,7 @@ Calls are served in order of arrival. The ready records are those in the applied
 take. A call takes into account everything that was committed when it arrived (its *horizon*). It is granted nothing
 while a record that is not enqueued yet may have a priority, or a ready record may be expired or over the limit. It does
 not get an empty response before the group has seen all records up to the horizon. Only a backlog that takes longer than
-``PATIENCE_MS`` is not waited for.
+``ARRIVAL_WAIT_MS`` is not waited for.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from raftmq.settings import LEASE_MS_MAX
 
 _log = structlog.get_logger(__name__)
 
-PATIENCE_MS = 3_000
+ARRIVAL_WAIT_MS = 3_000
 HELD_MS = 250
 """A call that waits for an enqueue or a sweep is rechecked after this time at the latest, in case that failed."""
 PAUSED_RETRY_MS = 1_000
@@ -98,7 +98,7 @@ class GroupLeader:
         self._is_configuring = False
         self._breaker: tuple[int, int] | None = None
         """The circuit breaker's deadline and open count at the last call of ``log_breaker``."""
-        self._refusal: RaftmqError | None = None
+        self._rejection: RaftmqError | None = None
         """The error with which waiting calls fail, while the group is paused and once it is closed."""
 
     @property
@@ -125,10 +125,10 @@ class GroupLeader:
         if record.version > self.record.version:
             if record.settings.delay_ms != self.record.settings.delay_ms:
                 self.lookahead.keep_delay()
-            self.record, self._refusal = record, None
+            self.record, self._rejection = record, None
             if record.settings.paused:
-                self._refusal = self._paused()
-                self.fail_pending(self._refusal)
+                self._rejection = self._paused()
+                self.fail_pending(self._rejection)
             self.outputs.wake()
 
     def _paused(self) -> QueuePaused:
@@ -218,7 +218,7 @@ class GroupLeader:
     def close(self, error: RaftmqError) -> None:
         """End all that waits with `error`, because the group was deleted or the leadership has ended. A call with a
         grant in flight fails too if that yields no messages."""
-        self._refusal = error
+        self._rejection = error
         self.fail_pending(error)
         self.sweeper.close()
         if self.outputs.is_closed:
@@ -378,13 +378,13 @@ class GroupLeader:
             pass
         elif isinstance(answer, RaftmqError):
             call.end(answer)
-        elif self._refusal is not None:
-            call.end(self._refusal.copy())
+        elif self._rejection is not None:
+            call.end(self._rejection.copy())
         else:
             self._pending.appendleft(call)  # earlier calls got it all; ``serve`` ends the call if it is due
 
     def _is_patient(self, call: PendingReceive) -> bool:
-        return self.partition.tick() < call.arrived + PATIENCE_MS
+        return self.partition.tick() < call.arrived + ARRIVAL_WAIT_MS
 
     def due_in_ms(self) -> float:
         """Return the time until the group's next timer, such as a message becoming deliverable or expiring."""
