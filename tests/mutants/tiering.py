@@ -16,7 +16,7 @@ DELETION = "tests/node/tiering/test_deletion.py"
 @mutant(AREA, TOPIC, "test_nothing_leaves_the_disks_while_uploads_fail")
 def upload_is_not_read_back(patch: Patch) -> None:
     """A segment is listed as soon as its PUT is acknowledged, although the store may have lost it."""
-    rewrite(patch, Bucket, "put", "decode_index(await", "False and decode_index(await")
+    rewrite(patch, Bucket, "put", "await self._store.get(key, 0, len(content))", "content")
 
 
 @mutant(AREA, DELETION, "test_a_sweep_spares_an_upload_that_is_not_listed_yet")

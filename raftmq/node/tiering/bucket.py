@@ -47,6 +47,7 @@ WAIT_S = 5.0
 LOG_EVERY_S = 10.0
 _INDEX_RECORD_BYTES = 320
 """The memory that a decoded record of an index takes."""
+_COMPARED_BYTES = 256 * 1024
 _NEXT_OFFSET = attrgetter("next_offset")
 
 _Place = tuple[str, int]
@@ -88,10 +89,15 @@ class Bucket:
             task.cancel()
 
     async def put(self, group: GroupId, segment: RemoteSegment, content: bytes) -> None:
-        """Store a segment and read its index back. Raises ObjectStoreError or CorruptEntry."""
-        key, index = self._index_place(group, segment)
+        """Store a segment and read all of it back, because it will become the only copy of its records.
+
+        Raises ObjectStoreError or CorruptEntry.
+        """
+        key = layout.segment_key(self.cluster_id, group, segment.name)
         await self._store.put(key, content)
-        decode_index(await self._store.get(key, index, index_bytes(segment.blocks)), segment.index_crc)
+        stored = await self._store.get(key, 0, len(content))
+        if not await self._compute(partial(_is_same, content, stored)):
+            raise CorruptEntry(f"the object {key} differs from what was uploaded")
 
     async def batches(
         self, group: GroupId, segments: Sequence[RemoteSegment], offset: Offset, end: Offset, max_bytes: int
@@ -237,6 +243,14 @@ class Bucket:
             self._quiet_until[cause] = now + LOG_EVERY_S
             _log.warning("an object cannot be read", object=key, cause=cause, error=str(error))
         return NotReady(f"the records are in an object that is {cause}: try again", metadata={"object": key})
+
+
+def _is_same(content: bytes, stored: bytes) -> bool:
+    """Compare in slices, because a single comparison would keep the GIL from the event loop until it ends."""
+    return len(content) == len(stored) and all(
+        content[at : at + _COMPARED_BYTES] == stored[at : at + _COMPARED_BYTES]
+        for at in range(0, len(content), _COMPARED_BYTES)
+    )
 
 
 def _decode_block(block: Block, content: bytes) -> list[LogEntry]:

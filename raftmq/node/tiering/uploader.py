@@ -1,6 +1,6 @@
 """Uploads the entries that exceed a tiered topic's local retention, and then lets them leave the disks.
 
-    read committed entries ──> PUT ──> read the index back ──> OffloadCommand ──> EvictCommand
+    read committed entries ──> PUT ──> read it back ──> OffloadCommand ──> EvictCommand
 
 Any step may fail, or be repeated by another leader. That leaves at most an unlisted object, because every attempt has a
 new name, and the state machine evicts only what its manifest lists. The uploader also drops expired segments from the

@@ -51,6 +51,20 @@ def test_nothing_leaves_the_disks_while_uploads_fail(three: TieredCluster, fault
     three.until_evicted()
 
 
+def test_nothing_leaves_the_disks_while_the_store_alters_a_block(one: TieredCluster, monkeypatch) -> None:
+    one.create()
+    put = one.store.put
+    with monkeypatch.context() as patch:
+        patch.setattr("raftmq.node.tiering.bucket._COMPARED_BYTES", 64, raising=False)
+        patch.setattr(one.store, "put", lambda key, data: put(key, data.replace(b"0" * 100, b"1" * 100, 1)))
+        one.write()
+        one.wait(5)
+        assert one.segments
+        assert (one.listed, one.leader.evicted_below) == (set(), 0)
+    one.until_evicted()
+    assert one.read() == VALUES
+
+
 @pytest.mark.parametrize("cause", ["missing", "damaged"])
 def test_a_reader_waits_at_a_bad_object_and_skips_nothing(one: TieredCluster, cause: str) -> None:
     one.create()
