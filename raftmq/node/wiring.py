@@ -417,6 +417,7 @@ class NodeCore(ReplicaEvents):
             )  # fmt: skip
             self._background_tasks += (self.tiering,)
             controller.object_store = object_store
+            self.recovery.stop_deletion = self.tiering.sweeper.stop_deletion
 
     async def _new_producer_id(self) -> ProducerId:
         return ProducerId(await self.controller.producer_ids.allocate(1, NEW_ID_WITHIN_MS))

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -225,6 +225,8 @@ class Recovery:
         self.trouble = ""
         """An error message if a recovery has abandoned this node's disk, and otherwise empty. The replicas of an
         abandoned disk no longer take part in their groups."""
+        self.stop_deletion: Callable[[], Awaitable[None]] | None = None
+        """Stops the deletion of tiered storage's objects, which a majority that still runs may need."""
         self._controller = controller
         self._local_partitions = local_partitions
         self._forward = forward
@@ -384,6 +386,8 @@ class Recovery:
     async def _handle_stand_back(
         self, request: peer_pb2.StandBackRequest, timeout_ms: int
     ) -> peer_pb2.RecoveryStepResponse:
+        if self.stop_deletion is not None:
+            await self.stop_deletion()
         replicas, now = self._local_partitions.replicas, self._clock.tick()
         terms = terms_from(request.groups)
         back = {group: term for group, (term, _) in terms.items()}

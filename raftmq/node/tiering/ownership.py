@@ -8,6 +8,9 @@ that is not from an earlier boot proves that the disk runs twice. Of two such pr
 count finds the other's claim, and both do if the counts are equal. The finder stores a conflict marker, which stops all
 deletion in both clusters. A new claim permits deletion only after the others have had time to see it.
 
+A recovery from a lost quorum stores the marker too. If the lost majority is in fact running, the two sides have the same
+id but no disk in common, so their claims would not reveal it.
+
 Claims also show that other replicas reach the same bucket. A directory that each host has for itself would otherwise
 hold the only copy of the evicted records.
 """
@@ -34,10 +37,19 @@ class Ownership:
         self._claimed_at: float | None = None
         self._disks: set[int] = set()
         """The disks whose claims were ever seen."""
-        self.has_conflict = False
+        self._checking = asyncio.Lock()
+        self.has_conflict = self.owes_marker = False
+
+    def declare_conflict(self) -> None:
+        """Forbid deletion in this process at once. The next successful `check` stores the marker for the others."""
+        self.has_conflict = self.owes_marker = True
 
     async def check(self) -> bool:
         """Store this process's claim if it is missing, and return whether objects may be deleted now."""
+        async with self._checking:
+            return await self._check()
+
+    async def _check(self) -> bool:
         store, mine, now = self._store, self._claim, asyncio.get_running_loop().time
         keys, claims = await self._list()
         if mine not in claims or self._claimed_at is None:
@@ -46,6 +58,11 @@ class Ownership:
             self._claimed_at = now()
         others = [claim for claim in claims if claim.store_id == mine.store_id and claim != mine]
         conflict = layout.conflict_key(self._cluster_id)
+        if self.owes_marker:
+            await store.put(conflict, b"")
+            await store.get(conflict)  # an acknowledged write may be lost
+            self.owes_marker = False
+            keys.append(conflict)
         self.has_conflict = conflict in keys or any(claim.boot_count >= mine.boot_count for claim in others)
         if self.has_conflict:
             _log.error("another cluster uses the same objects", folder=layout.owners_folder(self._cluster_id))

@@ -3,12 +3,17 @@
 The listing only proposes objects, so it may be out of date. Each deletion rests on a fact that no later log entry can
 undo, so even a deposed leader may sweep: the manifest has passed the object without listing it, or the metadata has
 passed the group's id without listing the group.
+
+Those facts hold only while the cluster has one history. So a sweep checks ownership again after its listing: a recovery
+stores the conflict marker before its history diverges, and whoever has listed an object of that history finds the
+marker.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 import structlog
@@ -28,6 +33,8 @@ from raftmq.node.tiering.ownership import Ownership
 _log = structlog.get_logger(__name__)
 
 RETRY_S = 10.0
+MARKER_WAIT_S = 3.0
+"""How long a recovery waits for the conflict marker to be stored."""
 STEP = 256
 """The number of objects that are compared with a manifest before other tasks get a turn."""
 
@@ -51,13 +58,29 @@ class Sweeper:
 
     async def run(self) -> None:
         """Run until cancelled. Ownership is checked apart from the sweeps, so that a long one does not delay that."""
+        interval_s = self._config.sweep_interval_ms / 1000
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._repeat(self._check))
-            tasks.create_task(self._repeat(self._sweep))
+            tasks.create_task(self._repeat(self._check, interval_s))
+            tasks.create_task(self._repeat(self._store_marker, min(interval_s, RETRY_S)))
+            tasks.create_task(self._repeat(self._sweep, interval_s))
 
-    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def stop_deletion(self) -> None:
+        """Stop deletion in all processes that use the cluster's folder, until an operator resumes it.
+
+        A failing store must not prevent a recovery, so the marker is then stored in the background.
+        """
+        self._ownership.declare_conflict()
+        with suppress(TimeoutError, ObjectStoreError):
+            async with asyncio.timeout(MARKER_WAIT_S):
+                await self._store_marker()
+
+    async def _store_marker(self) -> None:
+        if self._ownership.owes_marker:
+            await self._check()
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
         while True:
-            pause_s = self._config.sweep_interval_ms / 1000
+            pause_s = interval_s
             try:
                 await work()
             except ObjectStoreError as error:
@@ -78,6 +101,7 @@ class Sweeper:
             return
         listed = await self._store.list(self._cluster_id)
         folders = await self._compute(partial(layout.folders_in, (one.key for one in listed)))
+        await self._check()
         for group, folder in sorted(folders.items()):
             image = self._image()
             if group in image.groups or group >= image.next_group_id:
@@ -107,6 +131,6 @@ class Sweeper:
                 await self._delete(layout.tombstone_key(self._cluster_id, group, deleted_ms))
 
     async def _delete(self, key: str) -> None:
-        if self._may_delete:
+        if self._may_delete and not self._ownership.has_conflict:
             await self._store.delete(key)
             self.deleted += 1

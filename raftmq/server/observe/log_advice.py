@@ -227,8 +227,9 @@ ADVICE = {
         "that this node's keys may list, write and delete."
     ),
     "another cluster uses the same objects": (
-        "A cluster that was started from copies of these disks shares the bucket, or a disk was rolled back. No object "
-        "is deleted. Stop the copy for good, and then delete the objects in 'folder' to resume."
+        "A cluster that was started from copies of these disks shares the bucket, a disk was rolled back, or 'raftmq "
+        "cluster recover' was run. No object is deleted. Stop the copy or the lost nodes for good, and then delete the "
+        "objects in 'folder' to resume."
     ),
     "a partition that was compacted cannot be tiered": (
         "Its records stay on the disks. Turn off 'tiered' for the topic, and copy its records to a new tiered topic."

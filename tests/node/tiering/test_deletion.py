@@ -15,7 +15,7 @@ from raftmq.node.tiering.layout import Claim
 from raftmq.node.tiering.ownership import Ownership
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
-from tests.support.tiering import DELAY_S, SWEEP_S, VALUES, TieredCluster
+from tests.support.tiering import CONFIG, DELAY_S, SWEEP_S, VALUES, TieredCluster, new_cluster
 
 
 def fill(one: TieredCluster) -> set[str]:
@@ -85,6 +85,46 @@ def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster)
     for key in [key for key in one.store.objects if "/owners/" in key]:
         del one.store.objects[key]
     one.until(lambda: not one.segments)
+
+
+@pytest.mark.parametrize("faults", [StoreFaults(), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
+def test_a_recovery_stops_deletion_until_an_operator_resumes_it(three: TieredCluster, faults: StoreFaults) -> None:
+    fill(three)
+    survivor, *lost = three.cluster.nodes.values()
+    for node in lost:
+        node.kill()
+        node.store.kill()
+    three.wait(5)
+    cluster_id, recovery = three.client.cluster_id, survivor.core.recovery
+    of_the_majority = layout.segment_key(cluster_id, three.group, f"{2:020d}-{0:016x}")
+    three.cluster.checker.mute()
+    three.store.faults, three.store.timeout_s = faults, 15
+    plan, _ = three.cluster.finish(survivor.process, recovery.plan())
+    three.cluster.finish(survivor.process, recovery.carry_out(plan.id))
+    assert (layout.conflict_key(cluster_id) in three.store.objects) == (faults == StoreFaults())
+    three.store.faults, three.store.objects[of_the_majority] = StoreFaults(), b""
+    three.until(lambda: layout.conflict_key(cluster_id) in three.store.objects)
+    three.wait(5 * SWEEP_S)
+    assert of_the_majority in three.store.objects
+    for key in [key for key in three.store.objects if "/owners/" in key]:
+        del three.store.objects[key]
+    three.until(lambda: of_the_majority not in three.store.objects)
+
+
+def test_a_sweep_finds_a_marker_that_was_stored_since_the_last_check(one: TieredCluster, monkeypatch) -> None:
+    fill(one)
+    cluster_id, list_objects = one.client.cluster_id, one.store.list
+    unlisted = layout.segment_key(cluster_id, one.group, f"{2:020d}-{0:016x}")
+
+    async def list_after_a_recovery_elsewhere(prefix: str):
+        if prefix == cluster_id:
+            await asyncio.sleep(SWEEP_S / 3)
+            one.store.objects |= {layout.conflict_key(cluster_id): b"", unlisted: b""}
+        return await list_objects(prefix)
+
+    monkeypatch.setattr(one.store, "list", list_after_a_recovery_elsewhere)
+    one.wait(3 * SWEEP_S)
+    assert unlisted in one.store.objects
 
 
 @pytest.mark.parametrize("boots", [(5, 6), (6, 6), (7, 6)])
