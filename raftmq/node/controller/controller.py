@@ -250,7 +250,7 @@ class Controller:
         With ``validate_only``, nothing is created, and the returned record is what would be created.
         """
         self._leading()
-        if spec.settings.tiered:
+        if spec.settings.tiered and spec.name not in self.image.topics:
             await self._expect_object_store()
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
 
@@ -277,7 +277,8 @@ class Controller:
         raised, such as NotLeader or DeadlineExceeded.
         """
         self._leading()
-        if request.changes.get("tiered"):
+        known = self.image.topics.get(request.name)
+        if request.changes.get("tiered") and known is not None and not known.settings.tiered:
             await self._expect_object_store()
 
         def alter(image: MetadataImage) -> Sequence[Event]:
@@ -285,12 +286,14 @@ class Controller:
                 image, request, self._policy, self._local_partitions.wall_ms(), self._unreachable(image)
             )
 
-        known = self.image.topics.get(request.name)
         more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
         return await self._set_topic(request.name, alter, more, timeout_ms, validate_only)
 
     async def _expect_object_store(self) -> None:
-        """Raise PreconditionFailed unless the cluster has an object store that it can write and read."""
+        """Raise PreconditionFailed unless the cluster has an object store that it can write and read.
+
+        Only a request that turns tiering on is checked, so that repeating one does not depend on the store.
+        """
         if self.object_store is None:
             raise PreconditionFailed("a tiered topic needs tiered_storage in cluster.yml", field="tiered")
         try:
