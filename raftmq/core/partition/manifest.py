@@ -147,6 +147,12 @@ class Manifest:
         """Yield the segments that end at `index` or later. The manifest must not change meanwhile."""
         return self._from(bisect_left(self._indexes, index))
 
+    def live_before(self, index: int, log_start: Offset, most: int) -> list[RemoteSegment]:
+        """Return the last `most` of the live segments that end before `index`."""
+        end = bisect_left(self._indexes, index)
+        first = max(bisect_right(self._offsets, log_start), end - most)
+        return [RemoteSegment.decode(row) for row in self._rows[first:end]]
+
     def holding(self, offset: int) -> RemoteSegment | None:
         found = next(self.after_offset(offset), None)
         return found if found is not None and found.first_offset <= offset else None

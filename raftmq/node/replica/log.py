@@ -11,7 +11,7 @@ from typing import Protocol
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
-from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.core.partition.manifest import Manifest
 from raftmq.core.raft.types import Entry, EntryKind
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
 from raftmq.core.records.raft_membership_codec import encode_membership
@@ -379,6 +379,10 @@ EXTENTS_MAX = 256
 """Maximum number of extents per log. Beyond it, extents are merged."""
 
 
+PREPENDED_MAX = 256
+"""Maximum number of manifest rows that are decoded in one call, which then takes a few milliseconds."""
+
+
 _OF_ALL = 32
 """A merged extent covers at most 1/32 of the log, in bytes and in time. This is the precision of retention."""
 
@@ -480,9 +484,13 @@ class Extents:
             if one.last_index >= index
         )
 
-    def prepend(self, segments: Iterable[RemoteSegment]) -> None:
-        """Add the summaries of the offloaded `segments` that end before the first extent, or all if there is none."""
-        older = [one for one in segments if not self._extents or one.last_index < self._extents[0].first_index]
+    def prepend(self, manifest: Manifest, raft_start: LogIndex, log_start: Offset) -> bool:
+        """Add the summaries of some evicted segments that are live and not covered yet, and return whether there were
+        any. Once there are none, retention and depth limits count both tiers.
+        """
+        covered_from = min(raft_start, self._extents[0].first_index) if self._extents else raft_start
+        if not (older := manifest.live_before(covered_from, log_start, PREPENDED_MAX)):
+            return False
         self._extents[:0] = [
             Extent(
                 one.first_index, one.last_index, one.first_offset, one.next_offset, one.size, one.record_bytes,
@@ -494,6 +502,7 @@ class Extents:
         self.record_bytes += sum(map(_record_bytes_of, older))
         self.hidden.prepend([hidden for one in older for hidden in one.hidden])
         self._join()
+        return True
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
         """Return how many of the oldest ranges of log entries may be deleted from disk. `gone` is the number of ranges

@@ -577,10 +577,10 @@ class Replica:
         return 0 if self.manifest is None else self.manifest.object_bytes
 
     def _add_offloaded_extents(self) -> None:
-        """Make the extents cover the readable records of both tiers, for retention and depth limits."""
-        if self.manifest is not None:
-            live = self.manifest.after_offset(self.machine.log_start_offset)
-            self.extents.prepend(one for one in live if one.last_index < self.row.raft_start)
+        """Add the extents of the evicted records that the log's stored summary lacks. Usually there are none."""
+        if (manifest := self.manifest) is not None:
+            while self.extents.prepend(manifest, self.row.raft_start, self.machine.log_start_offset):
+                pass
 
     def drop_expired_extents(self) -> None:
         """Drop the extents of evicted entries that retention has removed since."""
@@ -646,7 +646,7 @@ class Replica:
             CompactionState(snapshot.segment),
         )
         self.extents.restored_ms = self._owner.restored_ms
-        self._add_offloaded_extents()
+        self.drop_expired_extents()  # a resumed snapshot may have ended with a later log start
         self.flushed = self._summarized = LogIndex(0)
         self._end = LogEnd(self.row.anchor, snapshot.end)
         self.tail = EntryCache(LogIndex(snapshot.meta.index + 1))

@@ -227,7 +227,14 @@ class IncomingSnapshot:
                 f"the snapshot's state at (index, offset) {state} does not match its log, which ends "
                 f"at entry {meta.index}"
             )
-        self.is_whole = True
+        self.is_whole = not self._add_offloaded_extents()
+
+    def _add_offloaded_extents(self) -> bool:
+        """Extend the extents by a part of the manifest, and return whether one was missing."""
+        machine = self.machine
+        return isinstance(machine, PartitionMachine) and self.extents.prepend(
+            machine.manifest, self._start, machine.log_start_offset
+        )
 
     def _covers_log_start(self) -> bool:
         """Return whether the snapshot's log, compacted segment and remote segments hold every record from its state
