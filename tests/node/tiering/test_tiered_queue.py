@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.node.broker.monitoring.queue_ages import QueueAges
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.support.tiering import VALUES, TieredCluster
@@ -83,6 +85,16 @@ def test_a_lease_with_an_unforeseen_record_is_given_back_as_undelivered(one: Tie
     one.until(draining.done, 300)
     assert draining.result() == [(value, 1) for value in VALUES]
     assert state_of(one).counters[QueueCounter.RELEASED]
+
+
+def test_the_age_of_an_evicted_message_is_known_while_the_store_hangs(one: TieredCluster) -> None:
+    cold_queue(one, *KINDS["plain"])
+    one.store.faults = StoreFaults(hangs=1.0)
+    (node,), segment = one.cluster.nodes.values(), one.leader.manifest.holding(15)
+    ages, key, backlog = QueueAges(node.core.local_partitions), (1, one.group), SimpleNamespace(oldest=15, due_ms=0)
+    wall_ms = segment.last_wall_ms + 60_000
+    one.cluster.finish(node.process, ages.refresh({key: backlog}, wall_ms))
+    assert 60_000 <= ages.age_ms(key, backlog, wall_ms) <= wall_ms - segment.first_wall_ms
 
 
 def test_the_objects_of_a_consumed_backlog_are_deleted(one: TieredCluster) -> None:

@@ -61,13 +61,16 @@ class QueueAges:
 
     async def _appended_ms(self, group: GroupId, offset: int) -> int:
         """Return the append time of a message, or 0 if it cannot be read. For one that retention has moved out of the
-        log, return that of the log's first record.
+        log, return that of the log's first record. For one that is only in the object store, return an estimate, so
+        that a store that hangs does not hold up the other queues.
         """
         replica = self._local_partitions.replicas.led.get(group)
         if replica is None:
             return 0
         first = Offset(max(offset, replica.machine.log_start_offset))
         try:
+            if (about_ms := self._local_partitions.evicted_at(group, first)) is not None:
+                return about_ms
             fetched = await self._local_partitions.fetch(group, first, 1, 1, 0, Visibility.ALL, is_traffic=False)
         except RaftmqError:
             return 0
