@@ -5,7 +5,7 @@
     <cluster id>/<Raft group>/<first index>-<nonce>        a segment
     <cluster id>/<Raft group>/deleted-<Unix time in ms>    when a sweep first saw that the topic was deleted
     <cluster id>/owners/<disk id>-<boot count>-<nonce>     a process that uses the folder
-    <cluster id>/owners/conflict                           two processes have claimed the same disk, or a quorum was recovered
+    <cluster id>/owners/conflict                           a disk was claimed twice, or a quorum was recovered
 
 Keys of any other form are ignored, and never deleted.
 """

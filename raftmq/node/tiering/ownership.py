@@ -8,8 +8,8 @@ that is not from an earlier boot proves that the disk runs twice. Of two such pr
 count finds the other's claim, and both do if the counts are equal. The finder stores a conflict marker, which stops all
 deletion in both clusters. A new claim permits deletion only after the others have had time to see it.
 
-A recovery from a lost quorum stores the marker too. If the lost majority is in fact running, the two sides have the same
-id but no disk in common, so their claims would not reveal it.
+A recovery from a lost quorum stores the marker too. If the lost majority is in fact running, the two sides have the
+same id but no disk in common, so their claims would not reveal it.
 
 Claims also show that other replicas reach the same bucket. A directory that each host has for itself would otherwise
 hold the only copy of the evicted records.

@@ -33,6 +33,9 @@ from raftmq.node.tiering.ownership import Ownership
 _log = structlog.get_logger(__name__)
 
 RETRY_S = 10.0
+"""The pause after a failure. After further failed sweeps it doubles, up to the sweep interval."""
+CHECK_EVERY_FAILURES = 16
+"""After this many failed writes, a sweep goes on only if the store still answers."""
 MARKER_WAIT_S = 3.0
 """How long a recovery waits for the conflict marker to be stored."""
 STEP = 256
@@ -54,6 +57,9 @@ class Sweeper:
         self._config, self._store, self._cluster_id, self._ownership = config, store, cluster_id, ownership
         self._replicas, self._image, self._clock, self._compute = replicas, image, clock, compute
         self._may_delete = False
+        self._failed_writes = 0
+        self._write_error: ObjectStoreError | None = None
+        """The first error of the current sweep, which is raised at its end."""
         self.deleted = self.failures = 0
 
     async def run(self) -> None:
@@ -62,7 +68,7 @@ class Sweeper:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._repeat(self._check, interval_s))
             tasks.create_task(self._repeat(self._store_marker, min(interval_s, RETRY_S)))
-            tasks.create_task(self._repeat(self._sweep, interval_s))
+            tasks.create_task(self._repeat(self._sweep, interval_s, backoff=2))
 
     async def stop_deletion(self) -> None:
         """Stop deletion in all processes that use the cluster's folder, until an operator resumes it.
@@ -78,15 +84,18 @@ class Sweeper:
         if self._ownership.owes_marker:
             await self._check()
 
-    async def _repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    async def _repeat(self, work: Callable[[], Awaitable[None]], interval_s: float, backoff: int = 1) -> None:
+        retry_s = RETRY_S
         while True:
             pause_s = interval_s
             try:
                 await work()
+                retry_s = RETRY_S
             except ObjectStoreError as error:
                 self.failures += 1
                 _log.warning("the object store cannot be swept", error=str(error))
-                pause_s = min(pause_s, RETRY_S)
+                pause_s = min(pause_s, retry_s)
+                retry_s = backoff * pause_s
             await asyncio.sleep(pause_s)
 
     async def _check(self) -> None:
@@ -102,12 +111,15 @@ class Sweeper:
         listed = await self._store.list(self._cluster_id)
         folders = await self._compute(partial(layout.folders_in, (one.key for one in listed)))
         await self._check()
+        self._failed_writes, self._write_error = 0, None
         for group, folder in sorted(folders.items()):
             image = self._image()
             if group in image.groups or group >= image.next_group_id:
                 await self._sweep_partition(group, folder)
             elif CONTROLLER_GROUP in self._replicas.led:
                 await self._sweep_deleted(group, folder)
+        if self._write_error is not None:
+            raise self._write_error
 
     async def _sweep_partition(self, group: GroupId, folder: Folder) -> None:
         for number, (first_index, name) in enumerate(folder.segments):
@@ -123,14 +135,29 @@ class Sweeper:
         """The tombstone keeps the start of the delay across restarts and changes of the controller."""
         wall_ms = self._clock.wall_ms()
         if not folder.deleted_ms:
-            await self._store.put(layout.tombstone_key(self._cluster_id, group, wall_ms), b"")
+            await self._attempt(self._store.put(layout.tombstone_key(self._cluster_id, group, wall_ms), b""))
         elif wall_ms >= max(folder.deleted_ms) + self._config.delete_delay_ms:
-            for _, name in folder.segments:
-                await self._delete(layout.segment_key(self._cluster_id, group, name))
-            for deleted_ms in folder.deleted_ms:
-                await self._delete(layout.tombstone_key(self._cluster_id, group, deleted_ms))
+            gone = [
+                await self._delete(layout.segment_key(self._cluster_id, group, name)) for _, name in folder.segments
+            ]
+            if all(gone):
+                for deleted_ms in folder.deleted_ms:
+                    await self._delete(layout.tombstone_key(self._cluster_id, group, deleted_ms))
 
-    async def _delete(self, key: str) -> None:
-        if self._may_delete and not self._ownership.has_conflict:
-            await self._store.delete(key)
-            self.deleted += 1
+    async def _delete(self, key: str) -> bool:
+        may_delete = self._may_delete and not self._ownership.has_conflict
+        is_deleted = may_delete and await self._attempt(self._store.delete(key))
+        self.deleted += is_deleted
+        return is_deleted
+
+    async def _attempt(self, write: Awaitable[None]) -> bool:
+        """Return whether `write` succeeded. One object that cannot be deleted must not keep all later ones."""
+        try:
+            await write
+        except ObjectStoreError as error:
+            self._write_error = self._write_error or error
+            self._failed_writes += 1
+            if self._failed_writes % CHECK_EVERY_FAILURES == 0:
+                await self._check()
+            return False
+        return True

@@ -1,6 +1,7 @@
 """What is deleted from the bucket, and when."""
 
 import asyncio
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
@@ -10,12 +11,13 @@ from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.committed_records import committed_records
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.transaction_outcomes import Outcomes
+from raftmq.node.object_store.interface import AccessDenied
 from raftmq.node.tiering import layout
 from raftmq.node.tiering.layout import Claim
 from raftmq.node.tiering.ownership import Ownership
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
-from tests.support.tiering import CONFIG, DELAY_S, SWEEP_S, VALUES, TieredCluster, new_cluster
+from tests.support.tiering import DELAY_S, SWEEP_S, VALUES, TieredCluster
 
 
 def fill(one: TieredCluster) -> set[str]:
@@ -73,6 +75,28 @@ def test_the_objects_of_a_deleted_topic_go_after_the_delay_even_across_a_restart
     fill(one)
     one.until(lambda: not any(key.startswith(old_folder) for key in one.store.objects), DELAY_S)
     assert one.read() == VALUES
+
+
+def test_a_sweep_goes_on_after_an_object_that_cannot_be_deleted_and_backs_off(one: TieredCluster, monkeypatch) -> None:
+    locked, delete, tried = min(fill(one)), one.store.delete, list[float]()
+
+    async def delete_unless_locked(key: str) -> None:
+        if key.endswith(locked):
+            tried.append(asyncio.get_running_loop().time())
+            raise AccessDenied("the object is locked", key)
+        await delete(key)
+
+    monkeypatch.setattr("raftmq.node.tiering.sweeper.RETRY_S", SWEEP_S / 8)
+    one.store.latency_s = 0
+    monkeypatch.setattr(one.store, "delete", delete_unless_locked)
+    one.do(one.client.admin.delete_topic("t"))
+    one.until(lambda: len(tried) >= 6)
+    assert one.segments == {locked}
+    pauses = [(later - earlier) / SWEEP_S for earlier, later in pairwise(tried[:6])]
+    assert pauses == pytest.approx([1 / 8, 1 / 4, 1 / 2, 1, 1], abs=0.05)
+    assert one.cluster.assemblies[0].tiering.sweeper.failures >= 5
+    monkeypatch.setattr(one.store, "delete", delete)
+    one.until(lambda: not one.segments, 2 * SWEEP_S)
 
 
 def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster) -> None:
