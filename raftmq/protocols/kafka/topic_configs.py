@@ -42,7 +42,8 @@ from raftmq.v1 import admin_pb2, broker_pb2
 MIN_IN_SYNC, CLEANUP, DIRTY_RATIO = "min.insync.replicas", "cleanup.policy", "min.cleanable.dirty.ratio"
 LONGEST_LAG, BATCH_BYTES = "max.compaction.lag.ms", "max.message.bytes"
 RETENTION_MS, RETENTION_BYTES = "retention.ms", "retention.bytes"
-TIERED, LOCAL_RETENTION = "remote.storage.enable", ("local.retention.ms", "local.retention.bytes")
+TIERED, LOCAL_MS = "remote.storage.enable", "local.retention.ms"
+LOCAL_RETENTION = (LOCAL_MS, "local.retention.bytes")
 NAMES = {
     RETENTION_MS: "retention_ms",
     RETENTION_BYTES: "retention_bytes",
@@ -54,7 +55,7 @@ NAMES = {
     LONGEST_LAG: "max_compaction_lag_ms",
     DIRTY_RATIO: "min_dirty_percent",
     TIERED: "tiered",
-    "local.retention.ms": "local_retention_ms",
+    LOCAL_MS: "local_retention_ms",
     "local.retention.bytes": "local_retention_bytes",
 }
 OF_COMPACTION = ("delete.retention.ms", "min.compaction.lag.ms", LONGEST_LAG, DIRTY_RATIO)
@@ -183,6 +184,8 @@ def _value(name: str, text: str, replicas: int) -> Value:
     except ValueError as error:
         problem = f"{name} must be an integer, not {text[:50]!r}" if name in NAMES else str(error)
         raise InvalidArgument(problem) from None
+    if name == LOCAL_MS and (number == -1 or number > AGE_MAX_MS):
+        return AGE_MAX_MS  # no limit; 0 would mean the default of one day
     if name in (RETENTION_MS, RETENTION_BYTES, *LOCAL_RETENTION):
         return max(number, 1) if 0 <= number <= setting.high else 0
     if number < (least := 1 if name == LONGEST_LAG else 0):
@@ -221,6 +224,8 @@ def _text(name: str, value: Value) -> str:
         return str(value).lower()
     if name in LOCAL_RETENTION and not value:
         return "-2"
+    if name == LOCAL_MS and value == AGE_MAX_MS:
+        return "-1"
     if name == LONGEST_LAG and not value:
         return str(LONG_MAX)
     return "-1" if name in (RETENTION_MS, RETENTION_BYTES) and not value else str(value)

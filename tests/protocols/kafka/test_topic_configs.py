@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftmq.common.rpc import AnyMethod
+from raftmq.common.settings_schema import AGE_MAX_MS
 from raftmq.core.metadata.feature_gates import LARGE_BATCHES, SMALL_BATCH_BYTES
 from raftmq.core.metadata.topics import TopicPolicy, with_defaults
 from raftmq.errors import ClusterTooOld, InvalidArgument
@@ -53,6 +54,13 @@ def test_a_tool_finds_what_it_has_set(configs: dict[str, str]) -> None:
 def test_values_outside_the_range_of_a_setting_become_the_nearest() -> None:
     found = read([("retention.ms", "0"), ("max.message.bytes", "20971520"), ("min.insync.replicas", "4")], 3)
     assert (found["retention_ms"], found["max_batch_bytes"], found["min_in_sync_replicas"]) == (1, 17 * 2**20, 3)
+
+
+@pytest.mark.parametrize(("text", "value"), [("-1", AGE_MAX_MS), (str(2**63 - 1), AGE_MAX_MS), ("-2", 0), ("5", 5)])
+def test_unlimited_local_retention_is_not_the_default_of_one_day(text: str, value: int) -> None:
+    configs = {"local.retention.ms": text}
+    assert read(configs.items(), 3)["local_retention_ms"] == value
+    assert described(configs) == configs
 
 
 def test_a_setting_that_was_changed_by_other_means_is_shown_as_it_is() -> None:
