@@ -37,6 +37,8 @@ class DirectoryStore:
         self._root, self._timeout_s = root, timeout_s
         self._threads = ThreadPoolExecutor(THREADS, "object-store")
         """A mount that hangs must not use up the threads of the event loop, which also resolve the peers' names."""
+        self._idle_threads = asyncio.Semaphore(THREADS)
+        """Requests wait here, because the executor's queue would keep the data of those that have timed out."""
 
     @property
     def url(self) -> str:
@@ -108,9 +110,18 @@ class DirectoryStore:
     async def _run(self, key: str, work: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(self._timeout_s):
-                return await asyncio.get_running_loop().run_in_executor(self._threads, self._translated, key, work)
+                await self._idle_threads.acquire()
+                running = asyncio.get_running_loop().run_in_executor(self._threads, self._translated, key, work)
+                running.add_done_callback(self._ended)
+                await asyncio.wait([running])  # a timeout leaves it pending for as long as its thread is busy
+                return running.result()
         except TimeoutError:
             raise StoreUnavailable(f"{self._root} did not respond within {self._timeout_s:g} s", key) from None
+
+    def _ended(self, running: asyncio.Future[T]) -> None:
+        self._idle_threads.release()
+        if not running.cancelled():
+            running.exception()  # its caller may have timed out, and has then reported that instead
 
     def _translated(self, key: str, work: Callable[[], T]) -> T:
         try:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import secrets
 import signal
+import threading
+import weakref
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftmq.node.object_store.directory import THREADS, DirectoryStore
 from raftmq.node.object_store.interface import (
     AccessDenied,
     ObjectInfo,
@@ -102,6 +106,28 @@ async def test_a_directory_that_vanishes_is_unavailable_and_not_empty(tmp_path: 
     for request in (store.get("a"), store.list(), store.put("a/b", b""), store.delete("a")):
         with pytest.raises(StoreUnavailable):
             await request
+
+
+async def test_a_hanging_directory_does_not_keep_the_data_of_failed_writes(tmp_path: Path, monkeypatch) -> None:
+    class Data(bytearray):
+        """Bytes that allow a weak reference."""
+
+    store, mounted, kept = DirectoryStore(tmp_path, timeout_s=0.02), threading.Event(), []
+    monkeypatch.setattr(store, "_put", lambda path, data: mounted.wait())
+
+    async def put() -> None:
+        kept.append(weakref.ref(data := Data()))
+        with pytest.raises(StoreUnavailable):
+            await store.put("a", data)
+
+    try:
+        await asyncio.gather(*(put() for _ in range(3 * THREADS)))
+        gc.collect()
+        assert sum(data() is not None for data in kept) == THREADS
+    finally:
+        mounted.set()
+    monkeypatch.setattr(store, "_timeout_s", 60)
+    assert await store.list() == ()
 
 
 async def test_a_directory_syncs_the_file_and_then_its_folders(tmp_path: Path, monkeypatch) -> None:
