@@ -118,5 +118,9 @@ async def test_every_protocol_reads_evicted_records(
         assert float(metrics["raftmq_tier_read_bytes_total"]) > 2 * 55_000
         assert float(metrics[f'raftmq_tier_remote_bytes{{topic="{TOPIC}"}}']) >= described["remote_bytes"]
 
+        await client.admin.alter_topic(TOPIC, tiered=False, local_retention_bytes=0)
+        turned_off = await raftmq_command("topic", "describe", TOPIC, "--bootstrap", cluster.bootstrap, "--json")
+        assert turned_off.document["remote_bytes"] >= described["remote_bytes"]
+
     with offline_reader.opened(node.data) as disk, pytest.raises(PreconditionFailed):
         await anext(disk.read_state(1, 0, 0))  # The disk alone lacks the evicted records.

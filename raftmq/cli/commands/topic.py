@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Annotated, Any
@@ -26,9 +28,14 @@ from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.cli.commands.consume import json_line
 from raftmq.cli.offset_options import check_reached, now_of, start_of
 from raftmq.cli.setting_options import show_settings, with_topic_settings
+from raftmq.client import Client
 from raftmq.client.admin import NewTopic
+from raftmq.client.monitoring import TopicSize
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
+from raftmq.errors import RaftmqError
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
+
+UNTIERED_SIZE_WITHIN_S = 2.0
 
 app = typer.Typer(help="Manage topics, search their records, and list their producers.", no_args_is_help=True)
 OfPartitionsOption = Annotated[
@@ -221,8 +228,7 @@ async def describe(
         # Only leaders know offsets.
         led = [described.partition for described in topic.partitions if described.leader is not None]
         offsets = {o.partition: o for o in await client.list_offsets(name, led)}
-        is_tiered = topic.tiered or bool(topic.local_retention_ms or topic.local_retention_bytes)
-        size = await client.monitoring.topic_size(name) if is_tiered else None
+        size = await _tiered_size(client, topic)
     if as_json:
         document = asdict(topic) | (asdict(size) if size else {})
         for partition in document["partitions"]:
@@ -238,6 +244,20 @@ async def describe(
     output.show(output.table(_summary(topic), (*status_formatting.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True))
     if size is not None:
         output.show(f"{output.size(size.local_bytes)} local, {output.size(size.remote_bytes)} in the object store")
+
+
+async def _tiered_size(client: Client, topic: TopicDescription) -> TopicSize | None:
+    """Return the size of a topic that is tiered, or that still has records in the object store.
+
+    The settings do not show the latter, so every topic is asked about. That must not fail or hold up the command.
+    """
+    if topic.tiered:
+        return await client.monitoring.topic_size(topic.name)
+    with suppress(RaftmqError, TimeoutError):
+        async with asyncio.timeout(UNTIERED_SIZE_WITHIN_S):
+            size = await client.monitoring.topic_size(topic.name)
+        return size if size is not None and size.remote_bytes else None
+    return None
 
 
 @app.command()
