@@ -95,9 +95,10 @@ class Bucket:
         """
         key = layout.segment_key(self.cluster_id, group, segment.name)
         await self._store.put(key, content)
-        stored = await self._store.get(key, 0, len(content))
-        if not await self._compute(partial(_is_same, content, stored)):
-            raise CorruptEntry(f"the object {key} differs from what was uploaded")
+        for _ in range(2):  # an error in transit is no reason to upload the segment again
+            if await self._compute(partial(_is_same, content, await self._store.get(key, 0, len(content)))):
+                return
+        raise CorruptEntry(f"the object {key} differs from what was uploaded")
 
     async def batches(
         self, group: GroupId, segments: Sequence[RemoteSegment], offset: Offset, end: Offset, max_bytes: int

@@ -23,7 +23,7 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
-from raftmq.errors import RaftmqError
+from raftmq.errors import DataLoss, RaftmqError
 from raftmq.node.io_interfaces import Anchor, Clock, StorageError
 from raftmq.node.object_store.interface import ObjectStoreError
 from raftmq.node.replica.local_partitions import LocalPartitions
@@ -107,7 +107,7 @@ class Uploader:
             while (led := self._led(group)) is not None and await self._step(*led):
                 pass
         except RaftmqError:
-            pass  # leadership was lost, or the entries were trimmed: the next visit starts over
+            pass  # leadership was lost, or a command timed out: the next visit starts over
         finally:
             self._working.remove(group)
 
@@ -127,7 +127,7 @@ class Uploader:
         async with self._uploads:
             try:
                 segment = await self._upload(replica.id)
-            except (ObjectStoreError, CorruptEntry, StorageError) as error:
+            except (ObjectStoreError, CorruptEntry, StorageError, DataLoss) as error:
                 self.failures += 1
                 _log.warning("an upload failed", group=replica.id, error=str(error))
                 # The pause keeps its slot, so that an outage costs little CPU time however many partitions wait.
@@ -176,7 +176,12 @@ class Uploader:
             return None
         replica, machine, _ = led
         await self._ownership.expect_shared([voter.store for voter in replica.node.membership.voters - {replica.me}])
-        previous, entries = await self._read(replica, machine, first)
+        try:
+            previous, entries = await self._read(replica, machine, first)
+        except DataLoss:
+            if self._partitions.replicas.led.get(group) is replica and replica.row.raft_start <= first:
+                raise
+            return None  # the entries were trimmed or deleted during the read
         if not entries:
             return None
         begin, end = entries[0].base_offset, entries[-1].next_offset

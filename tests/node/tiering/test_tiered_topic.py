@@ -1,13 +1,18 @@
 """A tiered topic in a simulated cluster, whose invariants also compare the bucket with the committed log."""
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
+from structlog.testing import CapturingLogger
 
-from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.errors import AlreadyExists, DataLoss, InvalidArgument, PreconditionFailed, UnknownTopic
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 from tests.support.tiering import VALUES, TieredCluster, new_cluster
 
@@ -65,6 +70,21 @@ def test_nothing_leaves_the_disks_while_the_store_alters_a_block(one: TieredClus
     assert one.read() == VALUES
 
 
+def test_an_upload_that_cannot_read_the_disk_is_logged_and_counted(one: TieredCluster, monkeypatch) -> None:
+    async def fail(*_: object) -> None:
+        raise DataLoss("the log is damaged")
+
+    one.create()
+    (core,), log = one.cluster.assemblies, CapturingLogger()
+    with monkeypatch.context() as patch:
+        patch.setattr("raftmq.node.tiering.uploader._log", log)
+        patch.setattr(core.tiering.uploader, "_read", fail)
+        one.write()
+        one.until(lambda: core.tiering.uploader.failures, 5)
+    assert "the log is damaged" in log.calls[0].kwargs["error"]
+    one.until_evicted()
+
+
 @pytest.mark.parametrize("cause", ["missing", "damaged"])
 def test_a_reader_waits_at_a_bad_object_and_skips_nothing(one: TieredCluster, cause: str) -> None:
     one.create()
@@ -102,6 +122,43 @@ def test_a_new_replica_copies_no_history(start) -> None:
     four.until(lambda: new.is_leader)
     assert four.read() == VALUES * 3
     assert core.tiering.bucket.read_bytes
+
+
+def test_a_snapshot_summarizes_the_manifest_in_steps_and_a_start_does_not_repeat_that(
+    three: TieredCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    three.create()
+    node = next(node for number, node in three.cluster.nodes.items() if number != three.leader.me.node)
+    node.kill()
+    node.store.kill()
+    three.write(VALUES * 6)
+    three.until_evicted(len(VALUES) * 6 - 8)
+    decode, decoded, steps = RemoteSegment.decode, [], defaultdict(list)
+
+    def count_rows(owner: type, name: str) -> None:
+        method = getattr(owner, name)
+
+        def counting(*arguments):
+            before, result = len(decoded), method(*arguments)
+            steps[name].append(len(decoded) - before)
+            return result
+
+        monkeypatch.setattr(owner, name, counting)
+
+    monkeypatch.setattr(RemoteSegment, "decode", lambda row: decoded.append(row) or decode(row))
+    monkeypatch.setattr("raftmq.node.replica.log.PREPENDED_MAX", 4, raising=False)
+    for owner, name in ((IncomingSnapshot, "_finish"), (Replica, "switched"), (Replica, "_add_offloaded_extents")):
+        count_rows(owner, name)
+    node.boot()
+    three.until(lambda: steps["switched"])
+    assert max(steps["_finish"] + steps["switched"]) <= 5 < len(three.listed) // 4
+    three.wait(15)
+    sizes = [replica.extents.record_bytes for replica in three.replicas]
+    assert sizes == sizes[:1] * 3
+    steps.clear()
+    three.restart()
+    assert max(steps["_add_offloaded_extents"]) < len(three.listed) // 2
+    assert [replica.extents.record_bytes for replica in three.replicas] == sizes
 
 
 def test_uploads_and_reads_go_on_with_the_leader_down(three: TieredCluster) -> None:
@@ -206,6 +263,20 @@ def test_a_topic_is_not_tiered_without_a_store_that_works(one: TieredCluster, st
         with pytest.raises(PreconditionFailed) as refused:
             cluster.create()
         assert refused.value.field == "tiered"
+
+
+def test_only_turning_tiering_on_needs_the_store(one: TieredCluster) -> None:
+    admin = one.client.admin
+    one.create()
+    one.do(admin.create_topic("local"))
+    one.store.faults = StoreFaults(denies_access=True)
+    assert one.do(admin.alter_topic("t", tiered=True)).tiered
+    with pytest.raises(AlreadyExists):
+        one.create()
+    with pytest.raises(UnknownTopic):
+        one.do(admin.alter_topic("missing", tiered=True))
+    with pytest.raises(PreconditionFailed):
+        one.do(admin.alter_topic("local", tiered=True))
 
 
 def test_nothing_is_uploaded_to_a_store_that_the_replicas_do_not_share(start, monkeypatch: pytest.MonkeyPatch) -> None:
