@@ -254,7 +254,7 @@ TIER_FAILURES = _counter("tier_failures_total", "Failed uploads and sweeps.", "o
 TIER_READ_FAILURES = _counter(
     "tier_read_failures_total", "Failed reads of objects, which were unavailable, missing or damaged.", "cause"
 )
-TIER_CONFLICT = _gauge("tier_conflict", "1 if nothing is deleted because a clone of this cluster uses its objects.")
+TIER_CONFLICT = _gauge("tier_conflict", "1 if nothing is deleted because another cluster may use the same objects.")
 
 # -- replicas of this node
 REPLICAS = _gauge("replicas", "Replicas on this node, by their Raft role.", "role")
