@@ -1,6 +1,7 @@
 """What is deleted from the bucket, and when."""
 
 import asyncio
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
@@ -10,6 +11,7 @@ from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.committed_records import committed_records
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.transaction_outcomes import Outcomes
+from raftmq.node.object_store.interface import AccessDenied
 from raftmq.node.tiering import layout
 from raftmq.node.tiering.layout import Claim
 from raftmq.node.tiering.ownership import Ownership
@@ -75,6 +77,28 @@ def test_the_objects_of_a_deleted_topic_go_after_the_delay_even_across_a_restart
     assert one.read() == VALUES
 
 
+def test_a_sweep_goes_on_after_an_object_that_cannot_be_deleted_and_backs_off(one: TieredCluster, monkeypatch) -> None:
+    locked, delete, tried = min(fill(one)), one.store.delete, list[float]()
+
+    async def delete_unless_locked(key: str) -> None:
+        if key.endswith(locked):
+            tried.append(asyncio.get_running_loop().time())
+            raise AccessDenied("the object is locked", key)
+        await delete(key)
+
+    monkeypatch.setattr("raftmq.node.tiering.sweeper.RETRY_S", SWEEP_S / 8)
+    one.store.latency_s = 0
+    monkeypatch.setattr(one.store, "delete", delete_unless_locked)
+    one.do(one.client.admin.delete_topic("t"))
+    one.until(lambda: len(tried) >= 6)
+    assert one.segments == {locked}
+    pauses = [(later - earlier) / SWEEP_S for earlier, later in pairwise(tried[:6])]
+    assert pauses == pytest.approx([1 / 8, 1 / 4, 1 / 2, 1, 1], abs=0.05)
+    assert one.cluster.assemblies[0].tiering.sweeper.failures >= 5
+    monkeypatch.setattr(one.store, "delete", delete)
+    one.until(lambda: not one.segments, 2 * SWEEP_S)
+
+
 def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster) -> None:
     before, (core,) = fill(one), one.cluster.assemblies
     (claim,) = layout.claims_in(one.store.objects)
@@ -85,6 +109,46 @@ def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster)
     for key in [key for key in one.store.objects if "/owners/" in key]:
         del one.store.objects[key]
     one.until(lambda: not one.segments)
+
+
+@pytest.mark.parametrize("faults", [StoreFaults(), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
+def test_a_recovery_stops_deletion_until_an_operator_resumes_it(three: TieredCluster, faults: StoreFaults) -> None:
+    fill(three)
+    survivor, *lost = three.cluster.nodes.values()
+    for node in lost:
+        node.kill()
+        node.store.kill()
+    three.wait(5)
+    cluster_id, recovery = three.client.cluster_id, survivor.core.recovery
+    of_the_majority = layout.segment_key(cluster_id, three.group, f"{2:020d}-{0:016x}")
+    three.cluster.checker.mute()
+    three.store.faults, three.store.timeout_s = faults, 15
+    plan, _ = three.cluster.finish(survivor.process, recovery.plan())
+    three.cluster.finish(survivor.process, recovery.carry_out(plan.id))
+    assert (layout.conflict_key(cluster_id) in three.store.objects) == (faults == StoreFaults())
+    three.store.faults, three.store.objects[of_the_majority] = StoreFaults(), b""
+    three.until(lambda: layout.conflict_key(cluster_id) in three.store.objects)
+    three.wait(5 * SWEEP_S)
+    assert of_the_majority in three.store.objects
+    for key in [key for key in three.store.objects if "/owners/" in key]:
+        del three.store.objects[key]
+    three.until(lambda: of_the_majority not in three.store.objects)
+
+
+def test_a_sweep_finds_a_marker_that_was_stored_since_the_last_check(one: TieredCluster, monkeypatch) -> None:
+    fill(one)
+    cluster_id, list_objects = one.client.cluster_id, one.store.list
+    unlisted = layout.segment_key(cluster_id, one.group, f"{2:020d}-{0:016x}")
+
+    async def list_after_a_recovery_elsewhere(prefix: str):
+        if prefix == cluster_id:
+            await asyncio.sleep(SWEEP_S / 3)
+            one.store.objects |= {layout.conflict_key(cluster_id): b"", unlisted: b""}
+        return await list_objects(prefix)
+
+    monkeypatch.setattr(one.store, "list", list_after_a_recovery_elsewhere)
+    one.wait(3 * SWEEP_S)
+    assert unlisted in one.store.objects
 
 
 @pytest.mark.parametrize("boots", [(5, 6), (6, 6), (7, 6)])
