@@ -54,6 +54,7 @@ NODE_LATENESS = _gauge(
     "node_lateness_seconds",
     "Estimated lag of this node's event loop. Other nodes extend their election timeouts for its leaders by this much.",
 )
+NODE_TASKS = _gauge("node_tasks", "Unfinished asyncio tasks in this process. Growth under a steady load is a leak.")
 LOG_LINES_DROPPED = _counter("log_lines_dropped_total", "Log lines lost because their reader did not keep up.")
 
 # -- calls and records
