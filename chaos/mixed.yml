@@ -1,7 +1,8 @@
 # Run it for as long as you like: raftmq chaos run mixed --duration 2h
 # To test real upgrades, add --previous-release with the raftmq executable of the last release.
+# To begin with more data on each node, add --fill 5GB.
 name: mixed
-shows: All four protocols, transactions and compaction work together under random faults, upgrades and node operations, and resource usage levels off.
+shows: All four protocols, transactions, compaction, retention, tiered storage, backups and a mirror work together under random faults, upgrades and node operations, and resource usage levels off.
 duration: 10m
 settle: 15s
 cluster: {nodes: 4, partitions: 1}
@@ -14,11 +15,13 @@ workloads:
   - {workload: newest, rate: 10}
   - {workload: consume}
   - {workload: latest}
+storage: {fill_bytes: 64MiB}
 one_at_a_time: true
 faults:
   - {fault: upgrade, nodes: [1, 3], at: 10s}
   - {fault: upgrade, nodes: [2, 4], at: 55s}
   - {fault: upgrade, to: previous, at: 100s}
+  # Tiered storage, the backup and the mirror join after this upgrade.
   - {fault: upgrade, raise_version: true, at: 160s}
   # After the upgrades, nodes 3 and 4 are never restarted, so that a leak has the rest of the run to show.
   - {fault: rolling-restart, nodes: [1, 2], repeat: {begin: 170s, end: 10m, lasts: [1s, 2s], pause: [4m, 8m]}}

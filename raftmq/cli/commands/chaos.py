@@ -34,6 +34,7 @@ from raftmq.testing.chaos import (
     hanging_store,
     mirror_failover,
     proxies,
+    storage_features,
     template,
     verdict,
 )
@@ -174,6 +175,14 @@ def run_experiment(
             "fault switches them to this release.",
         ),
     ] = None,
+    fill: Annotated[
+        str | None,
+        typer.Option(
+            "--fill",
+            metavar="SIZE",
+            help="How much data each node holds before the load begins, such as 5GB, in an experiment with 'storage'.",
+        ),
+    ] = None,
     keep_data: Annotated[
         bool, typer.Option("--keep-data", help="Keep the nodes' data directories even if the experiment passes.")
     ] = False,
@@ -183,7 +192,7 @@ def run_experiment(
     """Run an experiment on a temporary cluster, and report the verdict."""
 
     async def command() -> None:
-        plan = _plan(name, config, duration, tls=tls)
+        plan = _plan(name, config, duration, fill, tls=tls)
         chosen = seed if seed is not None else random.randrange(1_000_000)
         folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():
@@ -326,13 +335,16 @@ def check_folder(
 
 
 @_usage_errors()
-def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) -> Experiment:
+def _plan(name: str, config: Path | None, duration: float | None, fill: str | None, *, tls: bool) -> Experiment:
     """Load an experiment by name or file, and apply the user's overrides."""
     plan = experiment.load(experiment.find(name))
     if config is not None:
         plan = experiment.changed(plan, {"cluster": plan.cluster.like(load_config(config)).model_dump()})
     if tls:
         plan = experiment.changed(plan, {"cluster": plan.cluster.model_dump() | {"tls": True}})
+    if fill is not None:
+        storage = plan.storage.model_dump() if plan.storage else {}
+        plan = experiment.changed(plan, {"storage": storage | {"fill_bytes": fill}})
     if duration is not None:
         faults = plan.model_dump(mode="json")["faults"]
         for fault in faults:
@@ -359,8 +371,8 @@ def _drop_data(folder: Path, plan: Experiment) -> None:
     """Delete the nodes' data directories after an experiment has passed, and keep the operation history and the
     logs.
     """
-    for node in range(1, plan.cluster.nodes + 1):
-        shutil.rmtree(folder / f"n{node}", ignore_errors=True)
+    for name in (*(f"n{node}" for node in range(1, plan.cluster.nodes + 1)), *storage_features.DATA_FOLDERS):
+        shutil.rmtree(folder / name, ignore_errors=True)
 
 
 def _show(found: Verdict, folder: Path, junit_file: Path | None, *, as_json: bool) -> None:

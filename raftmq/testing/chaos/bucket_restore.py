@@ -96,12 +96,13 @@ class History:
 
 
 @dataclass(frozen=True)
-class _Commands:
-    """Runs raftmq commands with the bucket's credentials and the encryption key."""
+class Commands:
+    """Runs raftmq commands with further environment variables and options, and logs their errors in `folder`."""
 
     python: str
     folder: Path
     environment: Mapping[str, str]
+    options: tuple[str, ...] = ()
 
     @asynccontextmanager
     async def running(self, *arguments: str) -> AsyncIterator[asyncio.StreamReader]:
@@ -117,12 +118,13 @@ class _Commands:
 
     async def run(self, *arguments: str) -> None:
         process = await self._start(*arguments)
-        await process.communicate()
+        output, _ = await process.communicate()
         if process.returncode:
+            (self.folder / f"{arguments[0]}.out").write_bytes(output)
             raise CommandFailed(f"'raftmq {arguments[0]}' exited with {process.returncode}")
 
     async def _start(self, *arguments: str) -> asyncio.subprocess.Process:
-        command = [self.python, "-m", "raftmq", *arguments, "--key-file", str(self.folder / "backup.key")]
+        command = [self.python, "-m", "raftmq", *arguments, *self.options]
         with (self.folder / f"{arguments[0]}.log").open("ab") as log:
             return await asyncio.create_subprocess_exec(
                 *command, stdout=asyncio.subprocess.PIPE, stderr=log, env={**os.environ, **self.environment}
@@ -143,7 +145,7 @@ async def run(
         (folder / name).mkdir(parents=True)
     (folder / "backup.key").write_text(secrets.token_hex(32))
     with seaweedfs.running_seaweedfs(weed, folder / "store", free_ports(seaweedfs.PORT_COUNT, ports)) as store:
-        commands = _Commands(python, folder, store.environment)
+        commands = Commands(python, folder, store.environment, ("--key-file", str(folder / "backup.key")))
         async with asyncio.timeout(LIMIT_S):
             async with started(launch(configuration("old", folder / "old", within=ports))) as old:
                 await _run_until_loss(old, commands, store.pid, history, note)
@@ -155,19 +157,19 @@ async def run(
             await commands.run("verify", URL)
             await commands.run("restore", URL, "--config", str(folder / "new/cluster.yml"))
             note("restored a new cluster from the bucket")
-            async with started(launch(new)) as cluster, connect(_addresses(cluster)) as client:
+            async with started(launch(new)) as cluster, connect(addresses(cluster)) as client:
                 await _resume(client, history)
     return history
 
 
 async def _run_until_loss(
-    cluster: Processes, commands: _Commands, store_pid: int, history: History, note: Callable[[str], None]
+    cluster: Processes, commands: Commands, store_pid: int, history: History, note: Callable[[str], None]
 ) -> None:
     chain = f"{4 * INTERVAL_S}s"
-    backup = ["backup", URL, "--bootstrap", _addresses(cluster)]
+    backup = ["backup", URL, "--bootstrap", addresses(cluster)]
     backup += ["--every", f"{INTERVAL_S}s", "--full-every", chain, "--keep", f"{INTERVAL_S}s"]
     async with AsyncExitStack() as stack:
-        client = await stack.enter_async_context(connect(_addresses(cluster)))
+        client = await stack.enter_async_context(connect(addresses(cluster)))
         await client.admin.create_topic(TOPIC, partitions=PARTITIONS)
         await client.queues.set_group(TOPIC, QUEUE_GROUP)
         applications = [asyncio.create_task(work(client, history)) for work in (_produce, _work)]
@@ -207,7 +209,7 @@ async def _await_points(output: asyncio.StreamReader, number: int) -> None:
             raise CommandFailed("'raftmq backup' has exited")
 
 
-def _addresses(cluster: Processes) -> str:
+def addresses(cluster: Processes) -> str:
     return ",".join(f"{HOST}:{node.client_port}" for node in cluster.config.nodes)
 
 

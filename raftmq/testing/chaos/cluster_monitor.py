@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -152,6 +153,7 @@ def direct_client(ports: dict[NodeId, int], address_map: dict[int, int], tls: Pa
 EVERY_S = 1.0
 STEP_S = 0.05
 USAGE_EVERY_S = 5.0
+SCRAPE_TIMEOUT_S = 2.0
 _PAGE = 4096
 
 
@@ -188,14 +190,38 @@ def write_resources(processes: Processes, recorder: Recorder) -> None:
 
 
 async def watch_usage(processes: Processes, recorder: Recorder) -> None:
-    """Record the resource and disk usage of every running node periodically, until cancelled."""
+    """Record the resource and disk usage of every running node periodically, and the cluster's totals, until
+    cancelled."""
+    written: dict[int | None, int] = {}
     while True:
+        total = 0
         for node in processes.nodes:
-            disk = await asyncio.to_thread(_disk_bytes, processes.config.node(node).data_directory)
-            pid = processes.pid(node)
+            config = processes.config.node(node)
+            disk = await asyncio.to_thread(disk_bytes, config.data_directory)
+            total += disk
+            pid, tasks = processes.pid(node), await _tasks(config.entry.http_port)
             with suppress(OSError):  # it has ended
-                recorder.write("usage", node=node, pid=pid, disk=disk, **_resources(pid))
+                recorder.write("usage", node=node, pid=pid, disk=disk, tasks=tasks, **_resources(pid))
+                written[pid] = _number("write_bytes:", Path(f"/proc/{pid}/io").read_bytes()) or 0  # noqa: ASYNC240
+        recorder.write("disks", used=total, written=sum(written.values()))
         await asyncio.sleep(USAGE_EVERY_S)
+
+
+async def _tasks(http_port: int) -> int | None:
+    """Return the number of a node's asyncio tasks, or None if it does not answer or its release does not tell."""
+    with suppress(OSError):  # which includes a timeout
+        async with asyncio.timeout(SCRAPE_TIMEOUT_S):
+            reader, writer = await asyncio.open_connection(HOST, http_port)
+            with closing(writer):
+                writer.write(f"GET /metrics HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n".encode())
+                return _number("raftmq_node_tasks", await reader.read())
+    return None
+
+
+def _number(name: str, text: bytes) -> int | None:
+    """Return the number that follows `name` at the start of a line."""
+    found = re.search(rf"^{name} (\d+)".encode(), text, re.MULTILINE)
+    return int(found[1]) if found else None
 
 
 def _resources(pid: int | None) -> dict[str, int]:
@@ -218,7 +244,7 @@ def _open_files(process: Path) -> int:
     return count
 
 
-def _disk_bytes(directory: Path) -> int:
+def disk_bytes(directory: Path) -> int:
     total = 0
     for parent, _, names in os.walk(directory):
         for name in names:

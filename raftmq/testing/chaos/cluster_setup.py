@@ -32,6 +32,7 @@ from raftmq.testing.chaos.verdict import (
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
 from raftmq.testing.history.cluster_launcher import Processes
 
+CONFIG_FILE = "cluster.yml"
 START_SECONDS = 60.0
 CHECKPOINT_BYTES = 64 * 1024
 """With the default, an experiment would end before any record had reached a segment file."""
@@ -106,7 +107,7 @@ async def _arena(
     folder = settings.folder
     launcher = Launcher(folder / "launch", settings.python, settings.previous_release)
     shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
-    config_file = folder / "cluster.yml"
+    config_file = folder / CONFIG_FILE
     if settings.previous_release is None:
         config_file.write_text(dump(built.config))
     else:  # an earlier release rejects keys that were added since, so defaults are left out

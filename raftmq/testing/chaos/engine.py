@@ -25,10 +25,11 @@ from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.cluster_setup import Settings as Settings
 from raftmq.testing.chaos.cluster_setup import start_cluster
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, SqsClients, schedule
-from raftmq.testing.chaos.fault_schema import DiskFull, FaultPlan, PowerCut, StrikeApplication, Targeted
+from raftmq.testing.chaos.fault_schema import DiskFull, FaultPlan, PowerCut, StrikeApplication, Targeted, Upgrade
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
 from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.storage_features import StorageFeatures, open_bucket
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.chaos.verdict import (
     EXPERIMENT_FILE,
@@ -67,9 +68,10 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
                 return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
             view.recorder = stack.enter_context(history)
             try:
+                bucket = open_bucket(folder, stack) if experiment.storage else ""
                 arena = await start_cluster(experiment, settings, means, view, stack)
                 begun = True
-                await _Run(experiment, settings.seed, arena, history, view, fault_log).run()
+                await _Run(experiment, settings.seed, arena, history, view, fault_log).run(settings, bucket)
             except Exception as error:  # noqa: BLE001  any error makes the run inconclusive
                 began = "the run was aborted" if begun else "the cluster did not start"
                 view.note(f"{began}: {_said(error)}")
@@ -124,6 +126,8 @@ def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
         loads.append(
             ("application", "TLS certificates cannot be passed to the application, so it needs a cluster without TLS")
         )
+    if experiment.storage is not None and tls:
+        loads.append(("storage", "the backup and the mirror of an experiment need a cluster without TLS"))
     found = dict.fromkeys([*reasons, *loads])
     return [f"{name}: {reason}" for name, reason in found if reason]
 
@@ -153,8 +157,9 @@ class _Run:
     """The log in which each fault records its result, even if the run is aborted."""
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held by the active fault if faults occur one at a time."""
+    _storage: StorageFeatures | None = None
 
-    async def run(self) -> None:
+    async def run(self, settings: Settings, bucket: str) -> None:
         experiment, arena = self.experiment, self.arena
         await arena.admin.admin.create_topic(
             TOPIC,
@@ -185,9 +190,17 @@ class _Run:
                 experiment.application, arena.topology, arena.folder, arena.admin, self.recorder
             )
         try:
+            if experiment.storage is not None:
+                self._storage = StorageFeatures(experiment, settings, bucket, arena, load, self.view.note)
+                self.view.phase = "filling the disks"
+                self.view.note(f"fill each node with {experiment.storage.fill_bytes:,} bytes")
+                await self._storage.fill()
             await self._under_load(load)
             watching.cancel()
             await self._last_reading(load)
+            if self._storage is not None:
+                self.view.phase = "promotion and restore"
+                await self._storage.finish()
         finally:
             watching.cancel()
             # These have already finished unless the run was aborted.
@@ -196,6 +209,8 @@ class _Run:
                 task.cancel()
             if arena.application is not None:
                 await arena.application.close()
+            if self._storage is not None:
+                await self._storage.close()
             await asyncio.gather(watching, *tasks, return_exceptions=True)
 
     async def _watch(self) -> None:
@@ -289,9 +304,15 @@ class _Run:
         async with self._turn:
             # A fault that repeats may run less often than scheduled. A single one must run, even if it is late.
             if self._must_run(occurrence.plan) or loop.time() < began + self.experiment.duration:
-                await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
+                plan = occurrence.plan
+                joining = self._storage if isinstance(plan, Upgrade) and plan.raise_version else None
+                if joining is not None:
+                    joining.configure()
+                await self._run_fault(number, plan, occurrence.end - occurrence.begin)
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
+                if joining is not None and self.log[-1]["fired"]:
+                    await joining.join()
 
     def _must_run(self, plan: FaultPlan) -> bool:
         """Return whether a fault runs even after the end of the duration. Each kill of a consumer can take a whole

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Self, get_args
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import ByteSize, Field, ValidationError, model_validator
 
 from raftmq.config import ClusterConfig, Limits
 from raftmq.config.key_lookup import suggestion
@@ -365,6 +365,21 @@ def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> li
     return [name for name, does in applies.items() if does]
 
 
+class StoragePlan(Model):
+    """A large topic with retention, and tiered storage, continuous backup and a mirror of all topics.
+
+    These three join with the ``upgrade`` fault that raises the cluster version. At the end, the standby is promoted and
+    a new cluster is restored from the bucket, which is in SeaweedFS if that is installed, and a directory otherwise.
+    """
+
+    fill_bytes: Annotated[ByteSize, Field(ge=1 << 20)] = ByteSize(64 << 20)
+    """The data that each node holds before the load begins, such as ``5GB``. Retention keeps the topic at that size."""
+    rate: Annotated[int, Field(ge=1, le=1000)] = 8
+    """The records of 32 KiB that the large topic receives per second."""
+    backup_interval_s: Annotated[int, Field(ge=1, le=60), IN_SECONDS] = 10
+    """The time between restore points."""
+
+
 class Minimum(Model):
     """The minimum numbers of operations, and of faults that took effect. A run with fewer is INVALID."""
 
@@ -438,6 +453,8 @@ class Experiment(Model):
     """The built-in clients. The default is ``produce``, ``consume`` and ``latest``, or none with an ``application``."""
     application: ApplicationPlan | None = None
     """Your own application, which runs as the workload."""
+    storage: StoragePlan | None = None
+    """Adds a fill of the disks, retention, tiered storage, continuous backup and a mirror."""
     faults: Annotated[tuple[FaultPlan, ...], Field(strict=False)] = ()
     """The faults to inject."""
     one_at_a_time: bool = False
@@ -464,6 +481,7 @@ class Experiment(Model):
         """The properties that must hold for a PASS: those that the file names, and those that its workloads add."""
         brought = [name for plan in self.workloads for name in properties_of(plan, self.workloads)]
         brought += self.application.properties if self.application else []
+        brought += ["retention", "restore", "promotion"] if self.storage else []
         return tuple(dict.fromkeys([*self.checks, *self.also, *brought]))
 
     @model_validator(mode="before")
@@ -501,6 +519,9 @@ class Experiment(Model):
             problems.append(
                 f"cluster.partitions: must be 1 for the workload {workload}, which uses the topic as its queue"
             )
+        raising = [plan.nodes for plan in self.faults if isinstance(plan, Upgrade) and plan.raise_version]
+        if self.storage is not None and (raising != [None] or not self.one_at_a_time):
+            problems.append("storage: needs 'one_at_a_time', and one 'upgrade' of all nodes with 'raise_version'")
         for i, plan in enumerate(self.faults):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:

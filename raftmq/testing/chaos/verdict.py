@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.chaos.experiment import Experiment
+from raftmq.testing.chaos.experiment import Experiment, StoragePlan
 from raftmq.testing.chaos.raft_roles import RoleProof
 from raftmq.testing.history import jsonl_recorder, properties
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties import application, availability, elections, latency, liveness
+from raftmq.testing.history.properties import application, availability, elections, latency, liveness, resource_leaks
 from raftmq.testing.history.properties.recovery_limits import Bounds
 
 HISTORY_FILE = "history.jsonl"
@@ -173,9 +173,21 @@ def _shows_nothing(
     ):
         if count < least:
             reasons.append(f"only {count} {what}; a valid run needs at least {least}")
+    if experiment.storage is not None:
+        reasons += _idle_storage(experiment.storage, figures.get("storage", {}))
     if unseen := [property_.name for property_ in judged if property_.wanted and not property_.examined]:
         reasons.append(f"there was nothing to examine for {', '.join(unseen)}")
     return reasons
+
+
+def _idle_storage(plan: StoragePlan, done: dict[str, Any]) -> list[str]:
+    """Name the storage features that did nothing. A mirror that copied nothing leaves ``promotion`` unexamined."""
+    idle = {
+        f"a node held less than the fill of {plan.fill_bytes:,} bytes": done.get("filled_bytes", 0) < plan.fill_bytes,
+        "a tiered topic has nothing in the bucket": not all(done.get("tiered_bytes", [0])),
+        "the backup took no restore point during the run": not done.get("restore_points"),
+    }
+    return [reason for reason, applies in idle.items() if applies]
 
 
 def _invalidating_misses(faults: Sequence[dict[str, Any]], share: float) -> list[dict[str, Any]]:
@@ -208,6 +220,10 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         **latencies(events),
         **service(events),
     }
+    if events.storage:
+        figures["storage"] = events.storage | {"bulk_records": len(events.bulk.times)}
+    if levels := resource_leaks.cluster_levels(events):
+        figures["growth"] = levels._asdict()
     if events.progress:
         figures["application"] = application_figures(events)
     if healed is not None and faults and len(events.sends):

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 FOREIGN = -1
 """Stands for the value of a record that no workload wrote."""
@@ -218,6 +218,17 @@ class Usage(NamedTuple):
     files: int
     memory_bytes: int
     disk_bytes: int
+    tasks: int | None = None
+    """The number of asyncio tasks, or None if the node did not report it."""
+
+
+class Disks(NamedTuple):
+    """One of the periodic samples of all nodes' disks together."""
+
+    time: int
+    used_bytes: int
+    written_bytes: int
+    """The bytes that the nodes have written since the run began."""
 
 
 class Strain(NamedTuple):
@@ -489,6 +500,33 @@ class Transaction:
     """The values of its other records, which may or may not be stored."""
 
 
+# -- retention, backups and mirrors ------------------------------------------------------------------------------------
+
+SOURCE, RESTORED, STANDBY = "source", "restored", "standby"
+"""The names of the cluster under test and of its two copies."""
+
+
+@dataclass
+class Bulk:
+    """The history of the topic that fills the disks."""
+
+    retained: int = 0
+    """The number of records per partition that fit its retention limit."""
+    acknowledged: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+    """The offset and the value of each acknowledged record, by partition."""
+    times: array[int] = field(default_factory=_column)
+    """The times of all acknowledgements."""
+    steady_at: int | None = None
+    """The time from which the amount of data on the disks and in the bucket is steady."""
+
+
+class Contents(NamedTuple):
+    """What an idle cluster held: the records by partition, and other state by its description."""
+
+    logs: Mapping[str, FinalLog]
+    state: Mapping[str, object]
+
+
 # -- the user's own application ---------------------------------------------------------------------------------------
 
 
@@ -567,6 +605,12 @@ class History:
     resources: list[Resources] = field(default_factory=list)
     usage: dict[tuple[int, int], list[Usage]] = field(default_factory=dict)
     """The samples of each node's processes, by node and process id."""
+    disks: list[Disks] = field(default_factory=list)
+    bulk: Bulk = field(default_factory=Bulk)
+    contents: dict[str, Contents] = field(default_factory=dict)
+    """The final contents of `SOURCE`, `RESTORED` and `STANDBY`."""
+    storage: dict[str, Any] = field(default_factory=dict)
+    """The figures that show how much the fill, tiered storage and the backup did."""
     strain: list[Strain] = field(default_factory=list)
     queues: dict[str, Queue] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)

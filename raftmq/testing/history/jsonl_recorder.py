@@ -20,6 +20,7 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
      "topics": {"records": [4, 3, [[1, 2, 3], ...]]}}         id, replication factor, and the replicas of each partition
     {"f": "resources", "node": 1, "threads": 30, "files": 70, "memory": 90000000}      before the faults, and at the end
     {"f": "usage", "node": 1, "pid": 77, "threads": 30, "files": 70, "memory": 90000000, "disk": 5000000}    periodic
+    {"f": "disks", "used": 20000000, "written": 90000000}      periodic totals; ``usage`` may also have "tasks"
     {"f": "machine", "lag": 200, "waited": {"1": 1500}}        microseconds in the last second: see ``Strain``
     {"f": "amiss", "message": ..., "late": false}              an error that no operation shows
     {"f": "broken", "message": ...}                            the run was aborted
@@ -57,6 +58,15 @@ A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: it
 a message's value for its ``offset``. ``attempts_max`` 0 is no limit. ``late_acks``, ``key_runs``: see
 ``history.Queue``. An ``extend`` with ``alone`` requests that many microseconds for this message only.
 
+Retention, backups and mirrors::
+
+    {"f": "bulk-limit", "records": 680}                        how many records each partition of the bulk topic retains
+    {"f": "bulk", "partition": "bulk/0", "offset": 4, "value": 16}      acknowledged; these values are numbered apart
+    {"f": "steady"}                                            the retained data has reached its final size
+    {"f": "storage", "filled_bytes": 70000000, "bucket": "s3", "tiered_bytes": [9000, 40000000], "restore_points": 20}
+    {"f": "contents", "cluster": "source" | "restored" | "standby", "state": {"the offset of group ...": 12},
+     "logs": {"bulk/0": {"start": 4, "end": 5, "rows": [[4, 16]]}}}
+
 The user's own application::
 
     {"f": "progress", "source": "queue orders/billing", "done": 40, "backlog": 2, ...}      see ``history.Progress``
@@ -86,7 +96,9 @@ from raftmq.testing.history.history import (
     NEVER,
     Below,
     Commit,
+    Contents,
     Delivery,
+    Disks,
     FinalLog,
     Given,
     Group,
@@ -258,6 +270,12 @@ class Reader:
             "metadata": self._metadata,
             "resources": self._resources,
             "usage": self._usage,
+            "disks": self._disks,
+            "bulk-limit": self._bulk_limit,
+            "bulk": self._bulk,
+            "steady": self._steady,
+            "storage": self._storage,
+            "contents": self._contents,
             "machine": self._machine,
             "below": self._below,
             "broken": self._broken,
@@ -435,8 +453,34 @@ class Reader:
         self.history.resources.append(Resources(event["node"], event["threads"], event["files"], event["memory"]))
 
     def _usage(self, event: Mapping[str, Any]) -> None:
-        sample = Usage(event["t"], event["threads"], event["files"], event["memory"], event["disk"])
+        sample = Usage(event["t"], event["threads"], event["files"], event["memory"], event["disk"], event.get("tasks"))
         self.history.usage.setdefault((event["node"], event["pid"]), []).append(sample)
+
+    def _disks(self, event: Mapping[str, Any]) -> None:
+        self.history.disks.append(Disks(event["t"], event["used"], event["written"]))
+
+    def _bulk_limit(self, event: Mapping[str, Any]) -> None:
+        self.history.bulk.retained = event["records"]
+
+    def _bulk(self, event: Mapping[str, Any]) -> None:
+        self.history.bulk.acknowledged.setdefault(event["partition"], []).append((event["offset"], event["value"]))
+        self.history.bulk.times.append(event["t"])
+
+    def _steady(self, event: Mapping[str, Any]) -> None:
+        self.history.bulk.steady_at = event["t"]
+
+    def _storage(self, event: Mapping[str, Any]) -> None:
+        self.history.storage |= {name: value for name, value in event.items() if name not in ("t", "f")}
+
+    def _contents(self, event: Mapping[str, Any]) -> None:
+        logs = {}
+        for name, read in event["logs"].items():
+            log = logs[name] = FinalLog(read["start"], read["end"])
+            for offset, value in read["rows"]:
+                log.offset.append(offset)
+                log.value.append(value)
+                log.epoch.append(0)
+        self.history.contents[event["cluster"]] = Contents(logs, event["state"])
 
     def _machine(self, event: Mapping[str, Any]) -> None:
         self.history.strain.append(Strain(event["t"], event["lag"], max(event["waited"].values(), default=0)))

@@ -55,6 +55,12 @@ def sentences(figures: dict[str, Any]) -> list[str]:
         )
     for source, counts in figures.get("application", {}).items():
         said += _application(source, counts)
+    if "restore_points" in (storage := figures.get("storage", {})):
+        said.append(
+            f"Each node began with at least {storage['filled_bytes'] / 1e6:,.0f} MB, and {storage['bulk_records']:,} "
+            f"bulk records were acknowledged. The backup took {_counted(storage['restore_points'], 'restore point')}, "
+            f"and tiered topics had {sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
+        )
     if stalled := figures.get("stalled_s"):
         said.append(f"The nodes or the experiment waited for a CPU for {stalled:g} s of {figures['seconds']:g} s.")
     return said

@@ -22,6 +22,7 @@ from raftmq.testing.history.properties import (
     order,
     queues,
     resource_leaks,
+    stored_copies,
     topics,
     transactions,
 )
@@ -73,6 +74,9 @@ _PROPERTIES: tuple[Callable[..., Findings], ...] = (
     groups.group_owners,
     groups.group_delivered,
     transactions.transaction_atomicity,
+    stored_copies.retention,
+    stored_copies.restore,
+    stored_copies.promotion,
     resource_leaks.growth,
     application.application_runs,
     application.application_queues,

@@ -1,0 +1,205 @@
+"""Runs the ``storage`` section of an experiment: retention, tiered storage, continuous backup and a mirror.
+
+                  ┌──> tiered segments ──> bucket
+    the cluster ──┼──> raftmq backup ────> bucket ──> raftmq restore ──> a new node
+                  └──> raftmq mirror run ──> a standby node ──> raftmq mirror promote
+
+An earlier release has no tiered storage, so these three join with the upgrade that raises the cluster version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from unittest.mock import patch
+
+import yaml
+
+from raftmq.client import connect
+from raftmq.config import ClusterConfig, dump
+from raftmq.config.models import TieredStorage
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos.bucket_restore import CommandFailed, Commands, addresses
+from raftmq.testing.chaos.cluster_contents import record_contents
+from raftmq.testing.chaos.cluster_monitor import disk_bytes
+from raftmq.testing.chaos.cluster_setup import CONFIG_FILE, Settings
+from raftmq.testing.chaos.experiment import Experiment
+from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
+from raftmq.testing.chaos.workloads import bulk
+from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.history import seaweedfs
+from raftmq.testing.history.cluster_launcher import Processes, configuration, free_ports, started
+from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
+
+DATA_FOLDERS = ("store/data", f"{STANDBY}/n1", f"{RESTORED}/n1")
+"""The large folders of a run, besides those of its nodes."""
+LOCAL_BYTES = 64 << 10
+"""How much of the main topic stays on the disks. The bulk topic keeps half of its records there."""
+SEGMENT_MS = 20_000
+UPLOADED = 0.8
+"""The share of the bulk topic's older half that must be in the bucket before the retained data counts as steady."""
+FINISH_S, FINISH_BYTES_PER_S = 300, 2 << 20
+"""The time limit for the promotion and the restore is a constant, and more for each byte of the fill."""
+_POLL_S = 1.0
+_TIMEOUT_MS = 60_000
+
+
+def open_bucket(folder: Path, stack: AsyncExitStack) -> str:
+    """Return the URL of a bucket that this process and its children can use: in SeaweedFS, or else a directory."""
+    if (weed := seaweedfs.find_weed()) is None or find_spec("obstore") is None:
+        (folder / "store/data/tiered").mkdir(parents=True)
+        return f"file://{folder.resolve()}/store/data"
+    store = stack.enter_context(seaweedfs.running_seaweedfs(weed, folder / "store", free_ports(seaweedfs.PORT_COUNT)))
+    stack.enter_context(patch.dict(os.environ, store.environment))
+    return f"s3://{seaweedfs.BUCKET}"
+
+
+class StorageFeatures:
+    """The steps are `fill`, `configure`, `join` and `finish`. `close` stops whatever they have started."""
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        settings: Settings,
+        bucket: str,
+        arena: RunContext,
+        load: Load,
+        note: Callable[[str], None],
+    ) -> None:
+        assert experiment.storage is not None
+        self._plan, self._duration_s = experiment.storage, experiment.duration
+        self._settings, self._arena, self._load, self._note = settings, arena, load, note
+        self._bulk = bulk.BulkTopic(self._plan, load, arena.nodes)
+        self._folder = folder = settings.folder.resolve()
+        (folder / "backup.key").write_text(secrets.token_hex(32))
+        self._backups = Commands(settings.python, folder, {}, ("--key-file", str(folder / "backup.key")))
+        self._mirrors = Commands(settings.python, folder, {})
+        self._backup_url = f"{bucket}/backups"
+        delay_ms = max(10_000, round(100 * self._duration_s))  # a tenth of the run, so that objects are deleted in it
+        self._tiered = TieredStorage(
+            url=f"{bucket}/tiered", segment_ms=SEGMENT_MS, delete_delay_ms=delay_ms, sweep_interval_ms=delay_ms // 2
+        )
+        self._running, self._copying = AsyncExitStack(), AsyncExitStack()
+        self._standby: Processes | None = None
+        self._restore_points = 0
+
+    async def fill(self) -> None:
+        """Fill the disks, and start the load that replaces the oldest records."""
+        await self._bulk.fill(self._arena.admin)
+        sizes = [await asyncio.to_thread(disk_bytes, self._arena.data_directory(node)) for node in self._arena.nodes]
+        self._load.recorder.write("storage", filled_bytes=min(sizes), bucket=self._backup_url.partition(":")[0])
+        self._load.start("bulk", self._bulk.run())
+
+    def configure(self) -> None:
+        """Add the object store to cluster.yml. From now on, no node can start with an earlier release."""
+        file = self._folder / CONFIG_FILE
+        section = {"tiered_storage": self._tiered.model_dump(exclude_defaults=True)}
+        file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | section))
+
+    async def join(self) -> None:
+        """Turn on tiering, and start the backup and the mirror."""
+        for topic, size in ((TOPIC, LOCAL_BYTES), (bulk.TOPIC, self._bulk.retention_bytes // 2)):
+            await self._arena.admin.admin.alter_topic(
+                topic, tiered=True, local_retention_bytes=size, timeout_ms=_TIMEOUT_MS
+            )
+        standby = await self._running.enter_async_context(started(self._new_cluster(STANDBY)))
+        source, every = addresses(self._arena.processes), f"{self._plan.backup_interval_s}s"
+        # A second chain begins during the run, and the first one expires.
+        chains = "--every", every, "--keep", every, "--full-every", f"{max(1, round(self._duration_s / 2))}s"
+        await self._keep_running(self._backups, "backup", self._backup_url, "--bootstrap", source, *chains)
+        clusters = "--from-raftmq", source, "--bootstrap", addresses(standby)
+        await self._keep_running(self._mirrors, "mirror", "run", "*", "--skip-deleted", *clusters)
+        self._load.start_endless("steady", self._mark_steady())
+        self._standby = standby
+        self._note("tiered storage, the backup and the mirror have joined")
+
+    async def finish(self) -> None:
+        """Promote the standby, kill the idle cluster, restore it from the bucket, and record what all three hold."""
+        recorder = self._load.recorder
+        try:
+            async with asyncio.timeout(FINISH_S + self._plan.fill_bytes / FINISH_BYTES_PER_S):
+                await record_contents(self._arena.admin, SOURCE, recorder)
+                sizes = [await self._remote_bytes(topic) for topic in (TOPIC, bulk.TOPIC)]
+                recorder.write("storage", tiered_bytes=sizes, restore_points=self._restore_points)
+                if self._standby is not None:
+                    await self._recover(self._standby)
+        except TimeoutError:
+            recorder.write("amiss", message="the promotion and the restore did not finish in time", late=True)
+        except (CommandFailed, RaftmqError) as error:
+            recorder.write("amiss", message=f"the promotion or the restore failed: {error}")
+
+    async def close(self) -> None:
+        async with self._running:
+            await self._copying.aclose()
+
+    async def _recover(self, standby: Processes) -> None:
+        # The next restore point may have begun under load, but the one after it has everything.
+        complete = self._restore_points + 2
+        self._note("promote the standby")
+        await self._mirrors.run("mirror", "promote", "*", "--yes", "--wait", "300", "--bootstrap", addresses(standby))
+        while self._restore_points < complete:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        await self._copying.aclose()
+        await asyncio.gather(*map(self._arena.processes.kill, self._arena.nodes))
+        await self._take_over(standby)
+        self._note("restore a new cluster from the bucket")
+        restored = self._new_cluster(RESTORED, self._tiered)
+        places = "--config", str(self._folder / RESTORED / CONFIG_FILE), "--scratch", str(self._folder)
+        await self._backups.run("restore", self._backup_url, *places)
+        async with started(restored):
+            await self._take_over(restored)
+
+    async def _take_over(self, cluster: Processes) -> None:
+        """Record what a copy holds, and write to it. Raises RaftmqError if it is still read-only."""
+        async with connect(addresses(cluster)) as client:
+            await record_contents(client, cluster.config.cluster, self._load.recorder)
+            async with client.transaction("successor") as transaction:
+                await transaction.send(TOPIC, b"new")
+
+    def _new_cluster(self, name: str, tiered: TieredStorage | None = None) -> Processes:
+        """Configure a cluster of one node, because every further node needs room for another copy of the fill."""
+        folder = self._folder / name
+        folder.mkdir()
+        config: ClusterConfig = configuration(name, folder, 1).model_copy(update={"tiered_storage": tiered})
+        (folder / CONFIG_FILE).write_text(dump(config))
+        return self._settings.launch(config, config_file=folder / CONFIG_FILE, python=self._settings.python)
+
+    async def _keep_running(self, commands: Commands, *arguments: str) -> None:
+        output = await self._copying.enter_async_context(commands.running(*arguments))
+        await self._copying.enter_async_context(_in_background(asyncio.create_task(self._follow(arguments[0], output))))
+
+    async def _follow(self, command: str, output: asyncio.StreamReader) -> None:
+        """Count the restore points, and report a command that exits, which only the mirror may, once it is promoted."""
+        while await output.readline():
+            self._restore_points += command == "backup"
+        if command == "backup" or not self._load.stopping.is_set():
+            self._load.recorder.write("amiss", message=f"'raftmq {command}' exited unexpectedly: see {command}.log")
+
+    async def _mark_steady(self) -> None:
+        """Record when the first full backup and the upload of the fill are over."""
+        older_half = len(self._arena.nodes) * self._bulk.retention_bytes / 2
+        while not self._restore_points or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        self._load.recorder.write("steady")
+        self._note("the retained data is steady")
+
+    async def _remote_bytes(self, topic: str) -> int:
+        while True:
+            with suppress(RaftmqError):
+                if (size := await self._arena.admin.monitoring.topic_size(topic)) is not None:
+                    return size.remote_bytes
+            await asyncio.sleep(_POLL_S)
+
+
+@asynccontextmanager
+async def _in_background(task: asyncio.Task[None]) -> AsyncIterator[None]:
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])

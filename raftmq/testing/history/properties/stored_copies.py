@@ -1,0 +1,78 @@
+"""Checks what the cluster, its restored backup and its promoted standby hold at the end of a run."""
+
+from __future__ import annotations
+
+from raftmq.testing.history.history import FOREIGN, RESTORED, SOURCE, STANDBY, Contents, History
+from raftmq.testing.history.properties.check_result import Findings
+
+RETAINED_MIN = 0.99
+"""The share of the retention limit that the values must take. The limit also counts the headers of batches."""
+
+
+def retention(history: History) -> Findings:
+    """Retention removes only the oldest records of the bulk topic, and keeps as many as its limit allows.
+
+    Every acknowledged record from the log start on is intact and at its offset, on the disks or in the bucket.
+    """
+    found = Findings()
+    if (source := history.contents.get(SOURCE)) is not None:
+        _check_bulk(history, source, found)
+        if not all(source.logs[partition].start for partition in history.bulk.acknowledged):
+            found.unclear.append("a partition of the bulk topic still has its first record")
+    return found
+
+
+def restore(history: History) -> Findings:
+    """A cluster that is restored from the bucket has every record at its offset, and no other records.
+
+    Its compacted topics, queue backlogs and committed offsets are those of the original.
+    """
+    return _check_copy(history, RESTORED)
+
+
+def promotion(history: History) -> Findings:
+    """The promoted standby has every record at its offset, and no other records.
+
+    Its compacted topics, queue backlogs and committed offsets are those of the source.
+    """
+    return _check_copy(history, STANDBY)
+
+
+def _check_copy(history: History, cluster: str) -> Findings:
+    """Compare a copy with the final log, which the other properties compare with what the clients were told."""
+    found = Findings()
+    if (copy := history.contents.get(cluster)) is None:
+        return found
+    for partition, final in history.final.items():
+        name = history.name(partition)
+        expected, log = dict(zip(final.offset, final.value, strict=True)), copy.logs[name]
+        found.examined += len(expected)
+        held = {offset: value for offset, value, _ in log.rows()}
+        for offset in sorted(expected.keys() | held.keys()):
+            if offset >= final.start and held.get(offset) != expected.get(offset):
+                found.add(f"{name} offset {offset} holds {_text(held.get(offset))}, not {_text(expected.get(offset))}")
+    _check_bulk(history, copy, found)
+    for what, value in history.contents[SOURCE].state.items():
+        found.examined += 1
+        if copy.state.get(what) != value:
+            found.add(f"{what} is {copy.state.get(what, 'missing')}, not {value}")
+    return found
+
+
+def _check_bulk(history: History, contents: Contents, found: Findings) -> None:
+    for name, acknowledged in history.bulk.acknowledged.items():
+        log = contents.logs[name]
+        for offset, value in acknowledged:
+            if offset >= log.start:
+                found.examined += 1
+                if log.at(offset) != value:
+                    found.add(f"{name} offset {offset} holds {_text(log.at(offset))}, not the acknowledged {value}")
+        if FOREIGN in log.value or len(set(log.value)) < len(log.value):
+            found.add(f"{name} holds a damaged or duplicated record")
+        kept = log.high_watermark - log.start
+        if log.start and kept < int(RETAINED_MIN * history.bulk.retained):
+            found.add(f"{name} kept only {kept} records, although its retention allows {history.bulk.retained}")
+
+
+def _text(value: int | None) -> str:
+    return "nothing" if value is None else f"value {value}"
