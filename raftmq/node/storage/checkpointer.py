@@ -26,6 +26,8 @@ from raftmq.node.storage.segments.mover import Mover, Step
 
 MIB = 1 << 20
 CHECK_EVERY_S = 1.0
+CLOSE_IDLE_EVERY_S = 5.0
+"""A segment file is closed when it has not been read for one or two of these periods."""
 PASSES_MAX = 4
 """A checkpoint also moves what arrived during its previous pass, until little is left or after this many passes."""
 LITTLE_BYTES = MIB
@@ -74,7 +76,7 @@ class Checkpointer:
         self._thread = threading.Thread(target=self._run, name="raftmq-checkpoints", daemon=True)
         self._is_due = False
         """Whether a checkpoint is due regardless of how much was written."""
-        self._next_reclaim_s = 0.0
+        self._next_reclaim_s = self._next_closing_s = 0.0
         self._problem = ""
         self.log_file_bytes = self.garbage_bytes = 0
         """The database's properties of these names, as last measured."""
@@ -124,6 +126,9 @@ class Checkpointer:
     def work(self) -> None:
         """Do what is due now. Raises StorageError or StorageExhausted if the node must stop."""
         with self._working:
+            if (now := time.monotonic()) >= self._next_closing_s:
+                self._next_closing_s = now + CLOSE_IDLE_EVERY_S
+                self._store.reader.close_idle()
             with self._postponing():
                 self._remove_garbage()
             with self._postponing():

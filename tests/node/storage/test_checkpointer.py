@@ -103,6 +103,16 @@ def test_payloads_reach_their_segment_files_without_passing_through_the_files_of
     node.expect_whole()
 
 
+def test_idle_segment_files_are_closed_although_nothing_is_written(node, monkeypatch):
+    monkeypatch.setattr(module, "CLOSE_IDLE_EVERY_S", 0)
+    node.fill([1, 2, 3], 30)
+    node.checkpointer.give_back()
+    node.expect_whole()
+    for still_open in (3, 0):
+        node.checkpointer.work()
+        assert len(node.store.reader._opened) == still_open
+
+
 def test_a_checkpoint_releases_the_write_ahead_log_so_that_an_open_replays_little(node):
     for _ in range(400):
         node.fill([1], 1)

@@ -56,13 +56,18 @@ def _unreadable(name: str, error: Exception) -> StorageError | StorageExhausted:
 
 
 class SegmentReader:
-    """Reads segment files, and keeps the most recently used ones open with their indexes."""
+    """Reads segment files, and keeps those that are in use open with their indexes.
+
+    Closing a file is always safe: a read in progress holds its own reference, and the next one opens the file again.
+    """
 
     def __init__(self, files: Files, block_bytes: int) -> None:
         self._files = files
         self._block_bytes = block_bytes
         self._lock = threading.Lock()
         self._opened: OrderedDict[str, _Opened] = OrderedDict()
+        self._idle: set[str] = set()
+        """The open files that no read has used since the last `close_idle`."""
         self._opened_max = file_descriptors.for_segments(file_descriptors.limit())
 
     def headers(self, generation: Generation, segments: Segments, first: int) -> Iterator[LogEntry]:
@@ -137,12 +142,22 @@ class SegmentReader:
             else:
                 self._opened.pop(name, None)
 
+    def close_idle(self) -> None:
+        """Close the files that no read has used since the previous call."""
+        with self._lock:
+            for name in self._idle:
+                self._opened.pop(name, None)
+            self._idle = set(self._opened)
+
     def _walk(
         self, generation: Generation, segments: Segments, reaches: _Reaches, first_index: int, ahead: int
     ) -> Iterator[tuple[_Window, StoredEntry]]:
         """Yield the log's entries from `first_index` on that are in blocks for which `reaches` is true."""
         for at in range(bisect_left(segments, True, key=reaches), len(segments)):
             if reaches(segment := segments[at]):
+                if at and file_name(generation, segment.number) not in self._opened:
+                    # Reads move forward, so a scan would otherwise leave every file behind it open.
+                    self.forget(file_name(generation, segments[at - 1].number))
                 yield from self._walk_file(generation, segment, reaches, first_index, ahead)
 
     def _walk_file(
@@ -166,6 +181,7 @@ class SegmentReader:
 
     def _open(self, name: str, segment: Segment) -> _Opened:
         with self._lock:
+            self._idle.discard(name)
             if (opened := self._opened.get(name)) is not None and opened.length == segment.length:
                 self._opened.move_to_end(name)
                 return opened
