@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -224,24 +225,33 @@ def _number(name: str, text: bytes) -> int | None:
     return int(found[1]) if found else None
 
 
-def _resources(pid: int | None) -> dict[str, int]:
+def _resources(pid: int | None) -> dict[str, object]:
     """Return the threads, open files and resident memory of a process. Raises OSError if it is gone."""
     here = Path(f"/proc/{pid}")
     threads, memory = len(list((here / "task").iterdir())), int((here / "statm").read_text().split()[1]) * _PAGE
-    return {"threads": threads, "files": _open_files(here), "memory": memory}
+    kinds = _open_files(here)
+    return {"threads": threads, "files": kinds.total(), "kinds": kinds, "memory": memory}
 
 
-def _open_files(process: Path) -> int:
-    """Count the file descriptors of the process whose folder in /proc is `process`, without RocksDB's table files.
+def _open_files(process: Path) -> Counter[str]:
+    """Count the descriptors of the process whose folder in /proc is `process` by kind, without RocksDB's table files.
 
     Those grow with the data and with every restart, up to a limit that the store sets. One that stays open after its
     deletion is a leak, and is counted because the kernel appends "(deleted)" to its name.
     """
-    count = 0
+    kinds: Counter[str] = Counter()
     for descriptor in (process / "fd").iterdir():
         with suppress(FileNotFoundError):  # it has been closed
-            count += descriptor.readlink().suffix not in (".sst", ".blob")
-    return count
+            kinds[_kind(descriptor.readlink())] += 1
+    del kinds[".sst"], kinds[".blob"]
+    return kinds
+
+
+def _kind(target: Path) -> str:
+    """Return the kind of a descriptor, such as "socket", "pipe" or a file's suffix."""
+    if not target.is_absolute():
+        return str(target).partition(":")[0]
+    return "deleted" if target.name.endswith(" (deleted)") else target.suffix or "other"
 
 
 def disk_bytes(directory: Path) -> int:

@@ -208,6 +208,8 @@ class Resources(NamedTuple):
     threads: int
     files: int
     memory_bytes: int
+    file_kinds: Mapping[str, int] | None = None
+    """The open files by kind, such as "socket" or ".seg"."""
 
 
 class Usage(NamedTuple):

@@ -20,7 +20,8 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
      "topics": {"records": [4, 3, [[1, 2, 3], ...]]}}         id, replication factor, and the replicas of each partition
     {"f": "resources", "node": 1, "threads": 30, "files": 70, "memory": 90000000}      before the faults, and at the end
     {"f": "usage", "node": 1, "pid": 77, "threads": 30, "files": 70, "memory": 90000000, "disk": 5000000}    periodic
-    {"f": "disks", "used": 20000000, "written": 90000000}      periodic totals; ``usage`` may also have "tasks"
+        Both may have "kinds": {"socket": 40, ".seg": 3, ...}, the files by kind, and ``usage`` may have "tasks".
+    {"f": "disks", "used": 20000000, "written": 90000000}      periodic totals of all nodes
     {"f": "machine", "lag": 200, "waited": {"1": 1500}}        microseconds in the last second: see ``Strain``
     {"f": "amiss", "message": ..., "late": false}              an error that no operation shows
     {"f": "broken", "message": ...}                            the run was aborted
@@ -450,7 +451,8 @@ class Reader:
         self.history.metadata.append(Metadata(*known, topics, event["last"]))
 
     def _resources(self, event: Mapping[str, Any]) -> None:
-        self.history.resources.append(Resources(event["node"], event["threads"], event["files"], event["memory"]))
+        sample = Resources(event["node"], event["threads"], event["files"], event["memory"], event.get("kinds"))
+        self.history.resources.append(sample)
 
     def _usage(self, event: Mapping[str, Any]) -> None:
         sample = Usage(event["t"], event["threads"], event["files"], event["memory"], event["disk"], event.get("tasks"))

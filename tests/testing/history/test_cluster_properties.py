@@ -84,6 +84,13 @@ def test_threads_pile_up() -> None:
     assert found.violations == ["node 1: threads grew from 20 before the faults to 54 after them"]
 
 
+def test_the_kinds_of_open_files_that_grew_are_named() -> None:
+    before = resources(1, 5, files=50)[0] | {"kinds": {"socket": 40, "pipe": 6, ".log": 4}}
+    after = resources(1, 900, files=140)[0] | {"kinds": {"socket": 68, "pipe": 6, ".log": 2, ".seg": 64}}
+    (violation,) = run("resources", [before, after]).violations
+    assert violation.endswith(" (.seg +64, socket +28)")
+
+
 def test_one_reading_shows_nothing() -> None:
     assert run("resources", resources(1, 5)).examined == 0
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from raftmq.testing.history.history import History, Metadata, Resources
 from raftmq.testing.history.properties.check_result import Findings, seconds
 
@@ -121,6 +123,12 @@ def resources(history: History) -> Findings:
             if now > 1.05 * was + more:
                 found.add(
                     f"node {usage.node}: {name.replace('_', ' ')} grew from {was:,} before the faults to {now:,} after "
-                    "them"
+                    f"them{_grown_kinds(before, usage) if name == 'files' else ''}"
                 )
     return found
+
+
+def _grown_kinds(before: Resources, after: Resources) -> str:
+    """Describe the kinds of open files that grew, the largest increase first."""
+    grown = Counter(after.file_kinds) - Counter(before.file_kinds)
+    return f" ({', '.join(f'{kind} +{more}' for kind, more in grown.most_common())})" if grown else ""
