@@ -131,6 +131,7 @@ class Pages:
 
     async def _metrics(self, _request: web.Request) -> web.Response:
         readings = collect(self._observed)
+        readings.put(metrics.NODE_TASKS, len(asyncio.all_tasks()))
         body = await asyncio.get_running_loop().run_in_executor(self._renderer, self._render, readings)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4, **NO_STORE})
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -76,7 +75,6 @@ def collect(observed: NodeParts) -> Readings:
 def _node(readings: Readings, observed: NodeParts) -> None:
     readings.put(metrics.BUILD_INFO, 1, __version__)
     readings.put(metrics.NODE_READY, ready(observed.state()).is_well)
-    readings.put(metrics.NODE_TASKS, len(asyncio.all_tasks()))
     readings.put(metrics.LOG_LINES_DROPPED, observed.lines_dropped())
     if expires_s := observed.security.expires_s():
         readings.put(metrics.NODE_CERTIFICATE_EXPIRES, expires_s)
