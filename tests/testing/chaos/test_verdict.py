@@ -8,16 +8,18 @@ from typing import Any
 
 import pytest
 
-from raftmq.testing.chaos.experiment import Experiment, parse
+from raftmq.testing.chaos.experiment import Experiment, StoragePlan, parse
 from raftmq.testing.chaos.verdict import (
     Level,
     Verdict,
     judge,
     judge_folder,
 )
+from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
 from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT, leave
 from tests.testing.history.events import Events, final, good, history, send
+from tests.testing.history.storage_lines import RETAINED, bulk, contents, storage_samples
 
 
 def verdict(*parts: Events, text: str = "", **fault: Any) -> Verdict:
@@ -94,6 +96,47 @@ def test_too_few_operations_make_it_invalid() -> None:
 def test_a_property_without_anything_to_examine_makes_it_invalid() -> None:
     found = verdict(*good(), text="checks: [topics]")
     assert (found.level, found.reasons) == (Level.INVALID, ("there was nothing to examine for topics",))
+
+
+def storage_verdict(*held: Events, **figures: Any) -> Verdict:
+    plan = parse(TEXT, source="x").model_copy(update={"storage": StoragePlan()})
+    done = {"t": 991, "f": "storage", "filled_bytes": 64 << 20, "tiered_bytes": [1, 1], "restore_points": 1} | figures
+    held = held or tuple(map(contents, (SOURCE, RESTORED, STANDBY)))
+    return judge(plan, of(history(*good(), bulk(), storage_samples(), *held, [done])), [FIRED])
+
+
+def test_storage_features_that_all_worked_pass() -> None:
+    found = storage_verdict()
+    assert (found.level, found.reasons) == (Level.PASS, ())
+    assert {"retention", "restore", "promotion"} <= {one.name for one in found.judged if one.examined}
+
+
+@pytest.mark.parametrize(
+    ("figures", "subject"),
+    [
+        ({"filled_bytes": (64 << 20) - 1}, "fill"),
+        ({"tiered_bytes": [1, 0]}, "tiered"),
+        ({"restore_points": 0}, "backup"),
+    ],
+)
+def test_a_storage_feature_that_did_nothing_makes_it_invalid(figures: dict[str, Any], subject: str) -> None:
+    found = storage_verdict(**figures)
+    assert found.level is Level.INVALID
+    assert [subject in reason for reason in found.reasons] == [True]
+
+
+@pytest.mark.parametrize(
+    ("held", "subject"),
+    [
+        ((contents(SOURCE), contents(STANDBY)), "restore"),
+        ((contents(SOURCE), contents(RESTORED)), "promotion"),
+        ((contents(SOURCE, retained={0: 100, 1: 101} | RETAINED), contents(RESTORED), contents(STANDBY)), "retention"),
+    ],
+)
+def test_a_missing_copy_or_idle_retention_makes_it_invalid(held: tuple[Events, ...], subject: str) -> None:
+    found = storage_verdict(*held)
+    assert found.level is Level.INVALID
+    assert [subject in reason for reason in found.reasons] == [True]
 
 
 def test_a_violation_outweighs_what_is_missing() -> None:

@@ -7,7 +7,10 @@ from typing import Any
 import pytest
 
 from raftmq.testing.history.jsonl_recorder import of
-from raftmq.testing.history.properties.resource_leaks import growth
+from raftmq.testing.history.properties.check_result import Findings
+from raftmq.testing.history.properties.resource_leaks import DISK_BYTES, TASKS, growth
+from tests.testing.history.events import fault, history
+from tests.testing.history.storage_lines import bulk, storage_samples
 
 STEADY = {"threads": 20, "files": 60, "memory": 100 << 20, "disk": 10 << 20}
 
@@ -34,3 +37,50 @@ def test_each_leak_is_found(name: str, step: int) -> None:
 
 def test_short_lived_processes_show_nothing() -> None:
     assert growth(of(samples(8, pid=7) + samples(8, pid=8))).examined == 0
+
+
+def with_storage(**changes: Any) -> Findings:
+    return growth(of(history(bulk(), storage_samples(**changes))))
+
+
+def test_steady_tasks_disks_and_writes_hold() -> None:
+    found = with_storage()
+    assert (found.examined, found.violations, found.unclear) == (6, [], [])
+
+
+@pytest.mark.parametrize(
+    ("name", "allowed", "subject"),
+    [
+        ("more_tasks", TASKS, "node 1 (process 7): tasks"),
+        ("used", DISK_BYTES, "all nodes: disk bytes"),
+        # The last quarter has four intervals with one record each.
+        ("writes", 1_000 // 4 + DISK_BYTES // 4, "all nodes: bytes written per record"),
+    ],
+)
+def test_growth_is_found_from_its_limit_on(name: str, allowed: int, subject: str) -> None:
+    assert with_storage(**{name: allowed}).violations == []
+    (violation,) = with_storage(**{name: allowed + 1}).violations
+    assert violation.startswith(subject)
+
+
+def test_data_may_move_between_the_nodes() -> None:
+    assert with_storage(disk=5 << 30).violations == []
+
+
+def test_writes_during_a_fault_are_not_counted() -> None:
+    events = storage_samples()
+    events[-1]["written"] += 5 << 30
+    assert growth(of(history(bulk(), events))).count == 1
+    assert growth(of(history(bulk(), events, fault(events[-1]["t"] - 2, events[-1]["t"] - 1)))).count == 0
+
+
+def test_growth_before_the_data_is_steady_is_not_counted() -> None:
+    assert with_storage(count=40, more_tasks=1_000, used=5 << 30).count == 2
+    found = with_storage(count=40, more_tasks=1_000, used=5 << 30, steady_from=10)
+    assert (found.examined, found.violations, found.unclear) == (6, [], [])
+
+
+@pytest.mark.parametrize("changes", [{"steady_from": None}, {"steady_from": 9}, {"tasks": None}, {"written": 0}])
+def test_too_few_samples_are_inconclusive(changes: dict[str, Any]) -> None:
+    found = with_storage(**changes)
+    assert (found.count, len(found.unclear)) == (0, 1)
