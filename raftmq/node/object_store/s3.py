@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 RETRIES = 3
 CONNECT_TIMEOUT_S = 5.0
+IDLE_CONNECTIONS_MAX, IDLE_TIMEOUT_S = 16, 10.0
+"""So many connections stay open between requests, for so long. By default, all that a burst opened would stay."""
 _STATUS = re.compile(r"status code: (\d{3})")
 _CODE = re.compile(r"<Code>(\w+)</Code>")
 _BAD_CREDENTIALS = {"ExpiredToken", "InvalidToken", "TokenRefreshRequired"}
@@ -55,6 +57,8 @@ class S3Store:
                     "allow_http": options.endpoint.startswith("http://"),
                     "connect_timeout": min(timeout, timedelta(seconds=CONNECT_TIMEOUT_S)),
                     "timeout": timeout,
+                    "pool_max_idle_per_host": str(IDLE_CONNECTIONS_MAX),
+                    "pool_idle_timeout": timedelta(seconds=IDLE_TIMEOUT_S),
                 },
                 retry_config={"max_retries": RETRIES, "retry_timeout": timeout},
             )

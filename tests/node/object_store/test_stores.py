@@ -55,6 +55,18 @@ async def test_objects_are_stored_read_listed_copied_and_deleted(store: ObjectSt
     assert await store.get("ab/empty") == b""
 
 
+async def test_a_burst_of_requests_leaves_few_connections_open(seaweedfs: SeaweedFs) -> None:
+    from raftmq.node.object_store.s3 import IDLE_CONNECTIONS_MAX  # It needs the optional package obstore.
+
+    store = open_store(f"s3://{BUCKET}/{secrets.token_hex(4)}/", seaweedfs.options)
+    await store.put("a", b"x")
+    before = len(os.listdir("/dev/fd"))
+    await asyncio.gather(*(store.get("a") for _ in range(4 * IDLE_CONNECTIONS_MAX)))
+    async with asyncio.timeout(30):
+        while len(os.listdir("/dev/fd")) > before + IDLE_CONNECTIONS_MAX:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
 async def test_a_missing_object_is_named(store: ObjectStore) -> None:
     with pytest.raises(ObjectMissing) as caught:
         await store.get("a/missing", 1, 2)
