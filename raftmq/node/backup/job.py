@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -152,6 +152,9 @@ class BackupJob:
     at_once: int = AT_ONCE
     """Number of partitions that are read in parallel."""
     _metadata: MetadataLog = field(default_factory=MetadataLog)
+    _placement: MetadataLog = field(default_factory=MetadataLog)
+    """A second copy of the metadata, which is read only when a partition is retried."""
+    _locating: asyncio.Lock = field(default_factory=asyncio.Lock)
     _has_paged_state: bool = False
     _cut_ms: int = 0
     _cut: ConsistentCut = field(default_factory=ConsistentCut)
@@ -223,30 +226,40 @@ class BackupJob:
     async def _read_metadata(self, file: Copy) -> Copy:
         """Append the entries of the metadata log that have not been read yet to `file`. If some of them were truncated,
         start the file again with a snapshot. Returns the file that holds the metadata."""
+        async for log, part in self._catch_up(self._metadata):
+            self._metadata = log
+            if isinstance(part, SnapshotHead):
+                file = self._out.create(CONTROLLER_GROUP)
+            await file.add(part)
+        return file
+
+    async def _catch_up(self, log: MetadataLog) -> AsyncIterator[tuple[MetadataLog, SnapshotPart]]:
+        """Apply the rest of the metadata log to `log`, or a snapshot to a new one. Yields each part with its log."""
         last = LogIndex(await self.source.log_end(CONTROLLER_GROUP))
-        while (first := self._metadata.next_index) <= last:
-            try:
-                part, _ = await self._read(CONTROLLER_GROUP, first, last)
-            except PreconditionFailed:
-                return await self._read_metadata_snapshot(last)
-            await self._add_metadata(file, part)
-        return file
-
-    async def _read_metadata_snapshot(self, at_least: LogIndex) -> Copy:
-        file, self._metadata = self._out.create(CONTROLLER_GROUP), MetadataLog()
-        async for data in self.source.read_state(CONTROLLER_GROUP, at_least, 0):
-            await self._add_metadata(file, _decoded(data))
+        with suppress(PreconditionFailed):  # The entries were truncated.
+            while log.next_index <= last:
+                entries, _ = await self._read(CONTROLLER_GROUP, log.next_index, last)
+                yield log, _take_metadata(log, entries)
+            return
+        log = MetadataLog()
+        async for data in self.source.read_state(CONTROLLER_GROUP, last, 0):
             self._read_bytes(len(data))
-        if self._metadata.next_index <= at_least:
+            yield log, _take_metadata(log, _decoded(data))
+        if log.next_index <= last:
             raise Unavailable("a node sent an incomplete snapshot of the metadata")
-        return file
 
-    async def _add_metadata(self, file: Copy, part: SnapshotPart) -> None:
-        try:
-            self._metadata.take(part)
-        except CorruptEntry as error:
-            raise DataLoss(f"a node sent damaged metadata: {error}") from error
-        await file.add(part)
+    async def _follow_moves(self, tasks: Iterable[_PartitionTask]) -> None:
+        """Look up where the replicas are now. A drain may have moved all of them since the backup began.
+
+        The backup's own copy of the metadata is left alone, because the choice of the cut depends on it.
+        """
+        with suppress(RaftmqError):
+            async with self._locating:
+                async for log, _ in self._catch_up(self._placement):
+                    self._placement = log
+            for one in tasks:
+                if (found := self._placement.image.partition(one.partition.group)) is not None:
+                    _, one.partition = found
 
     def _settle(self, wanted: Iterable[_PartitionTask]) -> tuple[MissingPartition, ...]:
         """Discard the backup files of partitions that were deleted during the backup or could not be read, and return
@@ -284,6 +297,7 @@ class BackupJob:
             if not left or now() >= until:
                 return
             await asyncio.sleep(STATE_PAUSE_S)
+            await self._follow_moves(left)
 
     async def _find_ends(self, stage: Sequence[_PartitionTask]) -> None:
         """Request the log ends in bulk, and then separately for each partition that the answer leaves out."""
@@ -651,6 +665,14 @@ def _entries(wanted: Iterable[_PartitionTask]) -> list[FileEntry]:
     return sorted(
         (partition.entry for partition in wanted if partition.entry is not None), key=lambda entry: entry.group
     )
+
+
+def _take_metadata(log: MetadataLog, part: SnapshotPart) -> SnapshotPart:
+    try:
+        log.take(part)
+    except CorruptEntry as error:
+        raise DataLoss(f"a node sent damaged metadata: {error}") from error
+    return part
 
 
 def _decoded(data: bytes) -> SnapshotPart:

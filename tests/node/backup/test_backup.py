@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.common.auth.scram import Verifier
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
-from raftmq.core.metadata.events import PartitionAssigned, PartitionsAdded, TopicDeleted
+from raftmq.core.metadata.events import AssignmentChanged, PartitionAssigned, PartitionsAdded, TopicDeleted
 from raftmq.core.metadata.users import AccessKeyMade, ClusterSecretSet, UserSet
 from raftmq.errors import NotReady
 from raftmq.node.backup.backup_reader import check, open_backup
@@ -123,6 +123,29 @@ class Growing(Running):
 
     def read_state(self, _group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
         return super().read_state(GROUP, min_index, node_id)
+
+
+class Moving(Running):
+    """The partition's only replica moves from node 1 to node 2 after the backup has read the metadata."""
+
+    def __init__(self, source: Running) -> None:
+        super().__init__(source.world, source.metadata)
+        self.metadata.add(AssignmentChanged(GROUP, (disk(1),)))
+
+    def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+        self.silent = node_id == 1
+        if self.silent and not self.states:
+            self.metadata.add(AssignmentChanged(GROUP, (disk(2),)))
+        return super().read_state(group_id, min_index, node_id)
+
+
+async def test_a_backup_follows_a_partition_whose_replicas_have_all_moved(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("raftmq.node.backup.job.STATE_PAUSE_S", 0)
+    source = Moving(running())
+    produce(source, b"moved")
+    assert not (await back_up(source, tmp_path / "b")).missing
+    assert source.states == [1, 2]
+    assert check(tmp_path / "b").is_sound
 
 
 class Headless(Running):

@@ -70,7 +70,7 @@ def scale_down(config: ClusterConfig, nodes_before: int) -> None:
 def grow_volumes(config: ClusterConfig, size: str) -> None:
     """Grow the claims, and delete the StatefulSet without its pods, because its claim template is immutable.
 
-    Helm then creates it anew, and it adopts the running pods. A claim is never shrunk, so that a rollback works.
+    Helm then creates it again, and it adopts the running pods. A claim is never shrunk, so that a rollback works.
     """
     for node in config.nodes:
         claim = api.call("GET", api.claim(RELEASE, node.id))
