@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 PROTOS := $(shell find proto -name '*.proto')
 
-.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy seaweedfs verify fix messages proto console docs clean
+.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,8 +43,8 @@ EXAMPLES ?= 500
 fuzz: $(STAMP) ## Send EXAMPLES random requests (default 500) to each gRPC method of a real node
 	@FUZZ_EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest -q tests/hostile/test_fuzz.py --timeout 0
 
-bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines, and update docs/speed.md
-	@$(BIN)/raftmq bench all --details docs/speed.md
+bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines
+	@$(BIN)/raftmq bench all
 
 MINUTES ?= 10
 
@@ -98,6 +98,13 @@ seaweedfs: $(WEED) ## Install SeaweedFS, the S3 server that tests of buckets use
 
 $(WEED):
 	@micromamba create --yes --quiet --prefix $$PWD/.tools/seaweedfs --override-channels --channel conda-forge seaweedfs=4.18
+
+HELM := .tools/helm/bin/helm
+
+helm: $(HELM) ## Install Helm, which tests of the chart use; needs micromamba
+
+$(HELM):
+	@micromamba create --yes --quiet --prefix $$PWD/.tools/helm --override-channels --channel conda-forge kubernetes-helm=4.2
 
 WEB := raftmq/server/console/web
 WEB_STAMP := $(WEB)/node_modules/.package-lock.json

@@ -15,12 +15,13 @@ from tools import helm_schema
 
 CHART = helm_schema.FILE.parent
 GIB = 2**30
-needs_helm = pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed (see deploy/README.md)")
+HELM = shutil.which(Path(__file__).parents[1] / ".tools/helm/bin/helm") or shutil.which("helm")
+needs_helm = pytest.mark.skipif(not HELM, reason="Helm is not installed: run 'make helm'")
 
 
 def template(*values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
     options = [f"--set={value}" for value in ("image.repository=raftmq", *values)]
-    command = ["helm", "template", "--kubeconfig=/dev/null", "raftmq", chart, *options]
+    command = [HELM, "template", "--kubeconfig=/dev/null", "raftmq", chart, *options]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 

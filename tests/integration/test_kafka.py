@@ -225,7 +225,12 @@ async def test_what_tools_ask_of_nodes(cluster: LocalCluster) -> None:
             other.close()
 
     async with raftmq.connect(cluster.bootstrap) as client:
+
+        async def is_in_sync() -> bool:
+            return len((await client.admin.describe_topic("sized")).partitions[0].in_sync) == 3
+
         await client.admin.create_topic("sized", partitions=1)
+        await until(is_in_sync)
         async with client.producer("sized") as producer:
             await producer.send(bytes(10_000))
     nodes, node, logs = await asyncio.to_thread(ask)
