@@ -401,7 +401,7 @@ def unseen_delivery_counted(patch: Patch) -> None:
         return settle(group, replace(op, undelivered=False), now)
 
 
-@mutant(AREA, TURNS, "test_a_priority_holds_for_a_record_that_has_just_come")
+@mutant(AREA, TURNS, "test_a_priority_holds_behind_a_backlog")
 def granted_before_priorities_are_read(patch: Patch) -> None:
     """What is ready is granted, whatever has come since."""
     patch.setattr(Sweeper, "urgent_below", lambda self, state: 0)
