@@ -58,11 +58,21 @@ def test_the_objects_of_failed_uploads_are_deleted_and_foreign_ones_are_not(one:
     assert one.store.objects.keys() >= set(foreign)
 
 
-def test_a_sweep_spares_an_upload_that_is_not_listed_yet(one: TieredCluster) -> None:
+def test_a_sweep_spares_an_upload_that_is_not_listed_yet(one: TieredCluster, monkeypatch) -> None:
+    get, held = one.store.get, list[str]()
+
+    async def answer_the_first_read_back_after_a_sweep(key: str, *span: int) -> bytes:
+        content = await get(key, *span)
+        if not held and any(key.endswith(name) for name in one.segments):
+            held.append(key)
+            await asyncio.sleep(3 * SWEEP_S)
+        return content
+
+    monkeypatch.setattr(one.store, "get", answer_the_first_read_back_after_a_sweep)
     one.create()
-    one.store.latency_s = 0.7
     one.write()
     one.until_evicted()
+    assert held[0] in one.store.objects
     assert one.read() == VALUES
 
 
