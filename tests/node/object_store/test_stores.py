@@ -105,7 +105,8 @@ async def test_a_hanging_server_fails_at_the_deadline(seaweedfs: SeaweedFs) -> N
     store = open_store(f"s3://{BUCKET}", replace(seaweedfs.options, timeout_s=0.1))
     os.kill(seaweedfs.pid, signal.SIGSTOP)
     try:
-        os.waitid(os.P_PID, seaweedfs.pid, os.WSTOPPED | os.WNOWAIT)  # Threads run on until each has seen the signal.
+        # The server's threads run on until each has seen the signal.
+        await asyncio.to_thread(os.waitid, os.P_PID, seaweedfs.pid, os.WSTOPPED | os.WNOWAIT)
         with pytest.raises(StoreUnavailable) as caught:
             await store.get("a")
     finally:
