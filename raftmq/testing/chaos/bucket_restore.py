@@ -28,7 +28,7 @@ from raftmq.client import Client, connect
 from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError
 from raftmq.testing.history import seaweedfs
-from raftmq.testing.history.cluster_launcher import HOST, PORTS, Processes, configuration, free_ports, started
+from raftmq.testing.history.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
 TOPIC, QUEUE_GROUP = "payments", "booking"
 PARTITIONS = 3
@@ -207,10 +207,6 @@ async def _await_points(output: asyncio.StreamReader, number: int) -> None:
     for _ in range(number):
         if not await output.readline():
             raise CommandFailed("'raftmq backup' has exited")
-
-
-def addresses(cluster: Processes) -> str:
-    return ",".join(f"{HOST}:{node.client_port}" for node in cluster.config.nodes)
 
 
 async def _produce(client: Client, history: History) -> None:

@@ -24,7 +24,7 @@ from raftmq.config.models import Limits, TieredStorage
 from raftmq.errors import LeaseExpired, RaftmqError
 from raftmq.settings import QueueSettings
 from raftmq.testing.history import seaweedfs
-from raftmq.testing.history.cluster_launcher import HOST, PORTS, Processes, configuration, free_ports, started
+from raftmq.testing.history.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
 TOPIC, QUEUE_GROUP = "orders", "shipping"
 RECORD_BYTES, SEGMENT_BYTES, BACKLOG_BYTES = 2_000, 64_000, 1_000_000
@@ -88,8 +88,7 @@ async def run(
     ):
         config = configuration("tiered", folder, within=ports)
         config = config.model_copy(update={"tiered_storage": tiered, "limits": Limits(tail_cache_bytes=SEGMENT_BYTES)})
-        addresses = ",".join(f"{HOST}:{node.client_port}" for node in config.nodes)
-        async with asyncio.timeout(LIMIT_S), started(launch(config)) as cluster, connect(addresses) as client:
+        async with asyncio.timeout(LIMIT_S), started(launch(config)) as cluster, connect(addresses(cluster)) as client:
             await client.admin.create_topic(TOPIC, partitions=1, tiered=True, local_retention_bytes=SEGMENT_BYTES)
             await client.queues.set_group(TOPIC, QUEUE_GROUP, QueueSettings(start="earliest", deliveries_max=1))
             async with asyncio.TaskGroup() as tasks:

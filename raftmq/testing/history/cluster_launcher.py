@@ -68,6 +68,11 @@ class Processes(Protocol):
 Cluster = TypeVar("Cluster", bound=Processes)
 
 
+def addresses(cluster: Processes) -> str:
+    """Return the nodes' own client addresses for ``--bootstrap``, and not those of any proxies that they advertise."""
+    return ",".join(f"{HOST}:{node.client_port}" for node in cluster.config.nodes)
+
+
 def free_ports(count: int, within: range = PORTS) -> list[int]:
     """Find loopback ports on which no process listens now. Raises OSError if there are too few.
 
