@@ -53,9 +53,9 @@ def amqp_confirm_without_retry(patch: Patch) -> None:
     """An AMQP message is confirmed although its append has failed or timed out."""
 
     @instead(patch, Topic, "_produce")
-    async def _(produce, topic, request):
+    async def _(produce, topic, partition, batch):
         with suppress(RaftmqError, TimeoutError):
-            await asyncio.wait_for(produce(topic, request), 0.5)
+            await asyncio.wait_for(produce(topic, partition, batch), 0.5)
 
 
 @front_end_mutant
@@ -63,11 +63,11 @@ def amqp_retry_as_a_new_producer(patch: Patch) -> None:
     """An AMQP batch whose response was lost is retried under a new producer id, and stored twice."""
 
     @instead(patch, Topic, "_produce")
-    async def _(produce, topic, request):
-        await produce(topic, request)
-        if request.batch.header.first_sequence == 2:
+    async def _(produce, topic, partition, batch):
+        await produce(topic, partition, batch)
+        if batch.header.first_sequence == 2:
             topic._producer = 0
-            await produce(topic, request)
+            await produce(topic, partition, batch)
 
 
 @front_end_mutant

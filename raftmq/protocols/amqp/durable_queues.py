@@ -9,7 +9,7 @@ duplicates a message, and publishers see only a late confirm.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import count
 from typing import Any
@@ -21,7 +21,14 @@ from raftmq.common.virtual_hosts import local_name
 from raftmq.core.metadata.feature_gates import AMQP_HEADERS, DUE_TIMES
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
-from raftmq.core.records.batch import BASIC_PRIORITY_MAX, HEADER_BYTES_MAX, PRIORITY_MAX, partition_for_key, seal_batch
+from raftmq.core.records.batch import (
+    BASIC_PRIORITY_MAX,
+    HEADER_BYTES_MAX,
+    PRIORITY_MAX,
+    check_batch,
+    partition_for_key,
+    seal_batch,
+)
 from raftmq.errors import (
     MessageTooLarge,
     Outcome,
@@ -31,8 +38,11 @@ from raftmq.errors import (
     UnknownProducer,
     UnknownTopic,
 )
+from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
+from raftmq.node.replica.leader.append import Acks
+from raftmq.node.replica.partition_reader import complete_future
 from raftmq.node.replica.queues.settings import acks_are_awaited
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.burst_pacing import BurstPacer
@@ -209,11 +219,10 @@ class Topic(Outbox[_Item]):
         """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
         header = types_pb2.BatchHeader(count=len(items), priority=max(priority for _, priority, _ in items))
         batch = seal_batch(header, b"".join(record for record, _, _ in items))
-        request = broker_pb2.ProduceRequest(topic=self._name, topic_id=self.identity, partition=partition, batch=batch)
         is_in_doubt = False
         for tries in count(1):
             try:
-                await self._produce(request)
+                await self._produce(partition, batch)
                 return
             except (UnknownProducer, OutOfOrderSequence):
                 self._producer = 0  # the producer id has expired at the partition
@@ -225,14 +234,25 @@ class Topic(Outbox[_Item]):
                     raise
                 await self._pause(error, tries)
 
-    async def _produce(self, request: broker_pb2.ProduceRequest) -> None:
-        group = self._record().partitions[request.partition].group
+    async def _produce(self, partition: int, batch: types_pb2.RecordBatch) -> None:
+        group = self._record().partitions[partition].group
         if not self._producer:
             self._producer, self._sequences = await self._context.cluster.producer_ids.allocate(1, CALL_MS), {}
-        header = request.batch.header
-        header.producer_id, header.first_sequence = self._producer, self._sequences.get(request.partition, 0)
-        await self._broker.call(rpc_methods.PRODUCE, request, group=group)
-        self._sequences[request.partition] = header.first_sequence + header.count
+        header = batch.header
+        header.producer_id, header.first_sequence = self._producer, self._sequences.get(partition, 0)
+        await self._store(group, partition, batch)
+        self._sequences[partition] = header.first_sequence + header.count
+
+    def _store(self, group: GroupId, partition: int, batch: types_pb2.RecordBatch) -> Awaitable[object]:
+        """Hand a batch to the leader on this node if that can take it now, and make a Produce call otherwise."""
+        if self._context.view.local_partitions.leads(group):
+            checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
+            stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+            append = CheckedAppend(self._name, partition, checked, Acks.ALL, CALL_MS, self.identity)
+            if self._broker.begin_append(append, partial(complete_future, stored)):
+                return stored
+        request = broker_pb2.ProduceRequest(topic=self._name, topic_id=self.identity, partition=partition, batch=batch)
+        return self._broker.call(rpc_methods.PRODUCE, request, group=group)
 
     # -- consuming ---------------------------------------------------------------------------------------------------
 

@@ -31,7 +31,7 @@ from raftmq.core.records.batch import (
     seal_batch,
 )
 from raftmq.errors import KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
-from raftmq.node.broker.dispatch.checked_append import CheckedAppend
+from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.produce import with_kafka_sequences
 from raftmq.node.replica.leader.append import Ack, Acks
@@ -54,8 +54,6 @@ AT_ONCE = 1_000
 """The number of a request's batches that start together. No producer sends more, so its batches start in order."""
 _BACKPRESSURE = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.POLICY_VIOLATION)
 """The errors of a full partition. New metadata would not help, and closing the connection would lose more records."""
-_ANY_SIZE = 2**31
-"""The broker compares a checked batch with the limit of its topic."""
 
 _Records = types_pb2.RecordBatch | list[types_pb2.Record]
 
@@ -206,7 +204,7 @@ class ProduceHandler:
             elif records.header.flags or records.header.codec != types_pb2.CODEC_KAFKA:
                 return False
             else:
-                checked = check_batch(records, max_batch_bytes=_ANY_SIZE)
+                checked = check_batch(records, max_batch_bytes=ANY_SIZE)
                 version = self._view.controller.image.cluster_version
                 checked = with_kafka_sequences(checked, version, resumes=batch.resumes)
         except RaftmqError:

@@ -7,11 +7,13 @@ import asyncio
 import pytest
 from pamqp.commands import Basic
 
+from raftmq.common import rpc_methods
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.node.replica.queues import lease_grace
 from raftmq.protocols.amqp.declarations import LEASE_MS
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.leased_delivery import FLOW_MS
+from raftmq.protocols.client_context import ClientContext
 from tests.support.protocols.simulated import front_end_cluster
 
 MESSAGES = 50
@@ -42,6 +44,27 @@ def test_a_message_of_a_steady_flow_takes_one_entry_besides_its_own(node, prefet
             assert replica.node.last_index - first_index <= 2 * MESSAGES + 1
             await asyncio.sleep(3 * FLOW_MS / 1000)
             assert state.counters[QueueCounter.ACKED] == MESSAGES + 5
+
+    with front_end_cluster() as cluster:
+        cluster.run(scenario())
+
+
+def test_only_publishes_to_another_node_than_the_leader_make_a_produce_call(monkeypatch):
+    call, methods = ClientContext.call, []
+
+    def noted(context, method, *more, **options):
+        methods.append(method)
+        return call(context, method, *more, **options)
+
+    monkeypatch.setattr(ClientContext, "call", noted)
+
+    async def scenario():
+        for node in (1, 2, 3):
+            async with cluster.amqp(node) as publisher:
+                await publisher.declare("jobs")
+                await publisher.publish("jobs", b"job")
+        assert leading(cluster)[0].machine.last_stable_offset == 3
+        assert methods.count(rpc_methods.PRODUCE) == 2
 
     with front_end_cluster() as cluster:
         cluster.run(scenario())

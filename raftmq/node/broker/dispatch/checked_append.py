@@ -9,6 +9,9 @@ from raftmq.core.records.batch import CheckedBatch, PlainRecords
 from raftmq.node.replica.leader.append import Acks, Done
 from raftmq.v1 import broker_pb2
 
+ANY_SIZE = 2**31
+"""The size limit with which a front end checks a batch. The broker compares it with the limit of its topic."""
+
 
 class CheckedAppend(NamedTuple):
     """The equivalent of a Produce request that names its partition. See ``ClientContext.begin_append``."""
