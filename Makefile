@@ -43,8 +43,8 @@ EXAMPLES ?= 500
 fuzz: $(STAMP) ## Send EXAMPLES random requests (default 500) to each gRPC method of a real node
 	@FUZZ_EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest -q tests/hostile/test_fuzz.py --timeout 0
 
-bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines, and update docs/speed.md
-	@$(BIN)/raftmq bench all --details docs/speed.md
+bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines
+	@$(BIN)/raftmq bench all
 
 MINUTES ?= 10
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
@@ -132,10 +131,6 @@ def test_the_table_replaces_what_is_between_the_markers() -> None:
 def test_a_document_without_its_markers_is_refused(text: str) -> None:
     with pytest.raises(CommandError, match=message("document-must-contain")):
         markdown.insert(text, "new")
-
-
-def test_the_page_that_make_bench_writes_has_its_markers() -> None:
-    markdown.insert((Path(__file__).parents[2] / "docs" / "speed.md").read_text(), "new")
 
 
 def test_a_summary_has_a_line_for_each_benchmark() -> None:

@@ -1,6 +1,6 @@
 """``raftmq bench`` benchmarks raftmq, and compares it with the raw gRPC and disk performance of the machine.
 
-command.py, suite.py    have one subcommand per benchmark, and ``all``, which writes the table in docs/speed.md
+command.py, suite.py    have one subcommand per benchmark, and ``all``, which runs the suite
 harness.py              has the options, the sequence of a run and the output that all subcommands share
 target_cluster.py       provides the cluster under test: a temporary one in a new directory, or a running one
 load_processes.py       runs loads in separate processes that start together

@@ -1,4 +1,4 @@
-"""``raftmq bench all`` runs the suite of benchmarks whose results appear in the documentation."""
+"""``raftmq bench all`` runs the suite of benchmarks, and can write their results into a Markdown file."""
 
 from __future__ import annotations
 
