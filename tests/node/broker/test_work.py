@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator
 from typing import Any, cast
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
+from grpc import aio
 from grpc.aio import EOF  # type: ignore[attr-defined]
 
-from raftmq.common import grpc_status
+from raftmq.common import grpc_status, rpc_methods
+from raftmq.common.auth.principals import NODE
 from raftmq.common.ids import LogIndex, NodeId, Offset, Term
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.partition.queues.commands import Status
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, QueueFull, ShuttingDown
+from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.queues import worker_stream
 from raftmq.node.broker.queues.receive import pack_token
 from raftmq.node.replica.leader.append import Ack
@@ -260,3 +264,48 @@ async def test_a_worker_that_has_received_nothing_yet_gives_way_too(
     await waiting.wait()
     call.cancel()
     assert await left == "ann"
+
+
+@pytest.fixture
+async def logged():
+    """The messages that asyncio would log as errors."""
+    found = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: found.append(context["message"]))
+    return found
+
+
+@pytest.mark.parametrize("fails_first", [True, False])
+async def test_no_error_is_logged_if_a_send_fails_as_the_client_disconnects(logged, fails_first):
+    async def send(_):
+        try:
+            handler.cancel()
+            await asyncio.sleep(0 if fails_first else 60)
+        finally:
+            raise aio.InternalError("the client has gone")
+
+    stream = Stream(rpc_methods.WORK, None, send, None, NODE)
+    handler = asyncio.create_task(stream.unless_ended(stream.send(queue_pb2.WorkResponse())))
+    await asyncio.wait([handler])
+    assert handler.cancelled()
+    handler = None
+    gc.collect()
+    assert logged == []
+
+
+@pytest.mark.parametrize("request_of", [ack, publish])
+async def test_no_error_is_logged_if_a_result_cannot_be_sent(nodes, queues, logged, monkeypatch, request_of):
+    has_failed = asyncio.Event()
+
+    async def send(*_):
+        has_failed.set()
+        raise aio.InternalError("the client has gone")
+
+    monkeypatch.setattr(Stream, "send", send)
+    queues.let_go.set()
+    call = await opened(nodes[0])
+    await call.write(request_of(1))
+    await has_failed.wait()
+    call.cancel()
+    await open_streams(nodes[0], 0)
+    gc.collect()
+    assert logged == []

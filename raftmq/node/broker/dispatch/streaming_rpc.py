@@ -82,9 +82,16 @@ class Stream:
         if not self._ended.done():
             self._ended.set_exception(error)
 
+    def end_if_failed(self, task: asyncio.Task[None]) -> None:
+        """End the stream with the error of a finished task. Make this the done callback of every task that sends and is
+        not awaited, because sending fails once the client has gone."""
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+
     async def unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`. If the stream is ended first, cancel `work` and raise the stream's error."""
         task = asyncio.ensure_future(work)
+        task.add_done_callback(_retrieve_error)
         try:
             either: set[asyncio.Future[Any]] = {task, self._ended}
             await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -105,6 +112,12 @@ class Stream:
             self._ended.exception()  # retrieved, whether the handler raised it or not
         else:
             self._ended.cancel()
+
+
+def _retrieve_error(task: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging an error as a bug if its reader is cancelled first, as when the client disconnects."""
+    if not task.cancelled():
+        task.exception()
 
 
 CREDIT_MAX = 2**63 - 1

@@ -67,7 +67,7 @@ async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     worker = _Worker(dispatcher, stream, first.subscription)
     await worker.check()
     pulling = asyncio.create_task(worker.pull(), name="queue-work")
-    pulling.add_done_callback(lambda task: _pass_on(stream, task))
+    pulling.add_done_callback(stream.end_if_failed)
     try:
         await stream.unless_ended(worker.read(requests))
     except asyncio.CancelledError:
@@ -122,7 +122,7 @@ class _Worker:
             elif which in _METHODS:
                 while len(self._settling) >= SETTLING_MAX:
                     await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
-                task = asyncio.create_task(self._settle(which, request), name="queue-work-settle")
+                task = self._begin(which, request)
                 self._settling.add(task)
                 task.add_done_callback(self._settling.discard)
             else:
@@ -141,7 +141,7 @@ class _Worker:
             )
             await self._send(queue_pb2.WorkResponse(verdict=result))
             return
-        task = asyncio.create_task(self._settle(_PUBLISHING, request), name="queue-work-publish")
+        task = self._begin(_PUBLISHING, request)
         self._published[task] = size
         task.add_done_callback(lambda done: self._published.pop(done, None))
 
@@ -196,6 +196,11 @@ class _Worker:
         request.max_wait.FromMilliseconds(wait_ms)
         return request
 
+    def _begin(self, which: str, request: queue_pb2.WorkRequest) -> asyncio.Task[None]:
+        task = asyncio.create_task(self._settle(which, request), name="queue-work-settle")
+        task.add_done_callback(self._stream.end_if_failed)
+        return task
+
     async def _settle(self, which: str, request: queue_pb2.WorkRequest) -> None:
         result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
         try:
@@ -233,9 +238,3 @@ def _errors_in_subscription() -> Iterator[None]:
         if error.field:
             error.field = f"subscription.{error.field}"
         raise
-
-
-def _pass_on(stream: Stream, task: asyncio.Task[None]) -> None:
-    """End the stream with the error of the task that receives messages for it, if that task failed."""
-    if not task.cancelled() and (error := task.exception()) is not None:
-        stream.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
