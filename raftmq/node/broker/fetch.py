@@ -240,18 +240,16 @@ async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     credit.grant(first.records, first.bytes)
 
     async def follow() -> None:
-        try:
-            async for request in requests:
-                if request.HasField("subscription"):
-                    raise InvalidArgument(
-                        "only the first message of a stream may have a subscription", field="subscription"
-                    )
-                credit.grant(request.records, request.bytes)
-            credit.close()
-        except Exception as error:  # noqa: BLE001  whatever it is, the sender must not wait forever
-            stream.end(error)
+        async for request in requests:
+            if request.HasField("subscription"):
+                raise InvalidArgument(
+                    "only the first message of a stream may have a subscription", field="subscription"
+                )
+            credit.grant(request.records, request.bytes)
+        credit.close()
 
     granting = asyncio.create_task(follow(), name="subscribe-credit")
+    granting.add_done_callback(stream.end_if_failed)
     record_bytes = RECORD_BYTES
     dispatcher.readers.came(fetch.topic)  # also while it has no credit
     try:

@@ -83,8 +83,8 @@ class Stream:
             self._ended.set_exception(error)
 
     def end_if_failed(self, task: asyncio.Task[None]) -> None:
-        """End the stream with the error of a finished task. Make this the done callback of every task that sends and is
-        not awaited, because sending fails once the client has gone."""
+        """End the stream with the error of a finished task. Make this the done callback of every task that reads or
+        sends and whose result is not awaited, because both can fail at any time."""
         if not task.cancelled() and (error := task.exception()) is not None:
             self.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
