@@ -185,24 +185,35 @@ class Driver:
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         """Read batches from disk on a reader thread. Raises DataLoss if the stored data cannot be read."""
         read = partial(self._store.read_batches, generation, offset, end, max_bytes)
-        return await self._for_reader(read, generation, f"the records at offset {offset}")
+        return await self._for_reader(read, generation, f"the records at offset {offset}", offset=offset)
 
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
         """Run ``Store.read_entries`` on a reader thread. Raises DataLoss if the stored data cannot be read."""
         read = partial(self._store.read_entries, generation, first, last, max_bytes)
-        return await self._for_reader(read, generation, f"the log from entry {first} on")
+        return await self._for_reader(read, generation, f"the log from entry {first} on", index=first)
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
         """Run `work` on a reader thread and return its result. Raises DataLoss if the stored data cannot be read."""
         return await self._for_reader(partial(work, self._store), generation, what)
 
-    async def _for_reader(self, read: Callable[[], T], generation: Generation, what: str) -> T:
+    async def _for_reader(
+        self,
+        read: Callable[[], T],
+        generation: Generation,
+        what: str,
+        *,
+        index: LogIndex | None = None,
+        offset: Offset | None = None,
+    ) -> T:
+        """A read can lose a race with retention, a snapshot or the deletion of its topic. That fails it too, but says
+        nothing about the disk, so it is not logged. The caller decides what to do in either case."""
         try:
             return await self._loop.run_in_executor(self._readers, read)
         except StorageError as error:
-            _log.error("reading for a client failed", generation=generation, what=what, error=str(error))
+            if self._replicas is None or self._replicas.stores(generation, index, offset):
+                _log.error("reading for a client failed", generation=generation, what=what, error=str(error))
             raise DataLoss(f"{what} cannot be read on this node") from error
         except StorageExhausted as error:
             _log.warning("reading for a client failed", generation=generation, what=what, error=str(error))

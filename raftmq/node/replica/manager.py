@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 from random import Random
 
-from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, Term, Tick
+from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
 from raftmq.core.raft.messages import Heartbeat, HeartbeatReply, Message
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
@@ -391,6 +391,16 @@ class ReplicaManager:
             return False
         self._touch(order.group)
         return group.read_failed(order, reason)
+
+    def stores(self, generation: Generation, index: LogIndex | None = None, offset: Offset | None = None) -> bool:
+        """Whether the disk should still have `generation` and, if given, its log from `index` or `offset` on. This
+        looks at every replica, so it is only for judging a failed read."""
+        return any(
+            row.generation == generation
+            and (index is None or index >= row.raft_start)
+            and (offset is None or offset >= row.anchor.offset)
+            for row in (replica.row for replica in self._hosted.values())
+        )
 
     # -- time ------------------------------------------------------------------------------------------------------
 

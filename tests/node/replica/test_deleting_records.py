@@ -48,6 +48,19 @@ def test_the_entries_are_gone_from_every_disk(partition: Partition) -> None:
     assert partition.produce(partition.lead, b"c").base_offset == RECORDS
 
 
+def test_a_node_knows_which_entries_its_disk_should_still_have(partition: Partition) -> None:
+    replicas, group = partition.node_core(partition.lead).replicas, partition.group(partition.lead, GROUP)
+    generation = group.generation
+    assert replicas.stores(generation, index=1, offset=0)
+    delete(partition, RECORDS)
+    partition.pass_time(1)
+    assert replicas.stores(generation, index=group.row.raft_start, offset=RECORDS)
+    assert not replicas.stores(generation, index=group.row.raft_start - 1)
+    assert not replicas.stores(generation, offset=RECORDS - 1)
+    replicas.drop(GROUP)
+    assert not replicas.stores(generation)
+
+
 def test_a_replica_that_was_behind_keeps_the_entries_for_a_while_only(partition: Partition) -> None:
     lead = partition.lead
     down = next(other for other in partition.others(lead) if other != partition.leader())

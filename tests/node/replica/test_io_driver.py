@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from typing import cast
 
 import pytest
+from structlog.testing import capture_logs
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, Offset, StoreId, Term, Tick
 from raftmq.core.records.log_entry import LogEntry
@@ -82,6 +83,7 @@ class Pump:
         self.deadline = Tick(1 << 50)
         self.error: BaseException | None = None
         self.heard = asyncio.Event()
+        self.log_start = 0
 
     def round(self) -> tuple[Round | None, list[ReadOrder]]:
         if self.error is not None:
@@ -100,6 +102,9 @@ class Pump:
     def read_failed(self, order: ReadOrder, reason: str) -> bool:
         self._hear(f"unreadable: {reason}")
         return True
+
+    def stores(self, generation, index, offset):
+        return generation == 1 and all(at is None or at >= self.log_start for at in (index, offset))
 
     def tick(self) -> None:
         self.ticks += 1
@@ -410,6 +415,16 @@ async def test_records_that_cannot_be_read_are_a_loss_of_data() -> None:
             await bench.driver.read(
                 lambda store: store.offset_at(Generation(1), 0), Generation(1), "the index of times"
             )
+
+
+@pytest.mark.parametrize(("generation", "first", "is_logged"), [(1, 5, True), (1, 4, False), (2, 5, False)])
+@pytest.mark.parametrize("method", ["read_batches", "read_entries"])
+async def test_a_failed_read_is_logged_only_if_the_disk_should_have_the_data(method, generation, first, is_logged):
+    async with running() as bench:
+        bench.pump.log_start, bench.disk.read_error = 5, StorageError("no such entry")
+        with capture_logs() as logs, pytest.raises(DataLoss):
+            await getattr(bench.driver, method)(generation, first, 9, 100)
+        assert [line["log_level"] for line in logs] == ["error"] * is_logged
 
 
 async def test_a_real_store_gets_the_same_calls() -> None:
