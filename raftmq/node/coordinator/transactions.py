@@ -264,12 +264,16 @@ class TransactionCoordinator:
             telling.is_over.set()
 
     def open_ms(self) -> list[int]:
-        """Return how long each open transaction that this node coordinates has been open."""
+        """Return how long each open transaction that this node coordinates has been open.
+
+        A leader that was just elected reports the ages as of the last entry that it has applied.
+        """
         found: list[int] = []
         for at, replica in self._local_partitions.replicas.coordinated.items():
             machine = replica.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
-                unsettled, log_tick = map(machine.transactions.__getitem__, machine.unsettled), self.log_tick(at)
+                log_tick = self.log_tick(at) if replica.can_serve() else machine.log_tick
+                unsettled = map(machine.transactions.__getitem__, machine.unsettled)
                 found += [log_tick - known.started_tick for known in unsettled if known.state is State.OPEN]
         return found
 

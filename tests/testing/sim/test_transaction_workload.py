@@ -7,10 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.server.observe.metric_collector import collect
+from raftmq.server.observe.node_components import NodeParts
 from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.scenario_generator import Plan, Step, draw
 from raftmq.testing.sim.simulation import Result, run_plan
 from raftmq.testing.sim.transaction_scenario import ORDERS, TransactionPlan, UserLife
+from raftmq.testing.sim.world.cluster import SimCluster
 from tests.mutants import transactions as bugs
 from tests.testing.sim import expect_clean
 
@@ -112,3 +116,23 @@ def test_a_bug_that_is_put_back_is_caught(
         if caught_by in errors[-1]:
             return
     raise AssertionError(f"not caught by {caught_by}: {errors}")
+
+
+def test_metrics_and_readiness_can_be_read_at_every_step_of_an_election(monkeypatch: Patch) -> None:
+    """A scrape may arrive between a replica's election and its first commit, when it leads but cannot serve."""
+    turned, ages_ms = SimCluster.turned, []
+
+    def turn_and_scrape(cluster, process, groups) -> None:
+        turned(cluster, process, groups)
+        core = process.node_core
+        if core is not None and not all(replica.can_serve() for replica in core.replicas.led.values()):
+            parts = NodeParts(process.node.config, CallCounts(), node_core=core, is_serving=True)
+            collect(parts)
+            parts.readiness()
+            if not any(replica.can_serve() for replica in core.replicas.coordinated.values()):
+                ages_ms.extend(core.transactions.open_ms())
+
+    monkeypatch.setattr(SimCluster, "turned", turn_and_scrape)
+    expect_clean([run(seed) for seed in range(3)])
+    assert ages_ms, "no new coordinator inherited an open transaction"
+    assert min(ages_ms) >= 0
