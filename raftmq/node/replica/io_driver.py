@@ -208,7 +208,11 @@ class Driver:
         offset: Offset | None = None,
     ) -> T:
         """A read can lose a race with retention, a snapshot or the deletion of its topic. That fails it too, but says
-        nothing about the disk, so it is not logged. The caller decides what to do in either case."""
+        nothing about the disk, so it is not logged. The caller decides what to do in either case.
+
+        Snapshot transfers, forwarded calls and HTTP requests outlive ``stop``, so their reads raise Unavailable."""
+        if self._stopped:
+            raise Unavailable(f"{what} cannot be read, because this node is stopping")
         try:
             return await self._loop.run_in_executor(self._readers, read)
         except StorageError as error:

@@ -427,6 +427,17 @@ async def test_a_failed_read_is_logged_only_if_the_disk_should_have_the_data(met
         assert [line["log_level"] for line in logs] == ["error"] * is_logged
 
 
+async def test_reads_after_the_driver_has_stopped_are_unavailable():
+    async with running() as bench:
+        driver = bench.driver
+        await driver.stop()
+        for read in (driver.read_batches, driver.read_entries):
+            with pytest.raises(Unavailable):
+                await read(1, 5, 9, 100)
+        with pytest.raises(Unavailable):
+            await driver.read(pytest.fail, 1, "the state")
+
+
 async def test_a_real_store_gets_the_same_calls() -> None:
     """The double above stands for ``interfaces.Store``: the same on one that keeps what it is given."""
     store = MemoryStore(node=NodeId(1), store_id=StoreId(7))
