@@ -188,10 +188,16 @@ class Checkpointer:
 
     def _pace_migration(self, worked_s: float) -> None:
         """Rest for as long as the last move of old entries took, and now and then return the space of their old
-        copies."""
+        copies.
+
+        Each return rewrites RocksDB's table files, which hold all small entries. If there is ample space, it waits
+        until half of their size has been moved, so that all rewrites together write them about once.
+        """
         self._stopping.wait(min(worked_s, CHECK_EVERY_S))
-        step_bytes = max(MIGRATION_STEP_BYTES, self.log_file_bytes // MIGRATION_STEPS)
-        if self.mover.moved_bytes - self._reclaimed_at >= min(step_bytes, self._spare_bytes()):
+        spare = self._spare_bytes()
+        worthwhile = min(self._database.log_table_bytes // 2, spare // 4)  # The rewrite needs space too.
+        step_bytes = max(MIGRATION_STEP_BYTES, self.log_file_bytes // MIGRATION_STEPS, worthwhile)
+        if self.mover.moved_bytes - self._reclaimed_at >= min(step_bytes, spare):
             self._reclaimed_at = self.mover.moved_bytes
             self._reclaim()
             self._measure()

@@ -104,10 +104,12 @@ def segmented_payload_options(tuning: Tuning) -> dict[str, str]:
     """Return the options of ``payload`` that change once a disk has segment files.
 
     Only short tails still reach RocksDB's files, and each would keep a whole blob file. Checkpoints flush the memtable,
-    so it gets room for what arrives during one.
+    so it gets room for what arrives during one. ``Database.collect_blobs`` may still write blob files. They get the
+    size of the old ones, because RocksDB selects files by count, and frees only whole ones.
     """
     return {
         "enable_blob_files": "false",
+        "blob_file_size": str(tuning.data_memtable),
         "write_buffer_size": str(2 * tuning.data_memtable),
         "max_write_buffer_number": str(max(2, tuning.data_memtables // 2)),
     }

@@ -192,6 +192,11 @@ class RocksStore(StoredLogs):
         return sum(map(self._database.file_bytes, LOG_FAMILIES))
 
     @property
+    def log_table_bytes(self) -> int:
+        """The part of `log_file_bytes` that each `compact_logs` may rewrite. Raises StorageError."""
+        return sum(map(self._database.table_bytes, LOG_FAMILIES))
+
+    @property
     def garbage_bytes(self) -> int:
         """The size of the deleted payloads that are known to remain in RocksDB's files. Raises StorageError."""
         return self._database.blob_garbage_bytes(Family.PAYLOAD)
@@ -213,7 +218,7 @@ class RocksStore(StoredLogs):
         self.flush()
         for family in REPLICA_FAMILIES:
             self._database.compact(family)
-        self._database.collect_blobs(Family.PAYLOAD, spare)
+        self._database.collect_blobs(Family.PAYLOAD, spare, are_blobs_disabled=self.has_segments)
 
     def compact_logs(self, spare: int) -> None:
         """Return the space of removed log entries. Unlike `reclaim`, this copies no more payloads than it has found
@@ -221,7 +226,7 @@ class RocksStore(StoredLogs):
         self.flush(LOG_FAMILIES)
         for family in LOG_FAMILIES:
             self._database.compact(family)
-        self._database.collect_blobs(Family.PAYLOAD, min(spare, self.garbage_bytes))
+        self._database.collect_blobs(Family.PAYLOAD, min(spare, self.garbage_bytes), are_blobs_disabled=self.has_segments)
 
     def compact_dropped(self) -> None:
         """Return the space that the state and the compacted segments of dropped replicas take, if it may be much.

@@ -198,6 +198,7 @@ class Database:
         Raises StorageError if RocksDB cannot open it, and OSError if the files cannot be linked for `read_only`.
         """
         self._cache_bytes = tuning.block_cache
+        self._inline_bytes_max = tuning.data_memtable
         self._caches = {family: Cache(self._cache_bytes) for family in Family}
         self._links = linked(path) if read_only else None
         try:
@@ -314,21 +315,26 @@ class Database:
         with self._compaction(family) as table:
             table.compact_range(begin, end)
 
-    def collect_blobs(self, family: Family, copy_bytes_max: int) -> None:
+    def collect_blobs(self, family: Family, copy_bytes_max: int, *, are_blobs_disabled: bool) -> None:
         """Remove the oldest blob files if enough of their data is garbage, as the last ``compact`` has found.
 
         A blob file is removed only when none of its values is live, so up to `copy_bytes_max` bytes of live values are
-        copied first. Raises the same errors as ``flush``.
+        copied first. If the family writes no more blob files, the copies would go to its table files, where every later
+        compaction rewrites them. Only a small remainder may go there. Raises the same errors as ``flush``.
         """
         stored, garbage = self._property(family, "live-blob-file-size"), self.blob_garbage_bytes(family)
         if garbage * _GARBAGE_SHARE_MIN <= stored:
             return
+        live = stored - garbage
+        during, after = {_AGE_CUTOFF: str(1 if live <= copy_bytes_max else copy_bytes_max / stored)}, {_AGE_CUTOFF: "0"}
+        if are_blobs_disabled and live > self._inline_bytes_max:
+            during["enable_blob_files"], after["enable_blob_files"] = "true", "false"
         with self._compaction(family) as table:
-            table.set_options({_AGE_CUTOFF: str(1 if stored - garbage <= copy_bytes_max else copy_bytes_max / stored)})
+            table.set_options(during)
             try:
                 table.compact_range(None, None, forced())
             finally:
-                table.set_options({_AGE_CUTOFF: "0"})
+                table.set_options(after)
 
     @contextmanager
     def _compaction(self, family: Family) -> Iterator[Rdict]:
@@ -341,7 +347,11 @@ class Database:
 
     def file_bytes(self, family: Family) -> int:
         """Return the size of a column family's table and blob files."""
-        return self._property(family, "live-sst-files-size") + self._property(family, "live-blob-file-size")
+        return self.table_bytes(family) + self._property(family, "live-blob-file-size")
+
+    def table_bytes(self, family: Family) -> int:
+        """Return the size of a column family's table files, all of which ``compact`` may rewrite."""
+        return self._property(family, "live-sst-files-size")
 
     def blob_garbage_bytes(self, family: Family) -> int:
         """Return the size of the deleted values that compactions have found in blob files."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -44,11 +45,11 @@ class Node:
             failed=pytest.fail,
         )
 
-    def append(self, generation, size=50_000):
+    def append(self, generation, size=50_000, newer_by_ms=0):
         ops = [] if generation in self.logs else [put_row(generation, generation)]
         self._wall_ms += 10
         entry = self.logs.setdefault(generation, LogBuilder()).data(
-            payload=self._rng.randbytes(size), wall_ms=self._wall_ms
+            payload=self._rng.randbytes(size), wall_ms=self._wall_ms + newer_by_ms
         )
         write_past_stalls(self.store, [*ops, put([entry], generation)])
 
@@ -59,6 +60,17 @@ class Node:
 
     def size(self, *patterns):
         return sum(file.stat().st_size for pattern in patterns for file in self.path.rglob(pattern))
+
+    def migrate(self):
+        """Return the bytes that RocksDB's compactions write during the migration, for each stored byte."""
+        self.store.database.compact_logs(0)
+        self.store.close()
+        self.open()  # RocksDB begins a new info log.
+        stored, self.is_upgraded = self.size("*.blob", "*.sst"), True
+        self.checkpointer.work()
+        assert self.size("*.blob", "*.sst") < 2 * MB
+        sizes = re.findall(r'"total_(?:blob_)?output_size": (\d+)', (self.path / "db" / "LOG").read_text())
+        return sum(map(int, sizes)) / stored
 
     def expect_whole(self):
         for generation, log in self.logs.items():
@@ -160,6 +172,26 @@ def test_a_migration_needs_little_spare_space_and_leaves_no_old_copies(old_node)
     assert max(sizes) < before * 1.4
     assert old_node.size("*.blob", "*.sst") < 2 * MB
     old_node.expect_whole()
+
+
+def test_a_migration_rewrites_small_entries_about_once(node):
+    node.is_upgraded = False
+    for number in range(20_000):
+        node.append(1 + number % 3, 900)
+    assert 0 < node.migrate() < 1.5
+    node.expect_whole()
+
+
+def test_a_migration_copies_payloads_few_times_if_logs_of_different_ages_share_their_files(node):
+    node.is_upgraded, node.spare = False, 16 * MB
+    for number in range(1_200):  # Replicas that move to a node arrive like this.
+        node.append(1 + number % 4, newer_by_ms=number % 4 * 3_600_000)
+    assert 0 < node.migrate() < 3
+    blob_bytes = node.size("*.blob")
+    node.append(9, 2_000)
+    node.store.database.flush()
+    assert node.size("*.blob") <= blob_bytes
+    node.expect_whole()
 
 
 def test_a_migration_that_is_killed_again_and_again_ends_with_every_entry(old_node):
