@@ -226,7 +226,9 @@ class RocksStore(StoredLogs):
         self.flush(LOG_FAMILIES)
         for family in LOG_FAMILIES:
             self._database.compact(family)
-        self._database.collect_blobs(Family.PAYLOAD, min(spare, self.garbage_bytes), are_blobs_disabled=self.has_segments)
+        self._database.collect_blobs(
+            Family.PAYLOAD, min(spare, self.garbage_bytes), are_blobs_disabled=self.has_segments
+        )
 
     def compact_dropped(self) -> None:
         """Return the space that the state and the compacted segments of dropped replicas take, if it may be much.
