@@ -181,7 +181,9 @@ class Operations:
 
     def waits(self, operation: OperationRecord) -> str:
         """Return what a running cluster operation was last seen waiting for, or why a finished operation ended."""
-        return operation.reason if operation.is_over else self._waits.get(operation.id, "it has not started yet")
+        if operation.is_over:
+            return operation.reason
+        return self._waits.get(operation.id, "the controller has not checked its progress yet")
 
     def moves_left(self, operation: OperationRecord) -> int:
         """Return how many replicas a cluster operation, such as a node drain, has yet to move."""
