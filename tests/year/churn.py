@@ -16,8 +16,10 @@ from random import Random
 from pamqp.commands import Basic, Queue
 
 from raftmq import NewRecord
+from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import NotFound
 from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.settings import QueueSettings
 from tests.protocols.sqs.speaker import arn, redrive
 from tests.support.kafka.batches import batch_of
@@ -260,15 +262,36 @@ class Churn:
         if self._is_tidy():
             await self._kafka(ApiKey.END_TXN, 3, **producer, committed=self._is_tidy())
 
+    def _coordinator_terms(self) -> list[int]:
+        cores = [node.core for node in self._cluster.sim.nodes.values()]
+        return [
+            core.replicas.group(group).node.status().term
+            for core in cores
+            for group in core.local_partitions.led_groups()
+            if core.partition_of(group) == (GROUPS_TOPIC, 0)
+        ]
+
     async def kafka_classic_group(self, name: str) -> None:
-        """Join a group with Kafka's classic protocol, commit, and leave or vanish."""
+        """Join a group with Kafka's classic protocol, commit, and leave or vanish.
+
+        Members are stored with their assignments. If the coordinator changes before that, they must join again.
+        """
+        terms = self._coordinator_terms()
+
+        def sync_code(response) -> int:
+            is_forgotten = response.error_code == ErrorCode.UNKNOWN_MEMBER_ID and self._coordinator_terms() != terms
+            return 0 if is_forgotten else response.error_code
+
         subscription = struct.pack(">hih", 0, 1, len(EVENTS)) + EVENTS.encode() + struct.pack(">i", -1)
         joined = await self._kafka(
             ApiKey.JOIN_GROUP, 3, group_id=name, session_timeout_ms=30_000, rebalance_timeout_ms=30_000,
             protocol_type="consumer", protocols=[{"name": "range", "metadata": subscription}],
         )  # fmt: skip
         member = {"group_id": name, "member_id": joined.member_id, "generation_id": joined.generation_id}
-        await self._kafka(ApiKey.SYNC_GROUP, 3, **member, assignments=[{"member_id": joined.member_id}])
+        assignments = [{"member_id": joined.member_id}]
+        if (await self._kafka(ApiKey.SYNC_GROUP, 3, sync_code, **member, assignments=assignments)).error_code:
+            await self.kafka_classic_group(name)
+            return
         await self._kafka(ApiKey.OFFSET_COMMIT, 8, _first_partition_code, **member, topics=OFFSETS)
         if self._is_tidy():
             await self._kafka(ApiKey.LEAVE_GROUP, 2, group_id=name, member_id=joined.member_id)
