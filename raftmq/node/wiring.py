@@ -653,11 +653,14 @@ class NodeCore(ReplicaEvents):
         self.controller.wake_waiting()
 
     def _forget_deleted(self, before: MetadataImage, image: MetadataImage) -> None:
-        """Drop the traffic counters of deleted partitions and exchanges.
+        """Drop the counters of deleted partitions, queue groups and exchanges.
 
         All counted partitions are checked, because a request may be counted just after its partition was deleted.
         """
-        if any(new is None for _, new in differences(before.groups, image.groups)):
+        lost_partitions = any(new is None for _, new in differences(before.groups, image.groups))
+        if lost_partitions or any(new is None for _, new in differences(before.queue_groups, image.queue_groups)):
+            self.local_partitions.backpressure.forget_deleted(image)
+        if lost_partitions:
             traffic = self.local_partitions.traffic
             for group in [*traffic.produced, *traffic.fetched]:
                 if group not in image.groups and group < image.next_group_id:

@@ -13,11 +13,12 @@ from contextlib import AsyncExitStack, suppress
 from itertools import count
 from random import Random
 
+import pytest
 from pamqp.commands import Basic, Queue
 
 from raftmq import NewRecord
 from raftmq.core.metadata.topics import GROUPS_TOPIC
-from raftmq.errors import NotFound
+from raftmq.errors import NotFound, QueueFull
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.settings import QueueSettings
@@ -50,7 +51,8 @@ class Churn:
             self.settings, self.kafka_producer, self.kafka_transaction, self.kafka_classic_group, self.kafka_group,
             self.amqp_queue, self.amqp_temporary_queue, self.amqp_permanent_queue, self.amqp_permanent_connection,
             self.amqp_without_acks, self.virtual_host, self.sqs_queue, self.sqs_permanent_queue, self.sqs_move_task,
-            self.sns_topic, self.user, self.unknown_names,
+            self.sns_topic, self.user, self.unknown_names, self.full_topic, self.full_queue_group,
+            self.blocked_dead_letters,
         )  # fmt: skip
 
     async def create_permanent_resources(self) -> None:
@@ -143,6 +145,40 @@ class Churn:
                 await client.queues.settle(EVENTS, name, tokens[:1], "park", reason=name)
             await client.queues.describe_group(EVENTS, name)
             await client.queues.delete_group(EVENTS, name)
+
+    async def full_topic(self, name: str) -> None:
+        """Delete a topic after a producer has waited for space in it."""
+        async with self._cluster.grpc() as client:
+            await client.admin.create_topic(name, partitions=1, max_depth_records=1, overflow="block")
+            await client.queues.set_group(name, name, QueueSettings())
+            await client.send_once(name, [NewRecord(b"first")], message_id="first")
+            with pytest.raises(QueueFull):
+                await client.send_once(name, [NewRecord(name.encode())], message_id=name, timeout_ms=1_000)
+            await client.admin.delete_topic(name)
+
+    async def full_queue_group(self, name: str) -> None:
+        """Delete a queue group of a permanent topic after it has dropped messages."""
+        async with self._cluster.grpc() as client:
+            settings = QueueSettings(start="latest", max_depth_records=1, overflow="drop_oldest")
+            await client.queues.set_group(EVENTS, name, settings)
+            await client.queues.receive(EVENTS, name, 1)
+            await client.send_once(EVENTS, [NewRecord(b"message")] * 3, message_id=name)
+            await asyncio.sleep(1)
+            await client.queues.delete_group(EVENTS, name)
+
+    async def blocked_dead_letters(self, name: str) -> None:
+        """Delete a queue while its dead letter waits for space in another topic."""
+        letters = f"{name}-letters"
+        async with self._cluster.grpc() as client:
+            for topic, settings in ((letters, QueueSettings()), (name, QueueSettings(dead_letter_topic=letters))):
+                await client.admin.create_topic(topic, partitions=1, max_depth_records=1)
+                await client.queues.set_group(topic, name, settings)
+                await client.send_once(topic, [NewRecord(b"message")], message_id=name)
+            for message in await client.queues.receive(name, name, 1, wait_ms=1_000):
+                await client.queues.settle(name, name, [message.token], "park")
+            await asyncio.sleep(0.5)
+            for topic in (name, letters):
+                await client.admin.delete_topic(topic)
 
     async def permanent_queue(self, name: str) -> None:
         """Send a message with a new id and key, and let a new worker settle or abandon what it gets."""

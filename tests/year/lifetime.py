@@ -111,6 +111,11 @@ class _Lifetime:
             self._skip(days, then_s=4)
             self._cluster.run(self._churn.use_permanent_resources())
         self._sim.run(12 * SECOND)
+        self._sim.expect(
+            5 * SECOND,
+            lambda: not any(node.core.replicas._written_to for node in self._sim.nodes.values()),
+            "the replicas do not come to rest",
+        )
         gc.collect()  # for the tables that hold weak references
         return [take_census(node, MARK, CACHES) for node in self._sim.nodes.values()]
 

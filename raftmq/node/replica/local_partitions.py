@@ -26,7 +26,6 @@ from raftmq.errors import (
 from raftmq.node.io_interfaces import Clock, DiskLevel
 from raftmq.node.replica.leader.append import Ack, AppendRequest, Done, PendingAppend
 from raftmq.node.replica.leader.backpressure import Backpressure, PartitionOf
-from raftmq.node.replica.leader.depth_limits import RETRY_AFTER_MS
 from raftmq.node.replica.leader.partition_leader import OVERLOAD_RETRY_MS, PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.replica.log import Proposal
@@ -81,8 +80,6 @@ class LocalPartitions(PartitionReader):
         """The limit on `held_bytes`, across all partitions."""
         self.budget = MemoryBudget(limit_bytes, lambda: self.held_bytes)
         """The memory budget of the whole node."""
-        self._room_queues: dict[GroupId, asyncio.Lock] = {}
-        """One lock per full partition with blocked producers. The holder retries, and the others wait in line."""
 
     # -- leader lookup ---------------------------------------------------------------------------------------------
 
@@ -267,28 +264,16 @@ class LocalPartitions(PartitionReader):
     async def _with_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
         """Wait until a full partition has space for an append, and then propose it. Waiting appends go in order of
         arrival. Raises QueueFull if there is no space by `until`."""
-        queue = self._room_queues.setdefault(group_id, asyncio.Lock())
-        last_rejection = self.backpressure.last_rejection
-        try:
-            async with asyncio.timeout(max(0, until - self._clock.tick()) / 1000):
-                await queue.acquire()
-        except TimeoutError:
-            first = last_rejection.get(group_id)
-            late = "the partition is full, and the request timed out behind others that are waiting for space"
-            metadata = {} if first is None else first.metadata
-            raise QueueFull(late, retry_after_ms=RETRY_AFTER_MS, metadata=metadata) from None
-        try:
+        async with self.backpressure.first_in_line(group_id, until) as line:
             while True:
                 try:
                     return await in_turn(propose)
                 except QueueFull as full:
-                    last_rejection[group_id] = full
+                    line.rejection = full.metadata
                     remaining = until - self._clock.tick()
                     if remaining <= 0 or full.metadata["overflow"] != Overflow.BLOCK.name:
                         raise
                     await asyncio.sleep(min(ROOM_LOOK_MS, remaining) / 1000)
-        finally:
-            queue.release()
 
     # -- transactions ----------------------------------------------------------------------------------------------
 

@@ -159,8 +159,6 @@ def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None
 
 def _overflows(readings: Readings, overflows: Overflows, image: MetadataImage) -> None:
     for counted, metric in ((overflows.refused, metrics.REFUSED_RECORDS), (overflows.dropped, metrics.DROPPED_RECORDS)):
-        for gone in {group for group, _ in counted if group not in image.groups and group < image.next_group_id}:
-            overflows.forget(gone)
         sums: Counter[tuple[str, str]] = Counter()
         for (group, overflow), records in counted.items():
             if group in image.groups:

@@ -67,7 +67,8 @@ class DeadLetters:
         self._woken: dict[tuple[GroupId, QueueId], asyncio.Event] = {}
         """One event per running or pending task. It is set while there may be messages that the task has not seen."""
         self._new: asyncio.Queue[tuple[GroupId, QueueId]] = asyncio.Queue()
-        self._logged_at: dict[int, float] = {}
+        self._logged: set[int] = set()
+        """The queue groups whose failure was logged in the last `LOG_INTERVAL_S`."""
         self.carrier: Callable[[TopicRecord, QueueGroupRecord], Carrier | None] | None = None
         """Returns a carrier that replaces the default delivery for a group with a ``dead_letter_exchange``, or None."""
         self.interval_s = INTERVAL_S
@@ -243,9 +244,9 @@ class DeadLetters:
         return None
 
     def _failed(self, group: QueueGroupRecord, error: RaftmqError) -> None:
-        now = asyncio.get_running_loop().time()
-        if now - self._logged_at.get(group.id, -LOG_INTERVAL_S) >= LOG_INTERVAL_S:
-            self._logged_at[group.id] = now
+        if group.id not in self._logged:
+            self._logged.add(group.id)
+            asyncio.get_running_loop().call_later(LOG_INTERVAL_S, self._logged.discard, group.id)
             target = group.settings.dead_letter_topic or group.settings.dead_letter_exchange
             _log.warning("dead letters wait", queue=group.name, to=target, reason=error.reason, detail=error.message)
 

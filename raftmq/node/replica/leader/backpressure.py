@@ -4,7 +4,10 @@ behind, for backlog limits, logging and status.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from functools import partial
 
 import structlog
@@ -12,12 +15,13 @@ import structlog
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, PartitionId, QueueId, Tick
 from raftmq.core.metadata.cross_protocol_queues import apply_shared_limits
+from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.errors import QueueFull
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import AppendRequest
-from raftmq.node.replica.leader.depth_limits import DepthContext, rooms
+from raftmq.node.replica.leader.depth_limits import RETRY_AFTER_MS, DepthContext, rooms
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.settings import Overflow
 
@@ -40,6 +44,16 @@ class Full:
     """What happened to the records: "refused" or "dropped"."""
 
 
+@dataclass(slots=True)
+class BlockedProducers:
+    """The producers that wait for space in one partition. The holder of the lock retries, and the others wait."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    count: int = 0
+    rejection: Mapping[str, str] = field(default_factory=dict)
+    """The metadata of the first producer's latest error. It also applies to those behind it."""
+
+
 class Backpressure:
     """Supplies the backlog limits for appends, and records and logs when they are exceeded. `partition_of` and
     `name_of_queue` return the user-facing names of a partition and of a work queue (queue group).
@@ -56,8 +70,7 @@ class Backpressure:
         self.overflows.listen(self._full)
         self.full: dict[tuple[GroupId, str], Full] = {}
         """The last overflow of each partition, and of each queue group by its name; the partition's own is under ""."""
-        self.last_rejection: dict[GroupId, QueueFull] = {}
-        """The latest error of the first producer blocked on each full partition. It also applies to those behind it."""
+        self._blocked: dict[GroupId, BlockedProducers] = {}
         self._positions = maintenance.consumed_positions
         self._clock = clock
         self._partition_of = partition_of
@@ -87,6 +100,37 @@ class Backpressure:
         if isinstance(found, str) or found is None:
             return f"consumer group {found}" if found else ""
         return f"queue group {self._name_of_queue(found) or found}"
+
+    @asynccontextmanager
+    async def first_in_line(self, group: GroupId, until: Tick) -> AsyncIterator[BlockedProducers]:
+        """Wait behind the producers that are blocked on a partition. Raises QueueFull if any is left at `until`."""
+        line = self._blocked.setdefault(group, BlockedProducers())
+        line.count += 1
+        try:
+            try:
+                async with asyncio.timeout(max(0, until - self._clock.tick()) / 1000):
+                    await line.lock.acquire()
+            except TimeoutError:
+                late = "the partition is full, and the request timed out behind others that are waiting for space"
+                raise QueueFull(late, retry_after_ms=RETRY_AFTER_MS, metadata=line.rejection) from None
+            try:
+                yield line
+            finally:
+                line.lock.release()
+        finally:
+            line.count -= 1
+            if not line.count:
+                del self._blocked[group]
+
+    def forget_deleted(self, image: MetadataImage) -> None:
+        """Drop the overflows of partitions and queue groups that no longer exist."""
+        for group, queue in list(self._logged_at):
+            if (found := image.partition(group)) is None:
+                self.overflows.forget(group)
+            elif not queue or any(one.name == queue for one in image.queue_groups_of(found[0].topic_id)):
+                continue
+            del self._logged_at[group, queue]
+            self.full.pop((group, queue), None)
 
     def _full(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
         now, key = self._clock.tick(), (group, queue)

@@ -88,8 +88,8 @@ class Overflows:
     def forget(self, group: GroupId) -> None:
         """Drop the counters of a deleted Raft group."""
         for counter in (self.refused, self.dropped):
-            for key in [key for key in counter if key[0] == group]:
-                del counter[key]
+            for overflow in Overflow:
+                counter.pop((group, overflow), None)
 
 
 @frozen
