@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from raftmq.node.io_interfaces import PutReplica, StorageError
+from raftmq.node.io_interfaces import PutReplica, PutState, StateKind, StorageError
 from raftmq.node.storage import checkpointer as module
 from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.storage.disk_store import DiskStore
@@ -147,6 +147,21 @@ def test_quiet_logs_have_no_files_and_keep_no_space_of_a_busy_one(node):
     assert node.size("*.seg", "*.sst", "*.blob") < MB
     assert not [file for file in Path("/proc/self/fd").glob("*") if file.resolve().name.endswith(".seg (deleted)")]
     node.expect_whole()
+
+
+def test_a_log_that_is_dropped_during_a_checkpoint_or_a_read_leaves_nothing_in_memory(node):
+    node.checkpointer.work()
+    for generation, size in ((1, 50_000), (2, 50_000), (3, 100)):
+        node.append(generation, size)
+        node.store.write([PutState(generation, StateKind.APPLIED, b"", b"state")])
+    node.expect_whole()
+    steps = node.checkpointer.mover.move_tails()
+    next(steps)
+    node.store.write([drop(1, 1), drop(2, 2)])
+    list(steps)
+    with pytest.raises(StorageError):
+        node.store.read_entries(1, 1, 1, EVERYTHING)
+    assert node.store.catalog.logs == {3: ()}
 
 
 def test_nothing_changes_on_the_disk_until_the_cluster_version_allows_it(old_node):

@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 
 from raftmq.common.ids import Generation
 from raftmq.core.records.log_entry import crc32c
-from raftmq.node.io_interfaces import LogRowKind, PutState, StorageError, TrimPoint, TruncateFrom
+from raftmq.node.io_interfaces import LogRowKind, PutState, RowKind, StateKind, StorageError, TrimPoint, TruncateFrom
 
 _FORMAT = 1
 _ROW = struct.Struct(">BQQQQQQIII?")
@@ -100,7 +100,7 @@ def truncated(segments: Segments, op: TruncateFrom) -> Change:
 
 
 class CatalogRows(Protocol):
-    def state(self, generation: Generation, kind: LogRowKind) -> Iterator[tuple[bytes, bytes]]: ...
+    def state(self, generation: Generation, kind: RowKind) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 class Catalog:
@@ -119,8 +119,17 @@ class Catalog:
         """Raises StorageError."""
         with self.lock:
             if (segments := self.logs.get(generation)) is None:
-                segments = self.logs[generation] = self._read(generation)
+                segments = self._read(generation)
+                if segments or self._has_state(generation):
+                    self.logs[generation] = segments
             return segments
+
+    def _has_state(self, generation: Generation) -> bool:
+        """Tell a log without segments from a dropped one. Readers and the mover may still ask for a dropped log, and
+        nothing would remove its list again."""
+        with suppress(StorageError):  # Damaged state must not keep the log from being read.
+            return any(self._rows.state(generation, StateKind.APPLIED))
+        return False
 
     def unlisted(self, names: Iterable[str]) -> list[str]:
         """Return the segment files among `names` that no log holds. A log whose list is damaged keeps all its files."""
