@@ -196,18 +196,19 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be committed: the next transaction finds out, and goes on."""
-    monkeypatch.setattr("raftmq.client._produce.transaction_manager.WITHIN_MS_MIN", 1)
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
         async with client.transaction("billing", timeout_ms=1_000) as transaction:
             await (await transaction.send("bills", b"a"))
             cluster.script("EndTransaction", *[Fault(lose_answer=True)] * 10_000)
+            monkeypatch.setattr("raftmq.client._produce.transaction_manager.WITHIN_MS_MIN", 1)
 
     with pytest.raises(RaftmqError, match=message("whether-transaction-is-committed", name="billing")) as caught:
         await work()
     assert caught.value.outcome is Outcome.UNKNOWN
     cluster.forget_script("EndTransaction")
+    monkeypatch.undo()
     async with client.transaction("billing", timeout_ms=1_000) as transaction:
         await transaction.send("bills", b"b")
     assert bills.values() == [b"a", b"b"]
