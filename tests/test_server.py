@@ -22,28 +22,20 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.types import Acks
 from raftmq.common.ids import NodeId
-from raftmq.config import ClusterConfig, dump
-from raftmq.config.models import NodeEntry
+from raftmq.config import dump
 from raftmq.errors import RaftmqError, Unavailable
 from raftmq.node.io_interfaces import StorageError, StorageExhausted
 from raftmq.node.storage.data_directory import MARKER
 from raftmq.node.wiring import NodeCore
 from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, run
 from raftmq.server.observe.logs import logging_to
-from tests.integration.clusters import configuration, free_ports
+from tests.integration.clusters import alone, configuration
 from tests.integration.workload import Workload, until
 from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
 
 ONE = NodeId(1)
-
-
-def alone(directory: Path) -> ClusterConfig:
-    """A cluster of one node."""
-    client, peer, http = free_ports(3)
-    node = NodeEntry(id=1, client_port=client, peer_port=peer, http_port=http, data=directory / "n1")
-    return ClusterConfig(cluster="alone", nodes=(node,))
 
 
 @pytest.fixture

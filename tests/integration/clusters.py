@@ -14,6 +14,7 @@ from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.client._consume.membership import CoordinatorCalls
 from raftmq.common import rpc_methods
 from raftmq.config import ClusterConfig
+from raftmq.config.models import NodeEntry
 from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.testing.history import cluster_launcher
 from raftmq.v1 import groups_pb2
@@ -44,6 +45,13 @@ async def end(running: LocalCluster) -> None:
     for node in running.nodes:
         await running.kill(node)
     show_logs(running)
+
+
+def alone(directory: Path) -> ClusterConfig:
+    """A cluster of one node."""
+    client, peer, http = free_ports(3)
+    node = NodeEntry(id=1, client_port=client, peer_port=peer, http_port=http, data=directory / "n1")
+    return ClusterConfig(cluster="alone", nodes=(node,))
 
 
 def show_logs(running: LocalCluster) -> None:

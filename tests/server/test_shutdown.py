@@ -15,7 +15,7 @@ import raftmq
 from raftmq.errors import Unavailable
 from raftmq.server.console import gateway
 from raftmq.server.main import Node
-from tests.test_server import ONE, alone
+from tests.integration.clusters import alone
 
 pytestmark = pytest.mark.integration
 
@@ -49,7 +49,7 @@ class Steps(AsyncExitStack):
 
 
 async def test_no_request_fails_with_a_bug_at_any_step_of_a_shutdown(tmp_path, monkeypatch):
-    config = alone(tmp_path).node(ONE)
+    config = alone(tmp_path).node(1)
     node, statuses, snapshots = Node(config, lambda: 0), [], []
 
     async def status_of(path, body):
