@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 
 import structlog
 
@@ -124,10 +124,15 @@ class Backpressure:
 
     def forget_deleted(self, image: MetadataImage) -> None:
         """Drop the overflows of partitions and queue groups that no longer exist."""
+
+        @cache
+        def queue_names(topic_id: int) -> set[str]:
+            return {one.name for one in image.queue_groups_of(topic_id)}
+
         for group, queue in list(self._logged_at):
             if (found := image.partition(group)) is None:
                 self.overflows.forget(group)
-            elif not queue or any(one.name == queue for one in image.queue_groups_of(found[0].topic_id)):
+            elif not queue or queue in queue_names(found[0].topic_id):
                 continue
             del self._logged_at[group, queue]
             self.full.pop((group, queue), None)
