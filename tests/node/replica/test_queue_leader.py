@@ -46,6 +46,7 @@ class Partition:
     """A partition with `count` equal records on disk, in batches of `batch`. It is also its leader's driver."""
 
     id, term, mean_record_bytes, evicted_below = PARTITION, 3, 1, 0
+    is_cached = False
 
     def __init__(self, count, record=PLAIN, batch=None, added_from=0, **settings):
         self.queues, self.extents = Queues(), Extents()
@@ -70,7 +71,11 @@ class Partition:
         return self.context
 
     def recent_batches(self, first, end):
-        return []
+        return self._batches(first, min(end, self.next_offset)) if self.is_cached else []
+
+    def _batches(self, first, end):
+        bases = range(first - first % self._batch, end, self._batch)
+        return [DecodedBatch(Offset(base), [self._record] * self._batch, 1, self._batch) for base in bases]
 
     def parked(self, queue):
         pass
@@ -92,8 +97,7 @@ class Partition:
     def read(self):
         read = self.reads.popleft()
         if isinstance(read, ReadRecords):
-            bases = range(read.first - read.first % self._batch, read.end, self._batch)
-            read.done([DecodedBatch(Offset(base), [self._record] * self._batch, 1, self._batch) for base in bases])
+            read.done(self._batches(read.first, read.end))
         else:
             read.done(Ages(1, self.next_offset if read.until_ms >= 1 else Offset(0)))
 
@@ -323,3 +327,51 @@ def test_under_any_order_of_events_each_attempt_ends_once_and_no_lease_is_orphan
     for entry in partition.entries:
         outputs.applied(entry, LeadershipLost("another node leads"))
     assert responses == Counter(range(1, attempts + 1))
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["deposed", "deleted"])
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"message_ttl_ms": 100}, {"message_ttl_ms": 100, "at_expiry": "park"}, {"delay_ms": 100}],
+    ids=["plain", "expiring", "parking", "delayed"],
+)
+def test_a_close_at_any_moment_answers_each_caller_once_and_starts_no_work(settings, is_deleted):
+    for seed in range(300):
+        close_at_random(Random(seed), settings, is_deleted)
+
+
+def close_at_random(rng, settings, is_deleted):
+    partition = Partition(3, batch=1, **settings)
+    partition.is_cached = rng.random() < 0.5
+    group, outputs, answers = partition.group, partition.leader.outputs, []
+    group.configure()
+    partition.run()
+
+    def caller():
+        answers.append(own := [])
+        return lambda *answer: own.append(answer)
+
+    def append():
+        partition.machine.next_offset = partition.next_offset = partition.next_offset + 2
+
+    events = [
+        append, partition.advance,
+        lambda: group.sweeper.catch_up(caller()),
+        lambda: group.receive(ReceiveRequest("a", 1, 1_000, 1_000), caller()),
+        lambda: partition.entries and partition.commit(),
+        lambda: partition.entries and outputs.applied(partition.entries.pop(), Overloaded("the log is full")),
+        lambda: partition.reads and partition.read(),
+        lambda: setattr(partition, "now", partition.now + 200),
+    ]  # fmt: skip
+    for _ in range(rng.randrange(40)):
+        rng.choice(events)()
+    reads = list(outputs.reads)
+    if is_deleted:
+        partition.leader.remove_group(QUEUE)
+        group.sweeper.catch_up(caller())
+    partition.leader.close()
+    for entry in partition.entries:
+        outputs.applied(entry, LeadershipLost("another node leads"))
+    assert [len(own) for own in answers] == [1] * len(answers)
+    assert outputs.reads == reads
+    assert not outputs.has_ops

@@ -79,6 +79,7 @@ class Sweeper:
         """The callers that wait for the next round."""
         self._rests_until = 0
         self._has_failed = False
+        self._is_closed = False
         self._aged: QueueGroup | None = None
         """The state that the next two fields refer to. A seek replaces the state."""
         self._oldest_ms = 0
@@ -119,6 +120,9 @@ class Sweeper:
 
     def catch_up(self, done: Callable[[], None]) -> None:
         """Call `done` once the group's message counts are current, or the attempt to make them so has failed."""
+        if self._is_closed:
+            done()
+            return
         self._counters.append(done)
         if self._round is None:
             self._begin(0)
@@ -158,7 +162,7 @@ class Sweeper:
     def close(self) -> None:
         """Release the callers of ``catch_up``, because no pass will follow."""
         counters, self._counters = self._counters + ([] if self._round is None else self._round.counters), []
-        self._round = None
+        self._round, self._is_closed = None, True
         for done in counters:
             done()
 

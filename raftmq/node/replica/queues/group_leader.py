@@ -221,8 +221,6 @@ class GroupLeader:
         self._rejection = error
         self.fail_pending(error)
         self.sweeper.close()
-        if self.outputs.is_closed:
-            self.lookahead.end(error)
 
     def fail_pending(self, error: RaftmqError) -> None:
         for call in list(self._pending):

@@ -97,7 +97,12 @@ class QueueLeader:
         return Ready(entries, reads, None if wait == inf else ceil(wait))
 
     def close(self) -> None:
-        """Fail all pending work, because this node's leadership in this term has ended."""
-        self.outputs.close()
+        """Fail all pending work, because this node's leadership in this term has ended.
+
+        The groups close first, because an open group may respond to a failed op by starting other work.
+        """
         for group in self.groups.values():
             group.close(leadership_over())
+        self.outputs.close()
+        for group in self.groups.values():
+            group.lookahead.end(leadership_over())  # its read, if any, will never complete
