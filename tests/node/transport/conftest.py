@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+import pytest
 import pytest_asyncio
 
 from raftmq.common.ids import NodeId
+from raftmq.node.transport import peer_rpc_client
 
-from .nodes import Node
+from .nodes import TIMEOUT_S, Node
+
+
+@pytest.fixture(autouse=True)
+def patient_calls(monkeypatch):
+    """These tests do not retry a call as a node would, so a stall of the machine must not time out its connection."""
+    monkeypatch.setattr(peer_rpc_client, "CONNECT_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest_asyncio.fixture

@@ -10,6 +10,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.errors import DeadlineExceeded, NotReady, OffsetOutOfRange, Outcome, Unavailable
 from raftmq.internal.v1 import peer_pb2
+from raftmq.node.transport import peer_rpc_client
 from raftmq.node.transport.server import PeerServer
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, info
@@ -64,6 +65,17 @@ async def test_a_silent_address_is_unavailable_in_time(pair: tuple[Node, Node]) 
     with pytest.raises(Unavailable) as raised:
         await one.transport.forward(TWO, REQUEST, timeout_s=0.05)
     assert raised.value.outcome is Outcome.NOT_APPLIED
+    await relay.close()
+
+
+async def test_connecting_has_a_shorter_timeout_than_the_call(pair, monkeypatch):
+    monkeypatch.setattr(peer_rpc_client, "CONNECT_TIMEOUT_S", 0.05)
+    one, two = pair
+    relay = await Relay(two.port).start()
+    relay.backward.clear()
+    one.transport.set_peers({TWO: ("127.0.0.1", relay.port)})
+    with pytest.raises(Unavailable, match=r"no answer within 0\.05 s"):
+        await one.transport.forward(TWO, REQUEST, TIMEOUT_S)
     await relay.close()
 
 

@@ -13,7 +13,7 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel
-from raftmq.node.transport import peer_rpc_client, peer_stream
+from raftmq.node.transport import peer_stream
 from raftmq.node.transport.peer_rpc_client import FORWARD_CONNECTIONS_MAX, ForwardChannel
 from raftmq.node.transport.wire.http2_connection import HEAD, PREFACE, Pings
 from tests.support.messages import message
@@ -96,7 +96,6 @@ class Upstream:
 @pytest.fixture
 async def upstream(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Upstream]:
     upstream = Upstream()
-    monkeypatch.setattr(peer_rpc_client, "CONNECT_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr("tests.node.transport.nodes.echo_forward", upstream.serve)
     upstream.proxy = Http2Proxy((await upstream.node.start()).port)
     await upstream.proxy.start()
