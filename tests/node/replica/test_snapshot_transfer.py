@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId
+from raftmq.core.records.compacted_segment import record_key
 from raftmq.errors import DataLoss, Overloaded, Unavailable
-from raftmq.node.io_interfaces import SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
+from raftmq.node.io_interfaces import PutHeld, SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
 from raftmq.node.replica.snapshots import transfer
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender
 from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.snapshots import comes_back, generations, give, lagging, left_behind
+from tests.support.replica.trimming import BATCH, fill
 
 FAST = 1 << 40
 
@@ -162,6 +165,40 @@ async def test_what_is_sent_is_paced(behind: tuple[World, int, int], monkeypatch
         if isinstance(part, SnapshotEntries):
             sent += sum(entry.size for entry in part.entries)
     assert sum(slept) == pytest.approx(sent / 1_000_000)
+
+
+async def entry_parts(world, leader, bytes_per_s):
+    source = SnapshotSender(world.nodes[NodeId(leader)].replicas, Disk(world, leader), bytes_per_s)
+    return [part.entries async for part in source.send(GROUP, LogIndex(0)) if isinstance(part, SnapshotEntries)]
+
+
+async def test_a_log_needs_few_round_trips_and_each_part_has_a_bounded_number_of_entries(monkeypatch):
+    world = World().create_group()
+    leader = world.elect()
+    fill(world, leader, 3_000_000 // BATCH)
+    world.run(1_000)
+    first, second = await entry_parts(world, leader, FAST)
+    monkeypatch.setattr(transfer, "PART_ENTRIES", 7)
+    parts = await entry_parts(world, leader, FAST)
+    assert max(map(len, parts)) == 7
+    assert [entry.index for part in parts for entry in part] == [entry.index for entry in first + second]
+
+
+async def test_a_low_rate_does_not_make_the_sender_silent_for_long(behind, monkeypatch):
+    world, leader, _ = behind
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
+    assert await entry_parts(world, leader, 2 * BATCH)
+    assert 0 < max(call.args[0] for call in sleep.await_args_list) <= 1
+
+
+@pytest.mark.parametrize(("size", "counts"), [(10, [512, 88]), (8_192, [256, 256, 88])])
+async def test_the_parts_of_a_compacted_segment_are_bounded_by_records_and_by_bytes(size, counts):
+    world = World().create_group()
+    generation = world.group(1).generation
+    rows = tuple((record_key(offset), bytes(size)) for offset in range(600))
+    world.nodes[NodeId(1)].store.write([PutHeld(generation, rows)])
+    parts = transfer.segment_parts(Disk(world, 1), generation, 2 * 1024 * 1024)
+    assert [len(part.records) async for part in parts] == counts
 
 
 async def test_a_log_that_is_trimmed_under_the_sender_is_unavailable_and_a_damaged_one_is_lost(

@@ -523,16 +523,16 @@ class SegmentStore(Protocol):
 
 
 def read_part(
-    store: SegmentStore, generation: Generation, offset: Offset, max_bytes: int
+    store: SegmentStore, generation: Generation, offset: Offset, max_bytes: int, max_records: int | None = None
 ) -> tuple[tuple[Offset, bytes], ...]:
     """Return the compacted segment's records from `offset` on, in stored form: at least one if there is any, and
-    further ones up to `max_bytes`. Raises StorageError.
+    further ones up to `max_bytes` and `max_records`. Raises StorageError.
     """
     found: list[tuple[Offset, bytes]] = []
     size = 0
     for key, value in store.held(generation, record_key(offset), KEY):
         size += len(value)
-        if found and size > max_bytes:
+        if found and (size > max_bytes or len(found) == max_records):
             break
         found.append((key_offset(key), value))
     return tuple(found)

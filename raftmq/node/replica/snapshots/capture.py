@@ -28,7 +28,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.stored_state import StateDigest, StateRow
 
 PART_BYTES = 256 * 1024
-"""Approximate size of one part."""
+"""Approximate size of one part of the state, or of a backup."""
 PART_ROWS = 1_024
 """Maximum number of state rows in one part, because sender and receiver process each of them."""
 

@@ -3,6 +3,10 @@
 The receiver pulls the next part only when it has written the previous one. So neither side holds more than a few parts
 in memory, and a transfer is as slow as the slower of the two disks. A transfer has its own connection, so heartbeats
 and appends do not wait behind it.
+
+Each part waits for several iterations of both event loops and for the receiver's disk, which can take 100 ms on busy
+nodes. The size of a part therefore sets the throughput. Parts are large in bytes, which are cheap to copy, but limited
+in their number of entries or records, each of which the event loops have to process.
 """
 
 from __future__ import annotations
@@ -45,6 +49,10 @@ _log = structlog.get_logger(__name__)
 AT_ONCE = 2
 """Maximum number of partition snapshots that a node sends at the same time, and that it receives. The metadata has the
 same limit separately: a node cannot serve clients without it, so it must not wait behind large partitions."""
+LOG_PART_BYTES = 2 * 1024 * 1024
+"""Approximate size of a part of the log or of the compacted segment. It is half of a call's flow control window."""
+PART_ENTRIES = 2_048
+SEGMENT_PART_RECORDS = 512
 CUT_TRIES = 200
 CUT_PAUSE_S = 0.01
 
@@ -110,18 +118,13 @@ class LogReader(Protocol):
         cannot be read, and Unavailable if it cannot be read now."""
 
 
-SEGMENT_PART_BYTES = 64 * 1024
-"""Maximum size of a segment part. It is small because the receiver processes every record."""
-
-
 async def segment_parts(
     reader: LogReader, generation: Generation, part_bytes: int
 ) -> AsyncGenerator[SnapshotSegment, None]:
     """Yield all records of a segment, which must not change meanwhile. Raises DataLoss or Unavailable."""
-    offset, most = Offset(0), min(part_bytes, SEGMENT_PART_BYTES)
-    while records := await reader.read(
-        partial(read_part, generation=generation, offset=offset, max_bytes=most), generation, "the compacted segment"
-    ):
+    offset = Offset(0)
+    read = partial(read_part, generation=generation, max_bytes=part_bytes, max_records=SEGMENT_PART_RECORDS)
+    while records := await reader.read(partial(read, offset=offset), generation, "the compacted segment"):
         offset = Offset(records[-1][0] + 1)
         yield SnapshotSegment(records)
 
@@ -134,7 +137,7 @@ async def state_parts(
     If the state cannot be read a second time either, the replica is reported as damaged. Otherwise a leader would go on
     failing to send it.
     """
-    parts, what = cut.ending(part_bytes), "the state machine's state"
+    parts, what = cut.ending(min(part_bytes, PART_BYTES)), "the state machine's state"
     part: SnapshotState | SnapshotEnd | None = None
     while not isinstance(part, SnapshotEnd):
         try:
@@ -166,8 +169,9 @@ class SnapshotSender:
     def __init__(self, replicas: ReplicaManager, reader: LogReader, bytes_per_s: int) -> None:
         self._replicas = replicas
         self._reader = reader
-        self.part_bytes = PART_BYTES
-        """Approximate size of one part."""
+        self.part_bytes = min(LOG_PART_BYTES, bytes_per_s)
+        """Approximate size of one part. The pause after it lasts a second at most, so that a low rate does not make the
+        receiver time out."""
         self._bytes_per_s = bytes_per_s
         self._sending = Counter[bool]()
         """The number of transfers in flight, by whether they carry the metadata."""
@@ -234,9 +238,10 @@ class SnapshotSender:
         raise Unavailable(f"this node has no replica of Raft group {group_id} that can be copied now")
 
     async def _read(self, group_id: GroupId, cut: OutgoingSnapshot, index: LogIndex) -> list[LogEntry]:
+        last = LogIndex(min(cut.head.meta.index, index + PART_ENTRIES - 1))
         for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
             try:
-                return await self._reader.read_entries(cut.generation, index, cut.head.meta.index, self.part_bytes)
+                return await self._reader.read_entries(cut.generation, index, last, self.part_bytes)
             except DataLoss as loss:
                 replica = self._replicas.group(group_id)
                 # The row names the new generation as soon as a snapshot takes the place of this one.
