@@ -34,10 +34,12 @@ def free_ports(count: int) -> list[int]:
     return cluster_launcher.free_ports(count, _own_ports())
 
 
-def configuration(directory: Path, links: Links | None = None) -> ClusterConfig:
-    """Three nodes; with `links`, each dials the others through them."""
+def configuration(directory: Path, links: Links | None = None, count: int = 3) -> ClusterConfig:
+    """Configure `count` nodes. With `links`, each dials the others through them."""
     overrides = None if links is None else links.overrides
-    return cluster_launcher.configuration("integration", directory, within=_own_ports(), peer_overrides=overrides)
+    return cluster_launcher.configuration(
+        "integration", directory, count, within=_own_ports(), peer_overrides=overrides
+    )
 
 
 async def end(running: LocalCluster) -> None:

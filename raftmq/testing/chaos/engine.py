@@ -358,7 +358,7 @@ class _Run:
         try:
             await step
         except Exception as error:  # noqa: BLE001  the fault's log records the error
-            entry["error"] = _said(error)
+            entry["error"] = f"{entry['error']}; then {_said(error)}" if "error" in entry else _said(error)
 
     def _healed(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
         self.view.active.pop(number, None)
@@ -375,7 +375,8 @@ class _Run:
         if proof.role is not None:
             entry["role_proof"] = proof.role.model_dump(mode="json")
         entry |= with_role_checked(entry)
-        self.view.note(f"healed: {fault.title}" + ("" if entry["fired"] else "  (it did not fire)"))
+        reason = f": {entry['error']}" if "error" in entry else ""
+        self.view.note(f"healed: {fault.title}" + ("" if entry["fired"] else f"  (it did not fire{reason})"))
 
 
 async def _end_all(tasks: Sequence[asyncio.Task[None]]) -> None:

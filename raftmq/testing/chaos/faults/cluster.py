@@ -11,12 +11,13 @@ import asyncio
 import subprocess
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 
 from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.default_paths import environment_without_overrides
-from raftmq.errors import RaftmqError
+from raftmq.errors import PreconditionFailed, RaftmqError
 from raftmq.testing.chaos.fault_schema import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
@@ -174,6 +175,7 @@ class DrainNodeFault(Fault[DrainNode]):
 
     words = "drain {where}"
     means = "operations"
+    _drain: OperationDescription | None = None
 
     async def inject(self) -> None:
         cluster = self.arena.admin.cluster
@@ -183,14 +185,22 @@ class DrainNodeFault(Fault[DrainNode]):
         (node,) = self.targets = (self.arena.rng.choice(holders),) if self.plan.target == "random" else self.choose()
         had = [r.topic for r in await cluster.list_replicas(node) if r.topic]
         self.confirm_role()
-        drained = await self._done(await cluster.drain_node(node))
+        self._drain = await cluster.drain_node(node)
+        drained = await self._done(self._drain)
         held = [r.topic for r in await cluster.list_replicas(node) if r.topic == TOPIC]
         self.proof.evidence |= {"drained": drained, "replicas_before": len(had), "replicas_left": len(held)}
         self.proof.fired = drained == "done" and bool(had) and not held
 
     async def heal(self) -> None:
-        for node in self.targets:
-            self.proof.evidence["taken_back"] = await self._done(await self.arena.admin.cluster.add_node(node))
+        """A drain that has timed out is cancelled. It would otherwise finish later, and leave the node drained."""
+        cluster, evidence = self.arena.admin.cluster, self.proof.evidence
+        if self._drain is not None and "drained" not in evidence:
+            with suppress(PreconditionFailed):  # it has ended meanwhile
+                await cluster.cancel_operation(self._drain.operation_id)
+            evidence["drained"] = await self._done(self._drain)
+        if evidence.get("drained") != "cancelled":
+            for node in self.targets:
+                evidence["taken_back"] = await self._done(await cluster.add_node(node))
 
     async def _done(self, operation: OperationDescription) -> str:
         ended = await self.arena.admin.cluster.wait(operation.operation_id, timeout_ms=OPERATION_MS)
