@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from random import Random
 
 import pytest
@@ -49,15 +50,20 @@ async def test_nodes_that_die_while_they_compact_have_the_same_in_the_end(cluste
             async def is_compacted() -> bool:
                 found = await read(client)
                 assert {key: values[-1] for key, values in found.items()} == newest
-                return sum(map(len, found.values())) < 2 * KEYS
+                return sum(map(len, found.values())) == KEYS
 
             await until(is_compacted, 180)
-    kept = set()
-    for node in cluster.config.nodes:
-        await cluster.stop(node.id)
-        report = await asyncio.to_thread(verify, node.data)
+
+    async def has_finished(node: NodeId) -> bool:
+        await cluster.stop(node)
+        report = await asyncio.to_thread(verify, cluster.config.node(node).entry.data)
         assert report.is_sound, report.findings
-        kept.update(finding.text for finding in report.findings if finding.text.startswith("compacted"))
-        await cluster.start(node.id)
+        await cluster.start(node)
         await cluster.wait_ready()
-    assert len(kept) == 1, "all of them have come equally far"
+        kept = [finding.text for finding in report.findings if finding.text.startswith("compacted")]
+        written = 2 * RECORDS * len(cluster.nodes)
+        return kept == [f"compacted: {KEYS:,} records are left of those before offset {written:,}"]
+
+    # Each replica compacts at its own pace, so a follower may be stopped before it has caught up with the leader.
+    for node in cluster.nodes:
+        await until(partial(has_finished, NodeId(node)))
