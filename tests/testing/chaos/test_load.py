@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from pathlib import Path
 
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.workloads.shared_state import TICK_S, Load
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 
@@ -19,3 +20,9 @@ async def test_a_worker_can_be_cancelled_just_as_the_load_ends(tmp_path: Path) -
     worker.cancel()
     await asyncio.wait([worker])
     assert worker.cancelled()
+
+
+async def test_a_batch_that_is_larger_than_the_rate_becomes_due(tmp_path: Path) -> None:
+    load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"))
+    async with aclosing(load.batches_due(rate=10, batch=11)) as due:
+        assert sum([await anext(due) for _ in range(round(1.2 / TICK_S))]) >= 1

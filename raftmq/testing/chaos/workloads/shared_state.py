@@ -129,7 +129,7 @@ class Load:
         while await self.pause(TICK_S):
             now = loop.time()
             # Do not catch up after a stall of the event loop, because a burst would hide the end of the stall.
-            owed = min(owed + (now - last) * rate, rate)
+            owed = min(owed + (now - last) * rate, max(rate, batch))
             last = now
             yield int(owed // batch)
             owed %= batch
