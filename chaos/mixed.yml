@@ -12,7 +12,7 @@ workloads:
   - {workload: kafka, producers: 1, rate: 5}
   - {workload: amqp, publishers: 1, consumers: 2, rate: 5}
   - {workload: sqs, senders: 1, workers: 10, rate: 2}
-  - {workload: newest, rate: 10}
+  - {workload: newest, rate: 4}
   - {workload: consume}
   - {workload: latest}
 storage: {fill_bytes: 64MiB}

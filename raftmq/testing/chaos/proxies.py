@@ -107,6 +107,8 @@ class Proxies:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
+                # One thread is enough for the proxies, and Go's idle threads would spin on CPUs that the nodes need.
+                env={"GOMAXPROCS": "1", **os.environ},
                 start_new_session=True,
             )
         proxies = cls(process, {name: listen for name, (listen, _) in routes.items()})

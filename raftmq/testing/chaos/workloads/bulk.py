@@ -20,6 +20,8 @@ from raftmq.testing.history.history import FOREIGN
 
 TOPIC = "bulk"
 RECORD_BYTES = 32 << 10
+_BATCH = 4
+"""The records per request after the fill. Each request costs CPU time on three nodes, the mirror and the standby."""
 _NUMBER_BYTES = 8
 _FILL_BUFFER_BYTES = 8 << 20
 _TIMEOUT_MS = 60_000
@@ -42,6 +44,7 @@ class BulkTopic:
     def __init__(self, plan: StoragePlan, load: Load, nodes: Sequence[int]) -> None:
         self._plan, self._load, self._nodes = plan, load, nodes
         self._values = itertools.count()
+        self._partitions = itertools.cycle(range(len(nodes)))
         self.retention_bytes = 0
         """The size of each partition, which is known after the fill."""
 
@@ -54,7 +57,7 @@ class BulkTopic:
         self._load.recorder.write("bulk-limit", records=records)
         async with client.producer(TOPIC, buffer_bytes=_FILL_BUFFER_BYTES) as producer:
             for _ in range(records * len(self._nodes)):
-                await self._send(producer)
+                await self._send(producer, 1)
         await client.admin.alter_topic(TOPIC, retention_bytes=self.retention_bytes, timeout_ms=_TIMEOUT_MS)
 
     async def run(self) -> None:
@@ -62,17 +65,17 @@ class BulkTopic:
         while not load.stopping.is_set():
             try:
                 async with load.client() as client, client.producer(TOPIC, delivery_timeout_ms=_TIMEOUT_MS) as producer:
-                    async for count in load.batches_due(self._plan.rate):
+                    async for count in load.batches_due(self._plan.rate, _BATCH):
                         for _ in range(count):
-                            await self._send(producer)
+                            await self._send(producer, _BATCH)
             except RaftmqError as error:
                 await load.client_died(TOPIC, error)
 
-    async def _send(self, producer: Producer) -> None:
-        value = next(self._values)
-        partition = value % len(self._nodes)
-        receipt = await producer.enqueue(encode(value), None, partition)
-        receipt.add_done_callback(partial(self._settled, partition, value))
+    async def _send(self, producer: Producer, records: int) -> None:
+        partition = next(self._partitions)
+        for value in itertools.islice(self._values, records):
+            receipt = await producer.enqueue(encode(value), None, partition)
+            receipt.add_done_callback(partial(self._settled, partition, value))
 
     def _settled(self, partition: int, value: int, done: asyncio.Future[RecordReceipt]) -> None:
         if not done.cancelled() and done.exception() is None and (offset := done.result().offset) is not None:
