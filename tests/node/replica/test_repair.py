@@ -346,3 +346,22 @@ def test_halted_replicas_stand_back_in_a_recovery_and_are_then_rebuilt(cluster):
     cluster.eventually(lambda: all(cluster.group(number, GROUP).end_offset == RECORDS for number in (2, 3)))
     cluster.eventually(lambda: cluster.rebuilds() == 2 and len(cluster.group(1, GROUP).voters()) == 3)
     assert cluster.lost_among(ALL) == []
+
+
+def test_one_of_two_replicas_gets_back_a_last_file_that_neither_knows_to_be_committed():
+    with with_files(2) as cluster:
+        cluster.fill(RECORDS)
+        lead = cluster.lead
+        for offset in range(RECORDS, RECORDS + 3):
+            cluster.produce(lead, b"%019d %020d" % (offset, offset))
+        node = cluster.nodes[lead]
+        cluster.until(lambda: node.logs.catalog.get(node.durable.rows[GROUP].generation)[-1].next_offset == RECORDS + 3)
+        node.store.sync_log()
+        name = cluster.place(lead, RECORDS + 2)[0]
+        for number in cluster.nodes:
+            cluster.stop(number)
+        cluster.nodes[lead].store.disk.files.lose(name)
+        for node in cluster.nodes.values():
+            node.boot()
+        cluster.eventually(lambda: all(map(cluster.is_whole, cluster.nodes)))
+        assert (cluster.lost_among(range(RECORDS + 3)), cluster.rebuilds()) == ([], 0)

@@ -114,7 +114,8 @@ class Copies:
                 search.removed_before = max(search.removed_before, response.start_index)
                 search.log_start = max(search.log_start, response.log_start_offset)
             search.given_up.update(copy.index for copy in copies if copy.is_placeholder)
-            search.fetched_bytes += remains.add_copies(copies, partial(_is_ours, replica, search, committed))
+            is_ours = partial(_is_ours, replica, search, committed, lowest_term=remains.lowest_term(run))
+            search.fetched_bytes += remains.add_copies(copies, is_ours)
             rejected = (copy.index for copy in copies if copy.index not in remains.entries and not copy.is_placeholder)
             search.is_undecided |= not all(_knows_term(replica, index) for index in rejected)
         return has_set_aside
@@ -190,12 +191,15 @@ def _committed(replica: Replica) -> LogIndex:
     return max(replica.row.commit_index, min(replica.node.commit_index, replica.node.persisted_index))
 
 
-def _is_ours(replica: Replica, search: Search, committed_at_source: int, copy: LogEntry) -> bool:
-    """Return whether `copy` is the entry that this replica has at its index, by Raft's log matching property. A replica
-    may not know its terms, but only one entry is ever committed at an index."""
+def _is_ours(replica: Replica, search: Search, committed_at_source: int, copy: LogEntry, lowest_term: int = 0) -> bool:
+    """Return whether `copy` is the entry that this replica has at its index, by Raft's log matching property.
+
+    A replica may not know its terms. But each lies between `lowest_term` and the replica's own, which may leave no
+    choice. And only one entry is ever committed at an index.
+    """
     if _knows_term(replica, copy.index):
         return replica.node.term_at(copy.index) == copy.term
-    return copy.index <= min(committed_at_source, search.committed)
+    return lowest_term == copy.term == replica.newest_term or copy.index <= min(committed_at_source, search.committed)
 
 
 def _knows_term(replica: Replica, index: LogIndex) -> bool:

@@ -77,6 +77,10 @@ class Remains:
             self.segment.next_offset if after is None else after.base_offset,
         )
 
+    def lowest_term(self, missing: range) -> int:
+        """Return the lowest term that a run of missing entries can have. Terms never decrease along a log."""
+        return max(1, (self._before(missing.start) or Anchor()).term)
+
     def add_copies(self, copies: Sequence[LogEntry], is_ours: Callable[[LogEntry], bool]) -> int:
         """Add those of `copies` that are provably missing entries of this log, and return their size.
 
