@@ -17,10 +17,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from random import Random
 
 import structlog
 
-from raftmq.node.io_interfaces import StorageExhausted, StorageStalled
+from raftmq.common.ids import LogIndex
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.segments.mover import Mover, Step
@@ -36,6 +38,7 @@ LITTLE_BYTES = MIB
 UNEXPLAINED_BYTES = 64 * MIB
 """RocksDB's files may hold this much of the logs, beyond the short tails, before a compaction is worthwhile. After a
 replica was dropped, less is tolerated, because an operator expects its space back."""
+SAMPLED_TAILS = 32
 RECLAIM_PAUSE_S, RECLAIM_PAUSE_FACTOR = 20.0, 10
 """A compaction is followed by this pause, or by this many times its own duration if that is longer."""
 MIGRATION_STEP_BYTES, MIGRATION_STEPS = 256 * MIB, 20
@@ -82,7 +85,7 @@ class Checkpointer:
         self._is_due = False
         """Whether a checkpoint is due regardless of how much was written."""
         self._next_reclaim_s = self._next_closing_s = 0.0
-        self._problem = ""
+        self._problem, self._rng = "", Random()
         self.log_file_bytes = self.garbage_bytes = 0
         """The database's properties of these names, as last measured."""
 
@@ -228,9 +231,22 @@ class Checkpointer:
 
     def _has_unexplained_bytes(self) -> bool:
         self._measure()
-        short_tails = self._database.replica_count * self._store.sizes.move_bytes_min
         tolerated = self._database.tuning.small_memtable if self._database.has_dropped else UNEXPLAINED_BYTES
-        return self.log_file_bytes > tolerated + 2 * short_tails
+        return self.log_file_bytes > tolerated and self.log_file_bytes > tolerated + 2 * self._short_tail_bytes()
+
+    def _short_tail_bytes(self) -> int:
+        """Estimate from a sample how much the tails take that are too short to move. Removed entries do not count."""
+        logs, most = self._database.generations, self._store.sizes.move_bytes_min
+        sample, size = self._rng.sample(logs, min(len(logs), SAMPLED_TAILS)), 0
+        for generation in sample:
+            try:
+                entries = self._database.read_oldest(generation, LogIndex(0), most, most)
+            except StorageError:  # Damage is no reason to compact, and the background verification finds it.
+                self._database.check()
+                size += most
+            else:
+                size += min(most, sum(entry.size for entry in entries))
+        return size * len(logs) // max(1, len(sample))
 
     def _reclaim(self) -> None:
         began = time.monotonic()

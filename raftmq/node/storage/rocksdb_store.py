@@ -199,8 +199,9 @@ class RocksStore(StoredLogs):
             self.flush()
 
     @property
-    def replica_count(self) -> int:
-        return len(self._generations)
+    def generations(self) -> list[Generation]:
+        """The generation of each replica."""
+        return list(self._generations.values())
 
     @property
     def log_file_bytes(self) -> int:

@@ -261,6 +261,22 @@ def test_a_dropped_log_returns_the_files_that_an_open_wrote_after_a_crash(node, 
     assert node.size("*.blob") == 0
 
 
+def test_short_tails_are_not_compacted_until_they_are_removed(node, monkeypatch):
+    for generation in range(1, 301):
+        node.append(generation, 15_000)
+    node.checkpointer.work()
+    node.checkpointer.give_back()
+    node.store.write([drop(1, 1)])
+    with monkeypatch.context() as patch:
+        patch.setattr(node.store.database, "compact_logs", lambda _: pytest.fail("most tails are still there"))
+        node.checkpointer.work()
+    assert node.size("*.sst", "*.blob") > 4 * MB
+    del node.logs[1]
+    node.store.write([replace(log.trimmed(2), generation=generation) for generation, log in node.logs.items()])
+    node.checkpointer.work()
+    assert node.size("*.sst", "*.blob") < MB
+
+
 def test_a_failed_sync_of_a_segment_file_stops_the_store(node, monkeypatch):
     def fail(descriptor):
         raise OSError(5, "Input/output error")
