@@ -71,9 +71,12 @@ class ShareGroupStore:
         if not await self._view.controller.catch_up(CHANGE_WITHIN_MS):
             raise NotReady("this node cannot confirm the state of share groups: the controller is unreachable")
 
-    async def _change(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
+    def _expect_version(self) -> None:
         if self.image.cluster_version != NEW_CLUSTER:
             self._view.expect_version(SHARE_GROUPS)
+
+    async def _change(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
+        self._expect_version()
         for _ in range(CHANGE_ATTEMPTS):
             known = self.get(name)
             change = change_of(known)
@@ -154,8 +157,7 @@ class ShareGroupStore:
         for config, value in changes.items():
             share_configs.check(config, value)
         await self.refresh()
-        if self.image.cluster_version != NEW_CLUSTER:
-            self._view.expect_version(SHARE_GROUPS)
+        self._expect_version()
         if request.settings.dead_letter_topic:
             self._view.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
 
