@@ -1,9 +1,12 @@
-"""confluent-kafka's share consumer, on real nodes. The tests of logins, tiered storage and a lost node have more."""
+"""Share consumers on real nodes. The tests of logins, tiered storage and a lost node have more."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import AsyncExitStack
+from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 from confluent_kafka import AcknowledgeType, Message, Producer
@@ -11,6 +14,7 @@ from confluent_kafka import AcknowledgeType, Message, Producer
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.settings import QueueSettings
+from tests.integration.toolchains import built, copied, fetched, tool
 from tests.integration.workload import until
 from tests.support.integration.kafka import (
     WAIT_S,
@@ -79,3 +83,42 @@ async def test_an_existing_group_gets_superseded_records_and_a_new_one_skips_the
         await client.queues.set_group("prices", "new", QueueSettings())
         await producer.send(b"4.99", key=b"belt")
         assert (await asyncio.to_thread(offsets, "new", 1))[0] >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+async def test_the_container_of_spring_accepts_releases_and_rejects(cluster: LocalCluster, tmp_path: Path) -> None:
+    place = copied("kafka-spring", tmp_path)
+    fetched([tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place)
+    built([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
+
+    async def is_settled() -> bool:
+        return (await client.queues.describe_group("orders", "packers"))[1][0].lowest_unfinished == 3
+
+    await until_newest_version(cluster)
+    async with raftmq.connect(cluster.bootstrap) as client:
+        for topic in ("orders", "rejected"):
+            await client.admin.create_topic(topic, partitions=1)
+        async with client.producer("orders") as producer:
+            for value in (b"good", b"flaky", b"poison"):
+                await producer.send(value)
+        configs = CONFIGS | {"errors.deadletterqueue.topic.name": "rejected"}
+        await asyncio.to_thread(configure_group, settings(cluster), "packers", configs)
+        arguments = (
+            "-cp",
+            "libs/*:build",
+            "Check",
+            str(settings(cluster)["bootstrap.servers"]),
+            "orders",
+            "packers",
+            "4",
+        )
+        java = await asyncio.create_subprocess_exec(tool("java"), *arguments, cwd=place, stdin=PIPE, stdout=PIPE)
+        try:
+            assert sorted(json.loads(await java.stdout.readline())) == ["flaky:1", "flaky:2", "good:1", "poison:1"]
+            await until(is_settled)
+        finally:
+            await java.communicate(b"\n")
+        assert java.returncode == 0
+        async with client.consumer("rejected", start="earliest") as consumer:
+            assert (await anext(consumer)).value == b"poison"
