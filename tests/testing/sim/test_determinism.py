@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.queue_workers import QueueWorkers
 from raftmq.testing.sim.scenario_generator import draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
+from raftmq.testing.sim.world.event_loop import SimLoop, own_loops
 
 QUEUES = 4
 """Workers of two groups, one of which is ordered by key."""
@@ -44,6 +46,30 @@ def test_a_seed_replays_bit_for_bit_under_any_hash_seed(seed: int) -> None:
         )  # fmt: skip
         digests.add(done.stdout.strip())
     assert len(digests) == 1
+
+
+def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None:
+    async def member(number, ended):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.append(number)
+
+    async def group(ended):
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(50):
+                kept.append(tasks.create_task(member(number, ended)))
+
+    kept, orders = [], ([], [])  # The tasks of both runs are alive together, so they have different addresses.
+    for ended in orders:
+        loop = SimLoop("process", lambda: 0, lambda: None)
+        with own_loops():
+            task = loop.create_task(group(ended))
+            loop.run()
+            task.cancel()
+            loop.run()
+    assert len(orders[0]) == 50
+    assert orders[0] == orders[1]
 
 
 def test_other_seeds_are_other_runs() -> None:

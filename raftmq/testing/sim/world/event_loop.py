@@ -60,6 +60,17 @@ def own_loops() -> Iterator[None]:
         _set_running_loop(before)
 
 
+class _NumberedTask(asyncio.Task[T]):
+    """A task whose hash does not depend on its address. ``TaskGroup`` cancels its tasks in the order of a set."""
+
+    def __init__(self, number: int, coro: Coroutine[Any, Any, T], **options: Any) -> None:
+        self._number = number
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
 class SimLoop(asyncio.AbstractEventLoop):
     """The event loop of one simulated process. ``micros`` returns the process's monotonic time in microseconds.
 
@@ -172,7 +183,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_task(  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
-        return asyncio.Task(coro, loop=self, name=name or "task", context=context)
+        return _NumberedTask(next(self._numbers), coro, loop=self, name=name or "task", context=context)
 
     def run_in_executor(self, executor: object, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run `func` in zero virtual time. It runs as an ordinary callback of this loop."""
