@@ -19,9 +19,11 @@ $(BIN)/pip:
 	@echo "Creating the virtual environment $(VENV)." >&2
 	@$(PYTHON) -m venv $(VENV)
 
+# uv installs in a third of pip's time. It ignores pip's configuration, so it is not used if that names an index.
 $(DEMO_STAMP): pyproject.toml | $(BIN)/pip
 	@echo "Installing raftmq and its dependencies into $(VENV)." >&2
-	@$(INSTALL) --editable .
+	@{ ! $(BIN)/python -m pip config list | grep -q index && $(INSTALL) uv && \
+		$(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable .; } || $(INSTALL) --editable .
 	@touch $@
 
 $(STAMP): pyproject.toml | $(BIN)/pip
