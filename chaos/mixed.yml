@@ -2,7 +2,7 @@
 # To test real upgrades, add --previous-release with the raftmq executable of the last release.
 # To begin with more data on each node, add --fill 5GB.
 name: mixed
-shows: All four protocols, transactions, compaction, retention, tiered storage, backups and a mirror work together under random faults, upgrades and node operations, and resource usage levels off.
+shows: All four protocols, transactions, compaction, retention, tiered storage, backups and a mirror work together under random faults, damage, upgrades and node operations, and resource usage levels off.
 duration: 10m
 settle: 15s
 cluster: {nodes: 4, partitions: 1}
@@ -23,7 +23,10 @@ faults:
   - {fault: upgrade, to: previous, at: 100s}
   # Tiered storage, the backup and the mirror join after this upgrade.
   - {fault: upgrade, raise_version: true, at: 160s}
-  # After the upgrades, nodes 3 and 4 are never restarted, so that a leak has the rest of the run to show.
+  # Every node gets damaged records. It finds them when it verifies its disk after the restart.
+  - {fault: bit-rot, target: all, at: 165s, lasts: 0}
+  - {fault: rolling-restart, at: 166s, lasts: 0}
+  # After that, nodes 3 and 4 are never restarted, so that a leak has the rest of the run to show.
   - {fault: rolling-restart, nodes: [1, 2], repeat: {begin: 170s, end: 10m, lasts: [1s, 2s], pause: [4m, 8m]}}
   - {fault: kill, target: 1, repeat: {begin: 5s, end: 10m, lasts: [1s, 6s], pause: [1m, 3m]}}
   - {fault: pause, target: leader, repeat: {begin: 20s, end: 10m, lasts: [2s, 6s], pause: [1m, 2m]}}
@@ -31,7 +34,8 @@ faults:
   - {fault: move-replicas, repeat: {begin: 50s, end: 10m, lasts: [2s, 6s], pause: [1m, 3m]}}
   - {fault: kill, target: 2, repeat: {begin: 65s, end: 10m, lasts: [1s, 6s], pause: [1m, 3m]}}
   - {fault: pause, target: coordinator, repeat: {begin: 80s, end: 10m, lasts: [2s, 6s], pause: [1m, 3m]}}
-  - {fault: drain-node, target: random, repeat: {begin: 95s, end: 10m, lasts: [5s, 10s], pause: [3m, 6m]}}
+  # A drained node stays empty, so the first drain comes after the damage.
+  - {fault: drain-node, target: random, repeat: {begin: 175s, end: 10m, lasts: [5s, 10s], pause: [3m, 6m]}}
 also: [growth]
 minimum: {faults: 5, repeats_fired: 0.75}
 bounds: {leader_s: 15s, acknowledged_s: 30s}
