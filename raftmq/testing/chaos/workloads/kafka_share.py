@@ -80,11 +80,13 @@ class _Member:
 
         types = {"ack": AcknowledgeType.ACCEPT, "release": AcknowledgeType.RELEASE, "park": AcknowledgeType.REJECT}
         load, recorder, loop = self.load, self.load.recorder, asyncio.get_running_loop()
-        ends = loop.time() + self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
+        life_s = self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
+        ends = loop.time() + life_s
         while True:
             messages = [message for message in await call(consumer.poll, POLL_S) if message.error() is None]
             deliveries = [self._deliver(message) for message in messages]
-            if messages and loop.time() >= ends and not load.stopping.is_set():
+            # It prefers to leave with records in hand. One that has met a release without share groups never gets any.
+            if loop.time() >= ends + (0 if messages else life_s) and not load.stopping.is_set():
                 return
             ops: list[tuple[int, int]] = []
             for message, about in zip(messages, deliveries, strict=True):
