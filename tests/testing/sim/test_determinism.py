@@ -57,8 +57,7 @@ def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None
 
     async def group(ended):
         async with asyncio.TaskGroup() as tasks:
-            for number in range(50):
-                kept.append(tasks.create_task(member(number, ended)))
+            kept.extend(tasks.create_task(member(number, ended)) for number in range(50))
 
     kept, orders = [], ([], [])  # The tasks of both runs are alive together, so they have different addresses.
     for ended in orders:
