@@ -14,11 +14,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, StoreId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.node.controller.reassignment_driver import Operations
+from raftmq.node.replica.repair.rebuilder import NEEDS_MOVE
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.testing.sim.scenario_generator import MEMBER_KINDS, Step
 from raftmq.testing.sim.world.node import PEER_PORT
@@ -54,7 +55,8 @@ class Members:
             self._cluster.agenda.after(step.at, self._begin, step)
 
     def heal(self) -> None:
-        """Start the recovery after the faults: undrain the drained nodes and repair the lost disk."""
+        """Start the recovery after the faults: undrain the drained nodes, repair the lost disk, and move the damaged
+        replicas that ask for it."""
         self._healing = True
         self._retry_operations()
 
@@ -88,12 +90,17 @@ class Members:
             return False
         found = image.partition(sorted(image.groups)[step.picks[0] % len(image.groups)])
         assert found is not None, "every group belongs to a partition"
+        held = found[1].replicas
+        return self._move_from(image, found[1].group, held[step.picks[1] % len(held)].node, step.picks[2])
+
+    def _move_from(self, image: MetadataImage, group: GroupId, source: NodeId, pick: int = 0) -> bool:
+        if (found := image.partition(group)) is None:
+            return False
         topic, partition = found
-        held = [replica.node for replica in partition.replicas]
-        free = sorted(set(image.nodes) - set(held))
+        free = sorted(image.nodes.keys() - {replica.node for replica in partition.replicas})
         if not free:
             return False
-        source, target = held[step.picks[1] % len(held)], free[step.picks[2] % len(free)]
+        target = free[pick % len(free)]
         return self._operate(
             lambda operations: operations.move_replica(topic.name, partition.partition, source, target, TIMEOUT_MS)
         )
@@ -177,6 +184,8 @@ class Members:
                 self._operate(lambda operations: operations.repair_node(number, TIMEOUT_MS))
             elif leaving and self._healing:
                 self._operate(lambda operations: operations.add_node(leaving[0], "", 0, TIMEOUT_MS))
+            elif self._healing and (damaged := self._needs_move()):
+                self._move_from(image, *damaged)
             else:
                 self._lost, again = None, self._healing
         elif image is not None and self._healing and self._lost is not None:
@@ -186,6 +195,14 @@ class Members:
                 self._operate(lambda operations: operations.cancel(waiting[0], TIMEOUT_MS))
         if again:
             self._cluster.agenda.after(AGAIN_MICROS, self._retry_operations)
+
+    def _needs_move(self) -> tuple[GroupId, NodeId] | None:
+        """Return a damaged replica whose alert tells the operator to move it."""
+        for node in self._cluster.nodes.values():
+            for group, obstacle in node.core.repairer.obstacles.items() if node.node_core is not None else ():
+                if obstacle == NEEDS_MOVE:
+                    return group, NodeId(node.number)
+        return None
 
     def _advance_retirement(self, node: NodeId, image: MetadataImage) -> None:
         """Take the next step in retiring a node: drain it, remove it from the cluster, then switch its machine off."""

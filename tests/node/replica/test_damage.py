@@ -9,6 +9,7 @@ import pytest
 from raftmq.common.ids import Generation, LogIndex, NodeId
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError
+from raftmq.node.replica.repair.rebuilder import NEEDS_MOVE
 from tests.node.controller.nodes import formed
 from tests.node.replica.world import World
 from tests.support.replica.damage import COUNT, filled, stored, whole_again
@@ -224,6 +225,25 @@ def test_a_rebuild_waits_until_the_other_replicas_are_a_majority(partition):
     assert GROUP in partition.node_core(damaged).repairer.obstacles
     partition.nodes[down].boot()
     partition.until(lambda: partition.group(damaged, GROUP) is not replica)
+
+
+def test_one_of_two_replicas_keeps_its_data_until_an_operator_has_moved_it():
+    with formed(Partition()) as cluster:
+        cluster.create_topic("orders", replicas=2)
+        lead = cluster.lead
+        damaged, free = sorted(cluster.others(lead), key=lambda n: GROUP not in cluster.node_core(n).replicas.groups)
+        cluster.produce(lead, b"before")
+        replica = report(cluster, damaged)
+        cluster.pass_time(5)
+        cluster.produce(lead, b"meanwhile")
+        assert cluster.group(damaged, GROUP) is replica
+        assert cluster.node_core(damaged).repairer.obstacles == {GROUP: NEEDS_MOVE}
+
+        controller = cluster.leader()
+        cluster.do(controller, cluster.node_core(controller).operations.move_replica("orders", 0, damaged, free, 5_000))
+        cluster.until(lambda: GROUP not in cluster.node_core(damaged).replicas.groups)
+        cluster.until(lambda: not cluster.node_core(damaged).repairer.obstacles)
+        cluster.until(lambda: cluster.group(free, GROUP).machine.next_offset == 2)
 
 
 def test_two_replicas_that_find_damage_together_start_over_one_after_the_other(partition):

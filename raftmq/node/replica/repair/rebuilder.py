@@ -5,7 +5,8 @@
 
 The empty replica is *suspect*: it cannot vote until it has caught up. So it needs the consent of the group's leader,
 who names the *survivors*: the voters that are in sync, and that have not had its consent in this term. They must be a
-majority, and the leader itself must have no known damage.
+majority, and the leader itself must have no known damage. So one of two replicas is never emptied. An operator moves it
+instead, which keeps its vote until the new replica has everything.
 
 Two replicas cannot cost the quorum together. Within a term, one leader counts all consents. And a replica acts on a
 consent only while its own term is not higher. A survivor of a later term has that term, so it ignores every older
@@ -28,7 +29,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from raftmq.common.ids import GroupId, ReplicaId, Term, Tick
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ReplicaId, Term, Tick
 from raftmq.core.raft.membership import halves, majority
 from raftmq.core.raft.messages import HeartbeatReply
 from raftmq.errors import NotLeader, PreconditionFailed
@@ -37,6 +38,8 @@ from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.repair.damage import DamageLog
 from raftmq.node.replica.replica import Replica, ReplicaHost
 from raftmq.node.replica.stored_metadata import rebuilt_row
+
+NEEDS_MOVE = "the partition's only other replica is no majority. Replace this one with 'raftmq cluster move-replica'"
 
 
 class Consent(NamedTuple):
@@ -78,7 +81,10 @@ class ReplicaRebuilder:
         leadership = replica.leadership
         survivors = set(leadership.in_sync.members(now)) - leadership.rebuilding - {applicant}
         if any(len(voters & survivors) < majority(len(voters)) for voters in halves(replica.node.membership)):
-            raise PreconditionFailed("the other replicas that are in sync are not a majority")
+            is_pair = group != CONTROLLER_GROUP and len(replica.node.membership.voters) == 2
+            raise PreconditionFailed(
+                NEEDS_MOVE if is_pair else "the other replicas that are in sync are not a majority"
+            )
         leadership.rebuilding.add(applicant)
         return Consent(leadership.term, replica.stored_bytes)
 
