@@ -2,14 +2,14 @@
 # To test real upgrades, add --previous-release with the raftmq executable of the last release.
 # To begin with more data on each node, add --fill 5GB.
 name: mixed
-shows: All four protocols, transactions, compaction, retention, tiered storage, backups and a mirror work together under random faults, damage, upgrades and node operations, and resource usage levels off.
+shows: All four protocols, transactions, share groups, compaction, retention, tiered storage, backups and a mirror work together under random faults, damage, upgrades and node operations, and resource usage levels off.
 duration: 10m
 settle: 15s
 cluster: {nodes: 4, partitions: 1}
 workloads:
   - {workload: produce, producers: 1, rate: 5}
   - {workload: transactions, users: 1, rate: 4, records: 2}
-  - {workload: kafka, producers: 1, rate: 5}
+  - {workload: kafka, producers: 1, rate: 5, share_members: 1}
   - {workload: amqp, publishers: 1, consumers: 2, rate: 5}
   - {workload: sqs, senders: 1, workers: 10, rate: 2}
   - {workload: newest, rate: 4}
@@ -27,7 +27,7 @@ faults:
   - {fault: bit-rot, target: all, at: 165s, lasts: 0}
   - {fault: rolling-restart, at: 166s, lasts: 0}
   # After that, nodes 3 and 4 are never restarted, so that a leak has the rest of the run to show.
-  - {fault: rolling-restart, nodes: [1, 2], repeat: {begin: 170s, end: 10m, lasts: [1s, 2s], pause: [4m, 8m]}}
+  - {fault: rolling-restart, nodes: [1, 2], repeat: {begin: 5m, end: 10m, lasts: [1s, 2s], pause: [4m, 8m]}}
   - {fault: kill, target: 1, repeat: {begin: 5s, end: 10m, lasts: [1s, 6s], pause: [1m, 3m]}}
   - {fault: pause, target: leader, repeat: {begin: 20s, end: 10m, lasts: [2s, 6s], pause: [1m, 2m]}}
   - {fault: cut, shape: isolate, target: leader, repeat: {begin: 35s, end: 10m, lasts: [3s, 8s], pause: [1m, 2m]}}

@@ -360,7 +360,7 @@ def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> li
         case ConsumerGroup():
             applies = dict.fromkeys((*_GROUP, "group-fencing", "group-owners"), plan.members + plan.zombies > 0)
         case KafkaClients():
-            shared = ("queue-no-vanish", "queue-no-redelivery", "queue-counts")
+            shared = (*_QUEUE, "queue-no-redelivery")
             applies = dict.fromkeys(_GROUP, plan.members > 0) | dict.fromkeys(shared, plan.share_members > 0)
         case _:
             names = {"churn": "topics", "zombie": "fencing", "transactions": "transaction-atomicity"}

@@ -448,6 +448,8 @@ class Queue:
     """Whether an acknowledgement also counts after its lease has expired, unless another worker holds the message."""
     key_runs: bool = False
     """Whether workers lease several messages of one key at once, and process them in order."""
+    attempts_repeat: bool = False
+    """Whether a delivery that its worker could not settle may go uncounted, as in Kafka's share groups."""
 
     def may_be_late(self, settlement: Settlement) -> bool:
         """Return whether this is an acknowledgement that the queue may accept even after its lease expired."""

@@ -56,8 +56,9 @@ Queue groups::
 consists of the partition, the message's offset and the number of the lease; lease numbers rise within a partition.
 ``results``: values of records to be published atomically with the acknowledgement; each also has a ``send`` line.
 A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: its workers do not see offsets, and write
-a message's value for its ``offset``. ``attempts_max`` 0 is no limit. ``late_acks``, ``key_runs``: see
-``history.Queue``. An ``extend`` with ``alone`` requests that many microseconds for this message only.
+a message's value for its ``offset``. ``attempts_max`` 0 is no limit. For ``late_acks``, ``key_runs`` and
+``attempts_repeat``, see ``history.Queue``. An ``extend`` with ``alone`` requests that many microseconds for this
+message only.
 
 Retention, backups and mirrors::
 
@@ -514,6 +515,7 @@ class _QueueReader:
             expiry_fails=event.get("expiry_fails", True),
             late_acks=event.get("late_acks", False),
             key_runs=event.get("key_runs", False),
+            attempts_repeat=event.get("attempts_repeat", False),
         )
         if event.get("by_value"):
             self._by_value.append(queue)

@@ -105,6 +105,15 @@ def test_q4_a_number_comes_twice() -> None:
     assert violations("queue-attempts", queue(), *again) == 1
 
 
+def test_q4_a_share_group_repeats_only_the_number_of_a_delivery_that_was_not_settled() -> None:
+    shared = [queue(attempts_max=0)[0] | {"attempts_repeat": True, "expiry_fails": False}]
+    first, again = deliver(0, 1, t=10, attempt=2), deliver(0, 2, t=13, attempt=2)
+    assert violations("queue-attempts", shared, first, again) == 0
+    assert violations("queue-attempts", [shared[0] | {"attempts_repeat": False}], first, again) == 1
+    assert violations("queue-attempts", shared, first, say(2, "release", 0, 1, t=11, until=12), again) == 1
+    assert violations("queue-attempts", shared, first, deliver(0, 2, t=13, attempt=1)) == 1
+
+
 def test_q4_a_failure_is_not_counted() -> None:
     parts = queue(), deliver(0, 1, t=10), say(2, "retry", 0, 1, t=11, until=12)
     assert violations("queue-attempts", *parts, deliver(0, 2, t=13, attempt=2, failures=0)) == 1

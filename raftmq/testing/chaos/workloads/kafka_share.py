@@ -1,12 +1,14 @@
 """The members of a Kafka share group, using confluent-kafka.
 
-Kafka clients see no leases, so the history takes a record's delivery count for the id of its lease.
+Kafka clients see no leases, so the workload numbers them: by the record's delivery count, and then in the order of
+arrival, because a record can return with the same count after a leader change.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +24,8 @@ LEASE_MS = 5_000
 POLL_S, COMMIT_S = 0.5, 5.0
 VERDICTS = {"ack": 90, "release": 9, "park": 1}
 """What a member does with a record, with the weights in percent."""
+LEASES_PER_COUNT = 1_000
+"""The lease numbers that are reserved for each delivery count of a record."""
 
 
 def group_name(number: int) -> str:
@@ -34,11 +38,13 @@ def start(plan: KafkaClients, load: Load, number: int, seed: int) -> None:
 
 
 async def _work(plan: KafkaClients, queue: WatchedQueue, number: int, seed: int) -> None:
-    await queue.make(QueueSettings(lease_ms=LEASE_MS, attempts_max=0, expiry_is_failure=False))
+    await queue.make(QueueSettings(lease_ms=LEASE_MS, attempts_max=0, expiry_is_failure=False), attempts_repeat=True)
+    arrivals = Counter[tuple[int, int, int]]()
     async with asyncio.TaskGroup() as members:
         for i in range(plan.share_members):
             rng = random.Random(f"{seed}/{number}/share{i}")
-            members.create_task(_Member(plan, queue.load, queue.name, f"share-member-{number + 1}.{i + 1}", rng).run())
+            name = f"share-member-{number + 1}.{i + 1}"
+            members.create_task(_Member(plan, queue.load, queue.name, name, rng, arrivals).run())
 
 
 @dataclass
@@ -50,6 +56,8 @@ class _Member:
     group: str
     name: str
     rng: random.Random
+    arrivals: Counter[tuple[int, int, int]]
+    """How often the members have received each partition, offset and delivery count."""
 
     async def run(self) -> None:
         from confluent_kafka import KafkaException, ShareConsumer
@@ -106,12 +114,13 @@ class _Member:
     def _deliver(self, message: Any) -> dict[str, object]:
         """Record a delivery, and return the fields that identify it in the history."""
         recorder, attempt, partition = self.load.recorder, message.delivery_count(), message.partition()
+        self.arrivals[key := (partition, message.offset(), attempt)] += 1
         about = {
             "queue": self.group,
             "client": self.name,
             "partition": self.load.partition_name(partition),
             "offset": message.offset(),
-            "lease": attempt,
+            "lease": attempt * LEASES_PER_COUNT + self.arrivals[key],
         }
         recorder.counts["deliver ok"] += 1
         recorder.write("deliver", **about, attempt=attempt, failures=0, value=decode(message.value()), key="", left=0)

@@ -92,10 +92,12 @@ class WatchedQueue:
         load.backlogs.append(self.backlog)
         load.last_readings.append(self.read_out)
 
-    async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
+    async def make(
+        self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False, attempts_repeat: bool = False
+    ) -> None:
         """Create the work queue.
 
-        With `by_value`, its workers do not see offsets. With `key_runs`, they lease several messages of a key at once.
+        With `by_value`, its workers do not see offsets. ``history.Queue`` describes the other flags.
         """
         load = self.load
         load.recorder.write(
@@ -107,6 +109,7 @@ class WatchedQueue:
             by_value=by_value,
             late_acks=settings.late_acks,
             key_runs=key_runs,
+            attempts_repeat=attempts_repeat,
         )
         async with load.client() as client:
             while True:

@@ -158,7 +158,8 @@ def queue_attempts(history: History) -> Findings:
     """Q4. A message's attempt number grows with every delivery, and its failure count is the number of its accepted
     retries and expired leases.
 
-    The queue dead-letters the message exactly when its failures reach the limit or a worker asks for that.
+    The queue dead-letters the message exactly when its failures reach the limit or a worker asks for that. A Kafka
+    share group may repeat the number of a delivery that was not settled.
     """
     found = Findings()
     for queue in history.queues.values():
@@ -171,10 +172,11 @@ def queue_attempts(history: History) -> Findings:
 
 def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -> None:
     least = most = last = 0
+    may_repeat = False
     for position, delivery in enumerate(deliveries):
         found.examined += 1
         where = f"{queue.name}, {delivery}: lease {delivery.lease}, attempt {delivery.attempt}"
-        if delivery.attempt <= last:
+        if delivery.attempt < last or (delivery.attempt == last and not may_repeat):
             found.add(f"{where}, was delivered after attempt {last}")
         # Workers did not receive some deliveries, because the answers were lost. These deliveries may have failed, or
         # may have been released.
@@ -184,6 +186,7 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
         if 0 < queue.attempts_max <= delivery.failures:
             found.add(f"{where}, was delivered after {delivery.failures} failures; the limit is {queue.attempts_max}")
         last = max(last, delivery.attempt)
+        may_repeat = queue.attempts_repeat and all(each.outcome != Outcome.OK for each in queue.said(delivery))
         low, high = _failed(queue, delivery)
         least, most = least + low, most + high
 
