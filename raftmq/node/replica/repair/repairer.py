@@ -83,8 +83,9 @@ class Repairer:
                 await self._rebuild_all()
                 self._next_rebuild = loop.time() + REBUILD_RETRY_S
             if not due:
+                has_work = self._damage.files or self._damage.replicas() or self.obstacles
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(RETRY_S if self._damage.files or self._damage.replicas() else None):
+                    async with asyncio.timeout(RETRY_S if has_work else None):
                         await self._found.wait()
 
     # -- single files ------------------------------------------------------------------------------------------------
