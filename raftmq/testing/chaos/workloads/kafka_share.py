@@ -7,6 +7,7 @@ arrival, because a record can return with the same count after a leader change.
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,10 @@ VERDICTS = {"ack": 90, "release": 9, "park": 1}
 """What a member does with a record, with the weights in percent."""
 LEASES_PER_COUNT = 1_000
 """The lease numbers that are reserved for each delivery count of a record."""
+
+_SILENT = logging.Logger("share consumer")
+"""Takes the fatal errors, which the client would print at any log level. The history records them."""
+_SILENT.addHandler(logging.NullHandler())
 
 
 def group_name(number: int) -> str:
@@ -68,6 +73,7 @@ class _Member:
             "client.id": self.name,
             "share.acknowledgement.mode": "explicit",
             "log_level": 0,
+            "logger": _SILENT,
         }
         with ThreadPoolExecutor(1) as thread:  # a share consumer blocks, and allows one call at a time
             call = partial(asyncio.get_running_loop().run_in_executor, thread)
