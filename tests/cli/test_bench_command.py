@@ -105,7 +105,7 @@ async def test_scale_measures_every_part_and_removes_its_nodes(raftmq_command: C
     assert ended.code == OK, ended.err
     assert [check["passed"] for check in ended.document["checks"]] == [True] * 7
     figures = {figure["name"]: figure for figure in ended.document["figures"]}
-    assert len(figures) == 16
+    assert len(figures) == 17
     assert figures["disk use before the topic is deleted"]["value"] >= 4
     assert figures["CPU time of a start"]["ratio"] > 0
     assert not list(directory.iterdir())

@@ -167,6 +167,7 @@ class ScaleRun:
                 await node.client.admin.delete_topic(topic)
                 used = await self._disk_use(node, retained=0)
             self._report("disk use after the topic is deleted", used / MEGABYTE, "MB")
+            self._report("disk reserve, in addition to the disk use", node.disk_bytes(reserve=True) / MEGABYTE, "MB")
             self._report("longest freeze while the topic is deleted", freezes.longest_seconds * 1000, "ms")
 
     async def _retention(self, node: WatchedNode) -> None:

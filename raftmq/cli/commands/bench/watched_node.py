@@ -22,6 +22,7 @@ from raftmq.client import Client
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
+from raftmq.node.storage import space_reserve
 from raftmq.testing.history import cluster_launcher
 
 NODE = NodeId(1)
@@ -73,12 +74,13 @@ class WatchedNode:
                 return resource_usage.read(pid)
         raise CommandError(f"the node has ended: {self._cluster.log_tail(NODE)}")
 
-    def disk_bytes(self) -> int:
-        """Return the space that the data directory takes on the disk."""
+    def disk_bytes(self, *, reserve: bool = False) -> int:
+        """Return the space that the node's data takes on the disk, or that of its `reserve`, which has a fixed size."""
         total = 0
         for path in self.directory.rglob("*"):
-            with suppress(FileNotFoundError):
-                total += path.stat().st_blocks * 512
+            if (path.parent.name == space_reserve.DIRECTORY) == reserve:
+                with suppress(FileNotFoundError):
+                    total += path.stat().st_blocks * 512
         return total
 
     async def settle(self) -> Reading:
