@@ -54,6 +54,27 @@ def test_json_lines(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        '{"row": "mine", "k": {"row": 7}}',
+        r'{"k": "half of a pair: \ud800"}',
+        '{"k": ' + "[" * 300 + "]" * 300 + "}",
+        '{"k": 123456789012345678901234567890, "x": 1e-7}',
+    ],
+    ids=["own-row-field", "surrogate", "deep", "numbers"],
+)
+def test_an_unusual_row_keeps_its_content_and_its_number(tmp_path: Path, line: str) -> None:
+    _, record = dataset.from_file(write(tmp_path / "a.jsonl", f"{line}\n{line}\n"), "k").records()
+    assert json.loads(record.value) == json.loads(line) | {"row": 1}
+    assert dataset.row_of(record.value) == 1
+
+
+@pytest.mark.parametrize("value", [None, b"", b"text", b'{"row":1,"x":2}'])
+def test_a_foreign_value_has_no_row_number(value: bytes | None) -> None:
+    assert dataset.row_of(value) == -1
+
+
 def test_packed_files_read_like_plain_ones(tmp_path: Path) -> None:
     plain = dataset.from_file(write(tmp_path / "a.csv", CSV), "tail")
     with gzip.open(tmp_path / "b.csv.gz", "wt", encoding="utf-8") as packed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -79,15 +80,16 @@ def test_the_exit_code_is_the_verdict(
 
     cluster = Cluster()
 
-    async def start(*_: object, tls: bool) -> Cluster:
-        return cluster
+    @asynccontextmanager
+    async def starting(*_, tls):
+        yield cluster
 
     rows = tmp_path / "rows.csv"
     rows.write_text("a\n1\n2\n3\n4\n")
     data = tmp_path / "demo"
     data.mkdir()
     monkeypatch.setattr(command, "Demo", Demo)
-    monkeypatch.setattr(command, "_start", start)
+    monkeypatch.setattr(command, "_starting", starting)
     ended = CliRunner().invoke(build(), ["demo", "--input", str(rows), "--directory", str(data), "--json"])
     assert ended.exit_code == code
     assert json.loads(ended.stdout)["passed"] is (code == 0)

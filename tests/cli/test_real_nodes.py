@@ -97,6 +97,15 @@ async def test_the_demo_passes_on_a_file_of_ones_own(
     assert not (tmp_path / "data/demo").exists()
 
 
+async def test_a_demo_that_cannot_download_the_flights_leaves_no_node_running(
+    raftmq_command: Command, cluster_file: Path, tmp_path: Path
+) -> None:
+    ended = await raftmq_command("demo", PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))
+    down = await raftmq_command("down", "--config", "data/demo/cluster.yml")
+    assert (ended.code, says(ended.err, "cannot-be-installed-from-pypi-input")) == (2, True), ended.err
+    assert says(down.err, "no-nodes-started-by-raftmq-up")
+
+
 CANNOT_FAIL_FOR_WANT_OF_TIME = {
     "every record was answered", "nothing accepted was lost", "nothing refused was served", "memory was flat",
 }  # fmt: skip

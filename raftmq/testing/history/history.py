@@ -695,7 +695,9 @@ class History:
 
     def stored(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
         """Add the next record to the final log of a partition."""
-        log = self.final.setdefault(self.partitions.of(partition), FinalLog())
+        number = self.partitions.of(partition)
+        if (log := self.final.get(number)) is None:
+            log = self.final[number] = FinalLog()
         log.offset.append(offset)
         log.value.append(value)
         log.epoch.append(epoch)

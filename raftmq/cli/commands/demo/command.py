@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -89,8 +90,12 @@ def demo(
 
     async def command() -> None:
         view = View(output.notices)
-        found = None if scenario is Scenario.FLASH_SALE else await _data(given, records, directory, view)
-        cluster = await _start(config, directory, view, tls=tls)
+        needs_data = scenario is Scenario.FLIGHTS
+        # The user's file is checked before anything is changed. The flights are downloaded while the nodes start.
+        found = await _data(given, records, directory, view) if needs_data and given else None
+        async with _starting(config, directory, view, tls=tls) as cluster:
+            if needs_data and found is None:
+                found = await _data(None, records, directory, view)
         passed = False
         try:
             report: Sale | Report
@@ -116,7 +121,7 @@ async def _data(
 ) -> tuple[Dataset, int]:
     """Load the dataset, and return it with its row count.
 
-    The file is read once in advance, so that errors are reported before the demo starts.
+    The file is read once in advance, so that errors are reported before a record is sent.
     """
     try:
         if given is not None:
@@ -136,19 +141,21 @@ async def _data(
     return data, rows
 
 
-async def _start(config: Path, directory: Path, view: View, *, tls: bool) -> LocalCluster:
+@asynccontextmanager
+async def _starting(config: Path, directory: Path, view: View, *, tls: bool) -> AsyncIterator[LocalCluster]:
+    """Launch the nodes before the block, and wait until they are ready after it. An error stops them again."""
     prepared = prepare(config, directory)
     cluster = LocalCluster(closed(prepared, directory) if tls else prepared)
-    with view.phase("start the nodes"):
-        await cluster.start_all()
-        try:
+    await cluster.start_all()
+    try:
+        yield cluster
+        with view.phase("start the nodes"):
             await cluster.wait_ready()
-        except BaseException:
-            await cluster.stop_all()
-            raise
+    except BaseException:
+        await cluster.stop_all()
+        raise
     pids = ", ".join(f"node {node} (pid {cluster.pid(node)})" for node in cluster.nodes)
     view.event(f"up: {pids}")
-    return cluster
 
 
 async def _end(cluster: LocalCluster, directory: Path, view: View, *, keep: bool, passed: bool) -> None:

@@ -4,7 +4,6 @@ results."""
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -14,7 +13,7 @@ from rich.console import RenderableType
 
 import raftmq
 from raftmq.cli.commands.demo import delivery_verification as checks
-from raftmq.cli.commands.demo.dataset import ROW, Dataset
+from raftmq.cli.commands.demo.dataset import Dataset, row_of
 from raftmq.cli.commands.demo.delivery_verification import Check, ReadRecord, SentRecord
 from raftmq.cli.commands.demo.progress import Advance, View
 from raftmq.cli.exit_codes import CommandError, ExitCode
@@ -192,7 +191,7 @@ class Demo:
             async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
                 async for batch in consumer.batches():
                     read += [
-                        ReadRecord(r.partition, r.offset, _row(r.value), r.key, checks.digest(r.value))
+                        ReadRecord(r.partition, r.offset, row_of(r.value), r.key, checks.digest(r.value))
                         for r in batch.records
                     ]
                     advance(len(read))
@@ -228,14 +227,6 @@ async def _replicas_of(client: Client, node: NodeId) -> list[Replica]:
         Replica(node, f"{state.partition}", state.chain_index, state.chain_hash.hex(), state.log_end_offset)
         for state in states
     ]
-
-
-def _row(value: bytes | None) -> int:
-    """Return the dataset row number that a record's value contains, or -1 if the demo did not write the record."""
-    try:
-        return int(json.loads(value or b"")[ROW])
-    except (ValueError, KeyError, TypeError):
-        return -1
 
 
 # -- report ------------------------------------------------------------------------------------------------------------
