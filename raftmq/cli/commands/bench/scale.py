@@ -93,7 +93,7 @@ def scale(
 ) -> None:
     """Measure disk writes, disk use, start time, freezes and memory on a temporary node that holds much data.
 
-    With the default sizes, this takes about half an hour and needs 25 GB of free disk space.
+    With the default sizes, this takes 30 to 90 minutes and needs 25 GB of free disk space.
     """
     in_bytes = tuple(sorted({volume * MEGABYTE for volume in volumes or VOLUMES_MEGABYTES}))
     sizes = Sizes(in_bytes, churn * MEGABYTE, entries, dead_letters, ids)
