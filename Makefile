@@ -20,15 +20,17 @@ $(BIN)/pip:
 	@$(PYTHON) -m venv $(VENV)
 
 # uv installs in a third of pip's time. It ignores pip's configuration, so it is not used if that names an index.
+install_project = { ! $(BIN)/python -m pip config list | grep -q index && $(INSTALL) uv && \
+	$(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable $(1); } || $(INSTALL) --editable $(1)
+
 $(DEMO_STAMP): pyproject.toml | $(BIN)/pip
 	@echo "Installing raftmq and its dependencies into $(VENV)." >&2
-	@{ ! $(BIN)/python -m pip config list | grep -q index && $(INSTALL) uv && \
-		$(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable .; } || $(INSTALL) --editable .
+	@$(call install_project,.)
 	@touch $@
 
 $(STAMP): pyproject.toml | $(BIN)/pip
 	@echo "Installing raftmq and the development tools into $(VENV). This can take a few minutes." >&2
-	@$(INSTALL) --editable '.[dev]'
+	@$(call install_project,'.[dev]')
 	@touch $@ $(DEMO_STAMP)
 
 demo: $(DEMO_STAMP) ## Stream 336,776 real flights through three nodes, kill one, and verify the result
