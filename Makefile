@@ -20,7 +20,7 @@ $(BIN)/pip:
 	@$(PYTHON) -m venv $(VENV)
 
 # uv installs in a third of pip's time. It ignores pip's configuration, so it is not used if that names an index.
-install_project = { ! $(BIN)/python -m pip config list | grep -q index && $(INSTALL) uv && \
+install_project = { ! $(BIN)/python -m pip config list | grep index >/dev/null && $(INSTALL) uv && \
 	$(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable $(1); } || $(INSTALL) --editable $(1)
 
 $(DEMO_STAMP): pyproject.toml | $(BIN)/pip
