@@ -693,11 +693,16 @@ class History:
         row = self.clients.of(client), self.partitions.of(partition), value, time, time + 1, outcome
         self.sends.add(*row, -1 if offset is None else offset, -1)
 
-    def stored(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
-        """Add the next record to the final log of a partition."""
+    def final_of(self, partition: str) -> FinalLog:
+        """Return the final log of a partition, which is created on first use."""
         number = self.partitions.of(partition)
         if (log := self.final.get(number)) is None:
             log = self.final[number] = FinalLog()
+        return log
+
+    def stored(self, partition: str, offset: int, value: int, epoch: int = 0) -> None:
+        """Add the next record to the final log of a partition."""
+        log = self.final_of(partition)
         log.offset.append(offset)
         log.value.append(value)
         log.epoch.append(epoch)

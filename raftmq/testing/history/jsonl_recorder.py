@@ -369,18 +369,15 @@ class Reader:
         self.history.positions[reader, self.history.partitions.of(event["partition"])] = event["offset"]
 
     def _final(self, event: Mapping[str, Any]) -> None:
-        log, values = self._final_of(event["partition"]), event["values"]
+        log, values = self.history.final_of(event["partition"]), event["values"]
         log.offset.extend(range(event["offset"], event["offset"] + len(values)))
         log.value.extend(values)
         log.epoch.extend([event["epoch"]] * len(values))
         self.history.events += len(values) - 1
 
     def _end(self, event: Mapping[str, Any]) -> None:
-        log = self._final_of(event["partition"])
+        log = self.history.final_of(event["partition"])
         log.start, log.high_watermark = event["start"], event["high_watermark"]
-
-    def _final_of(self, name: str) -> FinalLog:
-        return self.history.final.setdefault(self.history.partitions.of(name), FinalLog())
 
     def _latest_bounds(self, event: Mapping[str, Any]) -> None:
         if event["type"] == "invoke":
