@@ -297,8 +297,7 @@ class Cluster(ClientPart):
     ) -> OperationDescription:
         """Add or remove replicas until each partition of a topic has `replication_factor` of them.
 
-        The topic's `min_in_sync_replicas` follows. Raises UnknownTopic, PreconditionFailed, NotEnoughReplicas and
-        ClusterTooOld.
+        The topic's `min_in_sync_replicas` follows. Raises UnknownTopic, PreconditionFailed and ClusterTooOld.
         """
         request = checked(cluster_pb2.ChangeReplicationFactorRequest)(
             topic=topic, replication_factor=replication_factor, validate_only=validate_only

@@ -80,7 +80,7 @@ class CertificateDirectory:
             files = self.tls.files(node.id)
             if not files.certificate.exists():
                 _refuse_existing(files.key, f"its certificate {files.certificate.name} is missing")
-                written.append(self._issue_node(authority, node.id, days))
+                written += self._issue_node(authority, node.id, days)
         if not self.tls.ca.with_name(ADMIN_FILE).exists():
             written.append(self.issue_client(authority, ADMIN_FILE.removesuffix(".pem"), days))
         return written
@@ -91,13 +91,13 @@ class CertificateDirectory:
         for node in self.config.nodes:
             present = _certificate_in(self.tls.files(node.id).certificate)
             if present is None or present.issuer == authority.name:
-                written.append(self._issue_node(authority, node.id, days))
+                written += self._issue_node(authority, node.id, days)
         for file, certificate in issued:
             if certificate.can_serve and file not in written:  # a node that another configuration file has added
                 node_id = certificate.subject.removeprefix("node ")
                 if node_id.isdecimal() and file == (files := self.tls.files(int(node_id))).certificate:
                     _write_node(files, authority.issue(certificate.subject, certificate.names, Use.NODE, days))
-                    written.append(file)
+                    written += [file, files.key]
             elif _is_bundle(file, certificate):
                 written.append(self.issue_client(authority, certificate.subject, days, file))
         admin = _certificate_in(file := self.tls.ca.with_name(ADMIN_FILE))
@@ -105,13 +105,13 @@ class CertificateDirectory:
             written.append(self.issue_client(authority, admin.subject, days, file))
         return written + self.issue_missing(authority, days)
 
-    def _issue_node(self, authority: Authority, node_id: int, days: int) -> Path:
+    def _issue_node(self, authority: Authority, node_id: int, days: int) -> list[Path]:
         node, cluster, files = self.config.node(node_id), self.config.cluster, self.tls.files(node_id)
         named = filter(None, (listener.advertised_host for listener in node.entry.named_listeners.values()))
         reached = (node.entry.host, node.client_address.host, *named, "localhost", "127.0.0.1", "::1")
         names = (node_name(node_id, cluster), any_node_name(cluster), *reached)
         _write_node(files, authority.issue(f"node {node_id}", names, Use.NODE, days))
-        return files.certificate
+        return [files.certificate, files.key]
 
     def issue_client(self, authority: Authority, name: str, days: int, file: Path | None = None) -> Path:
         """Write a client's file. Raises FileExistsError if it holds anything but a certificate of the same user."""

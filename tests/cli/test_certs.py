@@ -51,6 +51,12 @@ def test_renew_replaces_all_that_the_ca_has_issued_and_nothing_else() -> None:
         assert (new.subject, new.names) == (old.subject, old.names)
 
 
+def test_renew_lists_every_file_that_it_wrote() -> None:
+    before = contents()
+    listed = CliRunner().invoke(app, ["renew"]).output
+    assert [name for name, text in contents().items() if text != before[name] and name not in listed] == []
+
+
 def test_each_step_of_a_rotation_works_with_the_files_of_the_step_before() -> None:
     def state() -> tuple[list[bytes], list[bytes]]:
         trusted = [Path("certs/ca.pem").read_bytes(), *(read_bundle(Path(name)).roots for name in CLIENTS)]

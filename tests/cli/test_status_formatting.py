@@ -28,7 +28,7 @@ from raftmq.client.types import (
     TopicDescription,
     VersionHold,
 )
-from raftmq.common.health.assessment import CHOSEN_REPLICAS_VERSION, warnings
+from raftmq.common.health.assessment import CHOSEN_REPLICAS_VERSION, count_replicas, warnings
 from raftmq.core.metadata.image import REPLICATION_FACTORS
 from tests.support.messages import says
 
@@ -281,6 +281,10 @@ def test_a_topic_that_one_failure_stops_is_named_unless_that_was_chosen(
     snapshot = replace(GOOD, cluster=replace(GOOD.cluster, topics=(topic,), version=version))
     assert CHOSEN_REPLICAS_VERSION == REPLICATION_FACTORS
     assert any(TOPIC.name in line for line in warnings(snapshot)) == is_named
+
+
+def test_a_half_changed_replication_factor_is_shown_as_a_range() -> None:
+    assert count_replicas(replace(TOPIC, replication_factor=1)) == "1 to 3 replicas"
 
 
 def test_a_replica_that_comes_back_is_not_shown_in_sync() -> None:

@@ -33,6 +33,7 @@ from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.monitoring import TopicSize
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
+from raftmq.common.health.assessment import count_replicas
 from raftmq.errors import RaftmqError
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
@@ -401,6 +402,5 @@ def _summary(topic: TopicDescription) -> str:
     is_limited = topic.deletes and (topic.retention_ms or topic.retention_bytes)
     what = "the latest record per key (compacted)" if topic.compacts else "records"
     kept = [f"{what} kept{'' if is_limited else ' forever'}"] if topic.compacts or not is_limited else []
-    partitions, replicas = len(topic.partitions), topic.replication_factor
-    counts = f"{output.plural(partitions, 'partition')}, {output.plural(replicas, 'replica')}"
+    counts = f"{output.plural(len(topic.partitions), 'partition')}, {count_replicas(topic)}"
     return f"topic {topic.name}: {', '.join((counts, f'min in sync {topic.min_in_sync_replicas}', *kept, *words))}"

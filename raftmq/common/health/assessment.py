@@ -391,7 +391,7 @@ def _single_points_of_failure(snapshot: Snapshot) -> Iterator[str]:
     if cluster.version is None or cluster.version.version < CHOSEN_REPLICAS_VERSION:
         return
     fragile = [topic for topic in cluster.topics if topic.replication_factor < REDUNDANT]
-    if named := [f"{t.name} ({count(t.replication_factor, 'replica')})" for t in fragile if not t.has_chosen_replicas]:
+    if named := [f"{topic.name} ({count_replicas(topic)})" for topic in fragile if not topic.has_chosen_replicas]:
         yield (
             f"one failure can stop {count(len(named), 'topic')}: {_first_few(named)}. 'raftmq topic alter TOPIC "
             f"replication_factor={REDUNDANT}' adds replicas, and setting a lower factor accepts the risk"
@@ -407,7 +407,10 @@ def _expiring_clients(snapshot: Snapshot) -> Iterator[str]:
     expiries = sorted((expires, user) for user, expires in client_certificates(snapshot).items())
     soon = [f"{user!r} on {at:%Y-%m-%d %H:%M} UTC" for at, user in expiries if at - snapshot.taken < EXPIRES_SOON]
     if soon:
-        yield f"client certificates expire: {_first_few(soon)}. Run 'raftmq certs renew', and give clients their files"
+        yield (
+            f"client certificates expire: {_first_few(soon)}. Run 'raftmq certs renew', give clients their files, and "
+            "restart them. The warning ends when a client connects with its new certificate"
+        )
 
 
 def openness(snapshot: Snapshot) -> list[str]:
@@ -446,6 +449,13 @@ def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescri
 def _first_few(names: Sequence[str]) -> str:
     named, more = ", ".join(names[:PARTITIONS_NAMED]), len(names) - PARTITIONS_NAMED
     return f"{named} and {more} more" if more > 0 else named
+
+
+def count_replicas(topic: TopicDescription) -> str:
+    """Return "3 replicas", or "1 to 3 replicas" if a change of the replication factor is unfinished."""
+    fewest = topic.replication_factor
+    most = max((len(partition.replicas) for partition in topic.partitions), default=fewest)
+    return f"{fewest} to {most} replicas" if most > fewest else count(fewest, "replica")
 
 
 def count(number: int, noun: str) -> str:

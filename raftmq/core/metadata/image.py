@@ -138,8 +138,12 @@ class TopicRecord:
 
     @property
     def has_chosen_replicas(self) -> bool:
-        """Whether the topic has as many replicas as its owner wants, and not only as many as the cluster allowed."""
-        return self.had_spare_hosts and self.replicas >= self.replication_factor
+        """Whether the topic has as many replicas as its owner wants, and not only as many as the cluster allowed.
+
+        That is not so if a cancelled change has left its partitions with different numbers.
+        """
+        counts = {len(partition.replicas_after) for partition in self.partitions}
+        return self.had_spare_hosts and counts <= {self.replicas} and self.replicas >= self.replication_factor
 
 
 class OperationState(IntEnum):

@@ -24,13 +24,14 @@ from raftmq.core.metadata.image import (
 )
 from raftmq.core.metadata.placement import Assignment, Candidate, count_hosts, substitute
 from raftmq.core.metadata.topics import INTERNAL_TOPICS
-from raftmq.errors import InvalidArgument, NotEnoughReplicas, PreconditionFailed
+from raftmq.errors import InvalidArgument, PreconditionFailed
 
 
 def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_ms: int) -> list[Event]:
     """Start giving each partition of a topic `factor` replicas.
 
-    Raises InvalidArgument, UnknownTopic, PreconditionFailed, or NotEnoughReplicas if a partition cannot change now.
+    Raises InvalidArgument, UnknownTopic or PreconditionFailed. The last also says that a node is down, because a client
+    would retry NotEnoughReplicas silently until its deadline.
     """
     topic, field = known_topic(image, name), "replication_factor"
     if factor < 1:
@@ -40,15 +41,16 @@ def change(image: MetadataImage, name: str, factor: int, in_sync: InSync, wall_m
             f"cluster operation {running.id} is already changing the replication factor of {name}", field="topic"
         )
     nodes = _candidates(image)
+    up = {number for number, node in image.nodes.items() if not node.fenced}
     if factor > image.hosts:
         raise PreconditionFailed(
             f"{factor} replicas need as many nodes, but only {image.hosts} are registered and not drained", field=field
         )
     for partition in topic.partitions:
-        synced = in_sync.get(partition.group, ())
-        if len(partition.replicas) != factor and not _resized(nodes, partition, factor, synced, dict(image.loads)):
+        synced = up.intersection(in_sync.get(partition.group, ()))  # A leader that is down announces nothing new.
+        if len(partition.replicas) != factor and not _resized(nodes, partition, factor, synced, dict(image.loads), {}):
             live = count_hosts(node for node in nodes if not node.fenced)
-            raise NotEnoughReplicas(
+            raise PreconditionFailed(
                 f"partition {partition.partition} of {name} cannot get {factor} replicas now: {len(synced)} of its "
                 f"{len(partition.replicas)} are in sync, and {live} nodes are up",
                 field=field,
@@ -104,10 +106,14 @@ def moves_to_begin(
     """Yield the moves that the operation has not started yet. A partition that cannot change now is skipped."""
     found, factor = image.partition(operation.group), operation.replication_factor
     nodes, loads = _candidates(image), dict(image.loads)
-    for partition in () if found is None else found[0].partitions:
+    partitions = () if found is None else found[0].partitions
+    leaders = Counter(partition.replicas_after[0] for partition in partitions)
+    for partition in partitions:
         if partition.move is not None or len(partition.replicas) == factor or not is_wanted(partition.group):
             continue
-        if replicas := _resized(nodes, partition, factor, in_sync.get(partition.group, ()), loads):
+        if replicas := _resized(nodes, partition, factor, in_sync.get(partition.group, ()), loads, leaders):
+            leaders[partition.replicas[0]] -= 1
+            leaders[replicas[0]] += 1
             yield MoveBegun(operation.id, partition.group, None, None, replicas)
 
 
@@ -122,10 +128,12 @@ def _resized(
     factor: int,
     in_sync: Collection[NodeId],
     loads: dict[NodeId, Load],
+    leaders: Mapping[ReplicaId, int],
 ) -> Assignment:
     """Choose a partition's `factor` replicas, and count the change in `loads`. Return none if that is not possible now.
 
     Only replicas that are in sync stay when others go. Among them, racks come first, and then the preferred leader.
+    `leaders` counts the partitions of the topic that each node is preferred for, which the change evens out.
     """
     if not in_sync:
         return ()
@@ -135,13 +143,16 @@ def _resized(
             return ()
         replicas.append(added)
         loads[added.node] = Load(loads.get(added.node, Load()).replicas + 1)
+    known = {node.id: node for node in nodes}
     if len(replicas) > factor:
-        known = {node.id: node for node in nodes}
         replicas = [replica for replica in replicas if replica in known and replica.node in in_sync]
-        while len(replicas) > factor:
-            removed = _least_useful(replicas, known, loads)
-            replicas.remove(removed)
-            loads[removed.node] = Load(loads.get(removed.node, Load()).replicas - 1)
+    if live := [replica for replica in replicas if replica in known and not known[replica].fenced]:
+        leader = min(live, key=lambda replica: leaders.get(replica, 0) - (replica == partition.replicas[0]))
+        replicas.sort(key=lambda replica: replica != leader)
+    while len(replicas) > factor:
+        removed = _least_useful(replicas, known, loads)
+        replicas.remove(removed)
+        loads[removed.node] = Load(loads.get(removed.node, Load()).replicas - 1)
     return tuple(replicas) if len(replicas) == factor else ()
 
 

@@ -128,7 +128,8 @@ class ControlLoop:
             return ""
         return (
             f"if this node is new to the cluster, admit it: raftmq cluster add-node {self._me.id.node} "
-            f"--peer {self._me.peer_host}:{self._me.peer_port}"
+            f"--peer {self._me.peer_host}:{self._me.peer_port}. If it is a member whose data directory was emptied, "
+            f"rebuild it: raftmq cluster repair-node {self._me.id.node}"
         )
 
     def _complain(self, error: RaftmqError) -> None:

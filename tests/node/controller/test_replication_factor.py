@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,7 +13,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.image import REPLICATION_FACTORS, OperationState, TopicRecord
 from raftmq.core.metadata.topics import AlterTopic
-from raftmq.errors import DeadlineExceeded, NotEnoughReplicas, PreconditionFailed
+from raftmq.errors import DeadlineExceeded, PreconditionFailed
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
@@ -31,6 +33,15 @@ def change(cluster: Nodes, factor: int) -> TopicRecord:
     operation = until_over(cluster, ask(cluster, "change_replication_factor", "orders", factor))
     assert operation.state is OperationState.DONE
     return topic_of(cluster)
+
+
+def grow_to_three(cluster: Nodes) -> None:
+    for _ in range(2):
+        node = cluster.add()
+        node.boot()
+        cluster.pass_time(1)
+        until_over(cluster, ask(cluster, "add_node", NodeId(node.number), "127.0.0.1", PEER_PORT + node.number))
+    cluster.until(lambda: not cluster.image(1).running())
 
 
 def check_groups(cluster: Nodes, topic: TopicRecord, factor: int) -> None:
@@ -66,6 +77,33 @@ def test_a_lower_factor_removes_the_replica_that_is_down(cluster: Nodes) -> None
     assert kept in partition.replicas[1:]
 
 
+def test_a_change_spreads_the_preferred_leaders_over_the_nodes() -> None:
+    with running(nodes=1) as cluster:
+        cluster.create_topic("orders", partitions=6, replicas=1)
+        grow_to_three(cluster)
+        for factor in (3, 1):
+            topic = change(cluster, factor)
+            assert Counter(partition.replicas[0].node for partition in topic.partitions) == {1: 2, 2: 2, 3: 2}
+            check_groups(cluster, topic, factor)
+
+
+def test_partitions_with_different_factors_do_not_count_as_chosen(cluster: Nodes) -> None:
+    before = cluster.create_topic("orders", partitions=2)
+    lowered = change(cluster, 1)
+    cancelled = replace(lowered, partitions=(lowered.partitions[0], before.partitions[1]))
+    assert (lowered.has_chosen_replicas, cancelled.has_chosen_replicas) == (True, False)
+
+
+def test_a_change_is_rejected_if_the_only_replica_of_a_partition_is_down(cluster: Nodes) -> None:
+    topic = cluster.create_topic("orders", partitions=5, replicas=1)
+    leader = cluster.leader()
+    lost = next(partition for partition in topic.partitions if partition.replicas[0].node != leader)
+    cluster.stop(down := lost.replicas[0].node)
+    cluster.until(lambda: cluster.image(leader).nodes[down].fenced)
+    with pytest.raises(PreconditionFailed):
+        ask(cluster, "change_replication_factor", "orders", 3)
+
+
 def test_a_dry_run_lists_each_new_replica_and_changes_nothing(cluster: Nodes) -> None:
     before, leader = cluster.create_topic("orders", partitions=2, replicas=1), cluster.leader()
     operations = cluster.node_core(leader).operations
@@ -89,7 +127,7 @@ def test_a_change_that_cannot_work_is_rejected(cluster: Nodes) -> None:
     down = NodeId(next(number for number in cluster.others(cluster.leader()) if number != held.node))
     cluster.stop(down)
     cluster.until(lambda: cluster.image(cluster.leader()).nodes[down].fenced)
-    with pytest.raises(NotEnoughReplicas):
+    with pytest.raises(PreconditionFailed):
         ask(cluster, "change_replication_factor", "other", 5)
 
 
@@ -147,12 +185,7 @@ def test_a_cluster_that_grows_from_one_node_replicates_its_own_state() -> None:
     with running(nodes=1) as cluster:
         old = cluster.create_topic("old", replicas=1)
         cluster.do(1, cluster.at(1).ensure_groups_topic(TIMEOUT_MS))
-        for _ in range(2):
-            node = cluster.add()
-            node.boot()
-            cluster.pass_time(1)
-            until_over(cluster, ask(cluster, "add_node", NodeId(node.number), "127.0.0.1", PEER_PORT + node.number))
-        cluster.until(lambda: not cluster.image(1).running())
+        grow_to_three(cluster)
         check_groups(cluster, topic_of(cluster, "__groups"), 3)
         assert len(cluster.group(cluster.leader(), CONTROLLER_GROUP).node.membership.voters) == 3
         assert (old.has_chosen_replicas, cluster.create_topic("new", replicas=1).has_chosen_replicas) == (False, True)
