@@ -55,7 +55,7 @@ upgrade: $(STAMP) ## Upgrade real clusters from the two newest releases, and dow
 	@$(BIN)/python -m pytest tests/integration/test_rolling_upgrade.py
 
 life: $(STAMP) ## Grow, renew, repair and upgrade a cluster by the manual, in network namespaces; needs root
-	@$(BIN)/python -m pytest tests/integration/test_life_of_a_cluster.py
+	@$(BIN)/python -m pytest tests/integration/test_cluster_lifecycle.py
 
 slow: $(STAMP) ## Run the slow tests, such as clients in other languages, chaos experiments and benchmarks
 	@$(BIN)/python -m pytest -m slow
@@ -71,7 +71,7 @@ mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it
 EXAMPLES ?= 500
 
 fuzz: $(STAMP) ## Send EXAMPLES random requests (default 500) to each gRPC method of a real node
-	@FUZZ_EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest -q tests/hostile/test_fuzz.py --timeout 0
+	@FUZZ_EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest -q tests/hostile/test_grpc_fuzz.py --timeout 0
 
 bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines
 	@$(BIN)/raftmq bench all

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 
 class LoopClock:
-    """Runs as ever, and is as far ahead as it has been put. Lasts as long as the loop."""
+    """The loop's real clock, plus the time that the test has skipped. It lasts as long as the loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -23,7 +23,7 @@ class LoopClock:
         self._loop.time = self._time  # type: ignore[method-assign]
 
     def advance(self, seconds: float) -> None:
-        """What was due within `seconds` is due now."""
+        """Move the clock forward by `seconds`."""
         self._ahead_s += seconds
 
     @contextmanager

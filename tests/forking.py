@@ -1,12 +1,12 @@
-"""Spares nodes and commands their imports, which take longer than most tests.
+"""Forks nodes and commands from a preloaded process, because their imports take longer than most tests.
 
-Within `forked_commands`, whoever starts ``python -m raftmq ...`` by ``subprocess`` or asyncio gets a fork of a process
-that has imported raftmq (``tests/template.py``). Nothing tells it from a new one: it is this process's own child, with
-the arguments, streams, directory, environment and session that were asked for; it takes signals, has an exit code, and
-shows its command line in /proc.
+Within `forked_commands`, starting ``python -m raftmq ...`` with ``subprocess`` or asyncio forks a process that has
+imported raftmq (``tests/template.py``). The fork behaves like a new process: it is this process's own child, with the
+requested arguments, streams, directory, environment and session. It receives signals, has an exit code, and shows its
+command line in /proc.
 
-Where a fork would differ, a new interpreter is started as ever: behind a script, as experiments with a shim have it,
-with other flags or limits, under coverage, or with other values of variables that are read when a process begins.
+A new interpreter is started wherever a fork would differ: behind a script, as in experiments with a shim, with other
+flags or limits, under coverage, or with other values of the variables that are read at startup.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ _STREAMS = ("p2cread", "c2pwrite", "errwrite")
 _PIPES = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
 
 
-def _circumstances(variables: Mapping[str, str]) -> tuple[object, ...]:
-    """What a process has from its start on."""
+def _startup_state(variables: Mapping[str, str]) -> tuple[object, ...]:
+    """Return the state that a process inherits at its start."""
     early = {name: value for name, value in variables.items() if name.startswith(READ_AT_START)}
     umask = [line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("Umask")]
     return early, umask, Path("/proc/self/limits").read_text(), os.readlink("/proc/thread-self/ns/net")
@@ -77,7 +77,7 @@ class Template:
 class Forks:
     def __init__(self) -> None:
         self.is_on = sys.platform == "linux" and not any(name.startswith(OF_COVERAGE) for name in os.environ)
-        self._usual = _circumstances(os.environ) if self.is_on else ()
+        self._usual = _startup_state(os.environ) if self.is_on else ()
         self._templates: dict[int, Template] = {}
         self._lock = threading.Lock()
 
@@ -112,7 +112,7 @@ class Forks:
             return None
         variables = dict(os.environ if given["env"] is None else given["env"])
         directory = os.path.abspath(given["cwd"] or ".")
-        is_usual = _circumstances(variables) == _circumstances(os.environ) == self._usual
+        is_usual = _startup_state(variables) == _startup_state(os.environ) == self._usual
         if not is_usual or (given["umask"], given["process_group"]) != (-1, -1) or not os.path.isdir(directory):
             return None
         return {

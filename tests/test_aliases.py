@@ -1,4 +1,4 @@
-"""The import paths of earlier releases."""
+"""The import paths of earlier releases still work."""
 
 import pickle
 import subprocess
@@ -10,11 +10,11 @@ import pytest
 from raftmq._aliases import ALIASES
 
 
-def test_an_old_path_names_the_same_module():
+def test_old_import_path_resolves_to_the_same_module():
     assert [old for old, new in ALIASES.items() if import_module(old) is not import_module(new)] == []
 
 
-def test_a_new_process_imports_by_old_paths_without_loading_a_module_twice():
+def test_old_import_paths_do_not_load_a_module_twice():
     program = """
 import raftmq.survey.types
 from raftmq.access import scram
@@ -33,11 +33,11 @@ print(raftmq.survey.types.__name__, scram.__name__, router.__name__, partition_f
     ]
 
 
-def test_a_class_that_an_earlier_release_has_pickled_is_found():
+def test_class_pickled_by_an_earlier_release_can_be_loaded():
     found = pickle.loads(b"craftmq.survey.types\nClusterDescription\n.")
     assert found.__module__ == "raftmq.common.health.types"
 
 
-def test_a_module_that_never_existed_is_not_found():
+def test_unknown_module_under_an_old_import_path_is_not_found():
     with pytest.raises(ModuleNotFoundError):
         import_module("raftmq.records.nothing")

@@ -1,4 +1,5 @@
-"""House rules that no linter knows. (Layers are import contracts in pyproject.toml; ``make verify`` checks those.)"""
+"""Project rules that no linter checks. The layers are import contracts in pyproject.toml, which ``make
+verify`` checks."""
 
 from __future__ import annotations
 
@@ -61,7 +62,7 @@ def breaches(rule: Callable[[Path], object], paths: Iterable[Path]) -> dict[str,
 @pytest.fixture(scope="module")
 def found() -> dict[Callable[[ast.Module], object], dict[str, Any]]:
     """What each rule finds in each module, if anything: parsing them takes longer than all rules together."""
-    rules = (dangers, is_unexplained, begins_early, imported_names)
+    rules = (unsafe_calls, lacks_docstring, has_code_after_main_guard, imported_names)
     findings: dict[Callable[[ast.Module], object], dict[str, Any]] = {rule: {} for rule in rules}
     for path in modules():
         module = tree(path)
@@ -118,7 +119,7 @@ def _is_global_random(node: ast.AST) -> bool:
     )
 
 
-def test_the_core_is_pure() -> None:
+def test_core_package_uses_no_io_clock_or_global_randomness() -> None:
     paths = modules(PACKAGE / "core")
     assert paths
     assert breaches(lambda path: impurities(tree(path)), paths) == {}
@@ -138,11 +139,11 @@ def test_the_core_is_pure() -> None:
         "def f():\n    import socket",
     ],
 )
-def test_the_rule_of_purity_finds_what_it_is_for(code: str) -> None:
+def test_core_purity_check_detects_each_violation(code: str) -> None:
     assert len(impurities(ast.parse(code))) >= 1
 
 
-def test_the_rule_of_purity_allows_a_generator_that_is_given() -> None:
+def test_core_purity_check_allows_a_seeded_or_injected_random_generator() -> None:
     assert (
         impurities(ast.parse("import random\ndef f(rng: random.Random): return rng.random()\nrandom.Random(7)")) == []
     )
@@ -152,7 +153,7 @@ RUNS_ITS_INPUT = {"eval", "exec", "compile", "__import__"}
 BUILDS_ANY_OBJECT = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "jsonpickle"}
 
 
-def dangers(module: ast.Module) -> list[str]:
+def unsafe_calls(module: ast.Module) -> list[str]:
     """What would let input run code: loaders that build any object, evaluation, shells. A YAML loader has to be named,
     and to be a safe one's class (``_StrictLoader``); ``safe_load`` always is."""
     found = [f"imports {target}" for target in imported(module) if target.split(".")[0] in BUILDS_ANY_OBJECT]
@@ -172,8 +173,8 @@ def dangers(module: ast.Module) -> list[str]:
     return found
 
 
-def test_no_input_can_run_code(found: dict[Any, dict[str, Any]]) -> None:
-    assert found[dangers] == {}
+def test_source_uses_no_eval_pickle_shell_or_unsafe_yaml(found: dict[Any, dict[str, Any]]) -> None:
+    assert found[unsafe_calls] == {}
 
 
 @pytest.mark.parametrize(
@@ -191,25 +192,25 @@ def test_no_input_can_run_code(found: dict[Any, dict[str, Any]]) -> None:
         "yaml.unsafe_load(text)",
     ],
 )
-def test_the_rule_against_running_input_finds_what_it_is_for(code: str) -> None:
-    assert len(dangers(ast.parse(code))) >= 1
+def test_unsafe_call_check_detects_each_violation(code: str) -> None:
+    assert len(unsafe_calls(ast.parse(code))) >= 1
 
 
-def is_unexplained(module: ast.Module) -> bool:
+def lacks_docstring(module: ast.Module) -> bool:
     return not ast.get_docstring(module)
 
 
-def test_modules_say_what_they_are_for(found: dict[Any, dict[str, Any]]) -> None:
-    assert found[is_unexplained] == {}
+def test_every_module_has_a_docstring(found: dict[Any, dict[str, Any]]) -> None:
+    assert found[lacks_docstring] == {}
 
 
-def begins_early(module: ast.Module) -> bool:
+def has_code_after_main_guard(module: ast.Module) -> bool:
     """What stands behind ``if __name__ == "__main__"`` is not defined yet when the program runs."""
     return any(isinstance(node, ast.If) and "'__main__'" in ast.unparse(node.test) for node in module.body[:-1])
 
 
-def test_a_program_begins_at_the_end_of_its_module(found: dict[Any, dict[str, Any]]) -> None:
-    assert found[begins_early] == {}
+def test_main_guard_is_the_last_statement_of_its_module(found: dict[Any, dict[str, Any]]) -> None:
+    assert found[has_code_after_main_guard] == {}
 
 
 def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -> None:
@@ -251,13 +252,12 @@ def tracked() -> list[Path]:
     return [ROOT / line for line in listed.stdout.splitlines() if (ROOT / line).is_file()]
 
 
-def test_nothing_is_left_unfinished() -> None:
+def test_repository_has_no_unfinished_work_markers() -> None:
     texts = [path for path in tracked() if path.suffix in (".py", ".md", ".proto", ".toml", ".yml", ".sh")]
     assert [name(path) for path in texts if UNFINISHED.search(path.read_text(encoding="utf-8"))] == []
 
 
-def test_documents_speak_of_the_project_only() -> None:
-    """No path of somebody's machine, no number of somebody's tracker."""
+def test_repository_has_no_local_paths_or_issue_numbers() -> None:
     documents = [path for path in tracked() if path.suffix in (".md", ".proto", ".yml", ".toml", ".py")]
     found = [
         f"{name(path)}: {match.group()}"
@@ -268,7 +268,7 @@ def test_documents_speak_of_the_project_only() -> None:
     assert found == []
 
 
-def test_nothing_tells_users_to_install_an_unpublished_name() -> None:
+def test_docs_never_say_to_install_an_unpublished_package_name() -> None:
     """Anyone could publish a package under that name."""
     by_name = re.compile(r"""(?:pipx? install|uv add|uv tool install|uvx|poetry add)(?: -\S+)* ['"]?raftmq""")
     texts = [path for path in tracked() if path.suffix in (".md", ".py", ".sh", ".tsx", ".yml") or not path.suffix]
@@ -288,8 +288,7 @@ def test_documents_name_files_that_exist() -> None:
     assert missing == []
 
 
-def test_links_lead_to_what_exists() -> None:
-    """Those of documents, to files and to headings."""
+def test_markdown_links_point_to_existing_files_and_headings() -> None:
     wrong = []
     for document in tracked():
         if document.suffix != ".md":
@@ -308,7 +307,7 @@ def headings(document: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-def test_no_file_is_swallowed_by_mistake() -> None:
+def test_no_tracked_file_is_larger_than_256_kib() -> None:
     """Data, caches and environments are ignored by git; nothing large is tracked."""
     large = [name(path) for path in tracked() if path.stat().st_size > 256 * 1024]
     assert large == []

@@ -86,7 +86,7 @@ def test_the_client_imports_exactly_what_its_distribution_declares(graph: grimp.
     assert everything & UNIX_ONLY == set()
 
 
-def test_both_distributions_ask_for_the_same_versions() -> None:
+def test_client_and_full_distributions_require_the_same_versions() -> None:
     full, client = (
         by_name(one["dependencies"], *one["optional-dependencies"].values()) for one in (FULL, CLIENT["project"])
     )
@@ -94,7 +94,7 @@ def test_both_distributions_ask_for_the_same_versions() -> None:
     assert CLIENT["project"]["requires-python"] == FULL["requires-python"]
 
 
-def test_every_part_that_is_left_out_has_an_explanation(graph: grimp.ImportGraph) -> None:
+def test_packages_missing_from_the_client_are_listed_as_full_only(graph: grimp.ImportGraph) -> None:
     parts = graph.find_children("raftmq") | graph.find_children("raftmq.core")
     assert {part for part in parts if not is_shipped(part)} == FULL_PACKAGE_ONLY
 
@@ -145,7 +145,7 @@ with raftmq.blocking.connect(sys.argv[1], tls="certs/ca.pem", user="billing", pa
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("source", ["wheel", "git"])
-def test_an_application_installs_only_the_client(repository: Path, tmp_path: Path, source: str) -> None:
+def test_client_distribution_installs_small_and_works_alone(repository: Path, tmp_path: Path, source: str) -> None:
     python = install(tmp_path, repository, "raftmq-client", "deploy/client", source) / "python"
     [packages] = tmp_path.glob("venv/lib/*/site-packages")
     count, size = len(list(packages.glob("*.dist-info"))), sum(path.stat().st_size for path in packages.rglob("*"))

@@ -42,7 +42,7 @@ def many_nodes(count: int) -> ClusterConfig:
     return config.parse("\n".join(["cluster: test", "nodes:", *lines]))
 
 
-def test_the_file_of_the_repository_is_three_nodes_on_loopback() -> None:
+def test_repository_cluster_yml_has_three_nodes_on_loopback() -> None:
     loaded = config.load(Path(__file__).parent.parent / "cluster.yml")
     assert [node.id for node in loaded.nodes] == [1, 2, 3]
     assert {node.bind_host for node in loaded.nodes} == {"127.0.0.1"}
@@ -59,13 +59,15 @@ def test_the_file_of_the_repository_is_three_nodes_on_loopback() -> None:
         ("10.0.0.1", "reflection: true", True),
     ],
 )
-def test_reflection_is_on_by_default_only_on_loopback(host: str, setting: str, expected: bool, tmp_path: Path) -> None:
+def test_grpc_reflection_is_on_by_default_only_on_loopback(
+    host: str, setting: str, expected: bool, tmp_path: Path
+) -> None:
     node = f"{{id: 1, host: {host}, client_port: 9401, peer_port: 9501, http_port: 9601, data: n1}}"
     (tmp_path / "cluster.yml").write_text(f"cluster: c\ninsecure: true\nnodes: [{node}]\n{setting}\n")
     assert config.load(tmp_path / "cluster.yml").node(1).serves_reflection is expected
 
 
-def test_what_the_repository_file_shows_as_default_is_the_default() -> None:
+def test_commented_defaults_in_cluster_yml_match_the_real_defaults() -> None:
     text = (Path(__file__).parent.parent / "cluster.yml").read_text()
     shown = text.replace("  # heartbeat", "  heartbeat")
     for section in (config.Timeouts, config.Limits):
@@ -75,13 +77,13 @@ def test_what_the_repository_file_shows_as_default_is_the_default() -> None:
     assert config.parse(shown) == config.parse(text)
 
 
-def test_data_directories_are_relative_to_the_file(tmp_path: Path) -> None:
+def test_data_directories_are_relative_to_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yml"
     file.write_text(NODES)
     assert config.load(file).node(2).data_directory == tmp_path / "n2"
 
 
-def test_a_node_sees_its_addresses_and_where_to_dial_the_others() -> None:
+def test_node_config_resolves_bind_advertised_and_peer_addresses() -> None:
     text = changed("data: n1", "data: n1, advertised_client_host: broker-1, peer_overrides: {2: '127.0.0.1:19502'}")
     node = config.parse(text).node(1)
     assert (str(node.client_bind), str(node.peer_bind), str(node.http_bind)) == (
@@ -95,12 +97,12 @@ def test_a_node_sees_its_addresses_and_where_to_dial_the_others() -> None:
     assert node.dial(NodeId(3)) == Address("127.0.0.1", 9503)
 
 
-def test_a_node_that_is_not_in_the_file_is_refused_with_those_that_are() -> None:
+def test_unknown_node_id_error_lists_the_configured_nodes() -> None:
     with pytest.raises(ConfigError, match=message("there-is-no-node-there", node_id=9, known="1, 2, 3")):
         config.parse(NODES).node(9)
 
 
-def test_defaults_follow_the_number_of_nodes() -> None:
+def test_default_replication_follows_the_number_of_nodes() -> None:
     assert [(many_nodes(n).replication_factor, many_nodes(n).min_in_sync_replicas) for n in (1, 2, 3, 7)] == [
         (1, 1),
         (2, 2),
@@ -109,11 +111,11 @@ def test_defaults_follow_the_number_of_nodes() -> None:
     ]
 
 
-def test_an_empty_section_has_its_defaults() -> None:
+def test_empty_config_section_gets_its_defaults() -> None:
     assert config.parse(NODES + "timeouts:\nlimits:\n") == config.parse(NODES)
 
 
-def test_what_is_dumped_is_read_back() -> None:
+def test_dumped_config_round_trips() -> None:
     text = changed("data: n1", "data: n1, peer_overrides: {2: '[::1]:19502'}") + "insecure: true"
     assert config.parse(config.dump(config.parse(text))) == config.parse(text)
 
@@ -121,7 +123,7 @@ def test_what_is_dumped_is_read_back() -> None:
 # -- the seed ----------------------------------------------------------------------------------------------------
 
 
-def test_the_first_five_nodes_vote() -> None:
+def test_first_five_nodes_are_the_initial_voters() -> None:
     assert many_nodes(7).initial_voters == (1, 2, 3, 4, 5)
 
 
@@ -129,7 +131,7 @@ def test_the_first_five_nodes_vote() -> None:
     ("old", "new"),
     [("cluster: test", "cluster: other"), ("id: 3", "id: 4"), ("9503", "9513"), ("data: n3", "data: n3, host: '::1'")],
 )
-def test_the_seed_digest_changes_with_what_forms_the_cluster(old: str, new: str) -> None:
+def test_seed_digest_changes_with_cluster_name_node_ids_and_peer_addresses(old: str, new: str) -> None:
     assert config.parse(changed(old, new)).seed_digest != config.parse(NODES).seed_digest
 
 
@@ -137,7 +139,7 @@ def test_the_seed_digest_changes_with_what_forms_the_cluster(old: str, new: str)
     ("old", "new"),
     [("data: n3", "data: other"), ("9403", "9413"), ("data: n1", "data: n1, peer_overrides: {2: 'a:1'}")],
 )
-def test_the_seed_digest_is_the_same_whatever_may_differ_between_nodes(old: str, new: str) -> None:
+def test_seed_digest_ignores_data_paths_client_ports_and_peer_overrides(old: str, new: str) -> None:
     assert config.parse(changed(old, new)).seed_digest == config.parse(NODES).seed_digest
 
 
@@ -277,7 +279,7 @@ def test_the_seed_digest_covers_initial_voters_only() -> None:
         pytest.param(changed("data: n1", "data: ''"), "nodes[0].data: must name a directory", id="no-directory"),
     ],
 )
-def test_a_mistake_is_named_by_its_path(text: str, problem: str) -> None:
+def test_config_error_names_the_path_of_the_key(text: str, problem: str) -> None:
     assert problems(text) == (problem,)
 
 
@@ -295,7 +297,7 @@ def test_a_mistake_is_named_by_its_path(text: str, problem: str) -> None:
         ("console: {client_id: a, redirect_urls: ['https://a/']}", ""),  # the issuer is not an address
     ],
 )
-def test_roles_and_logins_that_could_not_work_are_rejected(keys: str, path: str) -> None:
+def test_invalid_token_roles_and_console_logins_are_rejected(keys: str, path: str) -> None:
     found = problems(NODES + "tls:\npermissions: {tokens: [{issuer: a, audience: b, keys: c, " + keys + "}]}")
     assert [problem.partition(": ")[0] for problem in found] == [f"permissions.tokens[0]{path}"]
 
@@ -332,7 +334,7 @@ def test_a_second_entry_for_an_issuer_cannot_silently_replace_the_first(first: s
     ],
     ids=str,
 )
-def test_a_name_that_two_sources_can_claim_gets_a_warning(entries: list[str], positions: list[int]) -> None:
+def test_overlapping_user_name_prefixes_cause_a_warning(entries: list[str], positions: list[int]) -> None:
     tokens = ", ".join(f"{{{entry}, audience: a{position}, keys: c}}" for position, entry in enumerate(entries))
     parsed = config.parse(NODES + f"tls: {{user_name_from: email}}\npermissions: {{tokens: [{tokens}]}}")
     paths = [warning.partition(": ")[0] for warning in pitfalls(parsed) if warning.startswith("permissions")]
@@ -350,7 +352,7 @@ def test_a_cluster_is_secured_if_unauthenticated_clients_can_do_nothing() -> Non
 
 
 @pytest.mark.parametrize("key", ["host", "bind"])
-def test_an_open_listener_takes_the_word_insecure(key: str) -> None:
+def test_non_loopback_address_without_tls_requires_insecure(key: str) -> None:
     text = changed("data: n1", f"data: n1, {key}: 10.1.2.3")
     (problem,) = problems(text)
     assert problem.startswith(f"nodes[0].{key}: 10.1.2.3 is open to the network")
@@ -358,7 +360,7 @@ def test_an_open_listener_takes_the_word_insecure(key: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.7", "::1"])
-def test_loopback_takes_no_word(host: str) -> None:
+def test_loopback_address_does_not_require_insecure(host: str) -> None:
     assert config.parse(changed("data: n1", f"data: n1, host: '{host}'")).nodes[0].host == host
 
 
@@ -368,16 +370,16 @@ def test_nodes_on_different_hosts_may_have_the_same_ports_and_directories() -> N
     assert config.parse(text).node(2).peer_address == Address("b", 2)
 
 
-def test_all_mistakes_are_told_at_once() -> None:
+def test_all_config_errors_are_reported_together() -> None:
     assert len(problems(changed("9502", "9501").replace("9603", "9403"))) == 2
 
 
-def test_a_syntax_error_has_its_line() -> None:
+def test_yaml_syntax_error_reports_its_line() -> None:
     (problem,) = problems("cluster: test\nnodes: [\n  {id: 1\n")
     assert problem.startswith("line 4, column 1: ")
 
 
-def test_a_key_that_stands_twice_is_refused() -> None:
+def test_duplicate_config_key_is_rejected() -> None:
     assert problems(NODES + "cluster: other\n") == ("line 7, column 1: the key 'cluster' appears twice",)
 
 
@@ -389,19 +391,19 @@ def test_a_key_that_stands_twice_is_refused() -> None:
         ("id: 1, client_port: 7:04:41.5", 26, "YAML reads 7:04:41.5 as 25481.5"),
     ],
 )
-def test_a_number_that_means_another_one_to_people_is_refused(entry: str, place: int, told: str) -> None:
+def test_octal_and_sexagesimal_yaml_numbers_are_rejected(entry: str, place: int, told: str) -> None:
     (problem,) = problems(f"cluster: test\nnodes:\n  - {{{entry}}}\n")
     assert problem.startswith(f"line 3, column {place}: {told}")
 
 
-def test_numbers_that_mean_the_same_to_all_are_taken() -> None:
+def test_unambiguous_yaml_number_formats_are_accepted() -> None:
     same = changed("client_port: 9401", "client_port: 0x24b9").replace("peer_port: 9501", "peer_port: 9_501")
     entry = config.parse(same.replace("id: 1,", "id: 01,")).nodes[0]
     assert (entry.id, entry.client_port, entry.peer_port) == (1, 9401, 9501)
 
 
-def test_a_node_may_take_over_what_another_says() -> None:
-    """YAML's merge keys: what stands beside them counts, wherever it stands."""
+def test_yaml_merge_keys_share_settings_between_nodes() -> None:
+    """An explicit key overrides a merged one, wherever it appears."""
     text = """
 cluster: test
 nodes:
@@ -418,38 +420,38 @@ nodes:
     assert nodes[2].peer_overrides == {2: Address("b", 1), 4: Address("a", 1)}
 
 
-def test_a_key_that_stands_twice_is_refused_beside_a_merge() -> None:
+def test_duplicate_key_next_to_a_yaml_merge_is_rejected() -> None:
     (problem,) = problems(NODES.replace("- {id: 1,", "- &a {id: 1,") + "  - {<<: *a, id: 4, id: 5}\n")
     assert problem == "line 7, column 21: the key 'id' appears twice"
 
 
-def test_merges_of_merges_do_not_grow_without_end() -> None:
+def test_nested_yaml_merges_do_not_expand_exponentially() -> None:
     lines = ["a0: &a0 {k: 1}"] + [f"a{i}: &a{i} {{<<: [{', '.join([f'*a{i - 1}'] * 9)}]}}" for i in range(1, 12)]
     assert problems("\n".join(lines))  # PyYAML up to 6.0.3 would still be at it tomorrow, newer ones drop doubles
 
 
-def test_a_home_that_is_not_there_is_named_by_its_place() -> None:
+def test_data_path_with_an_unknown_home_directory_is_rejected() -> None:
     (problem,) = problems(changed("data: n1", "data: ~no-such-user/n1"))
     assert problem.startswith("nodes[0].data: '~no-such-user/n1' cannot be expanded")
     assert problem.endswith("write the full path")
 
 
 @pytest.mark.parametrize("text", ["", "- 1", "just text"])
-def test_a_file_that_is_no_mapping_is_refused(text: str) -> None:
+def test_config_file_that_is_not_a_mapping_is_rejected(text: str) -> None:
     assert problems(text) == ("the file must be a mapping with the keys 'cluster' and 'nodes'",)
 
 
-def test_a_tag_that_would_build_an_object_is_refused() -> None:
+def test_yaml_python_object_tag_is_rejected() -> None:
     (problem,) = problems("cluster: !!python/object/apply:os.getcwd []")
     assert "could not determine a constructor" in problem
 
 
-def test_a_missing_file_says_what_to_do(tmp_path: Path) -> None:
+def test_missing_config_file_error_suggests_the_config_option(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file or directory; name one with --config"):
         config.load(tmp_path / "cluster.yml")
 
 
-def test_bytes_that_are_no_text_are_refused(tmp_path: Path) -> None:
+def test_config_file_that_is_not_utf8_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "cluster.yml").write_bytes(b"cluster: \xff")
     with pytest.raises(ConfigError, match="not UTF-8 text: invalid start byte at byte 9"):
         config.load(tmp_path / "cluster.yml")
@@ -458,13 +460,13 @@ def test_bytes_that_are_no_text_are_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "address"), [("a.example:1", Address("a.example", 1)), ("[::1]:65535", Address("::1", 65535))]
 )
-def test_an_address_survives_the_round_trip(text: str, address: Address) -> None:
+def test_host_port_address_round_trips(text: str, address: Address) -> None:
     assert Address.parse(text) == address
     assert str(address) == text
 
 
 @pytest.mark.parametrize("text", ["", "a", ":1", "a:", "a:0", "a:65536", "a:-1", "::1:5", "a:1x"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_host_port_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"HOST:PORT|brackets"):
         Address.parse(text)
 
@@ -480,12 +482,12 @@ def test_what_is_no_address_is_refused(text: str) -> None:
         ("a:9401 b:9401", message("not-host-port")),
     ],
 )
-def test_an_address_that_is_written_wrongly_is_told_as_it_should_be(text: str, said) -> None:
+def test_malformed_address_error_shows_the_correct_form(text: str, said) -> None:
     with pytest.raises(ValueError, match=said):
         Address.parse(text)
 
 
-def test_quoted_numbers_and_booleans_mean_the_same_as_plain_ones() -> None:
+def test_quoted_config_numbers_and_booleans_equal_unquoted_ones() -> None:
     text = changed("rack: a", 'rack: "7", kafka_port: $9701$, peer_overrides: {$2$: "localhost:1"}')
     text += "console: $false$\ndefaults: {partitions: $6$, replication_factor: $3$}\n"
     quoted = config.parse(text.replace("$", '"'))
@@ -493,11 +495,11 @@ def test_quoted_numbers_and_booleans_mean_the_same_as_plain_ones() -> None:
     assert (quoted.defaults.partitions, quoted.nodes[0].rack) == (6, "7")
 
 
-def test_a_no_break_space_after_a_key_is_named_with_its_place() -> None:
+def test_no_break_space_in_the_config_is_reported_with_its_position() -> None:
     (problem,) = problems(changed("cluster: ", "cluster:\N{NO-BREAK SPACE}"))
     assert problem.startswith("line 2, column 9: ")
     assert "U+00A0" in problem
 
 
-def test_a_dumped_configuration_keeps_letters_beyond_ascii() -> None:
+def test_dumped_config_keeps_non_ascii_letters() -> None:
     assert "Zoë" in config.dump(config.parse(changed("rack: a", "rack: Zoë")))

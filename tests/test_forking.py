@@ -1,4 +1,4 @@
-"""A forked command is what a new interpreter would be."""
+"""A forked command behaves like a new interpreter."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def is_forked(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("arguments", [["--version"], ["config", "check"], ["topic", "lst"]])
-def test_it_says_the_same_and_ends_alike(forks: Forks, arguments: list[str], tmp_path: Path) -> None:
+def test_forked_command_has_the_same_output_and_exit_code_as_a_new_process(
+    forks: Forks, arguments: list[str], tmp_path: Path
+) -> None:
     def run() -> tuple[int, bytes, bytes]:
         variables = ENVIRONMENT | {"RAFTMQ_CONFIG": "other.yml", "COLUMNS": "50"}
         done = subprocess.run([*COMMAND, *arguments], cwd=tmp_path, env=variables, capture_output=True, check=False)
@@ -35,7 +37,7 @@ def test_it_says_the_same_and_ends_alike(forks: Forks, arguments: list[str], tmp
         assert run() == forked
 
 
-def test_it_is_a_child_with_its_command_line_and_session_that_signals_end(forks: Forks) -> None:
+def test_forked_command_is_a_killable_child_with_its_own_command_line(forks: Forks) -> None:
     with subprocess.Popen(WAITS, stdin=subprocess.PIPE, start_new_session=True) as child:
         assert is_forked(child.pid) == forks.is_on
         assert command_line(child.pid) == " ".join(WAITS) or not forks.is_on
@@ -45,7 +47,7 @@ def test_it_is_a_child_with_its_command_line_and_session_that_signals_end(forks:
 
 
 @pytest.mark.parametrize("variable", ["LD_PRELOAD", "PYTHONHASHSEED"])
-def test_what_counts_at_the_start_of_a_process_makes_it_a_new_one(variable: str) -> None:
+def test_startup_environment_variables_disable_command_forking(variable: str) -> None:
     with subprocess.Popen(WAITS, stdin=subprocess.PIPE, env=os.environ | {variable: ""}) as child:
         assert not is_forked(child.pid)
         child.kill()

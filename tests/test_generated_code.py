@@ -38,18 +38,18 @@ def fresh(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
     return generated(target)
 
 
-def test_the_committed_stubs_are_fresh(fresh: dict[str, bytes]) -> None:
+def test_committed_protobuf_stubs_are_up_to_date(fresh: dict[str, bytes]) -> None:
     committed = {f"raftmq/{name}": content for name, content in generated(ROOT / "raftmq").items()}
     assert sorted(committed) == sorted(fresh)
     stale = [name for name, content in fresh.items() if committed[name] != content]
     assert stale == [], "run 'make proto'"
 
 
-def test_there_is_something_to_compare(fresh: dict[str, bytes]) -> None:
+def test_stub_generation_produces_the_expected_files(fresh: dict[str, bytes]) -> None:
     assert {"raftmq/v1/broker_pb2.py", "raftmq/internal/v1/peer_pb2_grpc.pyi"} <= set(fresh)
 
 
-def test_the_committed_descriptor_set_is_fresh(tmp_path: Path) -> None:
+def test_committed_descriptor_set_is_up_to_date(tmp_path: Path) -> None:
     """For tools and languages that read one instead of the .proto files; it needs no other file."""
     fresh = tmp_path / "fresh.binpb"
     protos = sorted(str(file) for file in (ROOT / "proto" / "raftmq" / "v1").glob("*.proto"))
@@ -65,7 +65,7 @@ def test_the_committed_descriptor_set_is_fresh(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("tool", ["grpcio-tools", "mypy-protobuf"])
-def test_the_generators_are_those_of_pyproject(tool: str) -> None:
+def test_installed_stub_generators_match_the_pinned_versions(tool: str) -> None:
     """Another version writes other bytes: pinned there, so that everybody generates the same."""
     pinned = next(r for r in distribution("raftmq").requires or () if r.startswith(tool))
     assert pinned.split(";")[0].strip() == f"{tool}=={distribution(tool).version}"

@@ -32,12 +32,12 @@ def rendered(kind: str, *values: str, name: str = "raftmq", chart: Path = CHART)
     return next(one for one in objects if (one["kind"], one["metadata"]["name"]) == (kind, name))
 
 
-def test_the_schema_is_current() -> None:
+def test_helm_values_schema_is_up_to_date() -> None:
     assert helm_schema.FILE.read_text() == helm_schema.text_of_schema(), "run 'python -m tools.helm_schema'"
 
 
 @needs_helm
-def test_mistyped_keys_and_values_are_rejected() -> None:
+def test_helm_schema_rejects_mistyped_keys_and_values() -> None:
     mistakes = {
         "replica": "replica=3",
         "max_topic": "config.limits.max_topic=50",
@@ -70,12 +70,12 @@ def test_mistyped_keys_and_values_are_rejected() -> None:
         ("resources.limits=null", 0),
     ],
 )
-def test_the_memory_limit_follows_that_of_the_pod(values: str, expected: int) -> None:
+def test_helm_derives_the_node_memory_limit_from_the_pods(values: str, expected: int) -> None:
     assert parse(rendered("ConfigMap", values)["data"]["cluster.yml"]).limits.memory_bytes == expected
 
 
 @needs_helm
-def test_the_user_ids_can_be_left_to_the_platform() -> None:
+def test_helm_pod_user_ids_can_be_left_to_the_platform() -> None:
     ids = {"runAsUser", "runAsGroup", "fsGroup"}
     pod = rendered("StatefulSet", *(f"podSecurityContext.{key}=null" for key in ids))["spec"]["template"]["spec"]
     assert pod["securityContext"]["runAsNonRoot"]
@@ -83,7 +83,7 @@ def test_the_user_ids_can_be_left_to_the_platform() -> None:
 
 
 @needs_helm
-def test_the_defaults_of_the_first_chart_give_the_same_pods(tmp_path: Path) -> None:
+def test_helm_reuse_values_from_the_first_chart_renders_the_same_pods(tmp_path: Path) -> None:
     """``helm upgrade --reuse-values`` renders the new templates with the old chart's defaults."""
     chart = shutil.copytree(CHART, tmp_path / "raftmq")
     values = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -99,7 +99,7 @@ def test_the_defaults_of_the_first_chart_give_the_same_pods(tmp_path: Path) -> N
 
 @needs_helm
 @pytest.mark.parametrize("replicas", [3, 100])
-def test_the_hook_cannot_delete_the_claim_of_a_node_that_stays(replicas: int) -> None:
+def test_helm_hook_cannot_delete_the_volume_claim_of_a_remaining_node(replicas: int) -> None:
     values = (f"replicas={replicas}", "tls.existingSecret=tls")
     rules = rendered("Role", *values, name="raftmq-prepare")["rules"]
     (rule,) = (one for one in rules if "persistentvolumeclaims" in one["resources"] and "delete" in one["verbs"])
@@ -109,7 +109,7 @@ def test_the_hook_cannot_delete_the_claim_of_a_node_that_stays(replicas: int) ->
 
 @needs_helm
 @pytest.mark.parametrize("source", ["mirror.fromKafka={0}:1", "mirror.fromRaftmq={0}:1,mirror.user={0}"])
-def test_kubernetes_expands_nothing_in_the_text_of_a_value(source: str) -> None:
+def test_helm_escapes_kubernetes_variable_references_in_values(source: str) -> None:
     text, escaped = "a$(RAFTMQ_USER)$$b", "a$$(RAFTMQ_USER)$$$$b"
     buckets = "backup.url=s3://b/{0},restore.url=s3://b/{0},restore.at={0},restore.point={0}"
     values = f"{source},mirror.existingSecret=s,mirror.topics[0]={{0}},mirror.exclude[0]={{0}},{buckets}"
@@ -120,7 +120,7 @@ def test_kubernetes_expands_nothing_in_the_text_of_a_value(source: str) -> None:
 
 
 @needs_helm
-def test_a_restore_gets_the_variables_of_the_node_but_keeps_the_keys_of_its_bucket() -> None:
+def test_helm_restore_container_gets_only_config_variables_from_extra_env() -> None:
     names = ("RAFTMQ_CFG_CLUSTER", "AWS_ACCESS_KEY_ID", "RELEASE")
     extra = [f"extraEnv[{index}].name={name},extraEnv[{index}].value=extra" for index, name in enumerate(names)]
     pod = rendered("StatefulSet", "restore.url=s3://b", "bucket.existingSecret=b", *extra)["spec"]["template"]["spec"]
@@ -129,7 +129,7 @@ def test_a_restore_gets_the_variables_of_the_node_but_keeps_the_keys_of_its_buck
 
 
 @needs_helm
-def test_a_push_worker_takes_the_endpoints_credentials_from_its_secret() -> None:
+def test_helm_push_worker_reads_endpoint_credentials_from_its_secret() -> None:
     keys = {"topic": "t", "group": "g", "url": "https://h", "user": "u", "existingSecret": "s", "proxy": "http://p"}
     keys |= {"authorization": "true", "clientCertificate": "true"}
     pod = rendered("Deployment", *(f"push.a.{key}={value}" for key, value in keys.items()), name="raftmq-push-a")
@@ -141,7 +141,7 @@ def test_a_push_worker_takes_the_endpoints_credentials_from_its_secret() -> None
 
 
 @needs_helm
-def test_a_push_worker_has_its_own_user_and_no_key_of_the_cluster() -> None:
+def test_helm_push_worker_has_its_own_user_and_no_cluster_key() -> None:
     keys = {"topic": "-t", "group": "g", "url": "https://h/$(RAFTMQ_USER)", "user": "u", "existingSecret": "s"}
     values = [f"push.{name}.{key}={value}" for name in ("a", "b") for key, value in keys.items()]
     spec = rendered("Deployment", *values, "push.b.replicas=0", "push.b.timeoutSeconds=100", name="raftmq-push-b")[

@@ -20,7 +20,7 @@ from tools.manual.references.configuration import SECTIONS, attribute_docstrings
 from tools.manual.sources import BrokenLinks, collect
 
 
-def test_every_key_of_cluster_yml_is_described() -> None:
+def test_every_cluster_yml_key_is_documented() -> None:
     assert set(SECTIONS.values()) == {
         model for model in models.Model.__subclasses__() if model.__module__.startswith("raftmq.config.")
     }
@@ -28,7 +28,7 @@ def test_every_key_of_cluster_yml_is_described() -> None:
         assert set(dict(attribute_docstrings(model))) == set(model.model_fields), model
 
 
-def test_the_site_has_every_reference_and_no_broken_link() -> None:
+def test_manual_site_has_every_reference_and_no_broken_link() -> None:
     generated = references.generate()
     navigation = set(pages_in(configuration()["nav"]))
     assert set(generated) <= navigation
@@ -62,27 +62,27 @@ def code_blocks(language: str) -> list[tuple[str, str]]:
     ]
 
 
-def test_every_python_block_compiles() -> None:
+def test_every_python_block_in_the_manual_compiles() -> None:
     blocks = code_blocks("python")
     assert blocks
     for page, block in blocks:
         compile(block, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-def test_every_permissions_block_is_valid_in_cluster_yml() -> None:
+def test_every_permissions_example_in_the_manual_is_valid_config() -> None:
     blocks = [block for _, block in code_blocks("yaml") if block.startswith("permissions:")]
     assert blocks
     for block in blocks:
         assert loader.parse(f"{(ROOT / 'cluster.yml').read_text('utf-8')}\ntls:\n{block}").permissions
 
 
-def test_a_broken_link_is_reported_unless_it_is_in_code() -> None:
+def test_manual_build_reports_broken_links_outside_code() -> None:
     page = "[a](gone.py) `[b](span.md)` [c](https://example.com/c.md) [d](LICENSE)\n```\n[e](block.md)\n```\n"
     with pytest.raises(BrokenLinks, match=r"^page\.md: gone\.py does not exist$"):
         collect(["page.md"], {"page.md": page}, {})
 
 
-def test_blocks_in_list_items_are_indented_for_the_site() -> None:
+def test_manual_build_reindents_code_blocks_in_list_items() -> None:
     github = "1. Run:\n\n   ```yaml\n   - a\n   ```\n\n   Then wait.\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
     site = "1. Run:\n\n    ```yaml\n    - a\n    ```\n\n    Then wait.\n\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
     assert markdown.from_github(github) == site

@@ -11,7 +11,7 @@ PLACE = "raftmq/example.py::read"
 TEXT = "offset {offset} is beyond {end}"
 
 
-def test_the_source_has_every_text_of_the_snapshot():
+def test_every_snapshot_message_exists_in_the_source():
     assert missing(messages.PLACES) == [], "run `make messages`"
 
 
@@ -30,14 +30,14 @@ def test_the_source_has_every_text_of_the_snapshot():
     ],
     ids=["reworded", "variables renamed", "moved", "moved and renamed", "another message added"],
 )
-def test_a_message_keeps_its_name(tmp_path, source, place, text):
+def test_snapshot_message_keeps_its_name_when_reworded_or_moved(tmp_path, source, place, text):
     (tmp_path / "raftmq").mkdir()
     (tmp_path / "raftmq/example.py").write_text(source)
     assert updated({PLACE: {"beyond": TEXT}}, tmp_path) == {place: {"beyond": text}}
     assert missing({PLACE: {"beyond": TEXT}}, tmp_path) == ([] if text == TEXT else ["beyond"])
 
 
-def test_a_message_matches_only_with_the_given_values(monkeypatch):
+def test_snapshot_message_matches_only_with_the_given_values(monkeypatch):
     monkeypatch.setitem(messages._TEXTS, "beyond", TEXT)
     found = [messages.says("offset 13 is beyond 9", "beyond", offset=offset) for offset in (13, 3, 9)]
     assert found == [True, False, False]

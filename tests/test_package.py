@@ -63,7 +63,7 @@ def pip(environment: Path, *arguments: str | Path) -> None:
     run(environment, *PIP, "--python", "venv/bin/python", *arguments)
 
 
-def test_no_file_of_the_package_is_left_out(sources: Path, wheels: dict[str, Path]) -> None:
+def test_wheel_contains_every_package_file(sources: Path, wheels: dict[str, Path]) -> None:
     present = (
         path for path in (sources / "raftmq").rglob("*") if path.is_file() and path.suffix not in (".md", ".pyc")
     )
@@ -97,7 +97,7 @@ def test_removing_one_distribution_leaves_the_other_working(wheels, environment,
     assert describe(environment) == [left, version(wheels["raftmq"])]
 
 
-def test_the_client_works_from_a_plain_directory_and_gives_way_to_a_checkout(sources, wheels, environment) -> None:
+def test_client_works_from_a_pip_target_directory_and_yields_to_a_checkout(sources, wheels, environment) -> None:
     """Python reads no .pth file in a directory from ``pip install --target``, which is what AWS Lambda runs."""
     target = environment / "target"
     pip(environment, *INSTALL, "--target", target, wheels["raftmq-client"])

@@ -21,12 +21,12 @@ def missing(package: Path, docstring: str) -> list[str]:
     return sorted({name.strip("`/").removesuffix(".py") for name in names} - present)
 
 
-def test_each_form_of_a_list_is_checked() -> None:
+def test_package_docstring_check_recognizes_every_list_format() -> None:
     docstring = "Text, as in a.py.\n\nb.py, c  do this\n``d``  does that\n    │ └ e/   has more\nerrors  exists\n"
     assert missing(ROOT, docstring) == ["a", "b", "c", "d", "e"]
 
 
-def test_listed_modules_exist() -> None:
+def test_modules_listed_in_package_docstrings_exist() -> None:
     found = {
         str(path.parent.relative_to(ROOT)): missing(path.parent, ast.get_docstring(ast.parse(path.read_text())) or "")
         for path in ROOT.rglob("__init__.py")

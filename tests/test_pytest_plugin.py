@@ -85,14 +85,14 @@ def run_pytest(source: str, folder: Path, **variables: str) -> None:
     assert done.returncode == 0
 
 
-def test_an_unused_plugin_imports_neither_the_client_nor_the_server(tmp_path: Path) -> None:
+def test_unused_pytest_plugin_imports_neither_the_client_nor_the_server(tmp_path: Path) -> None:
     run_pytest(UNUSED, tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize("with_proxies", [True, False])
-def test_a_test_kills_pauses_partitions_and_heals(tmp_path: Path, with_proxies: bool) -> None:
+def test_pytest_cluster_fixture_can_kill_pause_partition_and_heal(tmp_path: Path, with_proxies: bool) -> None:
     from raftmq.testing.chaos.proxies import BINARY_VARIABLE, find_server
 
     server = find_server() if with_proxies else "/nowhere/toxiproxy-server"
@@ -102,7 +102,7 @@ def test_a_test_kills_pauses_partitions_and_heals(tmp_path: Path, with_proxies: 
 
 
 @pytest.mark.integration
-def test_a_session_fixture_shares_one_cluster(tmp_path: Path) -> None:
+def test_pytest_session_fixture_shares_one_cluster(tmp_path: Path) -> None:
     from raftmq.testing.chaos.proxies import BINARY_VARIABLE, find_server
 
     run_pytest(SHARED, tmp_path, **{BINARY_VARIABLE: str(find_server() or "/nowhere/toxiproxy-server")})

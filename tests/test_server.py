@@ -1,4 +1,4 @@
-"""Whole processes: what a node refuses to start on, how it ends, how it comes back."""
+"""Node processes: when they refuse to start, how they exit, and how they recover."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def three(tmp_path: Path) -> AsyncIterator[LocalCluster]:
 
 
 def serve(cluster: LocalCluster, *flags: str, node: int = 1) -> subprocess.Popen[str]:
-    """A node of which the test reads what it says."""
+    """Start a node whose output the test reads."""
     command = [
         sys.executable, *flags, "-m", "raftmq", "serve", "--node", str(node), "--config", str(cluster.config_file),
     ]  # fmt: skip
@@ -71,14 +71,14 @@ def serve(cluster: LocalCluster, *flags: str, node: int = 1) -> subprocess.Popen
     return process
 
 
-async def ended(process: subprocess.Popen[str]) -> tuple[int, str]:
-    """(exit status, everything that it said)."""
+async def wait_for_exit(process: subprocess.Popen[str]) -> tuple[int, str]:
+    """Return the exit status and all output."""
     output, _ = await asyncio.to_thread(process.communicate)
     return process.returncode, output
 
 
-def told(output: str) -> str:
-    """The one line that is for the operator, and nothing of a traceback."""
+def operator_message(output: str) -> str:
+    """Return the single line for the operator, and check that there is no traceback."""
     assert "Traceback" not in output
     (line,) = [line for line in output.splitlines() if line.startswith("raftmq")]
     return line
@@ -87,14 +87,14 @@ def told(output: str) -> str:
 # -- what it refuses ---------------------------------------------------------------------------------------------------
 
 
-async def test_it_does_not_run_without_its_assertions(single: LocalCluster) -> None:
-    status, output = await ended(serve(single, "-O"))
+async def test_node_refuses_to_start_with_assertions_disabled(single: LocalCluster) -> None:
+    status, output = await wait_for_exit(serve(single, "-O"))
     assert status == EXIT_REFUSED
-    assert says(told(output), "raftmq-does-not-run-under")
+    assert says(operator_message(output), "raftmq-does-not-run-under")
     assert not single.config.node(ONE).data_directory.exists()
 
 
-async def test_it_does_not_share_its_directory(single: LocalCluster, tmp_path: Path) -> None:
+async def test_node_refuses_a_data_directory_in_use_by_another_process(single: LocalCluster, tmp_path: Path) -> None:
     await single.start(ONE)
     await single.wait_answering(ONE)
     other = LocalCluster(alone(tmp_path / "other"))
@@ -102,40 +102,40 @@ async def test_it_does_not_share_its_directory(single: LocalCluster, tmp_path: P
     same = other.config.nodes[0].model_copy(update={"data": data})
     other = LocalCluster(other.config.model_copy(update={"nodes": (same,)}), config_file=other.config_file)
     other.config_file.write_text(dump(other.config))
-    status, output = await ended(serve(other))
+    status, output = await wait_for_exit(serve(other))
     assert status == EXIT_REFUSED
-    assert says(told(output), "in-use-by-running-process")
+    assert says(operator_message(output), "in-use-by-running-process")
     await single.wait_answering(ONE)
 
 
-async def test_it_does_not_touch_a_directory_that_is_not_its_own(single: LocalCluster) -> None:
+async def test_node_refuses_a_data_directory_with_unrelated_files(single: LocalCluster) -> None:
     directory = single.config.node(ONE).data_directory
     directory.mkdir(parents=True)
     (directory / "thesis.txt").write_text("years of work")
-    status, output = await ended(serve(single))
+    status, output = await wait_for_exit(serve(single))
     assert status == EXIT_REFUSED
-    assert "thesis.txt" in told(output)
+    assert "thesis.txt" in operator_message(output)
     assert os.listdir(directory) == ["thesis.txt"]
 
 
-async def test_it_does_not_take_another_nodes_directory(three: LocalCluster) -> None:
+async def test_node_refuses_another_nodes_data_directory(three: LocalCluster) -> None:
     for node in (NodeId(1), NodeId(2)):
         await three.stop(node)
     first, second = (three.config.node(node).data_directory for node in (1, 2))
     shutil.rmtree(second)
     shutil.copytree(first, second)
-    status, output = await ended(serve(three, node=2))
+    status, output = await wait_for_exit(serve(three, node=2))
     assert status == EXIT_REFUSED
-    assert says(told(output), "data-directory-of-node-not", node=1, node2=2)
+    assert says(operator_message(output), "data-directory-of-node-not", node=1, node2=2)
 
 
 @pytest.mark.parametrize("key", ["http_port", "peer_port", "client_port"])
-async def test_a_taken_port_is_said_in_a_line(single: LocalCluster, key: str) -> None:
+async def test_node_reports_a_port_in_use_in_one_line(single: LocalCluster, key: str) -> None:
     with socket.create_server((single.config.nodes[0].host, getattr(single.config.nodes[0], key))):
-        status, output = await ended(serve(single))
+        status, output = await wait_for_exit(serve(single))
     assert status == EXIT_NOT_YET, "it may be free in a moment"
-    assert says(told(output), "node-cannot-start")
-    assert "address already in use" in told(output).lower()
+    assert says(operator_message(output), "node-cannot-start")
+    assert "address already in use" in operator_message(output).lower()
 
 
 # -- how it ends -------------------------------------------------------------------------------------------------------
@@ -150,24 +150,24 @@ async def test_a_taken_port_is_said_in_a_line(single: LocalCluster, key: str) ->
         (AssertionError("a bug"), EXIT_STORAGE_FAILED),
     ],
 )
-def test_what_ran_out_ends_it_so_that_it_is_started_again_and_what_broke_does_not(
+def test_storage_error_exit_code_allows_a_restart_only_for_a_full_disk(
     error: Exception, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ended: list[int] = []
-    monkeypatch.setattr(os, "_exit", ended.append)
+    wait_for_exit: list[int] = []
+    monkeypatch.setattr(os, "_exit", wait_for_exit.append)
     with open(os.devnull, "wb") as nowhere, logging_to(nowhere.fileno(), ONE) as sink:
         _fail_stop(error, sink)
-    assert ended == [status]
+    assert wait_for_exit == [status]
 
 
-def test_a_node_whose_disk_is_full_is_one_to_start_again(
+def test_node_started_on_a_full_disk_exits_with_the_retry_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     real = os.statvfs
     monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result([*real(path)[:4], 0, *real(path)[5:], 0]))
     monkeypatch.setattr(os, "umask", lambda mask: None)  # of this process
     assert run(alone(tmp_path), ONE) == EXIT_NOT_YET
-    assert "No space left on device: free disk space" in told(capfd.readouterr().err)
+    assert "No space left on device: free disk space" in operator_message(capfd.readouterr().err)
 
 
 async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(single: LocalCluster) -> None:
@@ -188,7 +188,7 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
                 await producer.send(value=b"one too many")
             except RaftmqError as error:
                 refused.append(error)
-    status, output = await ended(process)
+    status, output = await wait_for_exit(process)
     assert status == EXIT_STORAGE_FAILED
     assert says(output, "storage-failed-this-node-stops")
     assert len(refused) == 1
@@ -207,7 +207,7 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
     ("error", "said"),
     [(ValueError("a bug"), "a bug"), (asyncio.CancelledError(), "a background task of this node ended unexpectedly")],
 )
-async def test_a_node_does_not_go_on_without_its_upkeep(
+async def test_node_fails_if_its_upkeep_task_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, said: str
 ) -> None:
     async def upkeep(_: NodeCore) -> None:
@@ -222,7 +222,7 @@ async def test_a_node_does_not_go_on_without_its_upkeep(
         await node.stop()
 
 
-async def test_a_node_that_is_stopped_has_not_failed(tmp_path: Path) -> None:
+async def test_cleanly_stopped_node_is_not_marked_failed(tmp_path: Path) -> None:
     node = Node(alone(tmp_path).node(ONE), lambda: 0)
     await node.start()
     await node.stop()
@@ -254,17 +254,17 @@ async def test_health_checks_are_answered_while_replicas_are_loaded(
     assert "[-] replicas" in answers[1][1]
 
 
-async def test_sigterm_ends_it_in_order(single: LocalCluster) -> None:
+async def test_sigterm_shuts_the_node_down_cleanly(single: LocalCluster) -> None:
     process = serve(single)
     await single.wait_ready([ONE])
     process.send_signal(signal.SIGTERM)
-    status, output = await ended(process)
+    status, output = await wait_for_exit(process)
     assert status == 0
     assert "stopped" in output
     assert "Traceback" not in output
 
 
-async def test_sigterm_while_it_waits_for_others_ends_it_too(tmp_path: Path) -> None:
+async def test_sigterm_stops_a_node_that_is_waiting_for_its_peers(tmp_path: Path) -> None:
     cluster = LocalCluster(configuration(tmp_path))
     process = serve(cluster)
     assert process.stdout is not None
@@ -273,7 +273,7 @@ async def test_sigterm_while_it_waits_for_others_ends_it_too(tmp_path: Path) -> 
         lines.append(await asyncio.to_thread(process.stdout.readline))
     assert says(lines[-1], "node-does-not-answer-yet", node=2)
     process.send_signal(signal.SIGTERM)
-    status, output = await ended(process)
+    status, output = await wait_for_exit(process)
     assert status == 0
     assert "Traceback" not in output
 
@@ -286,8 +286,8 @@ async def in_sync(load: Workload, node: int) -> bool:
     return all(node in partition.in_sync for partition in topic.partitions)
 
 
-async def believed(load: Workload, node: int) -> bool:
-    """None of the node's replicas doubts itself, and the leaders count on them."""
+async def is_trusted_again(load: Workload, node: int) -> bool:
+    """Return whether none of the node's replicas is suspect, and all are in sync."""
     try:
         replicas = await load.client.cluster.list_replicas(node)
     except Unavailable:
@@ -295,7 +295,7 @@ async def believed(load: Workload, node: int) -> bool:
     return not any(replica.suspect for replica in replicas) and await in_sync(load, node)
 
 
-async def test_an_emptied_node_waits_says_why_and_the_others_go_on(three: LocalCluster) -> None:
+async def test_wiped_node_waits_for_repair_while_the_others_keep_serving(three: LocalCluster) -> None:
     async with Workload(three) as load:
         await load.more()
         await three.stop(NodeId(3))
@@ -313,7 +313,7 @@ async def test_an_emptied_node_waits_says_why_and_the_others_go_on(three: LocalC
         assert load.errors == []
 
 
-async def test_a_node_that_lost_its_marker_catches_up_before_it_votes(three: LocalCluster) -> None:
+async def test_node_that_lost_its_sync_checkpoint_catches_up_before_it_votes(three: LocalCluster) -> None:
     async with Workload(three) as load:
         await load.more()
         await three.stop(NodeId(3))
@@ -321,7 +321,7 @@ async def test_a_node_that_lost_its_marker_catches_up_before_it_votes(three: Loc
         await load.more()
         await three.start(NodeId(3))
         await load.more()
-        await until(lambda: believed(load, 3))
+        await until(lambda: is_trusted_again(load, 3))
         assert "may have lost synced data" in three.log_file(NodeId(3)).read_text()
         # Its word counts again: it makes the majority with one of the others.
         await three.kill(NodeId(1))
@@ -337,8 +337,8 @@ async def test_a_node_that_lost_its_marker_catches_up_before_it_votes(three: Loc
         await load.check()
 
 
-async def test_a_topic_created_after_a_loss_may_live_on_that_disk_alone(three: LocalCluster) -> None:
-    """A lost marker casts doubt on every group that was, and on none that comes later."""
+async def test_new_topic_can_live_solely_on_a_node_that_lost_its_sync_checkpoint(three: LocalCluster) -> None:
+    """A lost sync checkpoint makes the existing replicas suspect, but none that is created later."""
     await three.stop(NodeId(3))
     (three.config.node(3).data_directory / MARKER).unlink()
     await three.start(NodeId(3))

@@ -1,4 +1,4 @@
-"""Settings: what follows from their declaration."""
+"""The parsing, formatting and validation that follow from a setting's declaration."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def other_value(one: Setting) -> Any:
 
 
 @pytest.mark.parametrize(("of", "name"), EACH)
-def test_a_setting_goes_through_text_and_the_api(of: str, name: str) -> None:
+def test_every_setting_round_trips_through_text_and_protobuf(of: str, name: str) -> None:
     schema, defaults, message_class = SCHEMAS[of]
     one = schema[name]
     value = other_value(one)
@@ -51,8 +51,8 @@ def test_a_setting_goes_through_text_and_the_api(of: str, name: str) -> None:
         TopicSettings(delete_retention_ms=0, min_dirty_percent=0),
     ],
 )
-def test_words_that_end_alike_and_zeros_that_are_no_default_come_back(settings: TopicSettings) -> None:
-    """A deletion that may go at once is not one that stays for a day."""
+def test_cleanup_policies_and_explicit_zero_settings_round_trip(settings: TopicSettings) -> None:
+    """A tombstone retention of zero must not become the default of one day."""
     answer, created, altered = broker_pb2.TopicInfo(), storage_pb2.TopicCreated(), storage_pb2.TopicAltered()
     TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(settings), answer)
     assert TopicSettings(**TOPIC_SETTINGS.given(answer)) == settings  # type: ignore[arg-type]
@@ -62,7 +62,7 @@ def test_words_that_end_alike_and_zeros_that_are_no_default_come_back(settings: 
 
 
 @given(st.integers(0, AGE_MAX_MS))
-def test_numbers_are_shown_as_they_can_be_typed(number: int) -> None:
+def test_formatted_setting_numbers_parse_back_to_the_same_value(number: int) -> None:
     for name in ("retention_ms", "retention_bytes", "max_depth_records"):
         assert TOPIC_SETTINGS[name].parse(TOPIC_SETTINGS[name].text(number)) == number
 
@@ -75,7 +75,7 @@ def test_numbers_are_shown_as_they_can_be_typed(number: int) -> None:
         (["overflow=drop-oldest"], {"overflow": "drop_oldest"}),
     ],
 )
-def test_words_as_people_type_them(words: list[str], meaning: dict[str, object]) -> None:
+def test_setting_arguments_accept_units_dashes_and_upper_case(words: list[str], meaning: dict[str, object]) -> None:
     assert TOPIC_SETTINGS.parse(words) == meaning
 
 
@@ -91,20 +91,20 @@ def test_words_as_people_type_them(words: list[str], meaning: dict[str, object])
         ("overflow=burst", "overflow must be reject or block or"),
     ],
 )
-def test_a_word_that_means_nothing_is_refused(word: str, said: str) -> None:
+def test_invalid_setting_argument_is_rejected_with_the_reason(word: str, said: str) -> None:
     with pytest.raises(ValueError) as refused:
         TOPIC_SETTINGS.parse([word])
     assert said in str(refused.value)
 
 
-def test_what_is_beyond_a_limit_is_refused_with_setting_value_and_limits() -> None:
+def test_out_of_range_setting_error_names_the_value_and_limits() -> None:
     with pytest.raises(InvalidArgument) as refused:
         QUEUE_GROUP_SETTINGS.check(QueueSettings(lease_ms=99), "settings.")
     assert refused.value.message == "lease_ms is 99ms, but must be 100ms to 12h"
     assert refused.value.field == "settings.lease"
 
 
-def test_what_a_request_does_not_name_is_not_changed() -> None:
+def test_alter_request_changes_only_the_settings_it_sets() -> None:
     request = admin_pb2.AlterTopicRequest(name="orders", retention_bytes=0)
     request.depth.max_age.SetInParent()
     assert TOPIC_SETTINGS.given(request) == {"retention_bytes": 0, "max_depth_age_ms": 0}

@@ -32,13 +32,15 @@ def archived(repository: Path) -> Path:
     return repository.parent / "archive"
 
 
-def test_a_clone_a_shallow_clone_and_an_archive_agree(repository: Path, tmp_path: Path) -> None:
+def test_clone_shallow_clone_and_archive_have_the_same_build_version(repository: Path, tmp_path: Path) -> None:
     run(tmp_path, "git", "clone", "--depth", "1", repository.as_uri(), "shallow")
     expected = f"{NEXT_RELEASE}.dev20300102030405+g{run(repository, 'git', 'rev-parse', 'HEAD')[:8]}"
     assert [version(one) for one in (repository, tmp_path / "shallow", archived(repository))] == [expected] * 3
 
 
-def test_commits_differ_and_later_ones_sort_higher(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_version_differs_per_commit_and_increases_over_time(
+    repository: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first, same_second = version(repository), version(commit(repository))
     monkeypatch.setenv("GIT_COMMITTER_DATE", "2030-01-02T03:04:06Z")
     assert first != same_second
@@ -56,7 +58,7 @@ def test_only_the_tagged_commit_has_the_version_of_the_release(repository: Path)
 
 
 @pytest.mark.parametrize("has_git", [True, False])
-def test_each_uncommitted_change_has_its_own_version(repository: Path, has_git: bool) -> None:
+def test_each_uncommitted_change_gets_its_own_build_version(repository: Path, has_git: bool) -> None:
     if not has_git:
         shutil.rmtree(repository / ".git")
         commit(repository.parent)  # a repository around the copy says nothing about raftmq

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @dataclass(frozen=True)
-class Ended:
+class CommandResult:
     code: int
     out: str
     err: str
@@ -32,7 +32,7 @@ class Ended:
         return json.loads(self.out)
 
 
-Command = Callable[..., Coroutine[Any, Any, Ended]]
+Command = Callable[..., Coroutine[Any, Any, CommandResult]]
 
 
 @pytest.fixture
@@ -59,9 +59,9 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.sta
 
 @pytest.fixture
 def raftmq_command(tmp_path: Path) -> Command:
-    """Runs ``raftmq`` with arguments in an empty directory, to its end."""
+    """Run ``raftmq`` with the given arguments in an empty directory, and wait for it to exit."""
 
-    async def run(*arguments: str, stdin: bytes = b"", **variables: str) -> Ended:
+    async def run(*arguments: str, stdin: bytes = b"", **variables: str) -> CommandResult:
         with TemporaryDirectory() as streams:
             files = [Path(streams, name) for name in ("in", "out", "err")]
             for file, content in zip(files, (stdin, b"", b""), strict=True):
@@ -77,17 +77,17 @@ def raftmq_command(tmp_path: Path) -> Command:
                 if command.returncode is None:  # the test has given up
                     command.kill()
                     await command.wait()
-            return Ended(code, files[1].read_bytes().decode(), files[2].read_bytes().decode())
+            return CommandResult(code, files[1].read_bytes().decode(), files[2].read_bytes().decode())
 
     return run
 
 
 def against(addresses: str, command: Command) -> Command:
-    """The same, against the cluster at `addresses`."""
+    """Return `command` with `addresses` as its bootstrap addresses."""
     return partial(command, RAFTMQ_BOOTSTRAP=addresses)
 
 
 @pytest.fixture
 def client_command(cluster: Cluster, raftmq_command: Command) -> Command:
-    """The same, against the simulated cluster."""
+    """Run ``raftmq`` against the simulated cluster."""
     return against(cluster.addresses, raftmq_command)

@@ -1,9 +1,9 @@
-"""Stands in for ``python -m raftmq serve``: answers GetMetadata on the client port, and does nothing else.
+"""A fake ``python -m raftmq serve`` that only answers GetMetadata on the client port.
 
-Run as an interpreter would be: ``fake_node.py -m raftmq serve --node ID --config FILE``. A file beside the data
-directory makes it misbehave: ``n1.deaf`` (SIGTERM is ignored), ``n1.broken`` (ends at once), ``n1.alone`` (knows
-no controller), ``n1.shut`` (serves no clients, and says on its http port what a person has to do), ``n1.strict`` (asks
-who is calling, and says on its http port that it is well).
+It is run in place of the interpreter: ``fake_node.py -m raftmq serve --node ID --config FILE``. A file beside the data
+directory makes it misbehave: ``n1.deaf`` (ignores SIGTERM), ``n1.broken`` (exits at once), ``n1.alone`` (knows no
+controller), ``n1.shut`` (serves no clients, and reports on its HTTP port what an operator must do), ``n1.strict``
+(requires authentication, and reports on its HTTP port that it is ready).
 """
 
 from __future__ import annotations

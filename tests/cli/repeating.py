@@ -1,4 +1,4 @@
-"""A load for the processes of ``raftmq bench``, which import this module: it needs little."""
+"""A load for the worker processes of ``raftmq bench``. They import this module, so it has few imports."""
 
 from __future__ import annotations
 

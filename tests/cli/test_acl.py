@@ -30,7 +30,7 @@ async def listed(command: Command) -> list[tuple[str, list[str], list[str]]]:
 
 
 @pytest.mark.integration
-async def test_rules_are_allowed_denied_granted_and_revoked(command: Command) -> None:
+async def test_acl_commands_allow_deny_grant_and_revoke_rules(command: Command) -> None:
     assert (await command("allow", "billing", "write,read", "--topic", "invoices.*", "--topic", "orders")).code == OK
     denied = await command("deny", "billing", "write", "--topic", "orders", "--json")
     orders = {"user": "billing", "resource": "topic", "name": "orders", "allow": ["read", "write"], "deny": ["write"]}
@@ -54,7 +54,7 @@ async def test_rules_are_allowed_denied_granted_and_revoked(command: Command) ->
     assert len(await listed(command)) == 1_003
 
 
-async def test_what_makes_no_sense_is_told(raftmq_command: Command) -> None:
+async def test_invalid_acl_arguments_are_usage_errors(raftmq_command: Command) -> None:
     for arguments, reason in (
         (("allow", "billing", "reed", "--topic", "a"), "'reed' is not one of read, write"),
         (("allow", "billing", "read"), "--topic, --group, --exchange, --binding or --cluster"),
@@ -67,7 +67,7 @@ async def test_what_makes_no_sense_is_told(raftmq_command: Command) -> None:
         assert (ended.code, reason in " ".join(ended.err.split())) == (USAGE, True), ended.err
 
 
-def test_what_rules_allow() -> None:
+def test_client_evaluates_acl_rules_with_wildcards_and_administrators() -> None:
     rules = (AccessRule("billing", "topic", "a*", ["read"]), AccessRule("*", "cluster", "*", ["describe"]))
     found = AccessRules(rules, are_enforced=True, administrators=("admin",))
     assert found.allows("billing", "read", "topic", "ab")

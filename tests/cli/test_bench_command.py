@@ -1,4 +1,4 @@
-"""``raftmq bench`` as a person runs it, with real nodes where it starts some."""
+"""``raftmq bench`` from the command line, with real nodes where it starts its own."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "t
 """Of the checks of queues, those that hold on however slow a machine."""
 
 
-async def test_the_floor_is_six_measurements(raftmq_command: Command) -> None:
+async def test_bench_floor_reports_positive_baseline_measurements(raftmq_command: Command) -> None:
     ended = await raftmq_command("bench", "floor", "--seconds", "0.1", "--json")
     assert ended.code == OK, ended.err
     assert all(figure["value"] > 0 for figure in ended.document["figures"])
@@ -43,7 +43,7 @@ async def test_the_floor_is_six_measurements(raftmq_command: Command) -> None:
         (("all", "--partitions", "0"), "--partitions"),
     ],
 )
-async def test_wrong_usage_is_told_at_once(
+async def test_invalid_bench_options_are_usage_errors(
     raftmq_command: Command, tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     (tmp_path / "there.md").write_text("nothing\n")
@@ -52,7 +52,7 @@ async def test_wrong_usage_is_told_at_once(
 
 
 @pytest.mark.integration
-async def test_produce_on_nodes_of_its_own(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_bench_produce_starts_and_removes_its_own_cluster(raftmq_command: Command, tmp_path: Path) -> None:
     ended = await raftmq_command(
         "bench", "produce", "--cluster", "--records", "5000", "--batch", "100", "--json", "--chart", "c.svg"
     )
@@ -66,7 +66,7 @@ async def test_produce_on_nodes_of_its_own(raftmq_command: Command, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.integration
-async def test_what_kills_nodes_on_nodes_of_its_own(tmp_path: Path) -> None:
+async def test_request_queue_failover_restart_and_soak_benchmarks_pass_over_tls(tmp_path: Path) -> None:
     async with bench_cluster(Target(None, DEFAULT_CONFIG), tmp_path, tls=True) as stage:
         single = await CallsBenchmark(0.5, concurrency=4, partitions=2)(stage, FLOORS)
         assert single.passed, single.checks
@@ -95,7 +95,7 @@ async def test_what_kills_nodes_on_nodes_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_scale_measures_every_part_and_removes_its_nodes(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_bench_scale_reports_all_figures_and_removes_its_nodes(raftmq_command: Command, tmp_path: Path) -> None:
     sizes = ("--volume", "2", "--volume", "4", "--churn", "9", "--entries", "5000", "--dead-letters", "3000")
     times = ("--quiet-for", "0.1s", "--wait", "0.1s")
     directory = tmp_path / "scale"

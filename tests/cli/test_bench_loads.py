@@ -1,4 +1,4 @@
-"""The loads against simulated nodes: what they send, count and admit; and the processes that they run in."""
+"""The benchmarks' load generators against simulated nodes, and the worker processes that run them."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import message
 
 
-class AtOnce(Signals):
-    """For a load in this process: it begins when it is ready, and ends when the test says."""
+class InProcessSignals(Signals):
+    """Signals for a load in this process, which starts immediately and ends when the test says so."""
 
     def __init__(self) -> None:
         ours, _ = multiprocessing.Pipe()
@@ -63,7 +63,7 @@ def load(cluster: Cluster, pause_seconds: float = 0.0, **changes: Any) -> Produc
     return ProduceLoad(cluster.addresses, "orders", (0, 1), chosen, chosen.records, pause_seconds)
 
 
-def there(cluster: Cluster) -> int:
+def stored_records(cluster: Cluster) -> int:
     return sum(partition.end for partition in cluster.topics["orders"])
 
 
@@ -72,30 +72,30 @@ def there(cluster: Cluster) -> int:
 
 @pytest.mark.parametrize("batch", [10, 0])
 @pytest.mark.parametrize("acks", [Acks.ALL, Acks.LEADER])
-async def test_a_number_of_records_is_sent_and_counted(cluster: Cluster, batch: int, acks: Acks) -> None:
+async def test_bench_producer_sends_and_counts_the_requested_records(cluster: Cluster, batch: int, acks: Acks) -> None:
     cluster.create("orders", partitions=2)
-    produced = await load(cluster, batch=batch, acks=acks).run(AtOnce())
-    assert (produced.acknowledged, there(cluster), produced.failures) == (95, 95, {})
+    produced = await load(cluster, batch=batch, acks=acks).run(InProcessSignals())
+    assert (produced.acknowledged, stored_records(cluster), produced.failures) == (95, 95, {})
     assert sum(sample.records for sample in produced.samples) == 95
     assert all(sample.at > produced.began for sample in produced.samples)
     assert {len(value or b"") for partition in cluster.topics["orders"] for value in partition.values()} == {16}
 
 
-async def test_a_load_without_an_end_goes_on_until_it_is_told(cluster: Cluster) -> None:
+async def test_unbounded_bench_producer_runs_until_it_is_stopped(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
-    signals = AtOnce()
+    signals = InProcessSignals()
     running = asyncio.ensure_future(load(cluster, records=None, pause_seconds=0.001).run(signals))
     await cluster.called("Produce", 5)
     assert not running.done()
     signals.ending.set()
     produced = await running
-    assert produced.acknowledged == there(cluster) > 0
+    assert produced.acknowledged == stored_records(cluster) > 0
 
 
-async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: Cluster) -> None:
+async def test_bench_producer_counts_failures_by_reason_and_outcome(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     cluster.script("Produce", Fault(refuse=InvalidArgument("no", field="batch")))
-    produced = await load(cluster).run(AtOnce())
+    produced = await load(cluster).run(InProcessSignals())
     assert dict(produced.failures) == {"INVALID_ARGUMENT": 10}
     assert (produced.acknowledged, produced.unknown) == (85, 0)
     unclear = ProduceResults()
@@ -103,7 +103,7 @@ async def test_what_fails_is_admitted_by_reason_and_outcome(cluster: Cluster) ->
     assert unclear.unknown == 7
 
 
-def test_partitions_and_records_are_dealt_out_to_producers(cluster: Cluster) -> None:
+def test_bench_splits_partitions_and_records_between_producers(cluster: Cluster) -> None:
     cluster.create("orders", partitions=3)
     topic = protobuf_conversion.topic(cluster.call(rpc_methods.DESCRIBE_TOPIC, name="orders").topic)
     loads = setting(producers=2, records=7).loads("here", topic)
@@ -113,7 +113,7 @@ def test_partitions_and_records_are_dealt_out_to_producers(cluster: Cluster) -> 
     assert {one.setting.seconds for one in crowd} == {1}
 
 
-def test_producers_are_added_up_from_the_first_that_began() -> None:
+def test_bench_merges_producer_results_from_the_earliest_start() -> None:
     one = ProduceResults(5, [Sample(0, 6, 1, 10)], 10, 0)
     two = ProduceResults(4, [Sample(1, 7, 1, 20)], 20, 3)
     two.failures["X"] += 3
@@ -125,38 +125,40 @@ def test_producers_are_added_up_from_the_first_that_began() -> None:
 # -- consuming ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_backlog_is_read_to_its_end_with_the_time_since_it_was_sent(cluster: Cluster) -> None:
+async def test_bench_consumer_reads_the_backlog_and_measures_latency(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
-    produced = await load(cluster).run(AtOnce())
+    produced = await load(cluster).run(InProcessSignals())
     ends = {number: partition.end for number, partition in enumerate(cluster.topics["orders"])}
-    consumed = await ConsumeLoad(cluster.addresses, "orders", {0: 0, 1: 0}, ends).run(AtOnce())
+    consumed = await ConsumeLoad(cluster.addresses, "orders", {0: 0, 1: 0}, ends).run(InProcessSignals())
     assert consumed.records == 95
     assert all(sample.latency > 0 for sample in consumed.samples)
     assert min(sample.latency for sample in consumed.samples) < consumed.samples[-1].at - produced.began
 
 
-async def test_a_reader_goes_on_until_the_ends_it_is_told(cluster: Cluster) -> None:
+async def test_bench_consumer_stops_at_the_end_offsets_it_is_sent(cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
-    await load(cluster).run(AtOnce())
-    signals = AtOnce()
+    await load(cluster).run(InProcessSignals())
+    signals = InProcessSignals()
     reading = asyncio.ensure_future(ConsumeLoad(cluster.addresses, "orders", {0: 5, 1: 0}).run(signals))
     await cluster.called("Fetch", 4)
-    await load(cluster).run(AtOnce())
+    await load(cluster).run(InProcessSignals())
     signals.payload = {number: partition.end for number, partition in enumerate(cluster.topics["orders"])}
     signals.ending.set()
     assert (await reading).records == 185
 
 
-async def test_one_by_one_has_a_latency_for_every_record(cluster: Cluster) -> None:
+async def test_sequential_bench_load_records_a_latency_per_record(cluster: Cluster) -> None:
     cluster.create("orders", partitions=1)
-    answered = await SequentialLoad(cluster.addresses, "orders", 10, Acks.ALL, 0.2).run(AtOnce())
-    assert len(answered.samples) == len(answered.sync) == there(cluster) > 0
+    answered = await SequentialLoad(cluster.addresses, "orders", 10, Acks.ALL, 0.2).run(InProcessSignals())
+    assert len(answered.samples) == len(answered.sync) == stored_records(cluster) > 0
 
 
 # -- benchmarks in processes of their own --------------------------------------------------------------------------
 
 
-async def test_produce_counts_what_is_there_and_leaves_no_topic(stage: BenchCluster, cluster: Cluster) -> None:
+async def test_produce_benchmark_verifies_its_count_and_deletes_its_topic(
+    stage: BenchCluster, cluster: Cluster
+) -> None:
     result = await produce.measure(stage, FLOORS, setting(producers=2))
     assert result.passed
     assert result.checks[0].evidence == "95 acknowledged; the topic holds 95"
@@ -164,7 +166,7 @@ async def test_produce_counts_what_is_there_and_leaves_no_topic(stage: BenchClus
     assert cluster.topics == {}
 
 
-async def test_a_soak_counts_elections_and_finds_what_it_counted(stage: BenchCluster, cluster: Cluster) -> None:
+async def test_soak_benchmark_counts_elections_and_fails_on_any(stage: BenchCluster, cluster: Cluster) -> None:
     chosen = setting(records=None, seconds=0.2)
     found = await soak.measure(stage, FLOORS, chosen, keep=1_000_000)
     assert found.passed, found.checks
@@ -183,49 +185,49 @@ async def test_a_soak_counts_elections_and_finds_what_it_counted(stage: BenchClu
     assert (found.passed, found.figures[2].value) == (False, 2)
 
 
-def test_memory_is_that_of_the_nodes_and_growth_that_after_a_while() -> None:
+def test_soak_benchmark_reports_node_memory_and_scales_its_warm_up() -> None:
     nodes = [Usage(f"node {n}", 0.5, 1, n * 1_000_000, 1, -n * 100_000.0, 0) for n in (1, 2)]
     assert [(figure.value, figure.unit) for figure in soak._memory(nodes)] == [(2, "MB"), (-0.1, "MB/min")]
     assert soak._memory([]) == ()
     assert [produce.warm_up(setting(seconds=seconds)) for seconds in (10, 600, None)] == [2, 60, 0]
 
 
-async def test_consumers_that_read_along_get_everything(stage: BenchCluster) -> None:
+async def test_end_to_end_benchmark_consumers_each_read_all_records(stage: BenchCluster) -> None:
     result = await end_to_end.measure(stage, FLOORS, setting(), 2)
     assert result.passed
     assert result.checks[-1].evidence == "95 there, read: [95, 95]"
 
 
-async def test_a_backlog_is_shared_by_consumers(stage: BenchCluster) -> None:
+async def test_consume_benchmark_shares_the_backlog_between_consumers(stage: BenchCluster) -> None:
     result = await consume.measure(stage, FLOORS, setting(), 2)
     assert result.checks == (("all read", True, "95 there, 95 read"),)
 
 
-async def test_latency_is_set_against_call_and_sync(stage: BenchCluster) -> None:
+async def test_latency_benchmark_is_compared_with_the_rpc_and_fsync_baseline(stage: BenchCluster) -> None:
     result = await latency.measure(stage, FLOORS, 10, Acks.ALL, 0.2)
     assert result.passed
     assert result.latencies[0].floor is not None
     assert result.latencies[0].floor.value == pytest.approx(0.002)
 
 
-async def test_a_benchmark_of_which_nothing_was_acknowledged_has_no_figures(
-    stage: BenchCluster, cluster: Cluster
-) -> None:
+async def test_benchmark_fails_if_no_record_was_acknowledged(stage: BenchCluster, cluster: Cluster) -> None:
     cluster.script("Produce", *[Fault(refuse=InvalidArgument("no", field="batch"))] * 2)
     with pytest.raises(CommandError, match=r"no record was acknowledged.*INVALID_ARGUMENT"):
         await produce.measure(stage, FLOORS, setting(records=20))
 
 
-async def test_records_that_are_missing_or_too_many_fail_the_check(stage: BenchCluster, cluster: Cluster) -> None:
+async def test_bench_count_check_fails_on_missing_or_extra_records(stage: BenchCluster, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
-    await load(cluster).run(AtOnce())
+    await load(cluster).run(InProcessSignals())
     assert (await counted(stage, "orders", 95, 0)).passed
     assert (await counted(stage, "orders", 90, 5)).passed
     assert not (await counted(stage, "orders", 96, 0)).passed
     assert not (await counted(stage, "orders", 90, 4)).passed
 
 
-async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(stage: BenchCluster, cluster: Cluster) -> None:
+async def test_failover_restart_and_idle_benchmarks_reject_a_remote_cluster(
+    stage: BenchCluster, cluster: Cluster
+) -> None:
     with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
         await failover.measure(stage, FLOORS, 1, Victim.LEADER, size=10, batch=1)
     with pytest.raises(CommandError, match=message("cluster-that-starts-itself")):
@@ -235,7 +237,7 @@ async def test_only_own_nodes_are_killed_and_only_visible_ones_looked_at(stage: 
     assert cluster.topics == {}
 
 
-def test_pauses_are_told_apart_by_death_and_return() -> None:
+def test_failover_benchmark_separates_pauses_at_kill_and_at_restart() -> None:
     times = [0, 1, 1.5, 2, 2.1, 2.2, 3.2, 3.3]
     produced = ProduceResults(0, [Sample(0, at, 0, 1) for at in times])
     at_kill, at_return = failover.pauses(produced, [Kill(killed_at=1.1, restarted_at=2.15, settled_at=3)])
@@ -246,7 +248,7 @@ def test_pauses_are_told_apart_by_death_and_return() -> None:
 # -- processes ---------------------------------------------------------------------------------------------------
 
 
-async def test_workers_begin_together_and_return_what_they_found() -> None:
+async def test_bench_workers_run_in_separate_processes_and_return_results() -> None:
     loads: Sequence[Repeat] = [Repeat("a"), Repeat("b")]
     async with working(loads) as workers:
         assert len({worker.pid for worker in workers} | {os.getpid()}) == 3
@@ -255,19 +257,19 @@ async def test_workers_begin_together_and_return_what_they_found() -> None:
         assert await run_all(workers) == [("a", {"x": 1}), ("b", {"x": 1})]
 
 
-async def test_an_outcome_may_be_more_than_a_pipe_holds() -> None:
+async def test_bench_worker_result_may_exceed_the_pipe_buffer() -> None:
     async with working([Repeat("a", times=10_000_000)]) as workers:
         workers[0].end()
         assert await run_all(workers) == [("a" * 10_000_000, None)]
 
 
-async def test_what_a_load_raises_is_told() -> None:
+async def test_bench_worker_exception_is_reported() -> None:
     async with working([Repeat("a", fails=True)]) as workers:
         with pytest.raises(CommandError, match="ValueError: as asked"):
             await run_all(workers)
 
 
-async def test_a_load_whose_process_is_killed_is_told() -> None:
+async def test_killed_bench_worker_is_reported_with_its_exit_status() -> None:
     async with working([Repeat("a")]) as (worker,):
         worker.begin()
         worker.raise_if_dead()
@@ -279,7 +281,7 @@ async def test_a_load_whose_process_is_killed_is_told() -> None:
         worker.end()
 
 
-async def test_workers_are_gone_when_their_block_ends() -> None:
+async def test_bench_workers_exit_when_their_context_ends() -> None:
     worker: Worker[Any]
     async with working([Repeat("a")]) as (worker,):
         pid = worker.pid
@@ -290,7 +292,9 @@ async def test_workers_are_gone_when_their_block_ends() -> None:
 # -- place -------------------------------------------------------------------------------------------------------
 
 
-def test_own_nodes_have_ports_and_directories_of_their_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bench_cluster_nodes_get_distinct_ports_and_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)  # where there is no cluster.yml
     config = configuration(DEFAULT_CONFIG, tmp_path)
     ports = [port for node in config.nodes for port in (node.client_port, node.peer_port, node.http_port)]
@@ -298,7 +302,7 @@ def test_own_nodes_have_ports_and_directories_of_their_own(tmp_path: Path, monke
     assert len({node.data for node in config.nodes}) == 3
 
 
-def test_limits_and_timeouts_are_those_of_the_file(tmp_path: Path) -> None:
+def test_bench_cluster_takes_its_limits_from_cluster_yml(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yml"
     node = "{id: 1, client_port: 1, peer_port: 2, http_port: 3, data: x}"
     file.write_text(f"cluster: mine\nnodes: [{node}]\nlimits: {{tail_cache_bytes: 7}}\n")
@@ -306,7 +310,7 @@ def test_limits_and_timeouts_are_those_of_the_file(tmp_path: Path) -> None:
     assert (config.cluster, len(config.nodes), config.limits.tail_cache_bytes) == ("bench", 3, 7)
 
 
-async def test_a_plain_program_counts_what_it_sends_and_reads(
+async def test_typical_app_benchmark_counts_what_it_sends_and_reads(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work(*_: object) -> int:
@@ -314,7 +318,7 @@ async def test_a_plain_program_counts_what_it_sends_and_reads(
 
     monkeypatch.setattr(PlainProgram, "_work", work)
     cluster.create("orders")
-    measured = await PlainProgram(cluster.addresses, "orders", size=10, seconds=0.05).run(AtOnce())
-    assert measured.acknowledged == measured.read == there(cluster) > BATCH_RECORDS + CALLERS
+    measured = await PlainProgram(cluster.addresses, "orders", size=10, seconds=0.05).run(InProcessSignals())
+    assert measured.acknowledged == measured.read == stored_records(cluster) > BATCH_RECORDS + CALLERS
     assert measured.alone
     assert all(rate > 0 for rate in measured.rates.values())

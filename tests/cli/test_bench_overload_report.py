@@ -24,17 +24,19 @@ from tests.cli.conftest import Command
         ("recovery_seconds", 10.0, 10.1),
     ],
 )
-def test_a_cell_with_one_measurement_beyond_its_goal_fails(measurement: str, at_goal: float, beyond: float) -> None:
+def test_overload_scenario_fails_if_one_measurement_misses_its_goal(
+    measurement: str, at_goal: float, beyond: float
+) -> None:
     assert Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: at_goal}).passed
     cell = Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: beyond})
     assert (cell.passed, cell.misses) == (False, [measurement])
 
 
-def test_a_cell_with_an_error_fails_without_a_missed_goal() -> None:
+def test_overload_scenario_with_an_error_fails() -> None:
     assert not Cell(Protocol.GRPC, Scenario.BURST, errors=["no answer"]).passed
 
 
-def test_a_quiet_send_that_outlasts_the_fault_window_counts_with_the_rest_of_its_time() -> None:
+def test_overload_probe_excludes_the_fault_window_from_a_sends_duration() -> None:
     results = ProbeResults(sends=[Send(1, 1.5), Send(9.5, 20)])
     assert results.slowest_sends(None) == (10.5, None)
     assert results.slowest_sends((10, 13)) == (7, 10.5)
@@ -49,7 +51,7 @@ def test_a_quiet_send_that_outlasts_the_fault_window_counts_with_the_rest_of_its
         (("--pid", "1"), "--pid"),
     ],
 )
-async def test_the_command_with_an_unusable_option_names_it_and_starts_nothing(
+async def test_bench_overload_rejects_and_names_an_invalid_option(
     raftmq_command: Command, arguments: tuple[str, ...], option: str
 ) -> None:
     ended = await raftmq_command("bench", "overload", *arguments)

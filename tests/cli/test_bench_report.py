@@ -1,4 +1,4 @@
-"""What is said of a result: ratios, table, JSON, chart, and the README's table."""
+"""The output of a benchmark result: ratios, table, JSON, chart, and the README's table."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ def rendered(found: Result) -> str:
     return console.export_text()
 
 
-def test_ratios_are_to_the_floor() -> None:
+def test_bench_ratios_are_relative_to_the_machine_baseline() -> None:
     figure, latency = result().figures[0], result().latencies[0]
     assert (figure.ratio, latency.ratio) == (0.5, 2.0)
     assert figure.against == "0.50 of bare calls (3,000 records/s)"
     assert latency.against == "2.00 of echo (2 ms)"
 
 
-def test_without_a_floor_there_is_no_ratio() -> None:
+def test_bench_figure_without_a_baseline_has_no_ratio() -> None:
     assert (Figure("x", 1, "s").ratio, Figure("x", 1, "s").against) == (None, "")
     assert Figure("x", 1, "s", Floor("nothing", 0)).ratio is None
     assert Latency("x", Percentiles(1, 1, 1, 1)).against == ""
 
 
-def test_the_table_has_figures_ratios_and_verdicts() -> None:
+def test_bench_table_shows_figures_ratios_and_checks() -> None:
     text = rendered(result())
     assert "1,500 records/s" in text
     assert says(text, "of-ms", ratio="0.50", name="bare calls")
@@ -66,7 +66,7 @@ def test_the_table_has_figures_ratios_and_verdicts() -> None:
     assert "FAILED counted" in rendered(result(passed=False))
 
 
-def test_the_json_has_ratios_and_can_be_read_back() -> None:
+def test_bench_json_includes_ratios_and_round_trips() -> None:
     document = json.loads(json.dumps(result().as_json()))
     assert document["passed"] is True
     assert document["figures"][0]["ratio"] == 0.5
@@ -79,14 +79,14 @@ def test_the_json_has_ratios_and_can_be_read_back() -> None:
 @pytest.mark.parametrize(
     ("value", "text"), [(0.0, "0"), (3.0, "3"), (1.234, "1.23"), (45.67, "45.7"), (12345.6, "12,346")]
 )
-def test_numbers_have_the_digits_that_mean_something(value: float, text: str) -> None:
+def test_bench_numbers_are_rounded_to_significant_digits(value: float, text: str) -> None:
     assert number(value) == text
 
 
 # -- chart -------------------------------------------------------------------------------------------------------
 
 
-def test_the_chart_is_well_formed_and_has_a_line_for_each() -> None:
+def test_bench_chart_is_valid_svg_with_one_line_per_series() -> None:
     panels = (
         Panel("throughput", "records/s", (Line("p50 & <p99>", [(0.0, 0.0), (10.0, 400.0)]), Line("b", [(0.0, 1.0)]))),
         Panel("nothing", "ms", (Line("empty", ()),)),
@@ -104,21 +104,21 @@ def test_the_chart_is_well_formed_and_has_a_line_for_each() -> None:
     assert "nothing" not in charts.render("", "", panels)
 
 
-def test_a_chart_without_a_point_says_so() -> None:
+def test_empty_bench_chart_says_nothing_was_measured() -> None:
     assert says(charts.render("x", "", ()), "nothing-was-measured")
 
 
 @pytest.mark.parametrize(
     ("value", "top"), [(0, 1), (0.3, 0.5), (1, 1), (1.1, 2), (230, 250), (251, 500), (9000, 10000)]
 )
-def test_scales_end_at_round_numbers(value: float, top: float) -> None:
+def test_chart_axes_end_at_round_numbers(value: float, top: float) -> None:
     assert charts.ceiling(value) == pytest.approx(top)
 
 
 # -- README ------------------------------------------------------------------------------------------------------
 
 
-def test_the_table_replaces_what_is_between_the_markers() -> None:
+def test_bench_table_replaces_the_text_between_the_markdown_markers() -> None:
     text = f"before\n\n{markdown.BEGIN}\n\nold\n\n{markdown.END}\n\nafter\n"
     once = markdown.insert(text, "new")
     assert once == f"before\n\n{markdown.BEGIN}\n\nnew\n\n{markdown.END}\n\nafter\n"
@@ -128,18 +128,18 @@ def test_the_table_replaces_what_is_between_the_markers() -> None:
 @pytest.mark.parametrize(
     "text", ["", markdown.BEGIN, markdown.END, f"{markdown.END}{markdown.BEGIN}", f"{markdown.BEGIN * 2}{markdown.END}"]
 )
-def test_a_document_without_its_markers_is_refused(text: str) -> None:
+def test_markdown_document_without_bench_markers_is_rejected(text: str) -> None:
     with pytest.raises(CommandError, match=message("document-must-contain")):
         markdown.insert(text, "new")
 
 
-def test_a_summary_has_a_line_for_each_benchmark() -> None:
+def test_bench_summary_has_one_row_per_benchmark() -> None:
     lines = markdown.summary([("produce", result())], "a machine", "a note", "a day").splitlines()
     assert lines[2] == "| produce | acknowledged 1,500 records/s | 4 / 6 |"
     assert lines[-1] == "Measured on a day, in one run, on a machine; a note."
 
 
-def test_a_row_has_a_cell_for_each_column_and_looks_at_nodes_only() -> None:
+def test_bench_markdown_row_fills_every_column_with_node_usage_only() -> None:
     assert len(markdown.row(result())) == len(markdown.COLUMNS)
     assert markdown.row(result())[2:] == (
         "acknowledged 1,500 records/s",
@@ -149,23 +149,23 @@ def test_a_row_has_a_cell_for_each_column_and_looks_at_nodes_only() -> None:
     )
 
 
-def test_the_document_is_a_table_whose_cells_hold_no_bars() -> None:
+def test_bench_markdown_table_escapes_pipes_in_cells() -> None:
     lines = markdown.document([result()], "a machine", "a note", "a day", "1.0").splitlines()
     assert lines[0] == "These results of raftmq 1.0 were measured in one run on a day, on a machine; a note."
     assert {line.count("|") for line in lines[2:]} == {len(markdown.COLUMNS) + 1}
 
 
-def test_a_long_cell_continues_in_the_next_row() -> None:
+def test_long_markdown_cell_continues_in_the_next_row() -> None:
     line = " ".join(["word"] * 10)
     assert markdown.split_row(("name", "<br>".join([line] * 3))) == [("name", f"{line}<br>{line}"), ("", line)]
 
 
-def test_the_machine_is_described() -> None:
+def test_bench_machine_description_names_python_and_the_core_count() -> None:
     assert "Python" in markdown.describe_machine()
     assert f"{len(os.sched_getaffinity(0))} core" in markdown.describe_machine()
 
 
-def test_the_set_has_every_family() -> None:
+def test_bench_suite_includes_every_kind_of_benchmark() -> None:
     names = [name for name, _ in suite.selection(20, 30, 1000, 1000)]
     assert len(names) == len(set(names))
     for family in ("1 KB", "concurrent", "backlog", "one record", "callers", "queue", "killed", "idle", "restart"):
@@ -175,13 +175,13 @@ def test_the_set_has_every_family() -> None:
 # -- usage -------------------------------------------------------------------------------------------------------
 
 
-def test_usage_of_this_process() -> None:
+def test_resource_usage_reads_cpu_and_memory_of_a_process() -> None:
     reading = resource_usage.read(os.getpid())
     assert reading.cpu_seconds > 0
     assert reading.memory_bytes > 1_000_000
 
 
-def test_usage_from_readings() -> None:
+def test_resource_usage_is_summarized_from_readings() -> None:
     readings = [Reading(10, 1.0, 100, 5), Reading(12, 2.0, 300, 5), Reading(14, 3.0, 200, 25)]
     found = resource_usage.summarise("node 1", readings)
     assert (found.cpu_share, found.memory_first, found.memory_max, found.memory_last) == (0.5, 100, 300, 200)
@@ -190,7 +190,7 @@ def test_usage_from_readings() -> None:
     assert resource_usage.summarise("x", readings[:1]).cpu_share == 0
 
 
-def test_growth_is_that_after_the_warm_up() -> None:
+def test_memory_growth_excludes_the_warm_up() -> None:
     sizes = [100, 200, 300, 310, 320, 330]
     readings = [Reading(10.0 + at, at, size, 0) for at, size in enumerate(sizes)]
     found = resource_usage.summarise("node 1", readings, warm_up=2.0)
@@ -199,7 +199,7 @@ def test_growth_is_that_after_the_warm_up() -> None:
     assert resource_usage.summarise("node 1", readings, warm_up=60.0).memory_slope == 0
 
 
-async def test_watching_looks_at_the_start_and_at_the_end_and_forgives_a_process_that_is_gone() -> None:
+async def test_resource_watch_reports_live_processes_and_skips_missing_ones() -> None:
     async with resource_usage.watching({"me": os.getpid(), "nobody": 2**22 + 1}) as watch:
         pass
     (mine,) = watch.usage()

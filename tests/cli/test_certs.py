@@ -38,7 +38,7 @@ CLIENTS = ("certs/admin.pem", "certs/billing.pem", "apps/shop.crt")
 NODES = ("certs/node-1.pem", "certs/node-2.pem")
 
 
-def test_renew_replaces_all_that_the_ca_has_issued_and_nothing_else() -> None:
+def test_certs_renew_replaces_only_certificates_issued_by_its_ca() -> None:
     partner = Authority.create("partner")
     write_client(Path("certs/partner.pem"), partner)
     Path("certs/ca.pem").write_bytes(Path("certs/ca.pem").read_bytes() + partner.certificate)
@@ -57,7 +57,7 @@ def test_renew_lists_every_file_that_it_wrote() -> None:
     assert [name for name, text in contents().items() if text != before[name] and name not in listed] == []
 
 
-def test_each_step_of_a_rotation_works_with_the_files_of_the_step_before() -> None:
+def test_each_ca_rotation_step_is_compatible_with_the_previous_files() -> None:
     def state() -> tuple[list[bytes], list[bytes]]:
         trusted = [Path("certs/ca.pem").read_bytes(), *(read_bundle(Path(name)).roots for name in CLIENTS)]
         return [Path(name).read_bytes() for name in (*NODES, *CLIENTS)], trusted
@@ -71,7 +71,7 @@ def test_each_step_of_a_rotation_works_with_the_files_of_the_step_before() -> No
     assert not any(is_signed_by(one, roots) for one in first[0] for roots in state()[1])
 
 
-def test_renew_does_not_revive_a_client_whose_ca_was_dropped() -> None:
+def test_certs_renew_skips_a_client_whose_ca_was_dropped() -> None:
     revoked = Path("certs/billing.pem").rename("revoked")
     assert [certs(command) for command in ("authority", "renew", "authority --drop-old")] == [0, 0, 0]
     before = revoked.rename("certs/billing.pem").read_bytes()
@@ -97,12 +97,12 @@ def test_the_old_ca_is_not_dropped_before_its_certificates_are_renewed() -> None
         ("certs/node-1.pem", "create"),
     ],
 )
-def test_no_command_overwrites_a_file_that_it_was_not_asked_to_replace(lost: str, command: str) -> None:
+def test_certs_commands_refuse_to_overwrite_unrelated_files(lost: str, command: str) -> None:
     if lost:
         Path(lost).unlink()
     before = contents()
     assert (certs(command), contents()) == (2, before)
 
 
-def test_a_client_can_be_issued_again() -> None:
+def test_client_certificate_can_be_reissued() -> None:
     assert certs("client billing") == 0

@@ -1,4 +1,4 @@
-"""Commands as a script sees them: what they print where, and how they end."""
+"""The output streams and exit codes of the topic, produce, consume and cluster commands."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from tests.support.messages import says
 OK, FAILED, USAGE, UNAVAILABLE, REFUSED = range(5)
 
 
-async def test_the_version(raftmq_command: Command) -> None:
+async def test_version_option_prints_the_version(raftmq_command: Command) -> None:
     ended = await raftmq_command("--version")
     assert (ended.code, ended.out) == (OK, f"raftmq {__version__}\n")
 
 
-async def test_the_exit_codes_stand_in_the_help(raftmq_command: Command) -> None:
+async def test_help_lists_the_exit_codes(raftmq_command: Command) -> None:
     ended = await raftmq_command("--help")
     assert "3  the cluster is unreachable" in ended.out
 
@@ -55,13 +55,13 @@ async def test_a_topic_is_created_listed_described_and_deleted(client_command: C
     assert (await client_command("topic", "list", "--json")).document == []
 
 
-async def test_several_topics_are_created_at_once(client_command: Command, cluster: Cluster) -> None:
+async def test_topic_create_makes_several_topics_in_one_request(client_command: Command, cluster: Cluster) -> None:
     created = await client_command("topic", "create", "mails,texts", "--queue", "work", "unused=1h", "--json")
     assert [topic["name"] for topic in created.document] == ["mails", "texts"]
     assert cluster.count("CreateTopics") == 1
 
 
-async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> None:
+async def test_compact_option_sets_the_topics_cleanup_policy(client_command: Command) -> None:
     created = await client_command("topic", "create", "prices", "--compact")
     kept = "the latest record per key (compacted) kept forever, cleanup_policy=compact\n"
     assert created.out == f"created topic prices: 3 partitions, 2 replicas, min in sync 2, {kept}"
@@ -72,14 +72,16 @@ async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> 
         assert altered.out.endswith(kept)
 
 
-async def test_delete_asks_first(client_command: Command, cluster: Cluster) -> None:
+async def test_topic_delete_keeps_the_topic_if_confirmation_is_declined(
+    client_command: Command, cluster: Cluster
+) -> None:
     cluster.create("orders")
     ended = await client_command("topic", "delete", "orders", stdin=b"n\n")
     assert ended.code != OK
     assert "orders" in cluster.topics
 
 
-async def test_the_oldest_records_are_deleted(client_command: Command, cluster: Cluster) -> None:
+async def test_delete_records_advances_the_log_start_offset(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     async with raftmq.connect(cluster.addresses) as client, client.producer("orders") as producer:
         for number in range(5):
@@ -92,7 +94,7 @@ async def test_the_oldest_records_are_deleted(client_command: Command, cluster: 
     assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
 
 
-async def test_a_topic_gets_more_partitions_and_whoever_asks_is_told_of_its_keys(
+async def test_topic_alter_adds_partitions_and_warns_about_key_placement(
     client_command: Command, cluster: Cluster
 ) -> None:
     cluster.create("orders", partitions=2)
@@ -110,7 +112,7 @@ async def test_a_topic_gets_more_partitions_and_whoever_asks_is_told_of_its_keys
     assert (made.code, len(cluster.topics["more"])) == (OK, 4)
 
 
-async def test_what_the_cluster_refuses_ends_with_4_and_says_what_to_do(client_command: Command) -> None:
+async def test_rejected_request_exits_with_code_4_and_a_hint(client_command: Command) -> None:
     ended = await client_command("topic", "describe", "nothing")
     assert (ended.code, ended.out) == (REFUSED, "")
     assert ended.err.startswith("error: UNKNOWN_TOPIC: ")
@@ -118,7 +120,7 @@ async def test_what_the_cluster_refuses_ends_with_4_and_says_what_to_do(client_c
 
 
 @pytest.mark.parametrize("command", [("topic", "list"), ("produce", "orders", "nothing.txt")])
-async def test_without_a_cluster_it_ends_with_3_and_says_what_to_do(
+async def test_unreachable_cluster_exits_with_code_3_and_a_hint(
     raftmq_command: Command, closed_address: str, command: tuple[str, ...]
 ) -> None:
     ended = await raftmq_command(*command, "--bootstrap", closed_address)
@@ -151,7 +153,7 @@ async def test_without_a_cluster_it_ends_with_3_and_says_what_to_do(
         (("produce", "-m", "hello"), "echo hello | raftmq produce TOPIC"),
     ],
 )
-async def test_wrong_usage_is_told_without_a_traceback(
+async def test_usage_errors_are_reported_without_a_traceback(
     raftmq_command: Command, arguments: tuple[str, ...], said: str
 ) -> None:
     ended = await raftmq_command(*arguments)
@@ -160,7 +162,7 @@ async def test_wrong_usage_is_told_without_a_traceback(
     assert ended.code == USAGE
 
 
-async def test_debugging_shows_the_traceback(raftmq_command: Command) -> None:
+async def test_raftmq_debug_variable_shows_the_traceback(raftmq_command: Command) -> None:
     ended = await raftmq_command("topic", "list", RAFTMQ_DEBUG="1")
     assert ended.code != OK
     assert "Traceback" in ended.err
@@ -169,7 +171,7 @@ async def test_debugging_shows_the_traceback(raftmq_command: Command) -> None:
 # -- produce and consume -----------------------------------------------------------------------------------------
 
 
-async def test_lines_go_in_and_come_out(client_command: Command, cluster: Cluster) -> None:
+async def test_produced_lines_are_printed_back_by_consume(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     produced = await client_command("produce", "orders", stdin=b"one\ntwo\n\nthree")
     assert (produced.code, produced.out) == (OK, "")
@@ -178,7 +180,7 @@ async def test_lines_go_in_and_come_out(client_command: Command, cluster: Cluste
     assert (consumed.code, consumed.out) == (OK, "one\ntwo\n\nthree\n")
 
 
-async def test_keys_stand_before_the_separator(client_command: Command, cluster: Cluster) -> None:
+async def test_key_separator_splits_lines_into_key_and_value(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", "--key-separator", ":", stdin=b"k:v:w\nplain\n:x\n")
     consumed = await client_command("consume", "orders", "--format", "json")
@@ -195,7 +197,7 @@ async def test_lines_without_keys_are_spread_over_the_partitions(client_command:
     assert min(len(partition.values()) for partition in partitions) >= 200
 
 
-async def test_a_file_with_an_invalid_row_sends_nothing(
+async def test_produce_sends_nothing_from_a_file_with_an_invalid_row(
     client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("orders")
@@ -204,7 +206,7 @@ async def test_a_file_with_an_invalid_row_sends_nothing(
     assert (rejected.code, "line 20002" in rejected.err, partition.values()) == (USAGE, True, [])
 
 
-async def test_keys_are_deleted(client_command: Command, cluster: Cluster) -> None:
+async def test_produce_deletions_sends_a_tombstone_per_line(client_command: Command, cluster: Cluster) -> None:
     cluster.create("prices")
     deleted = await client_command("produce", "prices", "--deletions", stdin=b"socks\n\nred hat")
     assert deleted.err == "2 records acknowledged: 2 in partition 0\n"
@@ -217,7 +219,7 @@ async def test_keys_are_deleted(client_command: Command, cluster: Cluster) -> No
     assert "because each line is a key" in refused.err
 
 
-async def test_a_list_from_excel_is_sent_as_it_is_meant(
+async def test_produce_reads_an_excel_csv_with_cp1252_and_semicolons(
     client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("orders")
@@ -242,7 +244,7 @@ async def test_a_list_from_excel_is_sent_as_it_is_meant(
         (("--format", "csv", "--delimiter", "ab"), "must be one character"),
     ],
 )
-async def test_what_is_wrong_about_files_is_told(
+async def test_invalid_encoding_or_delimiter_option_is_a_usage_error(
     client_command: Command, arguments: tuple[str, ...], said: str
 ) -> None:
     ended = await client_command("produce", "orders", *arguments)
@@ -250,7 +252,7 @@ async def test_what_is_wrong_about_files_is_told(
     assert said in ended.err
 
 
-async def test_json_and_csv_rows_are_sent_with_a_key_by_name(
+async def test_produce_takes_the_key_from_a_named_json_field_or_csv_column(
     client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.create("orders")
@@ -267,7 +269,7 @@ async def test_json_and_csv_rows_are_sent_with_a_key_by_name(
     ]  # fmt: skip
 
 
-async def test_a_row_that_is_none_is_named_and_those_before_it_are_sent(
+async def test_produce_sends_the_rows_before_an_invalid_line_and_names_it(
     client_command: Command, cluster: Cluster
 ) -> None:
     (partition,) = cluster.create("orders")
@@ -280,7 +282,9 @@ async def test_a_row_that_is_none_is_named_and_those_before_it_are_sent(
     assert "2 records were acknowledged before (2 in partition 0 at offsets 2 to 3):\nerror: " in scheduled.err
 
 
-async def test_files_are_read_one_after_the_other(client_command: Command, cluster: Cluster, tmp_path: Path) -> None:
+async def test_produce_reads_files_and_stdin_in_argument_order(
+    client_command: Command, cluster: Cluster, tmp_path: Path
+) -> None:
     cluster.create("orders")
     (tmp_path / "a").write_text("1\n2")
     (tmp_path / "b").write_text("4\n")
@@ -289,7 +293,7 @@ async def test_files_are_read_one_after_the_other(client_command: Command, clust
     assert cluster.topics["orders"][0].values() == [b"1", b"2", b"3", b"4"]
 
 
-async def test_a_long_file_is_sent_whole(client_command: Command, cluster: Cluster) -> None:
+async def test_produce_sends_all_lines_of_a_long_input(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     lines = [b"%d %s" % (number, b"x" * 97) for number in range(5000)]
     produced = await client_command("produce", "orders", stdin=b"\n".join(lines))
@@ -297,7 +301,7 @@ async def test_a_long_file_is_sent_whole(client_command: Command, cluster: Clust
     assert cluster.topics["orders"][0].values() == lines
 
 
-async def test_options_take_bytes_of_any_encoding(client_command: Command, cluster: Cluster) -> None:
+async def test_header_values_and_key_separator_accept_non_utf8_bytes(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     latin_1 = os.fsdecode("café".encode("latin-1"))
     produced = await client_command(
@@ -312,7 +316,7 @@ async def test_options_take_bytes_of_any_encoding(client_command: Command, clust
     assert (name.code, "Traceback" in name.err) == (USAGE, False), "names are text"
 
 
-def test_what_fails_before_a_command_begins_has_words_and_a_code(
+def test_error_during_argument_parsing_exits_without_a_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def parse(_told: object) -> None:
@@ -328,7 +332,7 @@ def test_what_fails_before_a_command_begins_has_words_and_a_code(
     assert "Traceback" not in said
 
 
-async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
+async def test_produce_rejects_an_oversized_line_or_message_id_batch(
     client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("t")
@@ -341,27 +345,29 @@ async def test_what_is_too_much_is_refused_before_it_fills_the_memory(
     assert "--message-id supports at most 10,000 records" in many.err
 
 
-async def test_a_missing_file_is_wrong_usage(client_command: Command, cluster: Cluster) -> None:
+async def test_producing_from_a_missing_file_is_a_usage_error(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("produce", "orders", "nothing.txt")
     assert ended.code == USAGE
     assert "nothing.txt cannot be read: No such file or directory" in ended.err
 
 
-async def test_weaker_acks_are_sent_as_asked(client_command: Command, cluster: Cluster) -> None:
+async def test_produce_uses_the_requested_acks_level(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     produced = await client_command("produce", "orders", "--acks", "leader", "--json", stdin=b"one\n")
     assert produced.document["acks"] == "LEADER"
 
 
-async def test_a_refused_record_ends_produce_with_its_reason(client_command: Command, cluster: Cluster) -> None:
+async def test_produce_exits_with_the_reason_for_a_rejected_record(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("produce", "orders", "--partition", "7", stdin=b"one\n")
     assert ended.code == REFUSED
     assert "0 records were acknowledged before:\nerror: UNKNOWN_PARTITION: " in ended.err
 
 
-async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(client_command: Command, cluster: Cluster) -> None:
+async def test_produce_counts_records_dropped_by_a_full_topic_and_succeeds(
+    client_command: Command, cluster: Cluster
+) -> None:
     cluster.create("orders")
     cluster.script("Produce", Fault(refuse=OverflowDropped("of 10 batches one is taken")))
     produced = await client_command("produce", "orders", stdin=b"one\n")
@@ -382,7 +388,7 @@ async def test_what_a_full_topic_drops_ends_nothing_and_is_counted(client_comman
         ),
     ],
 )
-async def test_whoever_waits_is_told_once_why_nothing_happens(
+async def test_produce_reports_once_why_it_is_retrying(
     client_command: Command, cluster: Cluster, rejection: RaftmqError, told: str
 ) -> None:
     cluster.create("orders")
@@ -394,7 +400,7 @@ async def test_whoever_waits_is_told_once_why_nothing_happens(
     assert rest == ["1 record acknowledged: 1 in partition 0"]
 
 
-def test_a_long_wait_is_told_again_but_seldom(capsys: pytest.CaptureFixture[str]) -> None:
+def test_retry_notice_repeats_every_30_seconds(capsys: pytest.CaptureFixture[str]) -> None:
     now = 100.0
     waits = RetryNotifier("orders", clock=lambda: now)
     said = []
@@ -405,7 +411,7 @@ def test_a_long_wait_is_told_again_but_seldom(capsys: pytest.CaptureFixture[str]
     assert said == [1, 31, 61]
 
 
-async def test_a_window_of_a_partition(client_command: Command, cluster: Cluster) -> None:
+async def test_consume_reads_an_offset_range_of_one_partition(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await client_command("produce", "orders", "-p", "1", stdin=b"0\n1\n2\n3\n")
     consumed = await client_command("consume", "orders", "-p", "1", "--from", "1", "--max", "2")
@@ -425,7 +431,9 @@ async def test_a_window_of_a_partition(client_command: Command, cluster: Cluster
         ("36500d", "0\n1\n"),
     ],
 )
-async def test_reading_begins_at_a_time(client_command: Command, cluster: Cluster, begin: str, out: str) -> None:
+async def test_consume_can_start_at_a_timestamp(
+    client_command: Command, cluster: Cluster, begin: str, out: str
+) -> None:
     """The records are appended in the first second of virtual time, which starts at 2023-11-14T22:13:20Z."""
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"0\n1\n")
@@ -434,7 +442,7 @@ async def test_reading_begins_at_a_time(client_command: Command, cluster: Cluste
     assert (consumed.code, consumed.out) == (OK, out)
 
 
-async def test_an_offset_that_no_partition_has_reached_is_refused(client_command: Command, cluster: Cluster) -> None:
+async def test_offset_beyond_the_end_of_every_partition_is_rejected(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     await client_command("produce", "orders", "-p", "1", stdin=b"0\n1\n")
     for_all = await client_command("consume", "orders", "--from", "2")
@@ -451,7 +459,7 @@ async def test_an_offset_that_no_partition_has_reached_is_refused(client_command
             assert meant in ended.err
 
 
-async def test_whoever_asks_for_records_that_are_gone_is_told_how_to_go_on(
+async def test_consuming_from_a_deleted_offset_suggests_from_earliest(
     client_command: Command, cluster: Cluster
 ) -> None:
     (partition,) = cluster.create("orders")
@@ -467,7 +475,7 @@ async def test_whoever_asks_for_records_that_are_gone_is_told_how_to_go_on(
     assert (beyond.code, says(beyond.err, "which-ends", end=3)) == (REFUSED, True)
 
 
-def test_a_group_whose_records_are_gone_is_told_of_its_reset() -> None:
+def test_out_of_range_group_offset_suggests_group_reset() -> None:
     error = OffsetOutOfRange("gone", metadata={"log_start_offset": "7", "high_watermark": "9"})
     assert says(
         explain_out_of_range(error, "earliest", ["orders"], "bills").hint,
@@ -477,13 +485,13 @@ def test_a_group_whose_records_are_gone_is_told_of_its_reset() -> None:
     )
 
 
-async def test_latest_without_follow_is_nothing(client_command: Command, cluster: Cluster) -> None:
+async def test_consume_from_latest_without_follow_prints_nothing(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"old\n")
     assert (await client_command("consume", "orders", "--from", "latest")).out == ""
 
 
-async def test_follow_waits_for_what_comes(client_command: Command, cluster: Cluster) -> None:
+async def test_consume_follow_waits_for_new_records(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     consuming = asyncio.ensure_future(client_command("consume", "orders", "--follow", "--max", "1"))
     await cluster.called("Fetch", 1)
@@ -491,14 +499,14 @@ async def test_follow_waits_for_what_comes(client_command: Command, cluster: Clu
     assert (await consuming).out == "new\n"
 
 
-async def test_bytes_that_are_no_text_are_not_lost(client_command: Command, cluster: Cluster) -> None:
+async def test_consume_prints_non_utf8_values_as_base64_in_json(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     await client_command("produce", "orders", stdin=b"\xff\xfe\n")
     consumed = await client_command("consume", "orders", "--format", "json")
     assert json.loads(consumed.out)["value_base64"] == "//4="
 
 
-async def test_a_closed_pipe_is_not_a_traceback(client_command: Command, cluster: Cluster) -> None:
+async def test_consume_exits_cleanly_when_its_output_pipe_closes(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     lines = b"".join(b"%d %s\n" % (number, b"x" * 90) for number in range(20_000))
     await client_command("produce", "orders", stdin=lines)
@@ -519,7 +527,7 @@ async def test_a_closed_pipe_is_not_a_traceback(client_command: Command, cluster
 # -- cluster -----------------------------------------------------------------------------------------------------
 
 
-async def test_status_as_json_names_health_and_nodes(client_command: Command, cluster: Cluster) -> None:
+async def test_cluster_status_json_reports_health_and_nodes(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders")
     ended = await client_command("cluster", "status", "--json")
     assert ended.document["health"] in ("healthy", "degraded")
@@ -527,7 +535,7 @@ async def test_status_as_json_names_health_and_nodes(client_command: Command, cl
     assert [node["info"]["node_id"] for node in ended.document["nodes"]] == [1, 2]
 
 
-async def test_leadership_is_moved(client_command: Command, cluster: Cluster) -> None:
+async def test_transfer_leader_moves_a_partitions_leadership(client_command: Command, cluster: Cluster) -> None:
     cluster.create("orders", partitions=2)
     ended = await client_command("cluster", "transfer-leader", "orders", "--partition", "1", "--to", "2")
     assert (ended.code, ended.out) == (OK, "transferred the leadership of partition 1 of orders\n")
@@ -539,7 +547,9 @@ async def test_leadership_is_moved(client_command: Command, cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("nodes", [4])
-async def test_an_operation_is_begun_and_waited_for(client_command: Command, cluster: Cluster) -> None:
+async def test_cluster_operations_can_be_started_awaited_cancelled_and_listed(
+    client_command: Command, cluster: Cluster
+) -> None:
     async def run_for_json(*arguments: str) -> tuple[int, str]:
         document = (await client_command("cluster", *arguments, "--json")).document
         return document["operation_id"], document["state"]
@@ -573,7 +583,7 @@ async def test_an_operation_is_begun_and_waited_for(client_command: Command, clu
     assert "move_replica orders/0 from 2 to 4" in (await client_command("cluster", "operations")).out
 
 
-async def test_an_operation_can_be_checked_only(client_command: Command, cluster: Cluster) -> None:
+async def test_add_node_dry_run_starts_no_operation(client_command: Command, cluster: Cluster) -> None:
     _, host, port = cluster.start_machine()
     checked = await client_command("cluster", "add-node", "3", "--peer", f"{host}:{port}", "--check")
     assert (checked.code, checked.out.splitlines()[0]) == (
@@ -591,7 +601,7 @@ async def test_an_operation_can_be_checked_only(client_command: Command, cluster
     assert (await client_command("cluster", "operations", "cancel")).code == USAGE
 
 
-async def test_a_balance_is_shown_first_and_then_made(client_command: Command, cluster: Cluster) -> None:
+async def test_cluster_balance_previews_and_then_moves_replicas(client_command: Command, cluster: Cluster) -> None:
     def as_if_large(response: cluster_pb2.BalanceResponse) -> None:
         for move in response.operation.plan.moves:
             move.bytes = 3_000_000
@@ -633,7 +643,7 @@ async def test_topic_alter_previews_and_starts_a_change_of_the_replication_facto
     assert (begun["kind"], begun["topic"], begun["replication_factor"]) == ("change_replication_factor", "t", 2)
 
 
-async def test_an_upgrade_is_ended_by_whoever_knows_that_there_is_no_way_back(
+async def test_cluster_upgrade_raises_the_version_only_after_confirmation(
     client_command: Command, cluster: Cluster
 ) -> None:
     version = cluster_pb2.ClusterVersion(version=5, newest=5)

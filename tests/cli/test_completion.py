@@ -1,4 +1,4 @@
-"""What shells are given to complete commands with, and what the command then answers them."""
+"""The shell completion scripts, and the completions that the command returns."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.cli.conftest import Command
 
 
 @pytest.mark.parametrize(("shell", "begins"), [("bash", "complete -o"), ("zsh", "#compdef"), ("fish", "complete --")])
-async def test_each_shell_has_its_script(raftmq_command: Command, shell: str, begins: str) -> None:
+async def test_completion_script_exists_for_bash_zsh_and_fish(raftmq_command: Command, shell: str, begins: str) -> None:
     script = (await raftmq_command("completion", shell)).out
     assert begins in script
     assert f"_RAFTMQ_COMPLETE=complete_{shell}" in script
@@ -24,7 +24,7 @@ async def test_each_shell_has_its_script(raftmq_command: Command, shell: str, be
         ("raftmq topic alter orders --retention", "4", ["--retention", "--retention-bytes"]),
     ],
 )
-async def test_commands_and_options_are_completed(
+async def test_shell_completion_suggests_commands_and_options(
     raftmq_command: Command, words: str, position: str, found: list[str]
 ) -> None:
     ended = await raftmq_command(COMP_WORDS=words, COMP_CWORD=position, _RAFTMQ_COMPLETE="complete_bash")

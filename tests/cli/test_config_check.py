@@ -25,7 +25,7 @@ nodes:
 
 
 def found(tmp_path: Path, text: str) -> list[tuple[int | None, str, str]]:
-    """Line, key and text of what is said, but for there being no certificates."""
+    """Return the line, key and text of each finding, except the one about missing certificates."""
     (tmp_path / "c.yml").write_text(text)
     _, findings = check(tmp_path / "c.yml")
     return [
@@ -47,25 +47,27 @@ def found(tmp_path: Path, text: str) -> list[tuple[int | None, str, str]]:
         ("cluster: c", "cluster: c\ntimeouts:\n  session_timeout_ms: 5", 3, "timeouts.session_timeout_ms", "twice"),
     ],
 )
-def test_errors_have_their_line(tmp_path: Path, old: str, new: str, line: int, key: str, said: str) -> None:
+def test_config_check_reports_errors_with_their_line(
+    tmp_path: Path, old: str, new: str, line: int, key: str, said: str
+) -> None:
     told = found(tmp_path, THREE.replace(old, new, 1))
     assert any(one[:2] == (line, key) and said in one[2] for one in told), told
 
 
 @pytest.mark.parametrize("text", ["", "- 1", "7"])
-def test_what_is_no_mapping_has_no_line(tmp_path: Path, text: str) -> None:
+def test_config_check_reports_a_non_mapping_file_without_a_line(tmp_path: Path, text: str) -> None:
     ((line, key, said),) = found(tmp_path, text)
     assert (line, key, says(said, "must-be-mapping")) == (None, "", True)
 
 
-def test_files_of_init_and_of_the_documentation_are_well(tmp_path: Path) -> None:
+def test_config_check_passes_generated_and_repository_files(tmp_path: Path) -> None:
     assert found(tmp_path, render(Layout("x", ["127.0.0.1"] * 3))) == []
     assert found(tmp_path, render(Layout("x", ["a", "b", "c"], data="/var/lib/raftmq"))) == []
     assert found(tmp_path, THREE) == []
     assert check(ROOT / "cluster.yml")[1] == []
 
 
-def test_the_page_on_deploying_shows_files_that_are_well(tmp_path: Path) -> None:
+def test_cluster_yml_in_the_deployment_guide_passes_config_check(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "deploying.md").read_text()
     (hosts,) = (dedent(block) for block in re.findall(r"^ *cluster: .*?(?=\n *```|\n---)", page, re.DOTALL | re.M))
     assert found(tmp_path, hosts) == []
@@ -107,7 +109,7 @@ def test_the_page_on_deploying_shows_files_that_are_well(tmp_path: Path) -> None
         ("c\n", "c\nlimits: {free_space_percent: 0}\n", 2, "limits.free_space_percent", "until its disk is full"),
     ],
 )  # fmt: skip
-def test_what_is_legal_and_unwise_is_a_warning(
+def test_config_check_warns_about_risky_settings(
     tmp_path: Path, old: str, new: str, line: int, key: str, said: str
 ) -> None:
     assert old in THREE
@@ -115,19 +117,19 @@ def test_what_is_legal_and_unwise_is_a_warning(
     assert any(one[:2] == (line, key) and said in one[2] for one in told), told
 
 
-def test_most_voters_in_one_rack_is_a_warning(tmp_path: Path) -> None:
+def test_config_check_warns_if_one_rack_has_most_voters(tmp_path: Path) -> None:
     text = THREE.replace("id: 1,", "id: 1, rack: a,").replace("id: 3,", "id: 3, rack: b,")
     ((line, key, said),) = found(tmp_path, text)
     assert (line, key, "2 of the 3 nodes" in said) == (4, "nodes[0].rack", True)
 
 
-def test_the_word_insecure_is_for_the_network(tmp_path: Path) -> None:
+def test_config_check_warns_about_insecure_on_a_loopback_cluster(tmp_path: Path) -> None:
     (tmp_path / "c.yml").write_text(render(Layout("x", ["127.0.0.1"])).replace("# insecure", "insecure"))
     (finding,) = check(tmp_path / "c.yml")[1]
     assert (finding.severity, finding.key) == (Severity.WARNING, "insecure")
 
 
-async def test_the_command_tells_scripts_whether_the_file_can_be_used(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_config_check_exit_code_shows_whether_the_file_is_usable(raftmq_command: Command, tmp_path: Path) -> None:
     (tmp_path / "cluster.yml").write_text(THREE)
     good = await raftmq_command("config", "check")
     assert (good.code, good.err) == (0, "")

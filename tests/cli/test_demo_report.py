@@ -1,4 +1,4 @@
-"""The verdict: what is printed, what a script reads, and the exit code."""
+"""The demo's report: its table, its JSON and the exit code."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def printed(report: Report) -> str:
     return out.getvalue()
 
 
-def test_the_table_has_every_figure() -> None:
+def test_demo_report_table_shows_every_figure() -> None:
     text = printed(GOOD)
     for figure in ("500 records/s", "2.0 MB/s", "10 ms", "250 ms", "1,500 ms", "1,250 ms", "3.0 s", "2,000 records/s"):
         assert figure in text
     assert text.rstrip().endswith("PASSED: every acknowledged record is there, once, in order, on every replica")
 
 
-def test_a_failed_check_fails_the_verdict() -> None:
+def test_failed_check_fails_the_demo_report() -> None:
     assert not BAD.passed
     text = printed(BAD)
     assert "FAILED" in text
@@ -54,7 +54,7 @@ def test_a_failed_check_fails_the_verdict() -> None:
     assert "PASSED" not in text
 
 
-def test_the_json_has_the_same() -> None:
+def test_demo_report_json_has_the_figures_and_checks() -> None:
     document = json.loads(json.dumps(BAD.as_json()))
     assert document["passed"] is False
     assert (document["records_per_second"], document["bytes_per_second"]) == (500.0, 2_000_000.0)
@@ -63,7 +63,7 @@ def test_the_json_has_the_same() -> None:
 
 
 @pytest.mark.parametrize(("report", "code"), [(GOOD, 0), (BAD, 1)])
-def test_the_exit_code_is_the_verdict(
+def test_demo_exit_code_shows_whether_its_checks_passed(
     report: Report, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Cluster:

@@ -13,7 +13,9 @@ from tests.support.messages import says
 OK, USAGE, REFUSED = 0, 2, 4
 
 
-async def test_declared_bound_traced_published_to_and_deleted(client_command: Command, cluster: Cluster) -> None:
+async def test_exchange_is_declared_bound_traced_published_to_and_deleted(
+    client_command: Command, cluster: Cluster
+) -> None:
     for topic in ("mails", "audit"):
         cluster.create(topic)
     await client_command("exchange", "declare", "spare", "--kind", "headers")
@@ -49,7 +51,7 @@ async def test_declared_bound_traced_published_to_and_deleted(client_command: Co
     assert (await client_command("exchange", "delete", "spare", "--force")).code == OK
 
 
-async def test_another_exchange_under_the_name_is_refused_with_what_helps(client_command: Command) -> None:
+async def test_redeclaring_an_exchange_with_another_type_fails_with_a_hint(client_command: Command) -> None:
     await client_command("exchange", "declare", "events", "--kind", "topic")
     refused = await client_command("exchange", "declare", "events", "--kind", "fanout")
     assert (refused.code, "ALREADY_EXISTS: exchange events already exists" in refused.err) == (REFUSED, True), (
@@ -59,7 +61,9 @@ async def test_another_exchange_under_the_name_is_refused_with_what_helps(client
     assert "raftmq topic" not in refused.err
 
 
-async def test_run_again_under_its_id_a_publish_appends_nothing(client_command: Command, cluster: Cluster) -> None:
+async def test_repeated_publish_with_the_same_message_id_appends_nothing(
+    client_command: Command, cluster: Cluster
+) -> None:
     cluster.create("t")
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     await client_command("exchange", "bind", "all", "-t", "t")
@@ -72,7 +76,7 @@ async def test_run_again_under_its_id_a_publish_appends_nothing(client_command: 
     assert [batch.header.message_id for batch in cluster.topics["t"][0].batches] == ["today/1", "today/2", "today/3"]
 
 
-async def test_where_scheduled_records_are_is_told_for_every_topic(client_command: Command, cluster: Cluster) -> None:
+async def test_scheduled_publish_reports_the_offsets_in_every_topic(client_command: Command, cluster: Cluster) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     for topic in ("audit", "mails"):
         cluster.create(topic)
@@ -91,7 +95,7 @@ async def test_where_scheduled_records_are_is_told_for_every_topic(client_comman
     ]
 
 
-async def test_a_topic_that_refuses_is_told_beside_those_that_did_not(
+async def test_publish_reports_which_topics_accepted_and_which_rejected(
     client_command: Command, cluster: Cluster
 ) -> None:
     for topic in "ab":
@@ -107,7 +111,7 @@ async def test_a_topic_that_refuses_is_told_beside_those_that_did_not(
     assert ended.document["refused_by"] == ["b"]
 
 
-async def test_what_reaches_nobody(client_command: Command) -> None:
+async def test_unroutable_publish_is_reported_and_fails_if_mandatory(client_command: Command) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     ended = await client_command("publish", "all", stdin=b"x\ny\n")
     assert (ended.code, says(ended.err, "reached-no-topic", value="2 records")) == (OK, True)
@@ -118,7 +122,7 @@ async def test_what_reaches_nobody(client_command: Command) -> None:
     assert (unknown.code, "'raftmq exchange declare" in unknown.err) == (REFUSED, True)
 
 
-async def test_wrong_usage(client_command: Command) -> None:
+async def test_invalid_exchange_arguments_are_reported(client_command: Command) -> None:
     header = await client_command("exchange", "bind", "x", "-t", "t", "-H", "novalue")
     assert (header.code, says(header.err, "not-in-form-name-value")) == (USAGE, True)
     assert (await client_command("exchange", "declare", "x")).code == USAGE
@@ -128,7 +132,7 @@ async def test_wrong_usage(client_command: Command) -> None:
     assert says(empty.err, "no-exchanges-yet")
 
 
-async def test_a_request_prints_its_reply(client_command: Command, cluster: Cluster) -> None:
+async def test_request_command_prints_the_reply(client_command: Command, cluster: Cluster) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic, 1)
 
@@ -144,7 +148,7 @@ async def test_a_request_prints_its_reply(client_command: Command, cluster: Clus
     assert (told.code, told.out) == (0, "1.20 for an apple\n")
 
 
-async def test_a_request_that_nobody_answers_says_so(client_command: Command, cluster: Cluster) -> None:
+async def test_request_command_times_out_without_a_reply(client_command: Command, cluster: Cluster) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic, 1)
     told = await client_command("request", "quotes", "a pear", "--reply-to", "replies", "--timeout-ms", "50")

@@ -1,4 +1,4 @@
-"""Every error of the tree has words and an exit code."""
+"""Every error class has a message and an exit code."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ from raftmq.errors import (
         (ValueError("x"), ExitCode.FAILED),
     ],
 )
-def test_an_error_has_its_exit_code(error: Exception, code: ExitCode) -> None:
+def test_each_error_maps_to_its_exit_code(error: Exception, code: ExitCode) -> None:
     assert exit_codes.explain(error).code is code
 
 
-def test_a_wrong_argument_is_named_once() -> None:
+def test_invalid_argument_message_names_the_field_once() -> None:
     nameless = InvalidArgument("is neither this nor that", field="settings.fair_by")
     named = InvalidArgument("attempts_max is 0", field="settings.attempts_max")
     assert exit_codes.explain(nameless).message == "INVALID_ARGUMENT: settings.fair_by: is neither this nor that"
     assert exit_codes.explain(named).message == "INVALID_ARGUMENT: attempts_max is 0"
 
 
-def test_the_outcome_is_told_unless_nothing_happened() -> None:
+def test_error_message_says_whether_the_request_may_have_succeeded() -> None:
     assert exit_codes.explain(NoLeader("none")).message == "NO_LEADER: none"
     assert (
         exit_codes.explain(LeadershipLost("gone")).message == "LEADERSHIP_LOST: gone (the request may have succeeded)"
@@ -64,7 +64,7 @@ def test_the_outcome_is_told_unless_nothing_happened() -> None:
     assert exit_codes.explain(applied).message == "DEADLINE_EXCEEDED: late (it has happened)"
 
 
-def test_when_the_time_is_over_the_hint_fits_what_was_waited_out() -> None:
+def test_deadline_error_gets_the_hint_of_the_last_retried_error() -> None:
     late = DeadlineExceeded("late", metadata={"last_reason": QueueFull.reason})
     assert (
         exit_codes.explain(late).hint
@@ -73,14 +73,14 @@ def test_when_the_time_is_over_the_hint_fits_what_was_waited_out() -> None:
     )
 
 
-def test_what_nobody_foresaw_is_called_a_bug() -> None:
+def test_unexpected_exception_suggests_raftmq_debug() -> None:
     told = exit_codes.explain(ZeroDivisionError("division by zero"))
     assert told.message == "ZeroDivisionError: division by zero"
     assert "RAFTMQ_DEBUG=1" in told.hint
 
 
 @pytest.mark.parametrize("cls", [cls for _, cls in sorted(RaftmqError.by_reason.items())])
-def test_every_error_of_the_tree_is_explained(cls: type[RaftmqError]) -> None:
+def test_every_error_class_has_a_cli_message_and_exit_code(cls: type[RaftmqError]) -> None:
     told = exit_codes.explain(cls("x"))
     assert told.message.startswith(f"{cls.reason}: x")
     assert told.code in (ExitCode.FAILED, ExitCode.UNAVAILABLE, ExitCode.REFUSED)

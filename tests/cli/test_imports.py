@@ -1,4 +1,4 @@
-"""What a process imports it pays for at each start, and a node in memory for all its life."""
+"""Imports cost time at each start, and a node's memory for as long as it runs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def among(modules: Iterable[str], packages: set[str]) -> set[str]:
     return {package for module in modules for package in packages if f"{module}.".startswith(f"{package}.")}
 
 
-def test_commands_that_are_given_addresses_load_only_the_client() -> None:
+def test_client_commands_import_no_server_modules() -> None:
     """Newer versions of typer import pydantic by themselves, once they read a value."""
     verbs = ["topic", "produce", "consume", "queue", "group", "exchange", "publish"]
     script = f"import sys; from raftmq.cli.main import build; build({verbs}); print(*sys.modules)"
@@ -48,7 +48,7 @@ def test_commands_that_are_given_addresses_load_only_the_client() -> None:
 
 
 @pytest.mark.integration
-async def test_a_node_loads_what_it_serves_and_its_pages_for_the_first_visitor(
+async def test_node_imports_its_http_modules_only_on_the_first_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def loaded() -> list[str]:
@@ -69,9 +69,7 @@ async def test_a_node_loads_what_it_serves_and_its_pages_for_the_first_visitor(
         assert b"MissingAction" in await ask(sqs, get("/"))
 
 
-def test_only_a_plain_command_line_of_a_node_is_read_without_typer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_simple_serve_arguments_are_parsed_without_typer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTMQ_CONFIG", raising=False)
     for name in ("cluster.yml", "a.yml", "b.yml"):

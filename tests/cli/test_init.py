@@ -17,12 +17,12 @@ from tests.cli.conftest import ENVIRONMENT, ROOT, Command
 from tests.support.messages import says
 
 
-def test_the_file_at_the_top_is_what_init_writes() -> None:
-    """Where it is not: change raftmq/config/template.py, then run 'raftmq init --force' at the top."""
+def test_repository_cluster_yml_matches_the_init_template() -> None:
+    """If this fails, change raftmq/config/template.py, and run 'raftmq init --force' in the repository's root."""
     assert (ROOT / "cluster.yml").read_text() == render(Layout("local", ["127.0.0.1"] * 3))
 
 
-async def test_a_file_is_written_once(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_init_writes_cluster_yml_and_overwrites_only_with_force(raftmq_command: Command, tmp_path: Path) -> None:
     first = await raftmq_command("init", "--nodes", "2", "--first-port", "7001", "--data", "here", "--cluster", "007")
     assert first.code == 0, first.err
     assert "raftmq up" in first.err
@@ -41,7 +41,7 @@ async def test_a_file_is_written_once(raftmq_command: Command, tmp_path: Path) -
     assert len(config.load(tmp_path / "cluster.yml").nodes) == 3
 
 
-async def test_hosts_get_a_node_each(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_init_creates_one_node_per_listed_host(raftmq_command: Command, tmp_path: Path) -> None:
     made = await raftmq_command("init", "new place", "--hosts", "192.0.2.1, broker-2,192.0.2.1", "--cluster", "shop")
     assert made.code == 0, made.err
     written = config.load(tmp_path / "new place" / "cluster.yml")
@@ -55,7 +55,7 @@ async def test_hosts_get_a_node_each(raftmq_command: Command, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("distance", [0, KAFKA_PORTS_FROM])
-async def test_a_port_that_is_taken_is_told(raftmq_command: Command, distance: int) -> None:
+async def test_init_warns_about_a_port_in_use(raftmq_command: Command, distance: int) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         made = await raftmq_command("init", "--nodes", "1", "--first-port", str(port - distance))
@@ -72,7 +72,7 @@ async def test_a_port_that_is_taken_is_told(raftmq_command: Command, distance: i
         (("--first-port", "65400"), "--first-port"),
     ],
 )
-async def test_what_could_not_be_used_is_not_written(
+async def test_init_with_invalid_options_writes_no_file(
     raftmq_command: Command, tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     refused = await raftmq_command("init", *arguments)
@@ -81,13 +81,13 @@ async def test_what_could_not_be_used_is_not_written(
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 7, 100])
-def test_any_number_of_nodes_makes_a_usable_file(nodes: int) -> None:
+def test_init_template_is_valid_for_any_number_of_nodes(nodes: int) -> None:
     for host in ("127.0.0.1", "192.0.2.1"):
         assert len(config.parse(render(Layout("x", [host] * nodes))).nodes) == nodes
 
 
 @pytest.mark.parametrize("text", ["12", "null", "a: b", "a #b", "'", "~", 'é\t"', "1:30"])
-def test_every_directory_is_read_back_as_it_was_given(text: str) -> None:
+def test_init_template_quotes_unusual_data_directories(text: str) -> None:
     read = config.parse(render(Layout("x", ["127.0.0.1"], data=text)), base=Path("/base"))
     assert read.nodes[0].data == "/base" / Path(text, "n1").expanduser()
 
@@ -95,7 +95,7 @@ def test_every_directory_is_read_back_as_it_was_given(text: str) -> None:
 # -- without a cluster.yml ---------------------------------------------------------------------------------------
 
 
-async def test_a_script_is_told_what_to_run(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_commands_without_cluster_yml_suggest_init_or_bootstrap(raftmq_command: Command, tmp_path: Path) -> None:
     for arguments, code in ((("up",), 2), (("up", "--detach"), 2), (("down",), 2), (("serve", "--node", "1"), 78)):
         ended = await raftmq_command(*arguments)
         assert (ended.code, "raftmq init" in ended.err) == (code, True), ended.err
@@ -105,8 +105,8 @@ async def test_a_script_is_told_what_to_run(raftmq_command: Command, tmp_path: P
 
 
 @pytest.mark.parametrize(("answer", "code"), [(b"\n", 0), (b"n\n", 2)])
-def test_at_a_terminal_it_asks(tmp_path: Path, answer: bytes, code: int) -> None:
-    """Only what comes before the nodes start, whose ports others may use."""
+def test_up_offers_to_create_cluster_yml_at_a_terminal(tmp_path: Path, answer: bytes, code: int) -> None:
+    """The test stops before the nodes start, because their ports may be in use."""
     script = (
         "from pathlib import Path; from raftmq.cli import exit_codes; from raftmq.cli.commands import init\n"
         "try: init.offer(Path('cluster.yml'))\n"

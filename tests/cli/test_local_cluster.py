@@ -1,4 +1,4 @@
-"""Real processes, of a fake node: start, stop, kill, pause, wait, and what is said when it fails."""
+"""``LocalCluster`` with real processes of a fake node: start, stop, kill, pause, wait, and the errors."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ async def cluster(tmp_path: Path, python: str, monkeypatch: pytest.MonkeyPatch) 
         await cluster.kill(node)
 
 
-def another(cluster: LocalCluster) -> LocalCluster:
+def second_supervisor(cluster: LocalCluster) -> LocalCluster:
     """A supervisor that started nothing, as ``raftmq down`` has it."""
     return LocalCluster(cluster.config, config_file=cluster.config_file, python=cluster.python)
 
 
-async def test_nodes_start_answer_and_stop(cluster: LocalCluster) -> None:
+async def test_local_cluster_starts_and_stops_all_nodes(cluster: LocalCluster) -> None:
     assert await cluster.start_all() == (N1, N2, N3)
     await cluster.wait_ready()
     assert list(cluster.running) == [N1, N2, N3]
@@ -70,17 +70,17 @@ async def test_nodes_start_answer_and_stop(cluster: LocalCluster) -> None:
     assert list((cluster.config_file.parent).glob("*.pid")) == []
 
 
-async def test_another_supervisor_finds_and_stops_them(cluster: LocalCluster) -> None:
+async def test_second_supervisor_finds_and_stops_running_nodes(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
-    other = another(cluster)
+    other = second_supervisor(cluster)
     assert other.running == (N1,)
     assert other.pid(N1) == cluster.pid(N1)
     assert await other.stop(N1)
     assert not cluster.running
 
 
-async def test_a_node_is_killed_and_started_again(cluster: LocalCluster) -> None:
+async def test_killed_local_node_can_be_restarted(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     first = cluster.pid(N1)
     await cluster.kill(N1)
@@ -90,15 +90,15 @@ async def test_a_node_is_killed_and_started_again(cluster: LocalCluster) -> None
     assert cluster.pid(N1) not in (None, first)
 
 
-async def test_a_node_that_runs_is_not_started_twice(cluster: LocalCluster) -> None:
+async def test_running_local_node_is_not_started_twice(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     with pytest.raises(SupervisorError, match=message("node-is-already-running-pid", node=1, pid=cluster.pid(N1))):
-        await another(cluster).start(N1)
+        await second_supervisor(cluster).start(N1)
 
 
 @pytest.mark.parametrize("key", ["client_port", "peer_port", "http_port", "kafka_port"])
-async def test_a_taken_port_names_its_holder_and_nothing_stays_started(cluster: LocalCluster, key: str) -> None:
+async def test_port_in_use_aborts_the_cluster_start_and_names_the_process(cluster: LocalCluster, key: str) -> None:
     first, second, *others = cluster.config.nodes
     nodes = (first, second.model_copy(update={"kafka_port": free_ports(1)[0]}), *others)
     cluster = LocalCluster(cluster.config.model_copy(update={"nodes": nodes}), python=cluster.python)
@@ -118,7 +118,7 @@ async def test_a_taken_port_names_its_holder_and_nothing_stays_started(cluster: 
         ("a..b", r"a\.\.b:\d+ has a host name that cannot be resolved"),
     ],
 )
-async def test_an_address_that_cannot_be_had_is_not_blamed_on_a_process(
+async def test_foreign_or_unresolvable_bind_address_is_reported_as_such(
     cluster: LocalCluster, host: str, said: str
 ) -> None:
     first, *others = cluster.config.nodes
@@ -128,7 +128,7 @@ async def test_an_address_that_cannot_be_had_is_not_blamed_on_a_process(
         await elsewhere.start(N1)
 
 
-async def test_where_there_is_no_place_for_a_node_none_stays(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_unusable_data_directory_aborts_the_start_of_all_nodes(cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     *others, last = cluster.config.nodes
     nodes = (*others, last.model_copy(update={"data": tmp_path / "file" / "below" / "n3"}))
@@ -138,7 +138,7 @@ async def test_where_there_is_no_place_for_a_node_none_stays(cluster: LocalClust
     assert not misplaced.running
 
 
-async def test_a_start_that_somebody_ends_leaves_nothing(
+async def test_cancelled_cluster_start_leaves_no_node_running(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start = cluster.start
@@ -154,7 +154,9 @@ async def test_a_start_that_somebody_ends_leaves_nothing(
     assert not cluster.running
 
 
-async def test_a_node_that_runs_under_another_configuration_is_told(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_supervisor_detects_a_node_running_under_another_config_file(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     copy = tmp_path / "copy.yml"
@@ -164,7 +166,7 @@ async def test_a_node_that_runs_under_another_configuration_is_told(cluster: Loc
     assert cluster.elsewhere(N1) is None
 
 
-async def test_a_pid_file_of_another_process_is_not_believed(cluster: LocalCluster) -> None:
+async def test_stale_or_invalid_pid_file_is_ignored_and_removed(cluster: LocalCluster) -> None:
     pid_file = cluster.config_file.with_name("n1.pid")
     for content in (str(os.getpid()), "no number", ""):
         pid_file.write_text(content)
@@ -173,7 +175,7 @@ async def test_a_pid_file_of_another_process_is_not_believed(cluster: LocalClust
     assert not pid_file.exists()
 
 
-async def test_a_node_that_is_deaf_is_killed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_that_ignores_sigterm_is_killed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_cluster, "STOP_MARGIN_MS", 100)
     cluster.config_file.with_name("n1.deaf").touch()
     await cluster.start(N1)
@@ -182,7 +184,7 @@ async def test_a_node_that_is_deaf_is_killed(cluster: LocalCluster, monkeypatch:
     assert not cluster.running
 
 
-async def test_a_node_that_does_not_end_keeps_no_other_running(
+async def test_stop_all_stops_the_other_nodes_if_one_is_stuck(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for node in (N1, N2):
@@ -201,7 +203,7 @@ async def test_a_node_that_does_not_end_keeps_no_other_running(
     assert cluster.running == (N1,)
 
 
-async def test_a_paused_node_lives_and_can_be_stopped(cluster: LocalCluster) -> None:
+async def test_paused_node_counts_as_running_and_can_be_stopped(cluster: LocalCluster) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     cluster.pause(N1)
@@ -216,14 +218,14 @@ async def test_a_paused_node_lives_and_can_be_stopped(cluster: LocalCluster) -> 
     assert await cluster.stop(N1)
 
 
-async def test_a_node_that_ends_is_told_with_its_last_words(cluster: LocalCluster) -> None:
+async def test_exited_node_is_reported_with_the_end_of_its_log(cluster: LocalCluster) -> None:
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start(N2)
     with pytest.raises(SupervisorError, match=r"node 2 exited with status 1.*\n.*the disk is upside down"):
         await cluster.wait_ready([N2])
 
 
-async def test_a_node_that_has_ended_is_told_although_others_wait_for_it(cluster: LocalCluster) -> None:
+async def test_exited_node_is_reported_while_another_is_not_ready(cluster: LocalCluster) -> None:
     cluster.config_file.with_name("n1.shut").touch()
     cluster.config_file.with_name("n2.broken").touch()
     await cluster.start_all()
@@ -231,7 +233,7 @@ async def test_a_node_that_has_ended_is_told_although_others_wait_for_it(cluster
         await cluster.wait_ready(cluster.nodes)
 
 
-async def test_a_node_that_waits_for_a_person_is_not_waited_for(
+async def test_wait_ready_fails_fast_if_a_node_needs_an_operator(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_cluster, "HELP_ASKED_SECONDS", 0)
@@ -244,15 +246,15 @@ async def test_a_node_that_waits_for_a_person_is_not_waited_for(
     assert await cluster.has_controller()
 
 
-async def test_a_node_that_does_not_know_who_asks_is_ready_when_it_says_so(cluster: LocalCluster) -> None:
-    """With permissions, and certificates of nodes that have no common name."""
+async def test_node_that_requires_authentication_is_checked_via_readyz(cluster: LocalCluster) -> None:
+    """This happens with permissions, if the nodes' certificates have no common name."""
     cluster.config_file.with_name("n1.strict").touch()
     await cluster.start_all()
     await cluster.wait_ready()
     assert await cluster.has_controller()
 
 
-async def test_a_node_whose_http_port_is_silent_is_given_up_with_its_connection(
+async def test_readiness_probe_closes_its_connection_to_a_silent_http_port(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_cluster, "_CALL_SECONDS", 0.2)
@@ -276,14 +278,14 @@ async def test_a_cluster_without_a_controller_is_not_ready(cluster: LocalCluster
         await cluster.wait_ready(timeout=0.0)
 
 
-async def test_what_does_not_run_cannot_be_paused_and_is_already_stopped(cluster: LocalCluster) -> None:
+async def test_stopped_node_cannot_be_paused_and_stopping_it_succeeds(cluster: LocalCluster) -> None:
     with pytest.raises(SupervisorError, match=message("node-is-not-running", node=3)):
         cluster.pause(N3)
     await cluster.kill(N3)
     assert await cluster.stop(N3)
 
 
-async def test_stops_can_be_awaited_together(cluster: LocalCluster) -> None:
+async def test_local_nodes_can_be_stopped_concurrently(cluster: LocalCluster) -> None:
     await cluster.start_all()
     await cluster.wait_ready()
     assert await asyncio.gather(*(cluster.stop(node) for node in cluster.nodes)) == [True, True, True]

@@ -12,13 +12,13 @@ from raftmq.cli.main import VERBS, build
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_explains_itself_and_is_in_the_overview_as_it_does(verb: str) -> None:
+def test_every_commands_help_contains_its_summary_from_the_overview(verb: str) -> None:
     alone = CliRunner().invoke(build([verb]), [verb, "--help"])
     assert alone.exit_code == 0, alone.output
     assert " ".join(VERBS[verb].split()) in " ".join(alone.output.split())
 
 
-def test_the_overview_has_all_verbs_and_imports_none() -> None:
+def test_top_level_help_lists_all_commands_without_importing_the_client() -> None:
     script = (
         "import sys; sys.argv = ['raftmq', *sys.argv[1:]]\n"
         "from raftmq.cli.main import main\n"

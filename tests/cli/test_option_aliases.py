@@ -33,7 +33,7 @@ def parsed(commands: dict[str, Any], path: str, arguments: str) -> dict[str, Any
     return dict(command.make_context(path, arguments.split()).params)
 
 
-def test_all_commands_use_one_spelling_for_one_thing(commands: dict[str, Any]) -> None:
+def test_all_commands_spell_their_options_consistently(commands: dict[str, Any]) -> None:
     short_names: dict[str, str] = {}
     for path, command in commands.items():
         for option in command.params:
@@ -66,11 +66,11 @@ def test_all_commands_use_one_spelling_for_one_thing(commands: dict[str, Any]) -
         ("chaos run", "kill-all --duration 120", "kill-all --duration 2m"),
     ],
 )
-def test_old_spellings_mean_the_same(commands: dict[str, Any], path: str, old: str, new: str) -> None:
+def test_old_option_spellings_still_work(commands: dict[str, Any], path: str, old: str, new: str) -> None:
     assert parsed(commands, path, old) == parsed(commands, path, new)
 
 
-def test_values_that_look_like_old_options_are_kept(commands: dict[str, Any]) -> None:
+def test_option_values_that_look_like_old_option_names_are_not_rewritten(commands: dict[str, Any]) -> None:
     assert parsed(commands, "exchange declare", "e --kind topic --label --kind")["label"] == "--kind"
     assert list(parsed(commands, "queue pipe", "t g -- x --wait-ms 5")["words"]) == ["x", "--wait-ms", "5"]
 
@@ -99,7 +99,7 @@ def test_help_is_grouped_and_shows_neither_flag_types_nor_old_names() -> None:
     assert "<bool>" not in overview + receive
 
 
-def test_version_is_a_command() -> None:
+def test_version_command_prints_the_version() -> None:
     assert CliRunner().invoke(build(["version"]), ["version"]).output == f"raftmq {__version__}\n"
 
 

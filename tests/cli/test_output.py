@@ -1,4 +1,4 @@
-"""What tables look like, and that they show what there is."""
+"""The layout of tables, which print their values verbatim."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rich.console import Console, RenderableType
 from raftmq.cli import output
 
 
-def test_a_key_is_shown_as_it_is() -> None:
+def test_table_prints_keys_without_emoji_or_markup_substitution() -> None:
     with output.console.capture() as capture:
         output.show(output.table("topic :x:", ("key :b:",), [("order:a:7",), ("[red]at 12:on:34",)]))
         output.console.print("order:a:7", markup=False)
@@ -25,7 +25,7 @@ def drawn(width: int) -> list[str]:
     return [line.rstrip() for line in file.getvalue().splitlines()]
 
 
-def test_a_table_that_a_terminal_is_too_narrow_for_becomes_a_block_for_each_row() -> None:
+def test_table_too_wide_for_the_terminal_prints_a_block_per_row() -> None:
     assert drawn(40) == [
         "orders",
         "partition  leadership  replicas",
@@ -58,14 +58,14 @@ def topics(*names: str) -> RenderableType:
     return output.table("", ("topic", "#partitions"), [(name, 3) for name in names])
 
 
-def test_off_a_terminal_a_row_is_a_line_and_names_are_whole(capsys: pytest.CaptureFixture[str]) -> None:
+def test_piped_table_has_one_line_per_row_and_untruncated_names(capsys: pytest.CaptureFixture[str]) -> None:
     output.show(topics("orders", LONG, "by\n\x1b[2Jann"))
     assert [line.split() for line in capsys.readouterr().out.splitlines()] == [
         ["topic", "partitions"], ["orders", "3"], [LONG, "3"], ["by\ufffd\ufffd[2Jann", "3"],
     ]  # fmt: skip
 
 
-def test_on_a_terminal_a_long_name_changes_only_its_own_row() -> None:
+def test_long_name_in_a_terminal_table_affects_only_its_own_row() -> None:
     file = io.StringIO()
     Console(file=file, width=80).print(topics("audit", LONG, "orders"))
     lines = [line.split() for line in file.getvalue().splitlines()]

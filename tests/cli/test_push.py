@@ -1,4 +1,4 @@
-"""The parts of ``raftmq queue push`` that need no cluster. tests/integration/test_push.py runs the command."""
+"""The parts of ``raftmq queue push`` that need no cluster. tests/integration/test_queue_push.py runs the command."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def message(**changes: object) -> Any:
     return SimpleNamespace(**fields | {"key": None, "value": b"v", "headers": ()} | changes)
 
 
-def test_an_id_survives_retries_and_compaction_but_not_the_reuse_of_an_offset() -> None:
+def test_webhook_id_survives_retries_and_compaction_but_not_offset_reuse() -> None:
     assert webhook_id(message(attempt=2, append_time_ms=5_999)) == webhook_id(message())
     changes = {
         "topic": "u",
@@ -47,22 +47,22 @@ def test_an_id_survives_retries_and_compaction_but_not_the_reuse_of_an_offset() 
     assert len({webhook_id(message()), *(webhook_id(message(**{name: new})) for name, new in changes.items())}) == 8
 
 
-def test_ids_do_not_change_between_releases() -> None:
+def test_webhook_id_is_stable_across_releases() -> None:
     assert webhook_id(message(key=b"k")) == "msg_c1908fd0e5313eb2a785d3290a67bee1"
 
 
 @pytest.mark.parametrize("value", [b"a/b\r\nHost: other", b"a/b; c\n", b"", b"json", b"a/\xff", b"a/" + b"b" * 3_000])
-def test_an_invalid_content_type_is_replaced(value: bytes) -> None:
+def test_push_replaces_an_invalid_content_type(value: bytes) -> None:
     headers = headers_of(message(headers=[("content-type", value)]), [], 0, "text/plain")
     assert headers["content-type"] == "text/plain"
 
 
-def test_a_key_that_servers_would_reject_is_left_out() -> None:
+def test_push_omits_an_oversized_key_header() -> None:
     assert "raftmq-key" not in headers_of(message(key=b"\xff" * 1_000), [], 0, "text/plain")
 
 
 @pytest.mark.parametrize("broken", [None, "", "whsec_c2hvcnQ=", OLD.removeprefix("whsec_"), f"{NEW}\n{OLD}?"])
-def test_the_previous_secrets_stay_while_the_file_is_invalid(
+def test_push_keeps_its_signing_secrets_while_their_file_is_invalid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, broken: str | None
 ) -> None:
     file = tmp_path / "secrets"
@@ -87,11 +87,11 @@ def test_the_previous_secrets_stay_while_the_file_is_invalid(
     ],
     ids=lambda value: str(value)[:30],
 )  # fmt: skip
-def test_retry_after(header: str, seconds: int) -> None:
+def test_retry_after_header_is_parsed_as_seconds_or_date_and_capped(header: str, seconds: int) -> None:
     assert retry_after_ms(header, now_s=60) == seconds * 1000
 
 
-def test_only_the_origin_of_a_url_is_shown() -> None:
+def test_push_shows_only_the_origin_of_its_url() -> None:
     assert origin_of("https://user:password@127.0.0.1:8443/token?key=value") == "https://127.0.0.1:8443"
 
 
@@ -110,7 +110,7 @@ def test_only_the_origin_of_a_url_is_shown() -> None:
         "http://a\n",
     ],
 )
-def test_invalid_urls(url: str) -> None:
+def test_invalid_push_urls_are_rejected(url: str) -> None:
     with pytest.raises(ValueError):
         origin_of(url)
 
@@ -146,14 +146,14 @@ async def post(url: str, timeout_ms: int = 60_000) -> Result:
 
 
 @pytest.mark.parametrize("how", [{"is_endless": True}, {"closes": True}, {}], ids=["endless", "truncated", "stalled"])
-async def test_the_status_decides_whatever_becomes_of_the_body(how: dict[str, bool]) -> None:
+async def test_push_uses_the_status_code_despite_a_broken_response_body(how: dict[str, bool]) -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: 1000000000000\r\n\r\nnot gzip"
     async with replying(head, **how) as url:
         assert (await post(url)).status == 200
 
 
 @pytest.mark.parametrize("data", [b"", b"private\r\n\r\n", b"HTTP/1.1 2000 private", b"HTTP/1.1 100 Continue\r\n\r\n"])
-async def test_an_invalid_response_is_a_failure_that_quotes_nothing(data: bytes) -> None:
+async def test_push_fails_on_an_invalid_http_response_without_quoting_it(data: bytes) -> None:
     async with replying(data, closes=True) as url:
         result = await post(url)
     assert (result.status, "private" in result.description) == (0, False)
@@ -169,13 +169,13 @@ async def test_an_invalid_response_is_a_failure_that_quotes_nothing(data: bytes)
     ids=["truncated", "long", "many", "malformed", "ambiguous", "chunks", "second status"],
 )  # fmt: skip
 @pytest.mark.parametrize("status", [200, 500])
-async def test_the_status_decides_whatever_becomes_of_the_headers(status: int, rest: bytes) -> None:
+async def test_push_uses_the_status_code_despite_broken_response_headers(status: int, rest: bytes) -> None:
     head = b"HTTP/1.1 103 Early Hints\r\nLink: </>\r\n\r\nHTTP/1.1 %d Text\r\n" % status
     async with replying(head + rest, closes=True) as url:
         assert (await post(url)).status == status
 
 
-async def test_a_proxys_own_200_is_not_the_receivers(closed_address: str) -> None:
+async def test_push_does_not_mistake_a_proxy_connect_200_for_a_delivery(closed_address: str) -> None:
     async def open_and_drop_the_tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         requests.append(await reader.readuntil(b"\r\n\r\n"))
         writer.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
@@ -190,7 +190,7 @@ async def test_a_proxys_own_200_is_not_the_receivers(closed_address: str) -> Non
     assert (requests[0].split()[:2], b"private" in requests[0]) == ([b"CONNECT", closed_address.encode()], False)
 
 
-async def test_a_renewed_client_certificate_is_presented_once_its_file_is_valid(
+async def test_push_presents_a_renewed_client_certificate_once_it_is_valid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     trusted = Authority.create("trusted")
@@ -211,14 +211,14 @@ async def test_a_renewed_client_certificate_is_presented_once_its_file_is_valid(
     assert caplog.text.count("the previous certificate stays in use") == 1
 
 
-def test_variables_select_the_proxy_by_scheme_and_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxy_variables_select_the_push_proxy_by_scheme_and_host(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"http_proxy": "plain:1", "https_proxy": "https://secure:2", "no_proxy": ".internal"}.items():
         monkeypatch.setenv(name, value)
     urls = "http://a.example/", "https://user:password@a.example/", "https://a.internal:8443/"
     assert list(map(proxy_for, urls)) == ["http://plain:1", "https://secure:2", ""]
 
 
-def test_valid_encodings_trace_contexts_and_routing_keys_are_forwarded() -> None:
+def test_push_forwards_only_valid_encoding_trace_and_routing_key_headers() -> None:
     valid = {"content-encoding": "gzip", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "a=b"}
     own = [*((name.title(), value.encode()) for name, value in valid.items()), ("raftmq-routing-key", b"a.b\n")]
     assert headers_of(message(headers=own), [], 0, "").items() >= {*valid.items(), ("raftmq-routing-key", "a.b%0A")}
@@ -254,7 +254,7 @@ async def push(count: int, respond: Callable[[float, bytes], Result]) -> tuple[l
 @pytest.mark.parametrize(
     "rejection", [Result(429, "", 1_000), Result(429, ""), Result(503, "", 1_000), Result(503, "")], ids=str
 )
-async def test_a_limited_receiver_costs_no_attempt_and_gets_about_its_rate(per_s: float, rejection: Result) -> None:
+async def test_push_adapts_to_a_rate_limited_receiver_without_using_attempts(per_s: float, rejection: Result) -> None:
     def respond(seconds: float, _body: bytes) -> Result:
         taken[window := seconds // max(1, 1 / per_s)] += 1
         return Result(200, "") if taken[window] <= max(1, per_s) else rejection
@@ -265,7 +265,7 @@ async def test_a_limited_receiver_costs_no_attempt_and_gets_about_its_rate(per_s
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])
-async def test_an_outage_is_only_probed_and_the_worker_recovers_after_it(status: int) -> None:
+async def test_push_backs_off_during_an_outage_and_recovers_after_it(status: int) -> None:
     times, failed = await push(1_000, lambda seconds, _: Result(status if seconds < 300 else 200, ""))
     assert (failed, sum(seconds < 300 for seconds in times) < 40, times[-1] < 600) == ([], True, True)
 
@@ -274,7 +274,7 @@ async def test_a_message_that_always_causes_a_gateway_error_uses_up_its_attempts
     assert (await push(50, lambda _, body: Result(504 if body == b"7" else 200, "")))[1] == [b"7"]
 
 
-async def test_a_timeout_and_a_refused_connection_are_different_failures(closed_address: str) -> None:
+async def test_push_distinguishes_a_timeout_from_a_refused_connection(closed_address: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as never_accepts:
         silent = await post(f"http://127.0.0.1:{never_accepts.getsockname()[1]}", timeout_ms=200)
     refused = await post(f"http://{closed_address}/?token=private")
@@ -282,7 +282,7 @@ async def test_a_timeout_and_a_refused_connection_are_different_failures(closed_
     assert (refused.status, "refused" in refused.description, "private" in refused.description) == (0, True, False)
 
 
-def test_warnings_are_limited_per_minute(capsys: pytest.CaptureFixture[str]) -> None:
+def test_push_warnings_are_rate_limited_per_minute(capsys: pytest.CaptureFixture[str]) -> None:
     times = iter([0.0] * 500 + [59.0, 60.0])
     log = RateLimitedLog(lambda: next(times))
     for number in range(502):
@@ -305,7 +305,7 @@ def test_warnings_are_limited_per_minute(capsys: pytest.CaptureFixture[str]) -> 
         ("http", "--proxy=socks5://user:private@127.0.0.1", "--proxy"),
     ],
 )
-async def test_invalid_usage_is_rejected_before_connecting(
+async def test_invalid_push_options_are_rejected_before_connecting(
     raftmq_command: Command, tmp_path: Path, closed_address: str, scheme: str, option: str, named: str
 ) -> None:
     (tmp_path / "secrets").write_text(OLD)

@@ -16,7 +16,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
-from tests.cli.conftest import Command, Ended, against
+from tests.cli.conftest import Command, CommandResult, against
 from tests.integration.clusters import Spare
 from tests.integration.workload import until
 from tests.support.integration.observe import CLOCK
@@ -46,14 +46,12 @@ def command(nodes: LocalCluster, raftmq_command: Command) -> Command:
     return against(nodes.bootstrap, raftmq_command)
 
 
-def cells(ended: Ended) -> list[list[str]]:
+def cells(ended: CommandResult) -> list[list[str]]:
     return [line.split() for line in ended.out.splitlines()]
 
 
 @pytest.mark.integration
-async def test_share_groups_and_streams_point_to_the_commands_that_show_them(
-    command: Command, nodes: LocalCluster
-) -> None:
+async def test_share_group_and_stream_errors_suggest_the_right_command(command: Command, nodes: LocalCluster) -> None:
     async with raftmq.connect(nodes.bootstrap) as client:
         label = '{"name": "events", "arguments": {"x-queue-type": "stream"}}'
         await client.admin.create_topic("events", partitions=1, amqp_settings=label)
@@ -79,7 +77,7 @@ async def test_a_queue_is_created_paused_and_resumed(command: Command) -> None:
 
 
 @pytest.mark.integration
-async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command) -> None:
+async def test_queue_commands_cover_a_queue_from_creation_to_deletion(command: Command) -> None:
     none = await command("queue", "list")
     assert (none.code, none.out, none.err) == (OK, "", "no queue groups\n")
     wanted = ("queue", "set", "jobs", "mail", "attempts_max=2", "at_end=park", "lease_ms=60000")
@@ -165,7 +163,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
 
 
 @pytest.mark.integration
-async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -> None:
+async def test_queue_commands_settle_held_messages_by_token(command: Command) -> None:
     hold = ("queue", "receive", "jobs", "mail", "--then", "hold", "--wait-ms", TIMEOUT_MS, "--lease-ms", "3600000")
     held = await command(*hold, "--max", "4", "--worker", "[/me]", "-p", "0")
     assert held.code == OK
@@ -206,8 +204,8 @@ async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -
 
 
 @pytest.mark.integration
-async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: Command) -> None:
-    """Two messages tell of the same order: it is packed once."""
+async def test_processed_key_option_deduplicates_queue_messages(command: Command) -> None:
+    """Two messages have the same order id, and it is processed once."""
     assert (await command("produce", "jobs", "-p", "1", "-H", "order=7", stdin=b"a\nb\n")).code == OK
     piped = await command(
         "queue", "pipe", "jobs", "packing", "--max", "7", "--wait-ms", TIMEOUT_MS, "--processed-key", "header:order",
@@ -237,7 +235,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
 
 
 @pytest.mark.integration
-async def test_lines_are_sent_with_a_priority_a_delay_or_an_expiry(command: Command) -> None:
+async def test_produce_options_set_priority_delay_and_expiry(command: Command) -> None:
     send = ("produce", "jobs", "-p", "1")
     assert (await command(*send, "-H", "tenant=a", stdin=b"plain\n")).code == OK
     assert (await command(*send, "--priority", "9", stdin=b"urgent\n")).code == OK
@@ -269,7 +267,7 @@ async def test_lines_are_sent_with_a_priority_a_delay_or_an_expiry(command: Comm
 
 
 @pytest.mark.integration
-async def test_a_group_that_has_too_much_before_it_loses_messages_and_says_how_many(command: Command) -> None:
+async def test_queue_over_its_depth_limit_drops_the_oldest_and_reports_the_count(command: Command) -> None:
     altered = await command("queue", "set", "jobs", "mail", "max_depth_records=1", "overflow=drop_oldest", "--json")
     settings = altered.document["settings"]
     assert (settings["max_depth_records"], settings["overflow"]) == (1, "drop_oldest")
@@ -291,7 +289,7 @@ async def test_a_group_that_has_too_much_before_it_loses_messages_and_says_how_m
 
 
 @pytest.mark.integration
-async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) -> None:
+async def test_group_commands_reset_commit_describe_and_delete_offsets(command: Command) -> None:
     tried = await command("group", "reset", "readers", "--topic", "jobs", "--to", "2", "--dry-run")
     assert (tried.code, tried.err.splitlines()[-1]) == (OK, "nothing was changed")
     assert cells(tried) == [["partition", "before", "after"], ["jobs/0", "-", "2"], ["jobs/1", "-", "0"]]
@@ -342,7 +340,7 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
 
 
 @pytest.mark.integration
-async def test_a_member_commits_what_it_printed_and_leaves_when_it_is_told_to_end(
+async def test_consume_commits_printed_records_and_leaves_its_group_on_sigterm(
     command: Command, nodes: LocalCluster
 ) -> None:
     for expected in ("0\n1\n", "2\n3\n"):
@@ -372,9 +370,7 @@ async def test_a_member_commits_what_it_printed_and_leaves_when_it_is_told_to_en
 
 
 @pytest.mark.integration
-async def test_a_member_with_a_name_comes_back_to_its_partitions_and_nobody_else_notices(
-    command: Command, nodes: LocalCluster
-) -> None:
+async def test_static_member_rejoins_its_partitions_without_a_rebalance(command: Command, nodes: LocalCluster) -> None:
     told: list[Sequence[Partition]] = []
     consume = ("consume", "jobs", "--group", "tills", "--instance", "till-1", "--max", "2", "--format", "json")
     async with raftmq.connect(nodes.bootstrap) as client:
@@ -388,9 +384,9 @@ async def test_a_member_with_a_name_comes_back_to_its_partitions_and_nobody_else
             members = (await client.groups.describe("tills")).members
             second = await command(*consume)
             found = (
-                places(first),
+                positions(first),
                 {member.instance_id: member.assigned for member in members},
-                places(second),
+                positions(second),
                 list(told),
             )
             down_s = time.monotonic() - began
@@ -400,7 +396,7 @@ async def test_a_member_with_a_name_comes_back_to_its_partitions_and_nobody_else
 
 
 @pytest.mark.integration
-async def test_a_member_that_says_where_it_is_reads_what_is_near(command: Command, nodes: LocalCluster) -> None:
+async def test_consume_with_a_rack_is_assigned_a_partition_in_that_rack(command: Command, nodes: LocalCluster) -> None:
     """Without a rack it would get the last partition: the other member keeps the first ones."""
     async with raftmq.connect(nodes.bootstrap) as client:
         topic = await client.admin.create_topic("near", partitions=3, replication_factor=1, min_in_sync_replicas=1)
@@ -412,21 +408,21 @@ async def test_a_member_that_says_where_it_is_reads_what_is_near(command: Comman
             (node,) = topic.partitions[0].replicas
             member = ("--group", "near", "--assignor", "rack_aware", "--rack", nodes.config.node(node).rack)
             read = await command("consume", "near", *member, "--max", "1", "--format", "json")
-            assert [topic.partitions[partition].replicas for partition, _ in places(read)] == [(node,)]
+            assert [topic.partitions[partition].replicas for partition, _ in positions(read)] == [(node,)]
 
 
 async def reads(member: GroupConsumer, partitions: int) -> bool:
     return len(member.assignment) == partitions
 
 
-def places(consumed: Ended) -> list[tuple[int, int]]:
+def positions(consumed: CommandResult) -> list[tuple[int, int]]:
     """Partition and offset of each record."""
     records = [json.loads(line) for line in consumed.out.splitlines()]
     return [(record["partition"], record["offset"]) for record in records]
 
 
 @pytest.mark.integration
-async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command: Command) -> None:
+async def test_consume_commit_option_supports_before_and_manual(command: Command) -> None:
     assert (await command("topic", "create", "errands", "--partitions", "1")).code == OK
     one_batch = ("--message-id", "errands")
     assert (await command("produce", "errands", *one_batch, stdin=b"a\nb\nc\n")).code == OK
@@ -467,7 +463,7 @@ async def test_a_member_commits_before_it_prints_or_lets_a_script_commit(command
         (("consume", "jobs", "orders"), "several topics requires --group"),
     ],
 )
-async def test_wrong_usage_is_told_before_anybody_is_asked(
+async def test_invalid_queue_and_group_arguments_fail_before_connecting(
     raftmq_command: Command, arguments: tuple[str, ...], said: str
 ) -> None:
     ended = await raftmq_command(*arguments)
@@ -475,7 +471,7 @@ async def test_wrong_usage_is_told_before_anybody_is_asked(
 
 
 @pytest.mark.parametrize("family", ["queue", "group", "quota"])
-async def test_every_verb_stands_in_the_help(raftmq_command: Command, family: str) -> None:
+async def test_queue_group_and_quota_help_lists_every_subcommand(raftmq_command: Command, family: str) -> None:
     verbs = {
         "queue": "set list describe delete receive ack release retry park extend peek redrive seek resume cancel pipe "
         "processed purge",

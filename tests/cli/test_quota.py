@@ -47,7 +47,7 @@ async def test_quotas_are_set_listed_and_deleted(client_command: Command, cluste
     assert (deleted.code, deleted.out, sorted(quotas(cluster))) == (OK, "deleted the quota of app\n", [""])
 
 
-async def test_wrong_usage(client_command: Command, cluster: Cluster) -> None:
+async def test_quota_set_rejects_invalid_arguments(client_command: Command, cluster: Cluster) -> None:
     ended = await client_command("quota", "set", "app", "--requests", "-1")
     assert (ended.code, "--requests" in ended.err, quotas(cluster)) == (USAGE, True, {})
     nothing = await client_command("quota", "set", "app")

@@ -18,7 +18,9 @@ PLAN = {
 """The plan for a cluster that has one of its three disks left."""
 
 
-async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_command: Command, cluster: Cluster) -> None:
+async def test_cluster_recover_prints_a_plan_and_runs_it_with_confirm(
+    client_command: Command, cluster: Cluster
+) -> None:
     cluster.script("Recover", *(Fault(answer=RecoverResponse(**PLAN, done=done)) for done in (False, True)))
     planned = await client_command("cluster", "recover")
     assert planned.code == OK
@@ -37,7 +39,7 @@ async def test_it_shows_the_plan_and_the_command_that_carries_it_out(client_comm
     assert [request.plan_id for request in cluster.requests(rpc_methods.RECOVER)] == ["", "c0ffee"]
 
 
-async def test_another_plan_is_refused(client_command: Command, cluster: Cluster) -> None:
+async def test_cluster_recover_rejects_a_wrong_plan_id(client_command: Command, cluster: Cluster) -> None:
     refused = await client_command("cluster", "recover", "--confirm", "beef")
     ((request, error),) = cluster.results(rpc_methods.RECOVER)
     assert (refused.code, request.plan_id, error.message in refused.err) == (REFUSED, "beef", True)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.cli.conftest import Command, Ended, against
+from tests.cli.conftest import Command, CommandResult, against
 from tests.integration.clusters import Spare
 from tests.support.messages import says
 
@@ -29,7 +29,7 @@ async def read(command: Command, topic: str, count: int) -> list[str]:
     return sorted((await command("consume", topic, "--from", "earliest", "--max", str(count))).out.split())
 
 
-async def test_what_is_published_goes_where_the_exchange_leads(command: Command) -> None:
+async def test_published_records_reach_the_topics_bound_to_the_exchange(command: Command) -> None:
     for topic in ("mails", "audit"):
         assert (await command("topic", "create", topic, "--partitions", "1")).code == OK
     assert (await command("exchange", "declare", "events", "--kind", "topic")).code == OK
@@ -48,7 +48,7 @@ async def test_what_is_published_goes_where_the_exchange_leads(command: Command)
     assert (gone.code, "UNKNOWN_EXCHANGE" in gone.err) == (REFUSED, True)
 
 
-async def test_a_request_is_answered_by_a_command(command: Command) -> None:
+async def test_queue_pipe_with_reply_answers_a_request(command: Command) -> None:
     for topic in ("quotes", "replies"):
         assert (await command("topic", "create", topic, "--partitions", "1")).code == OK
     asked, sold = await asyncio.gather(
@@ -79,7 +79,7 @@ async def test_a_request_is_answered_by_a_command(command: Command) -> None:
     assert await read(command, "replies", 1) == ["An", "Apple"]
 
 
-async def test_a_client_has_its_quota(command: Command) -> None:
+async def test_quota_commands_work_against_real_nodes(command: Command) -> None:
     assert (await command("quota", "set", "reports", "--requests", "1")).code == OK
     assert (await command("quota", "set", "--produce-bytes", "1000000")).code == OK
     listed = await command("quota", "list", "--json")
@@ -89,7 +89,7 @@ async def test_a_client_has_its_quota(command: Command) -> None:
     assert [one["client_id"] for one in left.document] == [""]
 
 
-async def test_a_topic_that_is_full_says_so_until_it_may_be_deeper(command: Command) -> None:
+async def test_produce_to_a_full_topic_waits_until_the_limit_is_raised(command: Command) -> None:
     made = await command(
         "topic", "create", "jobs", "--partitions", "1", "--max-depth-records", "3", "--overflow", "reject"
     )
@@ -105,6 +105,6 @@ async def test_a_topic_that_is_full_says_so_until_it_may_be_deeper(command: Comm
     assert await read(command, "jobs", 4) == ["2", "3", "4", "5"]
 
 
-async def _later(command: Command, words: tuple[str, ...]) -> Ended:
+async def _later(command: Command, words: tuple[str, ...]) -> CommandResult:
     await asyncio.sleep(2)  # what waits says so after a second
     return await command(*words)

@@ -1,4 +1,4 @@
-"""The line of health, and what stands beneath it."""
+"""The health line of ``raftmq cluster status``, and the tables beneath it."""
 
 from __future__ import annotations
 
@@ -82,12 +82,12 @@ def test_a_cluster_without_fault_is_healthy() -> None:
     assert str(status_formatting.health(one)) == "healthy: 1 node, controller on node 1; 1 partition led and in sync"
 
 
-def test_what_a_node_says_of_itself_is_told_of_the_cluster() -> None:
+def test_status_shows_a_nodes_own_reason_for_being_unready() -> None:
     said = replace(GOOD, unready={1: (), 3: ("cluster: this node is refused: upgrade it",)})
     assert str(status_formatting.health(said)) == "degraded: node 3: cluster: this node is refused: upgrade it"
 
 
-def test_a_node_that_is_too_old_to_tell_why_it_is_refused_is_told_from_one_that_is_well() -> None:
+def test_status_detects_an_unadmitted_node_too_old_to_report_a_reason() -> None:
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status_formatting.unready(node(3), process) == ()
     (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
@@ -139,14 +139,14 @@ def test_a_cluster_without_topics_is_healthy() -> None:
         ),
     ],
 )
-def test_each_fault_has_its_words(snapshot: Snapshot, line: str) -> None:
+def test_status_describes_each_kind_of_fault(snapshot: Snapshot, line: str) -> None:
     assert str(status_formatting.health(snapshot)) == line
 
 
 def surveyed(
     *nodes: int, cut: Sequence[tuple[int, int]] = (), restraints: tuple[Restraint, ...] = (), version: str = "9.8.7"
 ) -> Snapshot:
-    """What `nodes` say, of three; the others are dead."""
+    """Return a snapshot of three nodes, of which only `nodes` respond."""
     views = {
         node: replace(
             CLUSTER,
@@ -169,7 +169,7 @@ def surveyed(
     return Snapshot(survey.cluster, dict.fromkeys(nodes, ()), survey=survey)
 
 
-def test_two_dead_voters_of_three_are_a_lost_quorum_and_not_an_election() -> None:
+def test_status_reports_two_dead_voters_of_three_as_a_lost_quorum() -> None:
     lost = surveyed(1)
     assert status_formatting.health(lost).level is Level.UNAVAILABLE
     assert (
@@ -207,19 +207,19 @@ def test_a_running_node_that_waits_to_be_added_is_not_reported_as_a_network_fail
         ([(1, 2), (2, 1), (3, 2), (2, 3)], "node 2 and nodes 1, 3 cannot reach each other"),
     ],
 )
-def test_a_cut_link_is_named_and_nobody_is_called_away(cut: Sequence[tuple[int, int]], words: str) -> None:
+def test_status_names_a_cut_link_without_calling_a_node_offline(cut: Sequence[tuple[int, int]], words: str) -> None:
     [reason] = status_formatting.health(surveyed(1, 2, 3, cut=cut)).reasons
     assert reason.startswith(words)
     assert "away" not in reason
 
 
-def test_who_holds_producers_back_is_named_and_what_runs_on_each_node() -> None:
+def test_status_names_the_group_that_throttles_producers_and_node_versions() -> None:
     told = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
     assert (
         str(status_formatting.health(told))
         == "degraded: producers of orders are throttled: consumer group audit is behind"
     )
-    assert picture(told).count("9.8.7") == 3
+    assert rendered_status(told).count("9.8.7") == 3
 
 
 def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
@@ -233,12 +233,12 @@ def with_access(snapshot: Snapshot, **access: Any) -> Snapshot:
     return replace(snapshot, survey=replace(snapshot.survey, views=views))
 
 
-def test_an_open_cluster_is_called_open() -> None:
-    assert says(picture(with_access(surveyed(1, 2, 3), open=True)), "unsecured-anyone-who-can-reach", which="")
-    assert "full access" not in picture(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
+def test_status_warns_about_an_unsecured_cluster() -> None:
+    assert says(rendered_status(with_access(surveyed(1, 2, 3), open=True)), "unsecured-anyone-who-can-reach", which="")
+    assert "full access" not in rendered_status(with_access(surveyed(1, 2, 3), open=False)), "it may be too old to tell"
     closed = with_access(surveyed(1, 2, 3), open=False, certificate_expires=datetime.max.replace(tzinfo=UTC))
-    assert says(picture(closed), "no-permissions-anyone-with-certificate", which="")
-    assert "full access" not in picture(with_access(closed, enforces_permissions=True))
+    assert says(rendered_status(closed), "no-permissions-anyone-with-certificate", which="")
+    assert "full access" not in rendered_status(with_access(closed, enforces_permissions=True))
 
 
 @pytest.mark.parametrize(
@@ -250,14 +250,14 @@ def test_an_open_cluster_is_called_open() -> None:
         (-1, "the certificate of node 1 has expired"),
     ],
 )
-def test_a_certificate_that_ends_soon_is_a_fault(days: float, words: str | None) -> None:
+def test_status_reports_a_node_certificate_that_expires_soon(days: float, words: str | None) -> None:
     snapshot = surveyed(1, 2, 3)
     state = status_formatting.health(with_access(snapshot, certificate_expires=snapshot.taken + timedelta(days=days)))
     assert (state.level is Level.HEALTHY) == (words is None)
     assert words is None or words in str(state)
 
 
-def test_a_node_that_cannot_use_its_certificate_files_is_a_fault() -> None:
+def test_status_is_degraded_if_a_node_cannot_use_its_certificate_files() -> None:
     state = status_formatting.health(with_access(surveyed(1, 2, 3), certificate_problems=("node.key is unreadable",)))
     assert state.level is Level.DEGRADED
     assert "node.key" in str(state)
@@ -269,11 +269,11 @@ def test_an_expiring_client_certificate_is_named_unless_a_node_has_seen_its_rene
     snapshot = with_access(snapshot, client_certificates=(("billing", soon), ("renewed", soon)))
     snapshot.survey.views[2] = with_access(snapshot, client_certificates=(("renewed", late),)).survey.views[2]
     assert status_formatting.health(snapshot).level is Level.HEALTHY
-    assert ("billing" in picture(snapshot), "renewed" in picture(snapshot)) == (True, False)
+    assert ("billing" in rendered_status(snapshot), "renewed" in rendered_status(snapshot)) == (True, False)
 
 
 @pytest.mark.parametrize(("factor", "is_chosen", "is_named"), [(1, False, True), (2, False, True), (1, True, False)])
-def test_a_topic_that_one_failure_stops_is_named_unless_that_was_chosen(
+def test_status_warns_about_a_low_replication_factor_unless_it_was_chosen(
     factor: int, is_chosen: bool, is_named: bool
 ) -> None:
     topic = replace(TOPIC, replication_factor=factor, has_chosen_replicas=is_chosen)
@@ -287,7 +287,7 @@ def test_a_half_changed_replication_factor_is_shown_as_a_range() -> None:
     assert count_replicas(replace(TOPIC, replication_factor=1)) == "1 to 3 replicas"
 
 
-def test_a_replica_that_comes_back_is_not_shown_in_sync() -> None:
+def test_status_shows_a_recovering_replica_as_out_of_sync() -> None:
     behind = partition(0, in_sync=(1, 2))
     assert [with_partition(behind).returning("orders", behind, number) for number in (1, 2, 3)] == [
         "", "", "catching up",
@@ -304,23 +304,23 @@ def test_a_replica_that_comes_back_is_not_shown_in_sync() -> None:
     assert status_formatting.partition_row(TOPIC, whole, GOOD)[6] == "-"
 
 
-def test_lag_is_what_the_leader_says() -> None:
+def test_status_takes_replica_lag_from_the_leader() -> None:
     assert [GOOD.lag("orders", 0, number) for number in (1, 2, 3)] == [0, 0, 1500]
     assert GOOD.lag("orders", 1, 1) is None
 
 
-def picture(snapshot: Snapshot) -> str:
+def rendered_status(snapshot: Snapshot) -> str:
     out = io.StringIO()
     Console(file=out, width=120).print(status_formatting.render(snapshot))
     return out.getvalue()
 
 
-def test_the_picture_begins_with_the_health_and_has_every_node_and_partition() -> None:
-    lines = picture(GOOD).splitlines()
+def test_status_begins_with_the_health_and_lists_all_nodes_and_partitions() -> None:
+    lines = rendered_status(GOOD).splitlines()
     assert lines[0].strip() == str(status_formatting.health(GOOD))
     assert sum("127.0.0.1:940" in line for line in lines) == 3
     assert sum(line.startswith("orders") for line in lines) == 2
-    assert "3: 1,500" in picture(GOOD)
+    assert "3: 1,500" in rendered_status(GOOD)
 
 
 @pytest.mark.parametrize(
@@ -331,8 +331,10 @@ def test_the_picture_begins_with_the_health_and_has_every_node_and_partition() -
         ("0.6.0.dev20270105093000+g1a2b3c4d.s5e6f7a8b", "s5e6f7a8b"),
     ],
 )
-def test_a_node_is_shown_with_its_release_or_the_hash_of_its_build(version: str, shown: str) -> None:
-    rows = [line for line in picture(surveyed(1, 2, 3, version=version)).splitlines() if "127.0.0.1:940" in line]
+def test_status_shows_each_nodes_release_or_build_hash(version: str, shown: str) -> None:
+    rows = [
+        line for line in rendered_status(surveyed(1, 2, 3, version=version)).splitlines() if "127.0.0.1:940" in line
+    ]
     assert [row.split()[-1] for row in rows] == [shown] * 3
 
 
@@ -358,22 +360,22 @@ BACK = "until it is enabled, nodes can be rolled back to their previous release"
          "cluster version 2; the next version would wait for node 3 (not registered yet)"),
     ],
 )  # fmt: skip
-def test_it_says_what_holds_the_cluster_version_back(version: ClusterVersion, line: str) -> None:
+def test_status_says_what_holds_back_the_cluster_version(version: ClusterVersion, line: str) -> None:
     nodes = tuple(replace(node, max_cluster_version=2) for node in CLUSTER.nodes)
     assert status_formatting.version_line(version, nodes) == line
     shown = replace(GOOD, cluster=replace(CLUSTER, nodes=nodes, version=version))
-    assert line in " ".join(picture(shown).split())
+    assert line in " ".join(rendered_status(shown).split())
     told = status_formatting.as_json(shown)["version"]
     assert isinstance(told, dict)
     assert (told["version"], told["behind"], told["unheard"]) == (version.version, version.behind, version.unheard)
 
 
-def test_a_node_that_is_too_old_to_tell_the_version_is_shown_without() -> None:
-    assert "cluster version" not in picture(GOOD)
+def test_status_omits_the_cluster_version_if_the_node_does_not_report_it() -> None:
+    assert "cluster version" not in rendered_status(GOOD)
     assert status_formatting.as_json(GOOD)["version"] is None
 
 
-def test_the_json_has_text_for_bytes() -> None:
+def test_status_json_encodes_bytes_as_hex() -> None:
     document = status_formatting.as_json(GOOD)
     assert document["health"] == "healthy"
     replicas = document["replicas"]
@@ -382,6 +384,6 @@ def test_the_json_has_text_for_bytes() -> None:
     assert replicas["1"][0]["lag"] == {"1": 0, "2": 0, "3": 1500}
 
 
-def test_a_node_that_does_not_answer_is_not_told_to_have_no_replicas() -> None:
+def test_status_json_has_null_replicas_for_an_unreachable_node() -> None:
     told = status_formatting.as_json(replace(GOOD, replicas={1: (), 2: None}))["replicas"]
     assert told == {"1": [], "2": None}

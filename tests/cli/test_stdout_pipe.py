@@ -1,4 +1,4 @@
-"""What a member of a group prints into a pipe: it is done once somebody has taken it."""
+"""A group member's output to a pipe counts as written only once the reader has taken it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def reading(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     os.close(writing)
 
 
-async def test_lines_are_written_while_the_event_loop_goes_on(reading: int) -> None:
+async def test_writing_to_a_full_pipe_does_not_block_the_event_loop(reading: int) -> None:
     writing = asyncio.ensure_future(write_taken(LINES))
     found = b""
     while len(found) < len(LINES) - AT_ONCE_BYTES:
@@ -43,7 +43,7 @@ async def test_lines_are_written_while_the_event_loop_goes_on(reading: int) -> N
 
 
 @pytest.mark.parametrize("lines", [LINES, b"x" * 2 * AT_ONCE_BYTES])
-async def test_lines_that_nobody_takes_are_not_done(reading: int, lines: bytes) -> None:
+async def test_pipe_write_stays_pending_until_read_and_fails_if_the_reader_exits(reading: int, lines: bytes) -> None:
     writing = asyncio.ensure_future(write_taken(lines))
     for _ in range(10):
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Times and spans as the command line takes and tells them."""
+"""Parsing and formatting times and durations on the command line."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.client.cluster import Cluster
     ("milliseconds", "told"),
     [(604_800_000, "7d"), (5_400_000, "90m"), (7_200_000, "2h"), (1_000, "1s"), (1_500, "1500 ms"), (0, "0 ms")],
 )
-def test_a_span_is_told_as_options_take_it(milliseconds: int, told: str) -> None:
+def test_duration_is_formatted_in_option_syntax(milliseconds: int, told: str) -> None:
     assert span(milliseconds) == told
 
 
@@ -35,18 +35,18 @@ def test_a_span_is_told_as_options_take_it(milliseconds: int, told: str) -> None
         ("120", ""),
     ],
 )
-def test_a_time_that_is_digits_alone_is_told_as_options_take_it(digits: str, told: str) -> None:
+def test_all_digit_timestamp_is_suggested_in_iso_format(digits: str, told: str) -> None:
     assert meant_by(digits) == told
 
 
-def test_milliseconds_are_no_date_of_centuries_ago() -> None:
+def test_epoch_milliseconds_are_not_parsed_as_a_compact_date() -> None:
     """Python reads these as the 27th of January 1801, 12:34."""
     with pytest.raises(ValueError, match="1801012731234"):
         time_of("1801012731234", datetime.now(UTC), ahead=True)
 
 
 @pytest.mark.parametrize("text", ["2026-12-20 08.30", "2026-12-20 08-05", "2026-12-20T08:30.15"])
-def test_minutes_after_another_separator_are_not_misread(text: str) -> None:
+def test_time_with_a_dot_or_dash_separator_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=text):
         time_of(text, datetime.now(UTC), ahead=False)
 
@@ -75,15 +75,13 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("9999-12-31", "23:00:00"),
     ],
 )
-def test_a_time_that_clocks_leave_out_is_when_they_are_put_forward(local: str, utc: str) -> None:
-    """It was taken for one an hour before, and what was scheduled came early. Of two such times the first counts."""
+def test_local_time_skipped_by_daylight_saving_maps_to_the_transition(local: str, utc: str) -> None:
+    """Otherwise a scheduled message would come up to an hour early. Of a time that occurs twice, the first counts."""
     assert time_of(local, datetime.now(UTC), ahead=True).strftime("%H:%M:%S") == utc
 
 
-async def test_what_is_so_far_from_now_is_counted_by_the_clock_of_the_cluster(
-    client_command: Command, cluster: Cluster
-) -> None:
-    """The sender's own was an hour behind, and what was to come in half an hour came at once."""
+async def test_relative_times_use_the_clusters_clock(client_command: Command, cluster: Cluster) -> None:
+    """If the sender's clock is an hour behind, a message for half an hour from now must not come at once."""
     hour_ms, timeout_ms = 3_600_000, 60_000
     cluster.set_time(1_700_000_000_000 + hour_ms)
     (partition,) = cluster.create("orders")

@@ -14,9 +14,7 @@ from tests.support.client.cluster import Cluster
 OK, USAGE, REFUSED = 0, 2, 4
 
 
-async def test_a_program_that_hangs_is_found_and_its_transaction_ended(
-    client_command: Command, cluster: Cluster
-) -> None:
+async def test_hung_transaction_can_be_listed_described_and_aborted(client_command: Command, cluster: Cluster) -> None:
     def open_for_long(*transactions: Any) -> None:
         for transaction in transactions:
             if transaction.HasField("open_for"):
@@ -56,7 +54,7 @@ async def test_a_program_that_hangs_is_found_and_its_transaction_ended(
     assert (described.document["timeout_ms"], described.document["partitions"]) == (60_000, [])
 
 
-async def test_what_is_wrong_is_told(client_command: Command) -> None:
+async def test_transaction_commands_reject_invalid_arguments(client_command: Command) -> None:
     unknown = await client_command("transaction", "describe", "nothing")
     assert (unknown.code, "'raftmq transaction list'" in unknown.err) == (REFUSED, True)
     assert (await client_command("transaction", "list", "--state", "closed")).code == USAGE

@@ -1,4 +1,4 @@
-"""``raftmq user`` before it asks a node: where a password may come from."""
+"""The sources from which ``raftmq user`` takes a password, before it contacts a node."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ from tests.support.messages import says
 USAGE = 2
 
 
-async def test_a_password_is_no_argument(raftmq_command: Command) -> None:
+async def test_password_is_not_accepted_as_a_command_line_argument(raftmq_command: Command) -> None:
     assert (await raftmq_command("user", "add", "billing", "secret")).code == USAGE
 
 
 @pytest.mark.parametrize("verb", ["add", "password"])
-async def test_no_password(raftmq_command: Command, verb: str, tmp_path: Path) -> None:
+async def test_missing_password_or_password_file_is_a_usage_error(
+    raftmq_command: Command, verb: str, tmp_path: Path
+) -> None:
     ended = await raftmq_command("user", verb, "billing", stdin=b"", COLUMNS="400")
     assert (ended.code, says(ended.err, "no-password-given")) == (USAGE, True)
     missing = str(tmp_path / "none")
@@ -31,7 +33,7 @@ async def test_no_password(raftmq_command: Command, verb: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("verb", ["add", "password"])
-def test_ctrl_c_ends_the_question_for_a_password(verb: str, closed_address: str) -> None:
+def test_ctrl_c_exits_the_password_prompt(verb: str, closed_address: str) -> None:
     terminal, end = pty.openpty()
     command = [sys.executable, "-m", "raftmq", "user", verb, "billing", "--bootstrap", closed_address]
     asking = subprocess.Popen(command, env=ENVIRONMENT, stdin=end, stderr=end, start_new_session=True)

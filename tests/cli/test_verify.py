@@ -1,4 +1,4 @@
-"""``raftmq verify``: verdict, table, JSON, and words instead of tracebacks."""
+"""``raftmq verify``: its verdict, table, JSON and error messages."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from raftmq.common.ids import NodeId
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restore_writer import plan_restore, restore_node
 from tests.cli.conftest import Command
-from tests.node.backup.cluster import RESTORE_ID, Lacking, back_up, config, created, running
+from tests.node.backup.cluster import RESTORE_ID, ClusterWithLostDisks, back_up, config, created, running
 from tests.node.storage.whole_disk import make_disk
 from tests.support.messages import says
 
 
-async def test_a_whole_disk(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_verify_reports_an_intact_data_directory_as_sound(raftmq_command: Command, tmp_path: Path) -> None:
     make_disk(tmp_path / "data")
     told = await raftmq_command("verify", "data")
     assert told.code == 0, told.err
@@ -24,7 +24,7 @@ async def test_a_whole_disk(raftmq_command: Command, tmp_path: Path) -> None:
     assert [one["next_index"] for one in document["replicas"]] == [2, 41, 41]
 
 
-async def test_a_damaged_disk(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_verify_reports_a_damaged_sync_checkpoint(raftmq_command: Command, tmp_path: Path) -> None:
     make_disk(tmp_path / "data")
     (tmp_path / "data" / "marker").write_bytes(b"scratched")
     told = await raftmq_command("verify", "data")
@@ -35,7 +35,7 @@ async def test_a_damaged_disk(raftmq_command: Command, tmp_path: Path) -> None:
     assert (document["verdict"], document["findings"][0]["place"]) == ("damaged", "marker")
 
 
-async def test_what_cannot_be_checked_gets_words(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_verify_rejects_a_path_that_is_not_a_data_directory(raftmq_command: Command, tmp_path: Path) -> None:
     for argument, words in (
         ("nothing", "there is no directory nothing"),
         (".", "neither a sync checkpoint nor a database"),
@@ -46,11 +46,11 @@ async def test_what_cannot_be_checked_gets_words(raftmq_command: Command, tmp_pa
         assert "Traceback" not in told.err
 
 
-async def test_a_backup_that_lacks_partitions_says_so_in_each_command(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_backup_verify_and_restore_all_report_missing_partitions(raftmq_command: Command, tmp_path: Path) -> None:
     """The disk of node 1 is all that is left, and has nothing of a topic with a single replica on node 2."""
     old = running()
     old.metadata.add(created(2, "clicks", 2, replicas=(2,)))
-    await back_up(Lacking(old.world, old.metadata), tmp_path / "whole")
+    await back_up(ClusterWithLostDisks(old.world, old.metadata), tmp_path / "whole")
     whole = open_backup(tmp_path / "whole")
     restore_node(whole, plan_restore(whole, config(1, 2, 3), RESTORE_ID), NodeId(1), tmp_path / "n1", lambda _: None)
     lacks = "missing: partition 0 of clicks: it was not on the disk that was backed up"

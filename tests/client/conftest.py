@@ -39,5 +39,5 @@ async def client(cluster: Cluster) -> AsyncIterator[Client]:
 
 @pytest.fixture
 def records(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members of groups read partitions of which each record is a batch."""
+    """Give group consumers a fake fetcher that returns one record per batch."""
     monkeypatch.setattr(group_consumer, "PartitionFetcher", Fetcher)

@@ -1,4 +1,4 @@
-"""A consumer group of one member: its coordinator, and partitions of which each record is a batch."""
+"""Fakes for a consumer group with one member: a coordinator, and a fetcher that returns one record per batch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ KEY = ("orders", 0)
 
 
 class Coordinator(CoordinatorCalls):
-    """Answers a heartbeat with news at once, or never: nothing here may need the next one in turn."""
+    """A coordinator that answers a heartbeat at once if the assignment has changed, and otherwise never.
+
+    No test may therefore depend on the next periodic heartbeat.
+    """
 
     def __init__(self) -> None:
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy(initial_ms=1, max_ms=1))), "billing")
@@ -70,7 +73,7 @@ class Coordinator(CoordinatorCalls):
 
 
 class Fetcher:
-    """A partition of which each record is a batch."""
+    """A fetcher that returns one record per batch."""
 
     def __init__(self, topic: str, partition: int, *_: object, start: int, on_change: Callable[[], None], **__: object):
         self._next = start
@@ -88,7 +91,7 @@ class Fetcher:
         return ConsumedBatch("orders", 0, (record,), self._next, self._next)
 
 
-class Told:
+class PartitionListener:
     """Records the notifications that the application receives."""
 
     def __init__(self) -> None:
@@ -101,7 +104,7 @@ class Told:
 
 
 def consumer(
-    coordinator: Coordinator, told: Told, commit: CommitMode = "manual", instance_id: str = ""
+    coordinator: Coordinator, told: PartitionListener, commit: CommitMode = "manual", instance_id: str = ""
 ) -> GroupConsumer:
     async def topic(_name: str) -> None: ...
 
@@ -112,10 +115,10 @@ def consumer(
 
 
 def blocking_consumer(thread: LoopThread, commit: CommitMode = "manual") -> tuple[Coordinator, GroupConsumer]:
-    """For a `BlockingGroupConsumer` of this thread."""
+    """Create a coordinator and a consumer on `thread`, for a `BlockingGroupConsumer` to wrap."""
 
     async def make() -> tuple[Coordinator, GroupConsumer]:
         coordinator = Coordinator()
-        return coordinator, consumer(coordinator, Told(), commit=commit)
+        return coordinator, consumer(coordinator, PartitionListener(), commit=commit)
 
     return thread.run(make())

@@ -1,4 +1,4 @@
-"""Admin calls: value objects in and out, and nothing repeated that may have happened."""
+"""Tests the admin calls, which take and return value objects and never retry a change that may have been applied."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.consumer import fill
 
 
-async def test_topics(client: Client) -> None:
+async def test_topics_are_created_listed_altered_and_deleted(client: Client) -> None:
     created = await client.admin.create_topic("b", partitions=2)
     await client.admin.create_topic("a")
     assert (created.name, len(created.partitions), created.replication_factor) == ("b", 2, 2)
@@ -38,7 +38,7 @@ async def test_topics(client: Client) -> None:
         await client.admin.describe_topic("a")
 
 
-async def test_a_program_may_create_its_topics_each_time(client: Client) -> None:
+async def test_create_topic_with_exist_ok_returns_the_existing_topic(client: Client) -> None:
     first = await client.admin.create_topic("a", partitions=2, exist_ok=True)
     assert await client.admin.create_topic("a", partitions=3, exist_ok=True) == first
 
@@ -54,22 +54,24 @@ async def test_a_program_may_create_its_topics_each_time(client: Client) -> None
         ({"partitions": "3"}, "partitions: '3' has the wrong type"),
     ],
 )
-async def test_a_setting_that_there_is_not_is_named(client: Client, given: dict[str, Any], told: str) -> None:
-    """It ended in a bare KeyError, or in an error of protobuf's."""
+async def test_unknown_or_mistyped_topic_setting_is_named_in_the_error(
+    client: Client, given: dict[str, Any], told: str
+) -> None:
+    """The error must not be a bare KeyError or a protobuf error."""
     for change in (client.admin.create_topic, client.admin.alter_topic):
         with pytest.raises(errors.InvalidArgument, match=re.escape(told)) as caught:
             await change("a", **given)
         assert caught.value.field == next(iter(given))
 
 
-def test_every_setting_has_a_typed_keyword_argument() -> None:
+def test_every_topic_and_queue_setting_has_a_typed_keyword_argument() -> None:
     settings = {setting.name for setting in TOPIC_SETTINGS}
     for change in (Admin.create_topic, Admin.alter_topic):
         assert settings - inspect.signature(change).parameters.keys() == MoreTopicSettings.__annotations__.keys()
     assert QueueChanges.__annotations__.keys() == {setting.name for setting in QUEUE_GROUP_SETTINGS}
 
 
-async def test_addresses_may_be_a_list(cluster: Cluster) -> None:
+async def test_connect_accepts_a_list_of_addresses(cluster: Cluster) -> None:
     async with raftmq.connect(cluster.addresses.split(",")) as client:
         assert client.cluster_id
     wrong: Any = 9401
@@ -78,7 +80,7 @@ async def test_addresses_may_be_a_list(cluster: Cluster) -> None:
     assert caught.value.field == "addresses"
 
 
-async def test_a_change_is_repeated_only_if_it_surely_did_not_happen(cluster: Cluster, client: Client) -> None:
+async def test_admin_write_is_retried_only_if_it_was_not_applied(cluster: Cluster, client: Client) -> None:
     cluster.script("CreateTopic", Fault(refuse=errors.NoLeader("no controller")), Fault(lose_answer=True))
     with pytest.raises(errors.Unavailable) as caught:
         await client.admin.create_topic("t")
@@ -87,13 +89,13 @@ async def test_a_change_is_repeated_only_if_it_surely_did_not_happen(cluster: Cl
     assert [topic.name for topic in await client.admin.list_topics()] == ["t"]
 
 
-async def test_a_read_is_repeated_whatever_happened(cluster: Cluster, client: Client) -> None:
+async def test_admin_read_is_retried_after_a_lost_response(cluster: Cluster, client: Client) -> None:
     cluster.script("ListTopics", Fault(lose_answer=True), Fault(refuse=errors.NotReady("starting")))
     assert await client.admin.list_topics() == ()
     assert cluster.count("ListTopics") == 3
 
 
-async def test_offsets(cluster: Cluster, client: Client) -> None:
+async def test_list_offsets_returns_the_bounds_of_each_partition(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=3)
     cluster.move_leader("t", 1, 2)
     async with client.producer("t") as producer:
@@ -109,7 +111,7 @@ async def test_offsets(cluster: Cluster, client: Client) -> None:
         await client.list_offsets("nowhere")
 
 
-async def test_records_are_deleted_partition_by_partition(cluster: Cluster, client: Client) -> None:
+async def test_delete_records_moves_the_log_start_of_each_given_partition(cluster: Cluster, client: Client) -> None:
     partitions = cluster.create("t", partitions=3)
     for partition in partitions:
         fill(partition, 2)
@@ -118,7 +120,7 @@ async def test_records_are_deleted_partition_by_partition(cluster: Cluster, clie
     assert ([one.bounds.log_start_offset for one in partitions], cluster.count("DeleteRecords")) == ([3, 0, 5], 3)
 
 
-async def test_producers_are_told_page_by_page(
+async def test_describe_producers_pages_through_all_producers(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.create("t", partitions=3)
@@ -159,7 +161,7 @@ async def test_producers_are_told_page_by_page(
         (lambda client: client.send_once("t", [NewRecord(b"a")], message_id="x", partition=-1), "partition"),
     ],
 )
-async def test_a_number_that_none_can_be_is_refused_by_its_name(
+async def test_out_of_range_number_is_rejected_with_its_field_name(
     cluster: Cluster, client: Client, call: Callable[[Client], Awaitable[object]], field: str
 ) -> None:
     cluster.create("t")
@@ -168,7 +170,7 @@ async def test_a_number_that_none_can_be_is_refused_by_its_name(
     assert refused.value.field == field
 
 
-async def test_the_cluster_as_its_operators_see_it(cluster: Cluster, client: Client) -> None:
+async def test_cluster_api_describes_nodes_replicas_and_server_info(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     cluster.edits["DescribeCluster"] = lambda told: [node.last_heard.FromMilliseconds(250) for node in told.nodes]
     cluster.edits["ListReplicas"] = lambda told: [one.lag.update({2: 7}) for one in told.replicas if one.lag]
@@ -189,7 +191,7 @@ async def test_the_cluster_as_its_operators_see_it(cluster: Cluster, client: Cli
         await client.cluster.list_replicas(3)
 
 
-async def test_leadership_is_moved(cluster: Cluster, client: Client) -> None:
+async def test_transfer_leader_moves_leadership_only_to_a_replica(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     await client.cluster.transfer_leader("t", 0, to_node=2)
     async with client.producer("t") as producer:
@@ -203,7 +205,7 @@ async def test_leadership_is_moved(cluster: Cluster, client: Client) -> None:
 
 
 @pytest.mark.parametrize("nodes", [4])
-async def test_operations_are_begun_watched_and_cancelled(cluster: Cluster, client: Client) -> None:
+async def test_cluster_operations_are_started_awaited_and_cancelled(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     checked = await client.cluster.drain_node(2, validate_only=True)
     assert (checked.operation_id, checked.kind, checked.node_id, checked.moves) == (0, "drain_node", 2, 1)
@@ -242,7 +244,7 @@ async def test_operations_are_begun_watched_and_cancelled(cluster: Cluster, clie
     assert refused.value.field == "operation_id"
 
 
-async def test_waiting_outlasts_a_controller_outage(
+async def test_waiting_for_an_operation_survives_a_controller_outage(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.cluster.add_node(*cluster.start_machine())
@@ -265,14 +267,14 @@ async def test_waiting_outlasts_a_controller_outage(
         await client.cluster.wait(99, timeout_ms=600_000)
 
 
-async def test_waiting_ends_before_an_operation_that_takes_longer(cluster: Cluster, client: Client) -> None:
+async def test_waiting_for_an_unfinished_operation_times_out_as_applied(cluster: Cluster, client: Client) -> None:
     await client.cluster.add_node(*cluster.start_machine())
     with pytest.raises(errors.DeadlineExceeded) as late:
         await client.cluster.wait(1, timeout_ms=0)
     assert late.value.outcome is Outcome.APPLIED
 
 
-async def test_all_topics_are_tried_and_the_first_error_is_raised(cluster: Cluster, client: Client) -> None:
+async def test_create_topics_tries_every_topic_and_raises_the_first_error(cluster: Cluster, client: Client) -> None:
     cluster.create("there")
     with pytest.raises(errors.AlreadyExists) as refused:
         await client.admin.create_topics(["a", "there", NewTopic("b", partitions=2)])
@@ -281,7 +283,7 @@ async def test_all_topics_are_tried_and_the_first_error_is_raised(cluster: Clust
     assert [(topic.name, len(topic.partitions)) for topic in found] == [("b", 2), ("c", 3), ("a", 3)]
 
 
-async def test_what_an_earlier_node_has_passed_over_is_not_taken_for_done(cluster: Cluster, client: Client) -> None:
+async def test_topic_setting_ignored_by_an_older_node_raises_cluster_too_old(cluster: Cluster, client: Client) -> None:
     cluster.edits["CreateTopic"] = lambda response: response.ClearField("metadata_version")
     with pytest.raises(errors.ClusterTooOld) as refused:
         await client.admin.create_topic("brief", unused_ms=1_000)

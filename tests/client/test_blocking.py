@@ -1,4 +1,4 @@
-"""The client without an event loop: the same promises, waited for; and records posted without waiting."""
+"""Tests the blocking client, which has the guarantees of the async client, and `post`, which sends without waiting."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.messages import message
 End = raftmq.RecordReceipt | RaftmqError
 
 
-async def test_send_and_receive(cluster: Cluster) -> None:
+async def test_blocking_client_produces_and_consumes_records(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         client.run(client.admin.create_topic("t", partitions=1))
         with client.producer("t", compression="lz4") as producer:
@@ -48,7 +48,7 @@ async def test_send_and_receive(cluster: Cluster) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "raftmq-client"]
 
 
-async def test_errors_are_raised_where_they_are_waited_for(cluster: Cluster) -> None:
+async def test_blocking_client_raises_errors_in_the_calling_thread(cluster: Cluster) -> None:
     cluster.create("t")
 
     def work(client: BlockingClient) -> None:
@@ -64,8 +64,8 @@ async def test_errors_are_raised_where_they_are_waited_for(cluster: Cluster) -> 
     await program(cluster, work)
 
 
-async def test_an_error_is_no_end(cluster: Cluster) -> None:
-    """Whoever iterates on after it must not take what was read for all that there is."""
+async def test_blocking_consumer_raises_its_error_again_on_each_iteration(cluster: Cluster) -> None:
+    """A caller that iterates again after an error must not conclude that it has read everything."""
     (partition,) = cluster.create("t")
     fill(partition, 1)
     partition.trim(3)
@@ -81,7 +81,7 @@ async def test_an_error_is_no_end(cluster: Cluster) -> None:
     await program(cluster, work)
 
 
-async def test_a_cluster_that_is_not_there_leaves_no_thread(cluster: Cluster) -> None:
+async def test_failed_blocking_connect_leaves_no_thread_running(cluster: Cluster) -> None:
     def main() -> None:
         with pytest.raises(errors.Unavailable), blocking.connect("127.0.0.1:1", connect_timeout_ms=50):
             pass
@@ -90,8 +90,8 @@ async def test_a_cluster_that_is_not_there_leaves_no_thread(cluster: Cluster) ->
     assert not [thread for thread in threading.enumerate() if thread.name == "raftmq-client"]
 
 
-async def test_posting_never_waits_and_every_record_is_told_its_end(cluster: Cluster) -> None:
-    """Not even while nobody answers: the gate opens only after all are posted."""
+async def test_post_does_not_block_and_calls_on_delivery_for_each_record(cluster: Cluster) -> None:
+    """The node responds only after all records have been posted."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
@@ -120,7 +120,9 @@ async def test_posting_never_waits_and_every_record_is_told_its_end(cluster: Clu
     ]
 
 
-async def test_what_is_posted_is_bounded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_post_raises_overloaded_when_its_buffer_is_full(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
@@ -147,7 +149,9 @@ async def test_what_is_posted_is_bounded(cluster: Cluster, monkeypatch: pytest.M
     await program(cluster, work)
 
 
-async def test_a_callback_that_fails_stops_nothing(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_delivery_callback_does_not_stop_the_producer(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     (partition,) = cluster.create("t")
     ends: list[End] = []
 
@@ -166,10 +170,10 @@ async def test_a_callback_that_fails_stops_nothing(cluster: Cluster, caplog: pyt
     assert caplog.text.count("a delivery callback failed") == 2
 
 
-async def test_a_record_without_a_callback_is_not_lost_without_a_word(
+async def test_post_without_a_callback_raises_or_logs_each_failure(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """What can be known at once is raised, and the rest is logged."""
+    """Errors that are known at once are raised, and later ones are logged."""
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(refuse=errors.CorruptBatch("of all things")))
 
@@ -193,7 +197,7 @@ async def test_a_record_without_a_callback_is_not_lost_without_a_word(
     assert partition.values() == [b"b"]
 
 
-async def test_a_callback_may_be_asynchronous(cluster: Cluster) -> None:
+async def test_delivery_callback_may_be_async(cluster: Cluster) -> None:
     cluster.create("t")
     ends: list[End] = []
 
@@ -209,7 +213,7 @@ async def test_a_callback_may_be_asynchronous(cluster: Cluster) -> None:
     assert len(ends) == 1
 
 
-async def test_a_callback_may_end_the_program(cluster: Cluster) -> None:
+async def test_sys_exit_in_a_delivery_callback_reaches_the_calling_thread(cluster: Cluster) -> None:
     """The program must not hang when only the client's own thread has ended."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
@@ -234,7 +238,7 @@ async def test_a_callback_may_end_the_program(cluster: Cluster) -> None:
     assert partition.values() == [b"a", b"b", b"c"], "the others are delivered all the same"
 
 
-async def test_objects_can_be_opened_without_a_block(cluster: Cluster) -> None:
+async def test_blocking_client_and_producer_open_without_a_with_block(cluster: Cluster) -> None:
     (partition,) = cluster.create("t")
 
     def main() -> None:
@@ -248,8 +252,8 @@ async def test_objects_can_be_opened_without_a_block(cluster: Cluster) -> None:
     assert partition.values() == [b"a"]
 
 
-def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With gevent's everything would stand still."""
+def test_blocking_connect_rejects_monkey_patched_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With gevent's patched threads, the client would hang."""
     monkeypatch.setattr("_thread.start_new_thread", lambda *_: None)
     with pytest.raises(RuntimeError, match=message("raftmq-cannot-be-used-where")):
         raftmq.blocking.connect("127.0.0.1:1")
@@ -258,7 +262,7 @@ def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "part", ["admin", "cluster", "exchanges", "groups", "monitoring", "queues", "transactions", "users"]
 )
-def test_every_method_that_waits_is_known_to_type_checkers(part: str) -> None:
+def test_blocking_admin_wrappers_declare_every_async_method(part: str) -> None:
     inner = type(getattr(raftmq.connect("127.0.0.1:1"), part))
     waiting = getattr(admin_wrappers, f"Blocking{inner.__name__}")
     methods = {name for name in dir(inner) if name[0] != "_" and inspect.iscoroutinefunction(getattr(inner, name))}
@@ -267,13 +271,13 @@ def test_every_method_that_waits_is_known_to_type_checkers(part: str) -> None:
         assert inspect.unwrap(getattr(waiting, name)) is inspect.unwrap(getattr(inner, name)), name
 
 
-def test_every_part_of_a_message_is_known_to_type_checkers() -> None:
+def test_blocking_message_declares_every_public_attribute() -> None:
     known = {name for name in dir(raftmq.QueueMessage) if name[0] != "_"} - {"delivery", "settled"}
     message = admin_wrappers.BlockingMessage
     assert known <= {*message.__annotations__, *vars(message)}
 
 
-async def test_what_is_asked_of_admin_and_the_like_can_be_waited_for(cluster: Cluster) -> None:
+async def test_blocking_client_runs_admin_calls_through_sync_and_run(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         assert client.sync.admin.create_topic("t", partitions=1).name == "t"
         assert client.run(client.admin.describe_topic("t")).name == "t"
@@ -285,7 +289,7 @@ async def test_what_is_asked_of_admin_and_the_like_can_be_waited_for(cluster: Cl
     await program(cluster, work)
 
 
-async def test_whoever_forgets_to_wait_is_told_how(cluster: Cluster) -> None:
+async def test_unawaited_admin_call_warns_how_to_run_it(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         with pytest.warns(RuntimeWarning, match=r"call client.sync.admin.list_topics\(...\), or client.run\("):
             client.admin.list_topics()
@@ -293,7 +297,7 @@ async def test_whoever_forgets_to_wait_is_told_how(cluster: Cluster) -> None:
     await program(cluster, work)
 
 
-async def test_a_consumer_with_a_group_is_a_member_of_it(cluster: Cluster) -> None:
+async def test_blocking_consumer_with_a_group_is_a_group_consumer(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)

@@ -31,7 +31,7 @@ def thread() -> Any:
     thread.stop()
 
 
-def test_what_was_done_is_committed_when_partitions_go(thread: LoopThread) -> None:
+def test_blocking_on_revoked_callback_can_commit_offsets(thread: LoopThread) -> None:
     def flush(_partitions: Sequence[Partition]) -> None:
         member.commit({KEY: 2})
 
@@ -43,8 +43,8 @@ def test_what_was_done_is_committed_when_partitions_go(thread: LoopThread) -> No
 
 
 @pytest.mark.parametrize("is_async", [True, False])
-def test_a_callback_may_end_the_program(thread: LoopThread, is_async: bool) -> None:
-    """Its consumer must not hang."""
+def test_sys_exit_in_on_assigned_reaches_the_calling_thread(thread: LoopThread, is_async: bool) -> None:
+    """The consumer must not hang."""
 
     def leave(_partitions: Sequence[Partition]) -> None:
         sys.exit(3)
@@ -60,8 +60,8 @@ def test_a_callback_may_end_the_program(thread: LoopThread, is_async: bool) -> N
     assert caught.value.code == 3
 
 
-def test_a_callback_is_not_left_half_way(thread: LoopThread) -> None:
-    """Whoever is cancelled meanwhile would call it a second time, beside the first."""
+def test_cancellation_waits_for_a_running_rebalance_callback(thread: LoopThread) -> None:
+    """Otherwise the callback could be called again while the first call is still running."""
     began, may_end, ended = threading.Event(), threading.Event(), []
 
     def slow(_partitions: Sequence[Partition]) -> None:
@@ -88,7 +88,7 @@ def test_a_callback_is_not_left_half_way(thread: LoopThread) -> None:
     assert ended == [True]
 
 
-def test_all_fields_of_a_message_can_be_read(thread: LoopThread) -> None:
+def test_blocking_message_exposes_its_fields_and_remaining_lease(thread: LoopThread) -> None:
     async def make() -> QueueMessage:
         now = asyncio.get_running_loop().time()
         return QueueMessage(Holder(), queue_pb2.QueueMessage(), Lease(3_600_000, now))
@@ -99,7 +99,7 @@ def test_all_fields_of_a_message_can_be_read(thread: LoopThread) -> None:
     assert 0 < message.lease_left_ms <= 3_600_000
 
 
-def test_the_clients_own_thread_is_told_that_it_must_not_wait(thread: LoopThread) -> None:
+def test_blocking_call_on_the_client_loop_thread_raises(thread: LoopThread) -> None:
     async def nothing() -> None: ...
 
     async def wait() -> None:

@@ -1,4 +1,4 @@
-"""Transactions without an event loop: the same promises."""
+"""Tests transactions in the blocking client, which have the same guarantees as async ones."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from raftmq.client._blocking import transactions
 from raftmq.client._blocking.admin_wrappers import BlockingMessage
 from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
 from raftmq.common import rpc_methods
-from tests.client.fake_group import Told, consumer
+from tests.client.fake_group import PartitionListener, consumer
 from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster, Fault
-from tests.support.client.transacting import Ledger, Queue
+from tests.support.client.transacting import Queue, TransactionalCoordinator
 from tests.support.messages import message
 
 
-async def test_records_count_together(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many there are."""
+async def test_blocking_transaction_commits_all_of_its_records_or_none(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The transaction has more records than `POSTED_MAX`."""
     monkeypatch.setattr(transactions, "POSTED_MAX", 100)
     (bills,), expected = cluster.create("bills"), [b"%d" % number for number in range(1_000)]
 
@@ -42,7 +44,7 @@ async def test_records_count_together(cluster: Cluster, monkeypatch: pytest.Monk
     assert cluster.count("BeginTransaction") == 1
 
 
-async def test_what_is_wrong_is_raised(cluster: Cluster) -> None:
+async def test_blocking_transaction_raises_errors_and_commits_nothing(cluster: Cluster) -> None:
     (bills,) = cluster.create("bills")
 
     def send(client: BlockingClient, value: object, **schedule: int) -> None:
@@ -72,7 +74,7 @@ async def test_what_is_wrong_is_raised(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("records")
-async def test_each_record_is_billed_once(cluster: Cluster) -> None:
+async def test_blocking_transaction_processes_each_record_once_despite_aborts(cluster: Cluster) -> None:
     (bills,) = cluster.create("bills")
     failures = [2, 3]
 
@@ -88,7 +90,9 @@ async def test_each_record_is_billed_once(cluster: Cluster) -> None:
 
     def work(client: BlockingClient) -> None:
         async def make() -> BlockingGroupConsumer:
-            return BlockingGroupConsumer(client._thread, consumer(Ledger(cluster), Told(), commit="after"))
+            return BlockingGroupConsumer(
+                client._thread, consumer(TransactionalCoordinator(cluster), PartitionListener(), commit="after")
+            )
 
         with client.run(make()) as orders:
             for _ in range(2):
@@ -101,13 +105,15 @@ async def test_each_record_is_billed_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("records")
-async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: Cluster) -> None:
-    """A signal may interrupt it in the moment in which it gets one."""
+async def test_blocking_transaction_aborts_if_a_fetched_record_was_not_delivered(cluster: Cluster) -> None:
+    """A signal may interrupt the application just as it receives a record."""
     cluster.create("bills")
 
     def work(client: BlockingClient) -> None:
         async def make() -> BlockingGroupConsumer:
-            return BlockingGroupConsumer(client._thread, consumer(Ledger(cluster), Told()))
+            return BlockingGroupConsumer(
+                client._thread, consumer(TransactionalCoordinator(cluster), PartitionListener())
+            )
 
         with client.run(make()) as orders:
             with (
@@ -120,7 +126,7 @@ async def test_a_record_that_the_program_has_not_seen_is_not_done(cluster: Clust
     await program(cluster, work)
 
 
-async def test_messages_are_acknowledged_together(cluster: Cluster) -> None:
+async def test_blocking_transaction_acks_queue_messages_at_commit(cluster: Cluster) -> None:
     cluster.create("bills")
     queue = Queue(3)
 

@@ -21,7 +21,7 @@ async def opened(cluster: Cluster) -> Client:
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(("stream", "method"), [(False, "Produce"), (True, "streamed")])
-async def test_a_producer_says_what_is_known_of_its_records(
+async def test_closing_the_client_fails_pending_sends_with_their_outcome(
     cluster: Cluster, opened: Client, stream: bool, method: str
 ) -> None:
     cluster.create("t")
@@ -42,7 +42,7 @@ async def test_a_producer_says_what_is_known_of_its_records(
 
 
 @pytest.mark.timeout(60)
-async def test_who_waits_for_the_picture_of_the_cluster_is_told(cluster: Cluster, opened: Client) -> None:
+async def test_closing_the_client_fails_a_pending_metadata_request(cluster: Cluster, opened: Client) -> None:
     called = cluster.count("GetMetadata")
     cluster.script("GetMetadata", *[Fault(gate=asyncio.Event())] * 4)
     waiting = asyncio.ensure_future(opened.cluster.nodes())

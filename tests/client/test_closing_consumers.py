@@ -1,4 +1,4 @@
-"""Consumers that are closed by another task than the one that reads."""
+"""Tests closing a consumer from a task other than the one that reads from it."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from raftmq.client import Client
 from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer
-from tests.client.fake_group import Coordinator, Told, consumer
+from tests.client.fake_group import Coordinator, PartitionListener, consumer
 from tests.support.client.cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("records")
 
 
-async def test_who_waits_for_a_record_comes_to_the_end(cluster: Cluster, client: Client) -> None:
+async def test_closing_a_consumer_ends_a_pending_read(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.consumer("t", start="latest", max_wait_ms=60_000) as reader:
         waiting = asyncio.ensure_future(anext(reader, None))
@@ -24,9 +24,9 @@ async def test_who_waits_for_a_record_comes_to_the_end(cluster: Cluster, client:
         assert await waiting is None
 
 
-async def test_who_waits_for_a_record_in_a_group_comes_to_the_end() -> None:
+async def test_closing_a_group_consumer_ends_a_pending_read() -> None:
     for in_batches in (False, True):
-        async with consumer(Coordinator(), Told()) as member:
+        async with consumer(Coordinator(), PartitionListener()) as member:
             await anext(member)
             member.pause()
             waiting = asyncio.ensure_future(anext(member.batches() if in_batches else member, None))
@@ -35,11 +35,11 @@ async def test_who_waits_for_a_record_in_a_group_comes_to_the_end() -> None:
             assert await waiting is None
 
 
-async def test_who_reads_in_another_thread_comes_to_the_end() -> None:
+async def test_closing_a_blocking_group_consumer_ends_its_iteration() -> None:
     def main() -> None:
         thread = LoopThread()
         try:
-            with BlockingGroupConsumer(thread, consumer(Coordinator(), Told())) as member:
+            with BlockingGroupConsumer(thread, consumer(Coordinator(), PartitionListener())) as member:
                 next(member)
             assert list(member) == []
         finally:
@@ -48,7 +48,7 @@ async def test_who_reads_in_another_thread_comes_to_the_end() -> None:
     await asyncio.to_thread(main)
 
 
-async def test_nothing_is_fetched_any_more_though_who_closes_it_is_cancelled(cluster: Cluster, client: Client) -> None:
+async def test_cancelled_consumer_close_still_stops_all_fetchers(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=3)
     async with client.consumer("t", start="latest", max_wait_ms=60_000) as reader:
         fetching = [task for task in asyncio.all_tasks() if task.get_name().startswith("raftmq-consumer-")]
@@ -60,8 +60,8 @@ async def test_nothing_is_fetched_any_more_though_who_closes_it_is_cancelled(clu
         assert all(task.done() or task.cancelling() for task in fetching)
 
 
-async def test_it_may_be_entered_again() -> None:
-    member = consumer(Coordinator(), Told())
+async def test_group_consumer_can_be_reopened_after_closing() -> None:
+    member = consumer(Coordinator(), PartitionListener())
     for _ in range(2):
         async with member:
             await anext(member)

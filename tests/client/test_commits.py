@@ -1,4 +1,4 @@
-"""What a member may believe of its commits: of one whose answer was lost, and of one that had to wait."""
+"""Tests the outcome of offset commits whose response was lost, or that waited behind another commit."""
 
 from __future__ import annotations
 
@@ -42,29 +42,29 @@ async def commit(*answers: Any, timeout_ms: int = 60_000) -> dict[Any, RaftmqErr
     return await Commits(ScriptedCalls(*answers), cast(Membership, member()), timeout_ms).commit({KEY: 7})
 
 
-async def test_a_commit_that_is_refused_at_once_surely_does_not_count() -> None:
+async def test_commit_rejected_on_the_first_attempt_is_not_applied() -> None:
     with pytest.raises(UnknownMember) as caught:
         await commit(NoLeader("nobody leads"), UnknownMember("its session expired"))
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert (await commit(rejection()))[KEY].outcome is Outcome.NOT_APPLIED
 
 
-async def test_nobody_knows_of_a_commit_that_is_refused_only_when_it_is_repeated() -> None:
-    """The first attempt may have counted, and the member have been taken for dead since."""
+async def test_commit_rejected_after_a_lost_response_has_an_unknown_outcome() -> None:
+    """The first attempt may have been applied before the member's session expired."""
     with pytest.raises(UnknownMember) as caught:
         await commit(LOST, UnknownMember("its session expired"))
     assert caught.value.outcome is Outcome.UNKNOWN
     assert (await commit(LOST, rejection()))[KEY].outcome is Outcome.UNKNOWN
 
 
-async def test_the_last_error_does_not_hide_that_an_attempt_before_may_have_counted() -> None:
+async def test_commit_that_times_out_after_a_lost_response_has_an_unknown_outcome() -> None:
     with pytest.raises(RaftmqError) as caught:
         await commit(LOST, NoLeader("nobody leads"), timeout_ms=50)
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_a_commit_that_waits_is_of_the_member_that_asked_for_it() -> None:
-    """Whoever is taken for dead meanwhile, and joins under another id, has not read anything yet under that one."""
+async def test_queued_commit_keeps_its_original_member_id_and_epoch() -> None:
+    """A member that rejoins in the meantime has not read anything under its new id yet."""
     answered = asyncio.Event()
     calls = ScriptedCalls(answered, groups_pb2.CommitOffsetsResponse())
     itself = member("before", 1)
@@ -78,13 +78,13 @@ async def test_a_commit_that_waits_is_of_the_member_that_asked_for_it() -> None:
 
 
 def sent(calls: ScriptedCalls) -> list[list[tuple[int, int, str]]]:
-    """Of each request: partition, offset and metadata."""
+    """Return the partition, offset and metadata of each offset in each request."""
     return [
         [(offset.partition, offset.offset, offset.metadata) for offset in request.offsets] for request in calls.asked
     ]
 
 
-async def test_metadata_goes_beside_offsets_and_is_news_by_itself() -> None:
+async def test_commit_is_sent_only_if_its_offset_or_metadata_is_new() -> None:
     calls = ScriptedCalls(groups_pb2.CommitOffsetsResponse())
     commits = Commits(calls, cast(Membership, member()), 60_000)
     both = {("orders", 0): 7, ("orders", 1): 3}
@@ -96,7 +96,7 @@ async def test_metadata_goes_beside_offsets_and_is_news_by_itself() -> None:
     assert sent(calls) == [[(0, 7, "of both"), (1, 3, "of both")], [(1, 3, "of one")], [(0, 8, "")]]
 
 
-async def test_what_has_counted_though_its_answer_was_lost_is_no_news_and_no_error() -> None:
+async def test_commit_behind_the_stored_offset_succeeds_if_only_advancing() -> None:
     further = PreconditionFailed("offset 9 is committed", metadata={"committed_offset": "9"})
     offsets = [groups_pb2.CommittedOffset(topic="orders", partition=0, offset=9)]
     calls = ScriptedCalls(further, groups_pb2.FetchOffsetsResponse(offsets=offsets), further)
@@ -108,7 +108,7 @@ async def test_what_has_counted_though_its_answer_was_lost_is_no_news_and_no_err
         await commits.commit({KEY: 8}, only_advances=False)
 
 
-async def test_a_program_that_is_no_member_commits_by_no_name() -> None:
+async def test_commit_from_outside_the_group_has_no_member_id() -> None:
     calls = ScriptedCalls(groups_pb2.CommitOffsetsResponse())
     offsets = {("orders", 1): 3, ("orders", 0): 7}
     assert await commit_outside(calls, offsets, {("orders", 1): "nightly"}, 60_000) == {}
@@ -125,7 +125,7 @@ async def test_a_program_that_is_no_member_commits_by_no_name() -> None:
         ({KEY: 7}, {("orders", 1): "of another"}, "metadata"),
     ],
 )
-async def test_what_is_no_offset_is_not_sent(offsets: Any, metadata: Any, field: str) -> None:
+async def test_invalid_offsets_are_rejected_before_the_commit_is_sent(offsets: Any, metadata: Any, field: str) -> None:
     calls = ScriptedCalls(groups_pb2.CommitOffsetsResponse())
     with pytest.raises(InvalidArgument) as caught:
         await commit_outside(calls, offsets, metadata, 60_000)
@@ -133,8 +133,8 @@ async def test_what_is_no_offset_is_not_sent(offsets: Any, metadata: Any, field:
     assert not calls.asked
 
 
-async def test_nobody_knows_of_a_commit_from_outside_whose_repetition_is_refused() -> None:
-    """Others may have become members, or have committed more, between the two."""
+async def test_non_member_commit_rejected_on_retry_has_an_unknown_outcome() -> None:
+    """Between the two attempts, members may have joined or committed higher offsets."""
     for refused in (GroupNotEmpty("it has members"), NoLeader("nobody leads")):
         with pytest.raises(RaftmqError) as caught:
             await commit_outside(ScriptedCalls(LOST, refused), {KEY: 7}, "", 50)

@@ -1,4 +1,5 @@
-"""The consumer: every record once and in order, whatever the leader does; what cannot be bridged is raised."""
+"""Tests that the consumer delivers each record once and in order across leader changes, and raises unrecoverable
+errors."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ def edit_batch(cluster: Cluster, offset: int, edit: Callable[[types_pb2.StoredBa
     cluster.edits["Fetch"] = lambda found: [edit(batch) for batch in found.batches if batch.base_offset == offset]
 
 
-async def test_what_was_sent_is_read(cluster: Cluster, client: Client) -> None:
+async def test_consumer_returns_records_as_they_were_produced(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     sent = [
         NewRecord(b"v", key=b"k", headers=[("h", b"1"), ("h", b"2")], timestamp_ms=5),
@@ -59,7 +60,7 @@ async def test_what_was_sent_is_read(cluster: Cluster, client: Client) -> None:
     assert read[0].append_time_ms == cluster.topics["t"][0].batches[0].append_time_ms
 
 
-async def test_reading_ends_at_a_time_or_an_offset(cluster: Cluster, client: Client) -> None:
+async def test_consumer_stops_at_a_given_time_or_offset(cluster: Cluster, client: Client) -> None:
     at = fill_each_second(cluster, cluster.create("t"))
     for until, end in ((at(2.5), 6), (at(9), 9), (4, 4), ({0: 5}, 5)):
         async with client.consumer("t", start="earliest", until=until) as consumer:
@@ -68,13 +69,13 @@ async def test_reading_ends_at_a_time_or_an_offset(cluster: Cluster, client: Cli
 
 @pytest.mark.parametrize("wrong", [1.5, timedelta(hours=-1), "noon", datetime(2026, 1, 1)])
 @pytest.mark.parametrize("field", ["start", "until"])
-def test_what_is_no_place_is_refused_by_name(field: str, wrong: Any) -> None:
+def test_consumer_rejects_an_invalid_start_or_until_position(field: str, wrong: Any) -> None:
     with pytest.raises(errors.InvalidArgument, match="time zone") as caught:
         raftmq.connect("127.0.0.1:1").consumer("t", **{"start": 0, field: wrong})
     assert caught.value.field == field
 
 
-async def test_reading_begins_at_a_time(cluster: Cluster, client: Client) -> None:
+async def test_consumer_starts_at_a_given_time(cluster: Cluster, client: Client) -> None:
     time = fill_each_second(cluster, cluster.create("t", partitions=2))(1.5)
     bounds = await client.list_offsets("t", appended_at=time.astimezone(timezone(timedelta(hours=5))))
     assert [bound.offset_appended_at for bound in bounds] == [3, 3]
@@ -85,7 +86,7 @@ async def test_reading_begins_at_a_time(cluster: Cluster, client: Client) -> Non
         assert [record async for record in consumer] == []
 
 
-async def test_a_time_without_a_zone_is_refused(cluster: Cluster, client: Client) -> None:
+async def test_start_time_without_a_time_zone_is_rejected(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     with pytest.raises(errors.InvalidArgument) as caught:
         client.consumer("t", start=datetime(2026, 1, 1))
@@ -95,9 +96,7 @@ async def test_a_time_without_a_zone_is_refused(cluster: Cluster, client: Client
     assert caught.value.field == "appended_at"
 
 
-async def test_a_batch_that_cannot_be_inflated_is_an_error_after_all_that_come_before_it(
-    cluster: Cluster, client: Client
-) -> None:
+async def test_decompression_error_is_raised_after_the_earlier_records(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     values = fill(partition, 3)[:6]
     bomb = make_batch([types_pb2.Record(value=bytes(10_000))], codec=types_pb2.CODEC_ZSTD)
@@ -113,7 +112,7 @@ async def test_a_batch_that_cannot_be_inflated_is_an_error_after_all_that_come_b
         assert consumer.position(0) == 6
 
 
-async def test_partitions_are_merged_and_each_keeps_its_order(cluster: Cluster, client: Client) -> None:
+async def test_consumer_interleaves_partitions_and_keeps_each_in_order(cluster: Cluster, client: Client) -> None:
     topic = cluster.create("t", partitions=3)
     everything = [fill(partition, batches=5) for partition in topic]
     async with client.consumer("t", start="earliest", until="high_watermark", max_bytes=1) as consumer:
@@ -123,7 +122,7 @@ async def test_partitions_are_merged_and_each_keeps_its_order(cluster: Cluster, 
     assert {record.partition for record in read[:9]} == {0, 1, 2}
 
 
-async def test_batches_give_the_same_records(cluster: Cluster, client: Client) -> None:
+async def test_consuming_by_batch_yields_every_record_in_order(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     everything = fill(partition, batches=4)
     async with client.consumer("t", start="earliest", until="high_watermark") as consumer:
@@ -137,7 +136,9 @@ async def test_batches_give_the_same_records(cluster: Cluster, client: Client) -
 @pytest.mark.parametrize(
     "start, first", [("earliest", 0), ("latest", 12), (4, 4), ({0: 7}, 7)], ids=["earliest", "latest", "4", "map"]
 )
-async def test_where_it_starts(cluster: Cluster, client: Client, start: Any, first: int) -> None:
+async def test_consumer_starts_at_earliest_latest_or_a_given_offset(
+    cluster: Cluster, client: Client, start: Any, first: int
+) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=4)
     async with client.consumer("t", start=start) as consumer:
@@ -147,7 +148,7 @@ async def test_where_it_starts(cluster: Cluster, client: Client, start: Any, fir
         assert consumer.position(0) == first + 1
 
 
-async def test_it_ends_where_the_end_was_or_where_it_is_told(cluster: Cluster, client: Client) -> None:
+async def test_consumer_stops_at_the_initial_high_watermark_or_a_given_offset(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=2)
     async with client.consumer("t", start=1, until="high_watermark") as consumer:
@@ -159,7 +160,7 @@ async def test_it_ends_where_the_end_was_or_where_it_is_told(cluster: Cluster, c
         assert [record async for record in consumer] == []
 
 
-async def test_it_waits_for_what_comes(cluster: Cluster, client: Client) -> None:
+async def test_consumer_long_poll_returns_a_newly_appended_record(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.consumer("t", start="latest", max_wait_ms=60_000) as consumer:
         waiting = asyncio.ensure_future(anext(consumer))
@@ -168,7 +169,7 @@ async def test_it_waits_for_what_comes(cluster: Cluster, client: Client) -> None
         assert (await waiting).offset == 0
 
 
-async def test_of_those_who_wait_in_vain_at_a_node_one_is_answered_soon(
+async def test_only_one_idle_fetch_per_node_uses_a_short_long_poll(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (partition,) = cluster.create("t")
@@ -191,7 +192,7 @@ async def test_of_those_who_wait_in_vain_at_a_node_one_is_answered_soon(
     assert not client._router.sentries
 
 
-async def test_the_leader_moves_and_its_node_dies(cluster: Cluster, client: Client) -> None:
+async def test_consumer_follows_the_new_leader_after_a_node_dies(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=2)
     async with client.consumer("t", start="earliest", max_wait_ms=60_000) as consumer:
@@ -207,7 +208,7 @@ async def test_the_leader_moves_and_its_node_dies(cluster: Cluster, client: Clie
         assert cluster.count("Fetch", 2) > before
 
 
-async def test_no_gap_and_no_repeat_under_faults(cluster: Cluster, client: Client) -> None:
+async def test_consumer_skips_and_repeats_no_record_under_faults(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     everything = fill(partition, batches=30)
     faults: Sequence[Fault | None] = [
@@ -224,7 +225,7 @@ async def test_no_gap_and_no_repeat_under_faults(cluster: Cluster, client: Clien
         assert [record.value async for record in consumer] == everything
 
 
-async def test_prefetch_is_bounded(cluster: Cluster, client: Client) -> None:
+async def test_consumer_prefetch_is_bounded(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     everything = fill(partition, batches=50)
     async with client.consumer("t", start=0, until="high_watermark", max_bytes=1, prefetch_bytes=1) as consumer:
@@ -237,7 +238,7 @@ async def test_prefetch_is_bounded(cluster: Cluster, client: Client) -> None:
     assert [everything[0], *rest] == everything
 
 
-async def test_a_hole_is_raised_after_what_comes_before_it(cluster: Cluster, client: Client) -> None:
+async def test_offset_gap_raises_data_loss_after_the_earlier_records(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=3)
     cluster.edits["Fetch"] = lambda found: found.batches.pop(1)
@@ -250,8 +251,8 @@ async def test_a_hole_is_raised_after_what_comes_before_it(cluster: Cluster, cli
         assert consumer.position(0) == 3
 
 
-async def test_offsets_without_records_are_passed_over(cluster: Cluster, client: Client) -> None:
-    """A transaction has ended there, or was aborted: whoever is done with the record before is done with that."""
+async def test_consumer_skips_the_offsets_of_aborted_transactions(cluster: Cluster, client: Client) -> None:
+    """The position moves past transaction markers and aborted records once the record before them has been read."""
     (partition,) = cluster.create("t")
     for first in (0, 6):
         partition.append(make_batch([types_pb2.Record(value=b"%d" % (first + i)) for i in range(3)]))
@@ -269,7 +270,7 @@ async def test_offsets_without_records_are_passed_over(cluster: Cluster, client:
         assert consumer.position(0) == 12
 
 
-async def test_bytes_that_fail_their_checksum_are_not_given_out(cluster: Cluster, client: Client) -> None:
+async def test_consumer_raises_on_a_batch_with_a_bad_checksum(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=2)
     edit_batch(cluster, 3, lambda batch: setattr(batch, "records", batch.records[:-1] + b"?"))
@@ -279,7 +280,7 @@ async def test_bytes_that_fail_their_checksum_are_not_given_out(cluster: Cluster
             await anext(consumer)
 
 
-async def test_trimmed_records_are_an_error_unless_chosen_otherwise(cluster: Cluster, client: Client) -> None:
+async def test_trimmed_offset_raises_unless_on_trimmed_is_earliest(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=3)
     partition.trim(3)
@@ -292,7 +293,7 @@ async def test_trimmed_records_are_an_error_unless_chosen_otherwise(cluster: Clu
         assert consumer.trimmed(0) == 2
 
 
-async def test_beyond_the_end_is_an_error_always(cluster: Cluster, client: Client) -> None:
+async def test_start_offset_beyond_the_log_end_always_raises(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=1)
     async with client.consumer("t", start=4, on_trimmed="earliest") as consumer:
@@ -300,7 +301,9 @@ async def test_beyond_the_end_is_an_error_always(cluster: Cluster, client: Clien
             await anext(consumer)
 
 
-async def test_nobody_answers_for_too_long(cluster: Cluster, client: Client, clock: LoopClock) -> None:
+async def test_consumer_raises_after_the_unavailable_timeout(
+    cluster: Cluster, client: Client, clock: LoopClock
+) -> None:
     cluster.create("t")
     cluster.script("Fetch", *[Fault(first=clock.at_call(3, 61), refuse=errors.NoLeader("an election"))] * 3)
     async with client.consumer("t", start=0, unavailable_timeout_ms=60_000) as consumer:
@@ -310,7 +313,7 @@ async def test_nobody_answers_for_too_long(cluster: Cluster, client: Client, clo
             await anext(consumer)
 
 
-async def test_parameters_are_checked(cluster: Cluster, client: Client) -> None:
+async def test_consumer_rejects_invalid_arguments(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=2)
     wrong: dict[str, dict[str, Any]] = {
         "start": {},

@@ -1,4 +1,4 @@
-"""Exchanges from a client: what is published is tried again until every topic has it, and no topic has it twice."""
+"""Tests exchanges in the client. A publish is retried until every bound topic has the record exactly once."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 
 
-async def routes(cluster: Cluster, client: Client) -> None:
-    """ "events" leads to "a" and "b" by ``x.#``, and to "b" alone by ``y``."""
+async def declare_events_exchange(cluster: Cluster, client: Client) -> None:
+    """Declare the exchange "events", which routes ``x.#`` to the topics "a" and "b", and ``y`` to "b" only."""
     for topic in "ab":
         cluster.create(topic)
     await client.exchanges.declare("events", "topic")
@@ -30,7 +30,7 @@ def values(cluster: Cluster) -> tuple[list[bytes], list[bytes]]:
     return cluster.topics["a"][0].values(), cluster.topics["b"][0].values()
 
 
-async def test_declared_bound_listed_traced_and_deleted(cluster: Cluster, client: Client) -> None:
+async def test_exchanges_are_declared_bound_listed_traced_and_deleted(cluster: Cluster, client: Client) -> None:
     cluster.create("a")
     exchanges = client.exchanges
     await exchanges.declare("spare", "headers")
@@ -58,7 +58,7 @@ async def test_declared_bound_listed_traced_and_deleted(cluster: Cluster, client
     ("arguments", "field"),
     [({}, "topic"), ({"topic": "a", "to_exchange": "b"}, "topic"), ({"topic": "a", "match": "some"}, "match")],
 )
-async def test_what_is_wrong_is_told_before_anybody_is_asked(
+async def test_invalid_exchange_arguments_are_rejected_before_any_request(
     cluster: Cluster, client: Client, arguments: dict[str, str], field: str
 ) -> None:
     with pytest.raises(errors.InvalidArgument) as caught:
@@ -72,8 +72,8 @@ async def test_what_is_wrong_is_told_before_anybody_is_asked(
     assert cluster.count("Bind") + cluster.count("DeclareExchange") + cluster.count("Publish") == 0
 
 
-async def test_a_publish_tells_of_each_topic(cluster: Cluster, client: Client) -> None:
-    await routes(cluster, client)
+async def test_publish_returns_a_receipt_for_each_routed_topic(cluster: Cluster, client: Client) -> None:
+    await declare_events_exchange(cluster, client)
     published = await client.publish("events", b"v", routing_key="x.1", headers=[("h", b"1")])
     assert [(topic.topic, topic.error, topic.receipts[0].base_offset) for topic in published.topics] == [
         ("a", None, 0), ("b", None, 0),
@@ -84,8 +84,8 @@ async def test_a_publish_tells_of_each_topic(cluster: Cluster, client: Client) -
     assert stored.header.message_id == published.message_id != ""
 
 
-async def test_consumers_are_told_the_routing_key_however_it_was_published(cluster: Cluster, client: Client) -> None:
-    await routes(cluster, client)
+async def test_consumers_see_the_routing_key_of_batches_and_requests(cluster: Cluster, client: Client) -> None:
+    await declare_events_exchange(cluster, client)
     cluster.create("replies")
     await client.publish_batch("events", [NewRecord(b"1"), NewRecord(b"2", headers=[("h", b"x")])], routing_key="x.1")
     request = client.request(b"3", exchange="events", routing_key="x.2", reply_to="replies")
@@ -98,10 +98,8 @@ async def test_consumers_are_told_the_routing_key_however_it_was_published(clust
     assert told == [(b"1", b"x.1"), (b"2", b"x.1"), (b"3", b"x.2")]
 
 
-async def test_what_some_topics_refuse_is_completed_and_nothing_is_there_twice(
-    cluster: Cluster, client: Client
-) -> None:
-    await routes(cluster, client)
+async def test_publish_retries_failed_topics_without_duplicates(cluster: Cluster, client: Client) -> None:
+    await declare_events_exchange(cluster, client)
     cluster.reject("b", errors.NoLeader("an election"), errors.NotEnoughReplicas("one of two"))
     cluster.script("Publish", Fault(lose_answer=True))
     published = await client.publish("events", b"v", routing_key="x")
@@ -110,8 +108,8 @@ async def test_what_some_topics_refuse_is_completed_and_nothing_is_there_twice(
     assert [topic.receipts[0].duplicate for topic in published.topics] == [True, False]
 
 
-async def test_what_a_topic_refuses_for_good_is_raised_and_says_who_has_it(cluster: Cluster, client: Client) -> None:
-    await routes(cluster, client)
+async def test_permanent_publish_error_lists_failed_and_appended_topics(cluster: Cluster, client: Client) -> None:
+    await declare_events_exchange(cluster, client)
     cluster.reject("b", *[errors.MessageTooLarge("1 MiB")] * 2)
     with pytest.raises(errors.MessageTooLarge) as caught:
         await client.publish("events", b"v", routing_key="x", message_id="m")
@@ -124,10 +122,10 @@ async def test_what_a_topic_refuses_for_good_is_raised_and_says_who_has_it(clust
     assert values(cluster) == ([b"v"], [b"v"])
 
 
-async def test_the_time_is_over_and_the_topics_that_have_it_are_told(
+async def test_timed_out_publish_reports_which_topics_have_the_record(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
-    await routes(cluster, client)
+    await declare_events_exchange(cluster, client)
     cluster.reject("b", *[errors.NoLeader("an election")] * 100)
     cluster.script("Publish", None, None, Fault(first=lambda: clock.advance(60)))
     published = await client.publish("events", b"v", routing_key="x", raise_errors=False, timeout_ms=60_000)
@@ -138,10 +136,10 @@ async def test_the_time_is_over_and_the_topics_that_have_it_are_told(
     assert values(cluster) == ([b"v"], [])
 
 
-async def test_a_rejection_does_not_hide_that_an_earlier_attempt_may_have_succeeded(
+async def test_publish_rejected_after_a_lost_response_has_an_unknown_outcome(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
-    await routes(cluster, client)
+    await declare_events_exchange(cluster, client)
 
     def no_leader_from_here_on() -> None:
         cluster.reject("b", *[errors.NoLeader("an election")] * 100)
@@ -155,10 +153,10 @@ async def test_a_rejection_does_not_hide_that_an_earlier_attempt_may_have_succee
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_a_rejection_does_not_hide_that_a_later_attempt_may_have_succeeded(
+async def test_publish_whose_last_response_is_lost_has_an_unknown_outcome(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
-    await routes(cluster, client)
+    await declare_events_exchange(cluster, client)
     cluster.reject("b", *[errors.NoLeader("an election")] * 2)
 
     def over() -> None:
@@ -172,8 +170,8 @@ async def test_a_rejection_does_not_hide_that_a_later_attempt_may_have_succeeded
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_the_unroutable(cluster: Cluster, client: Client) -> None:
-    await routes(cluster, client)
+async def test_unroutable_publish_raises_only_if_mandatory(cluster: Cluster, client: Client) -> None:
+    await declare_events_exchange(cluster, client)
     await client.exchanges.declare("nowhere", "fanout")
     assert not (await client.publish("nowhere", b"v")).routed
     with pytest.raises(errors.Unroutable) as caught:
@@ -183,9 +181,9 @@ async def test_the_unroutable(cluster: Cluster, client: Client) -> None:
         await client.publish("nope", b"v")
 
 
-async def test_whoever_declared_it_publishes_by_it(cluster: Cluster, client: Client) -> None:
-    """Whichever node is asked next: those that do not know of it yet say so, and the client asks again."""
-    await routes(cluster, client)
+async def test_publish_waits_for_the_node_to_see_the_clients_own_bindings(cluster: Cluster, client: Client) -> None:
+    """A node whose metadata is behind rejects the publish, and the client retries it."""
+    await declare_events_exchange(cluster, client)
     version = client.exchanges.version
     assert version == cluster.results(rpc_methods.BIND)[-1][1].metadata_version > 0
     cluster.script("Publish", Fault(refuse=errors.NotReady("behind", field="min_metadata_version")))
@@ -204,7 +202,7 @@ async def answer(client: Client, count: int) -> None:
             await client.reply(request, b"re: " + (request.value or b""), headers=[("by", b"me")])
 
 
-async def test_replies_find_their_requests(cluster: Cluster, client: Client) -> None:
+async def test_replies_are_matched_to_requests_by_correlation_id(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     async with client.producer("replies") as producer:
@@ -221,7 +219,7 @@ async def test_replies_find_their_requests(cluster: Cluster, client: Client) -> 
     assert len({header(reply, CORRELATION_ID) for reply in replies}) == 5
 
 
-async def test_a_request_by_exchange(cluster: Cluster, client: Client) -> None:
+async def test_request_through_an_exchange_gets_its_reply(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     await client.exchanges.declare("ask", "direct")
@@ -234,7 +232,7 @@ async def test_a_request_by_exchange(cluster: Cluster, client: Client) -> None:
     assert reply.value == b"re: ?"
 
 
-async def test_a_request_that_nobody_answers(cluster: Cluster, client: Client) -> None:
+async def test_unanswered_request_times_out_with_an_unknown_outcome(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     with pytest.raises(errors.DeadlineExceeded) as caught:
@@ -242,7 +240,7 @@ async def test_a_request_that_nobody_answers(cluster: Cluster, client: Client) -
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_what_asks_for_no_reply_gets_none(cluster: Cluster, client: Client) -> None:
+async def test_reply_to_a_record_without_reply_to_is_rejected(cluster: Cluster, client: Client) -> None:
     cluster.create("quotes")
     async with client.producer("quotes") as producer:
         await producer.send(b"?", headers=[(CORRELATION_ID, b"1")])
@@ -255,7 +253,7 @@ async def test_what_asks_for_no_reply_gets_none(cluster: Cluster, client: Client
             await requester.request(b"?")
 
 
-async def test_a_requester_that_is_closed_lets_nobody_wait(cluster: Cluster, client: Client) -> None:
+async def test_closing_a_requester_fails_its_pending_requests(cluster: Cluster, client: Client) -> None:
     for topic in ("quotes", "replies"):
         cluster.create(topic)
     async with client.requester("replies") as requester:
@@ -266,5 +264,5 @@ async def test_a_requester_that_is_closed_lets_nobody_wait(cluster: Cluster, cli
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-def test_without_an_event_loop() -> None:
+def test_blocking_client_has_publish_request_and_reply() -> None:
     assert {"publish", "publish_batch", "request", "reply"} <= set(vars(raftmq.blocking.BlockingClient))

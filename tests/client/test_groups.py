@@ -1,4 +1,4 @@
-"""What is done to consumer groups from outside, where an answer is lost."""
+"""Tests the administration of consumer groups when a response is lost."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.messages import message
 
 @pytest.fixture
 def calls(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Takes the answers of a coordinator."""
+    """Return a function that scripts the coordinator's responses."""
 
     def answering(*answers: Any) -> ScriptedCalls:
         scripted = ScriptedCalls(*answers)
@@ -27,8 +27,8 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Any:
     return answering
 
 
-async def test_a_group_is_shifted_once(calls: Any) -> None:
-    """Repeated, records would be skipped, or come again."""
+async def test_relative_offset_reset_is_not_retried_after_a_lost_response(calls: Any) -> None:
+    """A repeated shift would skip or redeliver records."""
     outside, done = Groups(cast(Router, None)), groups_pb2.ResetOffsetsResponse()
     asked = calls(NoLeader("an election"), LOST, done).asked
     with pytest.raises(Unavailable):
@@ -39,7 +39,7 @@ async def test_a_group_is_shifted_once(calls: Any) -> None:
     assert len(asked) == 3
 
 
-async def test_what_is_gone_since_the_first_attempt_is_deleted(calls: Any) -> None:
+async def test_retried_group_delete_succeeds_if_the_group_is_already_gone(calls: Any) -> None:
     outside = Groups(cast(Router, None))
     for unknown in (outside.delete, lambda group: outside.delete_offsets(group, "orders")):
         calls(LOST, UnknownGroup("there is no such group"))
@@ -60,15 +60,15 @@ async def test_what_is_gone_since_the_first_attempt_is_deleted(calls: Any) -> No
         ("on_trimmed", "latest", message("on-trimmed-must-be-error")),
     ],
 )
-def test_an_option_that_members_do_not_have_is_refused(name: str, value: object, hint) -> None:
-    """Passed over in silence, it would leave a program with commits that it believes to have turned off."""
+def test_group_consumer_rejects_an_unknown_option_with_a_hint(name: str, value: object, hint) -> None:
+    """If the option were ignored, an application could auto-commit while it believes that this is turned off."""
     options: Any = {name: value}
     with pytest.raises(InvalidArgument, match=hint) as caught:
         group_consumer(cast("Router", None), ("t",), "g", **options)
     assert caught.value.field == name
 
 
-def test_what_says_nothing_is_no_mistake() -> None:
-    """Programs hand the same options to consumers with and without a group."""
+def test_group_consumer_accepts_inapplicable_options_set_to_none() -> None:
+    """Applications pass the same options to consumers with and without a group."""
     nothing: Any = {"partitions": None, "until": None}
     assert group_consumer(cast("Router", None), ("t",), "g", **nothing).group == "g"

@@ -1,4 +1,4 @@
-"""A worker has its messages for as long as the program works on them, and no others."""
+"""Tests that a queue worker keeps the leases of messages in progress, and releases the others."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.clock import LoopClock
 from tests.support.client.leases import LEASE_MS, Partition, until
 
 
-async def test_what_is_worked_on_and_what_waits_is_kept_by_one_call(clock: LoopClock) -> None:
+async def test_one_call_extends_the_leases_of_active_and_prefetched_messages(clock: LoopClock) -> None:
     partition = Partition(3)
     async with partition.worker(prefetch=3) as worker:
         held = [await anext(worker), await anext(worker)]
@@ -37,8 +37,8 @@ async def test_what_is_worked_on_and_what_waits_is_kept_by_one_call(clock: LoopC
     assert partition.acked == [b"0", b"1", b"2"]
 
 
-async def test_a_limit_of_the_programs_own_ends_work_that_hangs(clock: LoopClock) -> None:
-    """And the worker goes on, though it can hold no more than one."""
+async def test_explicit_lease_is_not_extended_for_a_hung_handler(clock: LoopClock) -> None:
+    """The worker then receives the next message, even with a prefetch of one."""
     partition = Partition(2)
     async with partition.worker(prefetch=1, lease_ms=LEASE_MS) as worker:
         hanging = await anext(worker)
@@ -49,10 +49,10 @@ async def test_a_limit_of_the_programs_own_ends_work_that_hangs(clock: LoopClock
         hanging.settled()
 
 
-async def test_who_passes_over_messages_gets_others_and_those_go_back_later(
+async def test_unsettled_messages_are_released_and_do_not_stall_the_worker(
     clock: LoopClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It once got nothing more after the 32nd, and nobody was told."""
+    """The worker must keep receiving beyond its prefetch limit, and log one warning."""
     partition = Partition(100)
     async with partition.worker() as worker:
         assert [(await anext(worker)).offset for _ in range(100)] == [*range(100)]
@@ -67,7 +67,7 @@ async def test_who_passes_over_messages_gets_others_and_those_go_back_later(
     assert "ack, release, retry or park" in told
 
 
-async def test_a_message_that_another_thread_drops_is_released(caplog: pytest.LogCaptureFixture) -> None:
+async def test_message_dropped_in_another_thread_frees_its_prefetch_slot(caplog: pytest.LogCaptureFixture) -> None:
     partition = Partition(2)
     async with partition.worker(prefetch=1) as worker:
         dropped = [await anext(worker)]
@@ -77,8 +77,8 @@ async def test_a_message_that_another_thread_drops_is_released(caplog: pytest.Lo
         assert (await anext(worker)).offset == 1
 
 
-async def test_what_waits_behind_slow_work_goes_to_others(clock: LoopClock) -> None:
-    """One worker once kept 32 messages while others had nothing to do."""
+async def test_messages_prefetched_behind_a_slow_handler_are_released(clock: LoopClock) -> None:
+    """One worker must not hold prefetched messages while others are idle."""
     partition = Partition(40)
     async with partition.worker() as worker:
         for _ in range(20):
@@ -93,8 +93,8 @@ async def test_what_waits_behind_slow_work_goes_to_others(clock: LoopClock) -> N
         await (await anext(worker)).ack()
 
 
-async def test_a_worker_that_is_busy_stands_in_nobodys_way(clock: LoopClock) -> None:
-    """A call of its own that still waited would get the next message."""
+async def test_busy_worker_cancels_its_pending_receive(clock: LoopClock) -> None:
+    """A pending receive would take the next message from an idle worker."""
     partition = Partition(0)
     async with partition.worker() as worker:
         await until(lambda: partition.waiting)
@@ -108,7 +108,7 @@ async def test_a_worker_that_is_busy_stands_in_nobodys_way(clock: LoopClock) -> 
         taking.cancel()
 
 
-async def test_an_event_loop_that_stood_still_and_work_that_takes_long_are_told(
+async def test_worker_warns_of_a_slow_handler_and_a_blocked_event_loop(
     clock: LoopClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -130,6 +130,6 @@ async def _hold_late_messages() -> None:
     await leases.close()
 
 
-def test_messages_that_come_after_their_time() -> None:
-    """uvloop makes no timer of a call that is due at once."""
+def test_holding_already_expired_leases_does_not_raise_on_uvloop() -> None:
+    """uvloop returns no timer handle for a call that is already due."""
     uvloop.run(_hold_late_messages())

@@ -1,4 +1,4 @@
-"""Who a client is where nobody says it: the environment, and files that change while the client runs."""
+"""Tests credentials that come from the environment, and from files that change while the client runs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Credentials:
     return Credentials(write_client(tmp_path / "me.pem", Authority.create("tests")))
 
 
-def test_a_file_is_read_again_and_what_it_said_last_counts_while_it_is_replaced(
+def test_secret_file_is_reread_and_keeps_its_last_value_during_rotation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -42,8 +42,8 @@ def test_a_file_is_read_again_and_what_it_said_last_counts_while_it_is_replaced(
         SecretFile(tmp_path / "none")
 
 
-def test_a_pipe_is_read_once(tmp_path: Path) -> None:
-    """As a shell makes it of ``<(command)``."""
+def test_secret_from_a_pipe_is_read_only_once(tmp_path: Path) -> None:
+    """A shell creates such a pipe for ``<(command)``."""
     os.mkfifo(tmp_path / "pipe")
     writing = Thread(target=(tmp_path / "pipe").write_text, args=("from a command\n",))
     writing.start()
@@ -52,7 +52,7 @@ def test_a_pipe_is_read_once(tmp_path: Path) -> None:
     assert [secret(), secret()] == ["from a command"] * 2
 
 
-async def test_the_environment_names_files(
+async def test_environment_variables_select_token_and_password_files(
     credentials: Credentials, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "secret"

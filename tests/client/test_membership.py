@@ -17,7 +17,7 @@ SESSION_MS = 500
 
 
 class Coordinator(CoordinatorCalls):
-    """Its first answer takes longer than a session."""
+    """A coordinator whose first response takes longer than the session timeout."""
 
     def __init__(self) -> None:
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy())), "billing")
@@ -49,7 +49,7 @@ class Owner:
         return {}
 
 
-async def test_an_assignment_that_is_told_a_session_late_is_not_believed() -> None:
+async def test_assignment_that_arrives_after_the_session_timeout_is_ignored() -> None:
     coordinator, owner = Coordinator(), Owner()
     membership = Membership(coordinator, MemberSettings(("orders",), 0, SESSION_MS, 60_000), owner)
     membership.start()
@@ -60,8 +60,8 @@ async def test_an_assignment_that_is_told_a_session_late_is_not_believed() -> No
         await membership.stop()
 
 
-class Silent(CoordinatorCalls):
-    """Takes a member in, says nothing for a whole session, and then that all is well, or that it is fenced."""
+class StallingCoordinator(CoordinatorCalls):
+    """A coordinator that admits a member, stalls for a whole session, and then confirms or fences the member."""
 
     def __init__(self, is_fenced: bool) -> None:
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy())), "billing")
@@ -83,7 +83,7 @@ class Silent(CoordinatorCalls):
 async def test_a_member_silent_for_a_session_checks_its_state_before_it_rejoins() -> None:
     """A needless rejoin leaves a stale member that holds partitions, or displaces the member's successor."""
     for is_fenced in (False, True):
-        clock, coordinator, owner = LoopClock(), Silent(is_fenced), Owner()
+        clock, coordinator, owner = LoopClock(), StallingCoordinator(is_fenced), Owner()
         ended: asyncio.Future[RaftmqError] = asyncio.get_running_loop().create_future()
         owner._fail = ended.set_result  # type: ignore[method-assign, assignment]
         settings = MemberSettings(("orders",), 0, 3_600_000, 60_000, instance_id="till-1")
@@ -101,8 +101,8 @@ async def test_a_member_silent_for_a_session_checks_its_state_before_it_rejoins(
         assert coordinator.asked[:3] == [(coordinator.asked[0][0], epoch) for epoch in (0, 1, 1)]
 
 
-class Joining(CoordinatorCalls):
-    """Its member is asked whether it wants to stay while the join is in progress."""
+class SlowJoinCoordinator(CoordinatorCalls):
+    """A coordinator that holds back a join, so that the member can be stopped while it is in progress."""
 
     def __init__(self) -> None:
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy())), "billing")
@@ -119,8 +119,8 @@ class Joining(CoordinatorCalls):
         return groups_pb2.HeartbeatResponse(member_epoch=1)
 
 
-async def test_who_leaves_before_it_was_told_that_it_has_joined_is_no_member() -> None:
-    coordinator = Joining()
+async def test_member_stopped_during_its_join_still_leaves_the_group() -> None:
+    coordinator = SlowJoinCoordinator()
     membership = Membership(coordinator, MemberSettings(("orders",), 0, 3_600_000, 60_000), Owner())
     membership.start()
     await coordinator.is_asked.wait()

@@ -1,4 +1,4 @@
-"""The picture of the cluster: merged by what only grows, refreshed once for everybody."""
+"""Tests the client's metadata cache, which merges by versions and epochs and shares one refresh among its callers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def answer(
     )
 
 
-def test_a_node_that_is_behind_changes_nothing_but_newer_leaders() -> None:
+def test_stale_metadata_updates_only_leaders_with_a_newer_epoch() -> None:
     image = ClusterImage()
     image.merge(answer(5, leader=1, epoch=3))
     image.merge(answer(4, leader=2, epoch=2))
@@ -48,7 +48,7 @@ def test_a_node_that_is_behind_changes_nothing_but_newer_leaders() -> None:
     assert image.leader("t", 0) == Leader(2, 4)
 
 
-def test_within_an_epoch_a_leader_becomes_known_and_is_not_forgotten() -> None:
+def test_known_leader_is_not_forgotten_within_its_epoch() -> None:
     image = ClusterImage()
     image.merge(answer(1, leader=0, epoch=3))
     assert image.leader("t", 0) == Leader(None, 3)
@@ -59,21 +59,21 @@ def test_within_an_epoch_a_leader_becomes_known_and_is_not_forgotten() -> None:
     assert image.leader("t", 0) == Leader(None, 4)
 
 
-def test_a_recreated_topic_restarts_its_epochs() -> None:
+def test_recreated_topic_restarts_its_leader_epochs() -> None:
     image = ClusterImage()
     image.merge(answer(1, leader=1, epoch=9))
     image.merge(answer(2, leader=2, epoch=1, topic_id=2))
     assert image.leader("t", 0) == Leader(2, 1)
 
 
-def test_another_clusters_answer_is_refused() -> None:
+def test_metadata_from_another_cluster_is_rejected() -> None:
     image = ClusterImage()
     image.merge(answer(1, leader=1, epoch=1))
     with pytest.raises(errors.PreconditionFailed):
         image.merge(answer(2, leader=1, epoch=1, cluster="d"))
 
 
-async def test_one_refresh_serves_everybody(cluster: Cluster, client: Client) -> None:
+async def test_concurrent_callers_share_one_metadata_refresh(cluster: Cluster, client: Client) -> None:
     gate = asyncio.Event()
     before = cluster.count("GetMetadata")
     cluster.script("GetMetadata", Fault(gate=gate))
@@ -86,7 +86,7 @@ async def test_one_refresh_serves_everybody(cluster: Cluster, client: Client) ->
     assert [node.node_id for node in answers[0]] == [1, 2]
 
 
-async def test_a_refresh_asks_the_next_node(cluster: Cluster, client: Client) -> None:
+async def test_failed_metadata_refresh_tries_the_next_node(cluster: Cluster, client: Client) -> None:
     cluster.script("GetMetadata", Fault(bare=grpc.StatusCode.UNAVAILABLE), Fault(refuse=errors.NotReady("starting")))
     cluster.script("GetMetadata", *[None] * 10)
     before = cluster.count("GetMetadata")
@@ -97,10 +97,10 @@ async def test_a_refresh_asks_the_next_node(cluster: Cluster, client: Client) ->
 
 
 @pytest.mark.parametrize("failure", [None, errors.DeadlineExceeded("late"), errors.InternalError("a bug")])
-async def test_a_topic_that_one_node_does_not_know_yet(
+async def test_producer_finds_a_topic_that_one_node_does_not_know_yet(
     cluster: Cluster, client: Client, failure: errors.RaftmqError | None
 ) -> None:
-    """And another one fails, before one that knows it is asked."""
+    """A second node may fail before the client asks one that knows the topic."""
     cluster.create("t")
     cluster.script("GetMetadata", None, Fault(refuse=failure))
 
@@ -110,20 +110,20 @@ async def test_a_topic_that_one_node_does_not_know_yet(
         await producer.send(b"a")
 
 
-async def test_any_bootstrap_address_will_do(cluster: Cluster) -> None:
+async def test_connect_skips_an_unreachable_bootstrap_address(cluster: Cluster) -> None:
     addresses = f"127.0.0.1:1,{cluster.addresses}"
     async with raftmq.connect(addresses, retry=QUICK) as client:
         assert client.cluster_id == cluster.call(rpc_methods.GET_METADATA).header.cluster_id
 
 
-async def test_no_bootstrap_address_answers() -> None:
+async def test_connect_raises_unavailable_if_no_bootstrap_address_answers() -> None:
     with pytest.raises(errors.Unavailable, match=r"127\.0\.0\.1:1") as caught:
         async with raftmq.connect("127.0.0.1:1", connect_timeout_ms=20, retry=QUICK):
             pass
     assert caught.value.outcome is errors.Outcome.NOT_APPLIED
 
 
-async def test_the_address_map_says_where_to_dial(cluster: Cluster) -> None:
+async def test_address_map_rewrites_advertised_addresses(cluster: Cluster) -> None:
     real = dict(cluster.ports)
     asked: list[tuple[str, int]] = []
     cluster.create("t", leader=2)
@@ -144,20 +144,20 @@ async def test_the_address_map_says_where_to_dial(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("text", ["", " , ", "host", "host:", ":1", "host:0", "host:65536", "host:x", "::1:9401"])
-def test_addresses_that_are_none(text: str) -> None:
+def test_connect_rejects_malformed_addresses(text: str) -> None:
     with pytest.raises(errors.InvalidArgument) as caught:
         raftmq.connect(text)
     assert caught.value.field == "addresses"
 
 
 @pytest.mark.parametrize("client_id", ["a b", "\xe4", "x" * 129])
-def test_client_ids_that_no_node_takes(client_id: str) -> None:
+def test_connect_rejects_invalid_client_ids(client_id: str) -> None:
     with pytest.raises(errors.InvalidArgument) as caught:
         raftmq.connect("127.0.0.1:1", client_id=client_id)
     assert caught.value.field == "client_id"
 
 
-async def test_a_reply_of_another_cluster_is_no_acknowledgement(cluster: Cluster, client: Client) -> None:
+async def test_produce_response_from_another_cluster_is_an_error(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
@@ -168,7 +168,7 @@ async def test_a_reply_of_another_cluster_is_no_acknowledgement(cluster: Cluster
 
 
 @pytest.mark.parametrize("order", ["{live},127.0.0.1:1", "127.0.0.1:1,{live}"])
-async def test_a_failed_handshake_is_reported_although_another_node_is_down(
+async def test_tls_failure_is_reported_even_if_another_node_is_down(
     cluster: Cluster, tmp_path: Path, order: str
 ) -> None:
     bundle = write_client(tmp_path / "client.pem", Authority.create("tests"))

@@ -1,4 +1,4 @@
-"""The producer on a stream: what travels together, and what becomes of it when the stream ends or nobody answers."""
+"""Tests the produce stream: how requests are batched, and their outcome when the stream ends or gets no response."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def never(_: grpc.aio.AioRpcError) -> RaftmqError:
     raise AssertionError("the call does not fail")
 
 
-async def test_what_callers_hand_in_together_is_one_message(cluster: Cluster, client: Client) -> None:
+async def test_concurrent_sends_share_one_stream_message(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         receipts = await asyncio.gather(*(producer.send(b"%d" % i) for i in range(64)))
@@ -53,7 +53,7 @@ async def test_what_callers_hand_in_together_is_one_message(cluster: Cluster, cl
     assert (cluster.count("ProduceStream"), cluster.count("streamed"), unary_calls(cluster)) == (1, 2, 0)
 
 
-async def test_producers_share_a_stream_to_each_node_and_it_ends_with_the_client(cluster: Cluster) -> None:
+async def test_producers_share_one_stream_per_node_until_the_client_closes(cluster: Cluster) -> None:
     cluster.create("t", partitions=2)
     cluster.create("u")
     cluster.move_leader("t", 1, 2)
@@ -64,7 +64,7 @@ async def test_producers_share_a_stream_to_each_node_and_it_ends_with_the_client
     await cluster.streams_ended()
 
 
-async def test_a_batch_that_is_refused_fails_alone(cluster: Cluster, client: Client) -> None:
+async def test_rejected_batch_does_not_break_the_produce_stream(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         await producer.send(b"a")
@@ -91,9 +91,7 @@ async def test_batches_in_flight_on_a_broken_stream_are_resent_and_stored_once(
     assert cluster.count("ProduceStream") == 2
 
 
-async def test_without_idempotence_what_a_broken_stream_took_along_is_told_as_unknown(
-    cluster: Cluster, client: Client
-) -> None:
+async def test_broken_stream_gives_a_non_idempotent_send_an_unknown_outcome(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True, idempotent=False) as producer:
         cluster.script("streamed", LOST)
@@ -104,7 +102,7 @@ async def test_without_idempotence_what_a_broken_stream_took_along_is_told_as_un
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_a_stream_follows_the_leader(cluster: Cluster, client: Client) -> None:
+async def test_produce_stream_follows_a_leader_change(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         await producer.send(b"a")
@@ -128,7 +126,7 @@ async def test_by_default_only_an_idempotent_producer_pipelines_on_the_stream(
 
 
 @pytest.mark.parametrize("fault", [LOST, Fault(refuse=errors.NoLeader("an election is in progress"))])
-async def test_by_default_a_batch_that_fails_on_the_stream_is_retried_in_a_call(
+async def test_batch_that_fails_on_the_stream_is_retried_in_a_unary_call(
     cluster: Cluster, client: Client, fault: Fault
 ) -> None:
     (partition,) = cluster.create("t")
@@ -170,7 +168,7 @@ async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: 
 # -- one stream -------------------------------------------------------------------------------------------------------
 
 
-async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Cluster) -> None:
+async def test_timed_out_or_cancelled_stream_request_leaves_nothing_in_flight(cluster: Cluster) -> None:
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("streamed", Fault(gate=gate))
@@ -199,7 +197,7 @@ async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Clu
 
 
 class StuckCall:
-    """A stream whose window is full: nothing leaves any more, and nothing comes."""
+    """A stream whose window is full, so that nothing is sent or received."""
 
     def __init__(self) -> None:
         self.is_full = asyncio.Event()
@@ -216,10 +214,10 @@ class StuckCall:
         """The node never ends it."""
 
     def cancel(self) -> None:
-        """Whoever waits is cancelled by the session itself."""
+        """Do nothing, because the session cancels the waiting callers itself."""
 
 
-async def test_what_never_left_says_nothing_against_the_node() -> None:
+async def test_unsent_stream_request_times_out_as_not_applied() -> None:
     call = StuckCall()
     stream = ProduceStream(lambda: cast("Call", call), never)
     first = asyncio.ensure_future(stream.produce(request(b"first"), timeout_ms=90_000))
@@ -233,7 +231,7 @@ async def test_what_never_left_says_nothing_against_the_node() -> None:
 
 
 class Node:
-    """The other end of a stream, which reads no further than a node does. Partitions that are `stuck` do not answer."""
+    """The server end of a stream, with a real node's in-flight limits. Partitions in `stuck` do not respond."""
 
     def __init__(self) -> None:
         self.stuck: set[int] = set()
@@ -275,11 +273,11 @@ class Node:
         """The node never ends it."""
 
     def cancel(self) -> None:
-        """Whoever waits is cancelled by the session itself."""
+        """Do nothing, because the session cancels the waiting callers itself."""
 
 
-async def passes() -> None:
-    """Whatever can be done by now is done."""
+async def run_ready_tasks() -> None:
+    """Yield to the event loop until all runnable tasks have run."""
     for _ in range(1_000):
         await asyncio.sleep(0)
 
@@ -294,15 +292,15 @@ def begin(stream: ProduceStream, partition: int, size: int = 1) -> asyncio.Task[
 @pytest.mark.parametrize(
     ("stuck", "each", "size"), [(1, 1_000, 1), (3, 500, 1), (40, 20, 1), (1, 100, 2**20), (3, 5, 5 * 2**20)]
 )
-async def test_partitions_that_do_not_answer_keep_no_other_from_the_stream(stuck: int, each: int, size: int) -> None:
-    """They once could take all that a node reads of a stream, and the others stood behind them."""
+async def test_stuck_partitions_do_not_block_others_on_the_produce_stream(stuck: int, each: int, size: int) -> None:
+    """Stuck partitions must not fill the node's whole window for the stream."""
     node = Node()
     node.stuck = set(range(1, stuck + 1))
     stream = ProduceStream(lambda: cast("Call", node), never)
     waiting = [begin(stream, partition, size) for _ in range(each) for partition in sorted(node.stuck)]
-    await passes()
+    await run_ready_tasks()
     healthy = [begin(stream, partition) for partition in (0, 99, 0, 0)]
-    await passes()
+    await run_ready_tasks()
     assert all(task.done() for task in healthy)
     assert not any(task.done() for task in waiting)
     node.settle_all()
@@ -311,17 +309,17 @@ async def test_partitions_that_do_not_answer_keep_no_other_from_the_stream(stuck
     await stream.close()
 
 
-async def test_what_leaves_for_a_partition_leaves_in_order_and_those_who_went_do_not_leave() -> None:
+async def test_stream_keeps_partition_order_and_drops_cancelled_requests() -> None:
     node = Node()
     node.stuck = {1}
     stream = ProduceStream(lambda: cast("Call", node), never)
     waiting = [begin(stream, 1, size) for size in range(1, 201)]
-    await passes()
+    await run_ready_tasks()
     in_flight = len(node.taken)
     assert 1 < in_flight <= IN_FLIGHT_MAX // 2
     for task in waiting[150:]:
         task.cancel()
-    await passes()
+    await run_ready_tasks()
     assert stream.in_flight == 150
     node.settle_all()
     await asyncio.gather(*waiting[:150])
@@ -330,11 +328,11 @@ async def test_what_leaves_for_a_partition_leaves_in_order_and_those_who_went_do
     assert stream.in_flight == 0
 
 
-def test_the_window_is_that_of_a_node() -> None:
+def test_stream_window_equals_the_nodes_in_flight_limits() -> None:
     assert (WINDOW, WINDOW_BYTES) == (IN_FLIGHT_MAX, IN_FLIGHT_BYTES_MAX)
 
 
-async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: Cluster) -> None:
+async def test_closing_the_stream_fails_in_flight_requests_as_unknown(cluster: Cluster) -> None:
     cluster.create("t")
     cluster.script("streamed", Fault(gate=asyncio.Event()))
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
@@ -350,7 +348,7 @@ async def test_a_stream_that_is_closed_tells_everybody_who_waits(cluster: Cluste
     await cluster.streams_ended()
 
 
-async def test_a_stream_that_is_closed_before_it_was_opened_leaves_nobody_waiting(cluster: Cluster) -> None:
+async def test_closing_an_unopened_stream_fails_requests_as_not_applied(cluster: Cluster) -> None:
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
     stream = ProduceStream(channel._open_stream, never)
     waiting = asyncio.ensure_future(stream.produce(request(b"?"), timeout_ms=90_000))

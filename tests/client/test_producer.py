@@ -1,4 +1,4 @@
-"""The producer against scripted faults: order, no duplicates, honest outcomes, bounded memory."""
+"""Tests the producer against scripted faults, for ordering, deduplication, accurate outcomes and bounded memory."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BY_LEADER = {"leader_epoch": "1"}
 
 
 async def enqueue_batches(producer: Producer, count: int, size: int = 3) -> list[asyncio.Future[BatchReceipt]]:
-    """Batches 0 to count - 1, of `size` records each: b"0.0", b"0.1" ..."""
+    """Enqueue `count` batches of `size` records each, with the values b"0.0", b"0.1" and so on."""
     receipts: list[asyncio.Future[BatchReceipt]] = []
     for number in range(count):
         records = [NewRecord(f"{number}.{place}".encode()) for place in range(size)]
@@ -37,7 +37,7 @@ def expected(count: int, size: int = 3) -> list[bytes]:
     return [f"{number}.{place}".encode() for number in range(count) for place in range(size)]
 
 
-async def test_a_receipt_tells_where_the_record_is(cluster: Cluster, client: Client) -> None:
+async def test_receipt_has_the_partition_offset_epoch_and_replicas(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         first = await producer.send(b"a", key=b"k", headers=[("h", b"1")], timestamp_ms=5)
@@ -51,7 +51,7 @@ async def test_a_receipt_tells_where_the_record_is(cluster: Cluster, client: Cli
 
 
 @pytest.mark.parametrize("compression", ["zstd", "lz4"])
-async def test_batches_are_compressed_as_asked_and_consumers_undo_it(
+async def test_compressed_batches_round_trip_through_a_consumer(
     cluster: Cluster, client: Client, compression: Literal["zstd", "lz4"]
 ) -> None:
     (partition,) = cluster.create("t")
@@ -68,7 +68,7 @@ async def test_batches_are_compressed_as_asked_and_consumers_undo_it(
     assert read == [*(record.value for record in sent), b"x"]
 
 
-async def test_a_record_without_the_key_that_its_topic_needs_is_refused_before_it_spoils_a_batch(
+async def test_keyless_record_for_a_compacted_topic_is_rejected_before_batching(
     cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("prices")
@@ -95,7 +95,7 @@ def test_an_unknown_compression_is_refused(client: Client) -> None:
     assert caught.value.field == "compression"
 
 
-async def test_a_conditional_append_fails_alone(cluster: Cluster, client: Client) -> None:
+async def test_failed_conditional_append_does_not_fail_other_batches(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         first = await producer.send_batch([NewRecord(b"a")] * 2, partition=0, expected_offset=0)
@@ -118,7 +118,7 @@ async def test_a_conditional_append_fails_alone(cluster: Cluster, client: Client
     assert partition.violations == []
 
 
-async def test_records_handed_in_together_travel_together(cluster: Cluster, client: Client) -> None:
+async def test_records_sent_together_share_one_produce_request(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         receipts = await asyncio.gather(*(producer.send_nowait(b"%d" % i) for i in range(500)))
@@ -127,7 +127,7 @@ async def test_records_handed_in_together_travel_together(cluster: Cluster, clie
     assert cluster.count("Produce") == 1
 
 
-async def test_records_of_all_forms_share_a_batch_in_their_order(cluster: Cluster, client: Client) -> None:
+async def test_mixed_records_share_a_batch_and_keep_their_order(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     records = [
         NewRecord(b"0"),
@@ -174,7 +174,7 @@ async def test_records_accumulate_while_a_batch_is_in_flight(cluster: Cluster, c
     assert [batch.header.count for batch in partition.batches] == [1, 1, 2]
 
 
-async def test_but_not_longer_than_the_linger(cluster: Cluster, client: Client) -> None:
+async def test_batch_is_sent_after_linger_ms_even_with_another_in_flight(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t", linger_ms=1) as producer:
         await producer.send(b"0")
@@ -188,7 +188,7 @@ async def test_but_not_longer_than_the_linger(cluster: Cluster, client: Client) 
         await asyncio.gather(held, lingering)
 
 
-async def test_batches_are_full_by_bytes_and_by_records(cluster: Cluster, client: Client) -> None:
+async def test_batches_are_limited_by_bytes_and_by_record_count(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", max_batch_bytes=1_000, max_batch_records=4) as producer:
         for size in (10, 10, 10, 10, 950, 10):
@@ -198,7 +198,7 @@ async def test_batches_are_full_by_bytes_and_by_records(cluster: Cluster, client
 
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 @pytest.mark.parametrize("idempotent", [True, False])
-async def test_a_limit_that_is_lowered_meanwhile_costs_nobody_a_record(
+async def test_lowering_max_batch_bytes_while_producing_loses_no_record(
     cluster: Cluster, client: Client, idempotent: bool, compression: Literal["none", "zstd"]
 ) -> None:
     """In-flight and queued batches are split, and later batches are small. No record is lost or duplicated."""
@@ -234,7 +234,7 @@ async def test_a_limit_that_is_lowered_meanwhile_costs_nobody_a_record(
     assert cluster.count("InitProducer") == idempotent, "it went on in the same epoch"
 
 
-async def test_a_batch_that_may_be_stored_is_not_divided(cluster: Cluster, client: Client) -> None:
+async def test_oversized_batch_is_not_split_if_it_may_already_be_stored(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(lose_answer=True, first=lambda: None), Fault(refuse=errors.MessageTooLarge("new")))
     async with client.producer("t") as producer:
@@ -246,7 +246,7 @@ async def test_a_batch_that_may_be_stored_is_not_divided(cluster: Cluster, clien
     assert partition.values() == [b"0", b"1", b"2", b"3"]
 
 
-async def test_keys_go_to_their_partition_and_the_rest_in_whole_batches(cluster: Cluster, client: Client) -> None:
+async def test_keyed_records_are_hashed_and_keyless_ones_rotate_by_batch(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=4)
     async with client.producer("t", max_batch_records=10) as producer:
         keyed = await asyncio.gather(*(producer.send_nowait(b"v", key=b"%d" % i) for i in range(20)))
@@ -258,7 +258,7 @@ async def test_keys_go_to_their_partition_and_the_rest_in_whole_batches(cluster:
     assert sorted(receipt.partition for receipt in whole) == [0, 1, 2, 3]
 
 
-async def test_a_lost_answer_is_no_duplicate(cluster: Cluster, client: Client) -> None:
+async def test_retry_after_a_lost_produce_response_creates_no_duplicate(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", LOST, LOST)
     async with client.producer("t") as producer:
@@ -267,7 +267,7 @@ async def test_a_lost_answer_is_no_duplicate(cluster: Cluster, client: Client) -
     assert (receipt.offset, receipt.duplicate, receipt.batch.attempts) == (0, True, 3)
 
 
-async def test_go_back_n_after_a_rejection_in_the_middle(cluster: Cluster, client: Client) -> None:
+async def test_batches_behind_a_rejected_batch_are_resent_in_order(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     # The first is accepted alone and opens the window; of the next eight the second is refused, so that the six
     # behind it meet a gap.
@@ -292,7 +292,9 @@ async def test_an_overtaken_batch_is_sent_again_in_order(cluster: Cluster, clien
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_order_and_no_duplicates_under_random_faults(cluster: Cluster, client: Client, seed: int) -> None:
+async def test_producer_keeps_order_without_duplicates_under_random_faults(
+    cluster: Cluster, client: Client, seed: int
+) -> None:
     rng = random.Random(seed)
     (partition,) = cluster.create("t")
     faults: list[Fault | None] = [
@@ -315,11 +317,13 @@ async def test_order_and_no_duplicates_under_random_faults(cluster: Cluster, cli
 
 
 @pytest.mark.parametrize("seed", range(25))
-async def test_every_outcome_is_true_when_the_delivery_time_is_short(
+async def test_reported_outcomes_match_the_log_when_deliveries_time_out(
     cluster: Cluster, client: Client, clock: LoopClock, seed: int
 ) -> None:
-    """Some batches fail for good, some attempts are applied long after the client has given them up. Then still:
-    acknowledged is stored once, NOT_APPLIED never, UNKNOWN at most once; and nothing overtakes.
+    """Some batches fail permanently, and some attempts are applied long after the client has given up on them.
+
+    Even so, an acknowledged batch is stored once, a NOT_APPLIED one never, and an UNKNOWN one at most once, all in
+    order.
     """
     rng = random.Random(seed)
     (partition,) = cluster.create("t")
@@ -360,7 +364,7 @@ async def test_every_outcome_is_true_when_the_delivery_time_is_short(
     assert partition.violations == []
 
 
-async def test_the_leader_moves_and_its_node_dies(cluster: Cluster, client: Client) -> None:
+async def test_producer_follows_the_new_leader_after_a_node_dies(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await asyncio.gather(*await enqueue_batches(producer, 4))
@@ -374,7 +378,7 @@ async def test_the_leader_moves_and_its_node_dies(cluster: Cluster, client: Clie
     assert partition.values() == [*expected(4), b"after", b"direct"]
 
 
-async def test_a_reply_tells_who_leads_now(cluster: Cluster, client: Client) -> None:
+async def test_producer_learns_the_new_leader_from_a_forwarded_response(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
@@ -386,7 +390,7 @@ async def test_a_reply_tells_who_leads_now(cluster: Cluster, client: Client) -> 
         assert cluster.count("Produce", 2) == 1
 
 
-async def test_without_idempotence_an_unknown_outcome_is_raised(cluster: Cluster, client: Client) -> None:
+async def test_non_idempotent_producer_raises_after_a_lost_response(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(refuse=errors.NoLeader("nobody")), LOST)
     async with client.producer("t", idempotent=False) as producer:
@@ -398,9 +402,7 @@ async def test_without_idempotence_an_unknown_outcome_is_raised(cluster: Cluster
     assert cluster.count("InitProducer") == 0
 
 
-async def test_without_idempotence_nothing_is_sent_again_from_the_window_either(
-    cluster: Cluster, client: Client
-) -> None:
+async def test_pipelined_non_idempotent_producer_does_not_resend_a_lost_batch(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", idempotent=False, max_in_flight=2) as producer:
         await producer.send(b"a")
@@ -421,7 +423,7 @@ async def test_without_idempotence_nothing_is_sent_again_from_the_window_either(
         (Fault(refuse=errors.DeadlineExceeded("wait incomplete", outcome=Outcome.APPLIED)), Outcome.APPLIED),
     ],
 )
-async def test_the_delivery_time_ends_with_the_outcome_that_is_known(
+async def test_delivery_timeout_reports_the_known_outcome_and_last_reason(
     cluster: Cluster, client: Client, clock: LoopClock, fault: Fault, outcome: Outcome
 ) -> None:
     cluster.create("t")
@@ -435,7 +437,7 @@ async def test_the_delivery_time_ends_with_the_outcome_that_is_known(
     assert caught.value.metadata["last_reason"] == fault.refuse.reason
 
 
-async def test_after_a_refused_batch_its_numbers_are_given_out_again(cluster: Cluster, client: Client) -> None:
+async def test_sequence_numbers_of_a_rejected_batch_are_reused(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", None, Fault(refuse=errors.MessageTooLarge("no")), *[None] * 2)
     cluster.script("Produce", Fault(refuse=errors.MessageTooLarge("no")))  # The probe that follows.
@@ -446,7 +448,7 @@ async def test_after_a_refused_batch_its_numbers_are_given_out_again(cluster: Cl
     assert cluster.count("InitProducer") == 1
 
 
-async def test_a_batch_of_unknown_outcome_is_raised_and_the_rest_goes_on_under_a_new_epoch(
+async def test_producer_bumps_its_epoch_after_a_batch_with_an_unknown_outcome(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     (partition,) = cluster.create("t")
@@ -461,7 +463,9 @@ async def test_a_batch_of_unknown_outcome_is_raised_and_the_rest_goes_on_under_a
     assert cluster.count("InitProducer") == 2
 
 
-async def test_batches_in_flight_behind_it_fail_too(cluster: Cluster, client: Client, clock: LoopClock) -> None:
+async def test_batches_in_flight_behind_a_timed_out_batch_fail_as_unknown(
+    cluster: Cluster, client: Client, clock: LoopClock
+) -> None:
     (partition,) = cluster.create("t")
     lost = Fault(refuse=errors.LeadershipLost("gone"), first=clock.at_call(4, 61))
     cluster.script("Produce", None, *[lost] * 4)  # Two together, and two of the first of them alone.
@@ -477,7 +481,7 @@ async def test_batches_in_flight_behind_it_fail_too(cluster: Cluster, client: Cl
     assert [batch.header.producer_epoch for batch in partition.batches] == [0, 1]
 
 
-async def test_an_expired_producer_starts_over(cluster: Cluster, client: Client) -> None:
+async def test_expired_producer_restarts_its_sequence_in_a_new_epoch(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
@@ -488,9 +492,7 @@ async def test_an_expired_producer_starts_over(cluster: Cluster, client: Client)
     assert [batch.header.producer_epoch for batch in partition.batches] == [0, 1]
 
 
-async def test_a_deposed_leader_that_has_not_seen_the_last_batch_is_not_believed(
-    cluster: Cluster, client: Client
-) -> None:
+async def test_sequence_error_from_a_deposed_leader_is_retried(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.move_leader("t", 0, 2)
     async with client.producer("t") as producer:
@@ -500,7 +502,7 @@ async def test_a_deposed_leader_that_has_not_seen_the_last_batch_is_not_believed
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_lost_records_end_the_partition_loudly(cluster: Cluster, client: Client) -> None:
+async def test_lost_acknowledged_batch_fails_all_later_sends_to_the_partition(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a", partition=0)
@@ -514,7 +516,7 @@ async def test_lost_records_end_the_partition_loudly(cluster: Cluster, client: C
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_a_fenced_producer_is_over(cluster: Cluster, client: Client) -> None:
+async def test_fenced_producer_fails_the_send_as_not_applied(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
@@ -529,7 +531,7 @@ async def test_a_fenced_producer_is_over(cluster: Cluster, client: Client) -> No
     assert partition.values() == [b"a", b"a"]
 
 
-async def test_a_deleted_topic_ends_the_retries(cluster: Cluster, client: Client) -> None:
+async def test_send_to_a_deleted_topic_raises_unknown_topic(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a")
@@ -538,7 +540,7 @@ async def test_a_deleted_topic_ends_the_retries(cluster: Cluster, client: Client
             await producer.send(b"b")
 
 
-async def test_a_node_that_is_behind_does_not_end_them(cluster: Cluster, client: Client) -> None:
+async def test_unknown_topic_from_a_lagging_node_is_retried(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", *[Fault(refuse=errors.UnknownTopic("not yet"))] * 3)
     async with client.producer("t") as producer:
@@ -546,7 +548,7 @@ async def test_a_node_that_is_behind_does_not_end_them(cluster: Cluster, client:
     assert partition.values() == [b"a"]
 
 
-async def test_a_bad_record_fails_alone(cluster: Cluster, client: Client) -> None:
+async def test_invalid_record_does_not_fail_other_records(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t", partitions=1)
     async with client.producer("t") as producer:
         good = producer.send_nowait(b"good")
@@ -565,7 +567,7 @@ async def test_a_bad_record_fails_alone(cluster: Cluster, client: Client) -> Non
     assert partition.values() == [b"good"]
 
 
-async def test_closing_drains(cluster: Cluster, client: Client) -> None:
+async def test_closing_the_producer_flushes_buffered_records(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", linger_ms=60_000, max_in_flight=1) as producer:
         receipts = await enqueue_batches(producer, 3)
@@ -577,7 +579,7 @@ async def test_closing_drains(cluster: Cluster, client: Client) -> None:
         producer.send_nowait(b"too late")
 
 
-async def test_a_cancelled_close_says_what_is_known(cluster: Cluster, client: Client) -> None:
+async def test_cancelled_producer_close_fails_each_batch_with_its_outcome(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     cluster.script("Produce", Fault(gate=asyncio.Event()))
     producer = client.producer("t", max_in_flight=1)
@@ -596,7 +598,7 @@ async def test_a_cancelled_close_says_what_is_known(cluster: Cluster, client: Cl
     ]
 
 
-async def test_a_caller_that_gives_up_does_not_hinder_its_batch(cluster: Cluster, client: Client) -> None:
+async def test_cancelling_a_receipt_does_not_cancel_its_batch(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         given_up, other = producer.send_nowait(b"a"), producer.send_nowait(b"b")
@@ -605,7 +607,7 @@ async def test_a_caller_that_gives_up_does_not_hinder_its_batch(cluster: Cluster
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_keyless_records_pass_by_partitions_without_a_leader(cluster: Cluster, client: Client) -> None:
+async def test_keyless_records_avoid_partitions_without_a_leader(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=3)
     cluster.edits["GetMetadata"] = lambda told: [
         told.topics[0].partitions[at].ClearField("leader_node_id") for at in (0, 2)
@@ -616,14 +618,16 @@ async def test_keyless_records_pass_by_partitions_without_a_leader(cluster: Clus
 
 
 @pytest.mark.parametrize("acks, idempotent", [(a, a in (Acks.ALL, Acks.QUORUM)) for a in Acks])
-async def test_idempotence_follows_from_acks(cluster: Cluster, client: Client, acks: Acks, idempotent: bool) -> None:
+async def test_idempotence_is_the_default_only_for_acks_all_and_quorum(
+    cluster: Cluster, client: Client, acks: Acks, idempotent: bool
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", acks=acks) as producer:
         await producer.send(b"a")
     assert bool(partition.batches[0].header.producer_id) is idempotent
 
 
-async def test_parameters_are_checked(client: Client) -> None:
+async def test_producer_rejects_invalid_arguments(client: Client) -> None:
     with pytest.raises(errors.InvalidArgument) as caught:
         client.producer("t", acks=Acks.LEADER, idempotent=True)
     assert caught.value.field == "acks"

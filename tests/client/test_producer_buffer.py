@@ -1,4 +1,4 @@
-"""The bytes that a producer holds: what counts, and who waits for room."""
+"""Tests how the producer counts buffered bytes, and how callers wait for buffer space."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.client.cluster import Cluster, Fault
 
 
 @pytest.mark.parametrize("key", [None, b"", b"key"])
-async def test_a_record_counts_the_same_however_it_is_handed_in(
+async def test_send_nowait_and_enqueue_count_the_same_buffer_bytes(
     cluster: Cluster, client: Client, key: bytes | None
 ) -> None:
     cluster.create("t")
@@ -27,7 +27,7 @@ async def test_a_record_counts_the_same_however_it_is_handed_in(
             assert producer.buffered_bytes - between == between - before
 
 
-async def test_a_full_buffer_holds_the_sender_back(cluster: Cluster, client: Client) -> None:
+async def test_full_producer_buffer_blocks_enqueue_and_fails_send_nowait(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
@@ -50,8 +50,8 @@ async def test_a_full_buffer_holds_the_sender_back(cluster: Cluster, client: Cli
         assert producer.buffered_bytes == 0
 
 
-async def test_nobody_overtakes_who_was_waiting_for_room(cluster: Cluster, client: Client) -> None:
-    """Not in the moment either in which there is room and the one who waited has yet to learn of it."""
+async def test_callers_get_producer_buffer_space_in_fifo_order(cluster: Cluster, client: Client) -> None:
+    """This also holds when space is free but the waiting caller has not been woken yet."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))
@@ -70,7 +70,7 @@ async def test_nobody_overtakes_who_was_waiting_for_room(cluster: Cluster, clien
     assert partition.values() == [bytes(700), bytes(800), b"later"]
 
 
-async def test_a_loop_that_only_hands_in_lets_the_sender_run(cluster: Cluster, client: Client) -> None:
+async def test_tight_enqueue_loop_does_not_starve_the_sender(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t", max_batch_bytes=1_000) as producer:
         first = await producer.enqueue(b"first")
@@ -91,7 +91,7 @@ async def test_an_enqueue_loop_yields_between_batches_and_not_within_them(cluste
     assert len(set(list(batches.values())[1:-1])) == 1, batches
 
 
-async def test_who_stops_waiting_for_room_leaves_the_line(cluster: Cluster, client: Client) -> None:
+async def test_cancelled_wait_for_buffer_space_unblocks_the_next_caller(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", Fault(gate=gate))

@@ -17,7 +17,8 @@ ROOT = Path(__file__).parents[2]
 
 
 def examples(page: str, cluster: Cluster) -> list[str]:
-    """Blocks of Python, for the simulated cluster; what starts a program is left to the test."""
+    """Return the page's Python blocks, pointed at the simulated cluster and without the call that starts
+    the program."""
     blocks: list[str] = re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
     return [
         re.sub(r'connect\("[^"]*"\)', f'connect("{cluster.addresses}")', block.replace("asyncio.run(main())", ""))
@@ -26,7 +27,7 @@ def examples(page: str, cluster: Cluster) -> list[str]:
 
 
 def run(block: str, known: dict[str, Any]) -> Any:
-    """The function that a block defines."""
+    """Execute a block and return the function that it defines."""
     before = set(known)
     exec(compile(block, "README.md", "exec"), known)
     [name] = [name for name in known if name not in before and callable(known[name]) and name != "Callable"]
@@ -38,7 +39,7 @@ def known() -> dict[str, Any]:
     return {"asyncio": asyncio, "raftmq": raftmq, "__builtins__": __builtins__}
 
 
-async def test_the_page_of_the_client(
+async def test_client_readme_examples_run(
     cluster: Cluster, client: Client, known: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     blocks = iter(examples("raftmq/client/README.md", cluster))

@@ -13,16 +13,16 @@ from raftmq.client import group_consumer
 from raftmq.client._consume.membership import Partition
 from raftmq.errors import DeadlineExceeded, PreconditionFailed, Unavailable, UnknownTopic
 from raftmq.v1 import groups_pb2
-from tests.client.fake_group import HOUR_MS, KEY, Coordinator, Told, consumer
+from tests.client.fake_group import HOUR_MS, KEY, Coordinator, PartitionListener, consumer
 
 BOTH, ONE = [0, 1], [0]
 
 pytestmark = pytest.mark.usefixtures("records")
 
 
-async def test_nothing_of_a_partition_is_given_before_the_program_is_ready_for_it() -> None:
+async def test_no_record_is_delivered_before_on_assigned_returns() -> None:
     is_told, may_begin = asyncio.Event(), asyncio.Event()
-    member = consumer(Coordinator(), Told())
+    member = consumer(Coordinator(), PartitionListener())
 
     async def load(partitions: Sequence[Partition]) -> None:
         assert (list(partitions), member.assignment) == ([KEY], (KEY,))
@@ -40,9 +40,9 @@ async def test_nothing_of_a_partition_is_given_before_the_program_is_ready_for_i
         assert (await first).offset == 0
 
 
-async def test_who_could_not_get_ready_is_asked_once_more() -> None:
+async def test_on_assigned_is_retried_after_a_transient_error() -> None:
     told: list[Sequence[Partition]] = []
-    member = consumer(Coordinator(), Told())
+    member = consumer(Coordinator(), PartitionListener())
 
     def load(partitions: Sequence[Partition]) -> None:
         told.append(partitions)
@@ -55,8 +55,8 @@ async def test_who_could_not_get_ready_is_asked_once_more() -> None:
     assert told == [[KEY], [KEY]]
 
 
-class Fresh(Coordinator):
-    """Nothing is committed yet."""
+class NoOffsetsCoordinator(Coordinator):
+    """A coordinator without committed offsets."""
 
     async def once(self, method: Any, request: Any, *, timeout_ms: int) -> Any:
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
@@ -64,23 +64,23 @@ class Fresh(Coordinator):
         return await super().once(method, request, timeout_ms=timeout_ms)
 
 
-async def test_where_a_group_begins_is_committed_before_it_is_given_anything(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_start_offset_is_committed_before_the_first_record_is_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
     async def begin(*_: object) -> dict[Partition, int]:
         return {KEY: 5}
 
     monkeypatch.setattr(group_consumer, "starting_offsets", begin)
-    coordinator = Fresh()
-    async with consumer(coordinator, Told()) as member:
+    coordinator = NoOffsetsCoordinator()
+    async with consumer(coordinator, PartitionListener()) as member:
         assert (await anext(member)).offset == 5
         assert coordinator.committed == 5
 
 
-async def test_who_is_another_member_by_now_does_not_commit_where_the_one_before_would_have_begun(
+async def test_rejoined_member_does_not_commit_a_stale_start_offset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     starts = iter((5, 7))
-    coordinator = Fresh()
-    member = consumer(coordinator, Told())
+    coordinator = NoOffsetsCoordinator()
+    member = consumer(coordinator, PartitionListener())
 
     async def begin(*_: object) -> dict[Partition, int]:
         start = next(starts)
@@ -96,8 +96,8 @@ async def test_who_is_another_member_by_now_does_not_commit_where_the_one_before
     assert coordinator.all_committed == [7]
 
 
-class Late(Coordinator):
-    """Where the group begins by an attempt that was thought lost shows once another one is made."""
+class LateCommitCoordinator(Coordinator):
+    """A coordinator that reveals a start offset, committed by an attempt that seemed lost, only on the next commit."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,16 +113,16 @@ class Late(Coordinator):
         return await super().once(method, request, timeout_ms=timeout_ms)
 
 
-async def test_who_is_told_late_where_the_group_begins_begins_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_starts_at_an_offset_that_a_delayed_commit_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     async def begin(*_: object) -> dict[Partition, int]:
         return {KEY: 5}
 
     monkeypatch.setattr(group_consumer, "starting_offsets", begin)
-    async with consumer(Late(), Told()) as member:
+    async with consumer(LateCommitCoordinator(), PartitionListener()) as member:
         assert (await anext(member)).offset == 7
 
 
-async def test_a_topic_that_is_deleted_while_it_is_taken_up_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_topic_deleted_during_assignment_does_not_stop_the_consumer(monkeypatch: pytest.MonkeyPatch) -> None:
     answers: list[dict[Partition, int] | UnknownTopic] = [UnknownTopic("it was deleted"), {KEY: 3}]
 
     async def begin(*_: object) -> dict[Partition, int]:
@@ -132,12 +132,12 @@ async def test_a_topic_that_is_deleted_while_it_is_taken_up_ends_nothing(monkeyp
         return answer
 
     monkeypatch.setattr(group_consumer, "starting_offsets", begin)
-    async with consumer(Fresh(), Told()) as member:
+    async with consumer(NoOffsetsCoordinator(), PartitionListener()) as member:
         assert (await anext(member)).offset == 3
 
 
-class Sharing(Coordinator):
-    """Gives everything to the first member, and takes one partition back while that one asks where to begin."""
+class EarlyRevokeCoordinator(Coordinator):
+    """A coordinator that assigns both partitions to the first member, and revokes one while it fetches its offsets."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -164,16 +164,16 @@ class Sharing(Coordinator):
         return groups_pb2.HeartbeatResponse(member_epoch=request.member_epoch + 1, assigned=assigned)
 
 
-async def test_what_is_taken_back_before_it_was_taken_up_is_given_up_at_once() -> None:
-    """Not with the next heartbeat in turn: members that start together would wait for it."""
-    coordinator = Sharing()
-    async with consumer(coordinator, Told()) as member:
+async def test_partition_revoked_before_it_started_is_released_immediately() -> None:
+    """Waiting for the next periodic heartbeat would delay members that start together."""
+    coordinator = EarlyRevokeCoordinator()
+    async with consumer(coordinator, PartitionListener()) as member:
         await coordinator.is_free.wait()
         await anext(member)
         assert member.assignment == (KEY,)
 
 
-class Parting(Coordinator):
+class RevokingCoordinator(Coordinator):
     """Revokes all partitions on request."""
 
     def __init__(self) -> None:
@@ -187,11 +187,10 @@ class Parting(Coordinator):
         return groups_pb2.HeartbeatResponse(member_epoch=2)
 
 
-async def test_who_gives_a_partition_up_is_told_so_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However often what was done must be committed."""
+async def test_on_revoked_is_called_once_even_if_the_commit_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_consumer, "RETRY_S", 0)
-    coordinator, told = Parting(), Told()
-    member = consumer(coordinator, Told(), commit="after")
+    coordinator, told = RevokingCoordinator(), PartitionListener()
+    member = consumer(coordinator, PartitionListener(), commit="after")
     member._settings = replace(member._settings, on_revoked=told, commit_interval_ms=HOUR_MS)
     commit, is_committed, failures = member._commits.commit, asyncio.Event(), [DeadlineExceeded("no answer")] * 2
 
@@ -210,8 +209,8 @@ async def test_who_gives_a_partition_up_is_told_so_once(monkeypatch: pytest.Monk
     assert told.lost == [[KEY]]
 
 
-class Returning(Parting):
-    """Takes everything back, and gives it again before it was given up."""
+class ReassigningCoordinator(RevokingCoordinator):
+    """A coordinator that revokes all partitions, and reassigns them before the member has released them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -227,10 +226,10 @@ class Returning(Parting):
         return groups_pb2.HeartbeatResponse(member_epoch=3, assigned=assigned)
 
 
-async def test_what_comes_back_while_it_is_given_up_is_read_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partition_reassigned_during_revocation_is_still_consumed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_consumer, "RETRY_S", 0)
-    coordinator = Returning()
-    member = consumer(coordinator, Told(), commit="after")
+    coordinator = ReassigningCoordinator()
+    member = consumer(coordinator, PartitionListener(), commit="after")
     member._settings = replace(member._settings, commit_interval_ms=HOUR_MS)
     commit = member._commits.commit
 

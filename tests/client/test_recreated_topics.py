@@ -21,8 +21,8 @@ def recreate(cluster: Cluster, partitions: int = 1) -> list[Partition]:
     return cluster.create("t", partitions)
 
 
-async def test_it_goes_on_and_deals_keys_to_the_partitions_that_there_are_now(cluster: Cluster, client: Client) -> None:
-    """The leaders of the new topic count their epochs from the start, and are no deposed ones."""
+async def test_producer_hashes_keys_over_the_partitions_of_a_recreated_topic(cluster: Cluster, client: Client) -> None:
+    """The new topic's leader epochs restart, so its leaders must not be mistaken for deposed ones."""
     cluster.create("t", leader=2)
     cluster.move_leader("t", 0, 1)
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
@@ -36,9 +36,7 @@ async def test_it_goes_on_and_deals_keys_to_the_partitions_that_there_are_now(cl
     assert (now[0].values(), now[home].values()) == ([b"c"], [b"d", b"e"])
 
 
-async def test_what_may_have_been_stored_is_gone_with_the_old_topic_and_is_sent_again(
-    cluster: Cluster, client: Client
-) -> None:
+async def test_batch_with_a_lost_response_is_resent_to_the_recreated_topic(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a")
@@ -47,7 +45,7 @@ async def test_what_may_have_been_stored_is_gone_with_the_old_topic_and_is_sent_
     assert cluster.topics["t"][0].values() == [b"b"]
 
 
-async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Cluster, client: Client) -> None:
+async def test_send_to_a_partition_missing_from_the_recreated_topic_raises(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=2)
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a", partition=1)
@@ -58,7 +56,7 @@ async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Clus
         assert [(await producer.send(b"b")).partition for _ in range(2)] == [0, 0]
 
 
-async def test_it_gets_over_an_unknown_producer_whatever_it_takes_that_for(
+async def test_producer_recovers_after_unknown_producer_from_a_stale_epoch(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     """A leader that seems to be deposed is retried until the record times out. The next record starts over."""
@@ -75,7 +73,7 @@ async def test_it_gets_over_an_unknown_producer_whatever_it_takes_that_for(
     assert cluster.topics["t"][0].batches[-1].header.first_sequence == 0
 
 
-async def test_a_consumer_does_not_go_on_in_the_middle_of_the_new_topic(cluster: Cluster, client: Client) -> None:
+async def test_open_consumer_raises_when_its_topic_is_recreated(cluster: Cluster, client: Client) -> None:
     cluster.create("t")
     async with client.producer("t") as producer, client.consumer("t", start="earliest") as consumer:
         await producer.send(b"a")
@@ -89,10 +87,10 @@ async def test_a_consumer_does_not_go_on_in_the_middle_of_the_new_topic(cluster:
 
 
 @pytest.mark.parametrize("start", [0, "earliest"])
-async def test_a_consumer_begins_with_the_topic_that_there_is_now(
+async def test_new_consumer_reads_all_partitions_of_a_recreated_topic(
     cluster: Cluster, client: Client, start: Start
 ) -> None:
-    """All of it. The client still has the old one in its picture of the cluster."""
+    """The client still has the old topic in its metadata cache."""
     cluster.create("t")
     async with client.consumer("t", start=start):
         pass

@@ -20,7 +20,7 @@ TIMEOUT_MS = 60_000
 LATER = raftmq.NewRecord(b"later", deliver_after_ms=HOUR_MS)
 
 
-async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: Cluster) -> None:
+async def test_delivery_delay_uses_the_cluster_clock(cluster: Cluster) -> None:
     cluster.set_time(NOW_MS)
     (partition,) = cluster.create("t")
     async with raftmq.connect(cluster.addresses) as client:
@@ -36,7 +36,7 @@ async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: Cluster) 
 
 
 @pytest.mark.parametrize(("after_ms", "at_ms"), [(-1, 0), (1, NOW_MS), (2**62, 0)])
-async def test_a_delay_that_means_nothing_is_refused(
+async def test_invalid_delivery_delay_is_rejected(
     cluster: Cluster, client: raftmq.Client, after_ms: int, at_ms: int
 ) -> None:
     cluster.create("t")
@@ -46,19 +46,19 @@ async def test_a_delay_that_means_nothing_is_refused(
     assert refused.value.field == "deliver_after_ms"
 
 
-def test_where_no_node_tells_the_time_it_is_that_of_this_machine() -> None:
+def test_cluster_clock_falls_back_to_local_time() -> None:
     clock = ClusterClock()
     clock.synchronize(0, elapsed_ms())
     assert abs(clock.time_ms() - time.time() * 1000) < TIMEOUT_MS
 
 
-def test_time_is_never_told_earlier_than_it_is() -> None:
+def test_cluster_clock_estimate_is_never_behind_the_cluster() -> None:
     clock, asked_ms = ClusterClock(), elapsed_ms() - 500  # the response took 500 ms
     clock.synchronize(NOW_MS, asked_ms)
     assert clock.time_ms() >= NOW_MS + 500
 
 
-async def test_without_an_event_loop_the_cluster_tells_the_time_as_well(cluster: Cluster) -> None:
+async def test_blocking_client_reports_the_cluster_time(cluster: Cluster) -> None:
     cluster.set_time(NOW_MS)
 
     def ask() -> int:

@@ -23,7 +23,7 @@ from tests.support.messages import message
 
 
 def put(partition: Partition, **values: str | None) -> None:
-    """A batch with these keys and values, of which None is a deletion."""
+    """Append a batch with these keys and values, where None is a tombstone."""
     records = [types_pb2.Record(key=key.encode(), value=to_bytes(value)) for key, value in values.items()]
     partition.append(make_batch(records))
 
@@ -32,7 +32,7 @@ def to_bytes(value: str | None) -> bytes | None:
     return None if value is None else value.encode()
 
 
-async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster: Cluster, client: Client) -> None:
+async def test_table_has_the_latest_value_of_each_key_once_it_is_open(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", shoes="80")
     put(partition, socks="4", hat="20")
@@ -58,9 +58,7 @@ async def test_the_newest_of_each_key_is_there_from_the_first_moment_on(cluster:
         prices["socks"]
 
 
-async def test_keys_and_values_are_bytes_unless_the_program_says_how_to_read_them(
-    cluster: Cluster, client: Client
-) -> None:
+async def test_table_returns_bytes_unless_decoders_are_given(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     put(partition, a='{"b": 1}')
     async with client.table("t") as plain, client.table("t", value=json.loads) as read:
@@ -72,7 +70,7 @@ async def test_keys_and_values_are_bytes_unless_the_program_says_how_to_read_the
         assert refused.value.field == "value"
 
 
-async def test_changes_are_told_with_their_newest_value(cluster: Cluster, client: Client) -> None:
+async def test_table_changes_are_coalesced_to_the_latest_value(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", hat="20")
     async with client.table("prices", key=str, value=int) as prices:
@@ -89,8 +87,8 @@ async def test_changes_are_told_with_their_newest_value(cluster: Cluster, client
     assert await waiting == "end"
 
 
-async def test_offsets_without_records_at_the_end_are_not_waited_for(cluster: Cluster, client: Client) -> None:
-    """Such as the end of a transaction: no batch tells that the table has come so far."""
+async def test_table_catches_up_past_a_trailing_aborted_transaction(cluster: Cluster, client: Client) -> None:
+    """No batch shows that the table has reached the offsets of transaction markers."""
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=str) as table:
@@ -104,8 +102,8 @@ async def test_offsets_without_records_at_the_end_are_not_waited_for(cluster: Cl
         assert dict(table) == {"a": b"1"}
 
 
-async def test_what_is_in_several_partitions_counts_by_its_time(cluster: Cluster, client: Client) -> None:
-    """The topic has got more partitions, and most keys have moved. The old ones may be read last."""
+async def test_table_resolves_a_key_in_several_partitions_by_append_time(cluster: Cluster, client: Client) -> None:
+    """Adding partitions moves most keys, and the old partitions may be read last."""
     first, second = cluster.create("t", partitions=2)
     for key, old in (("a", first), ("b", second)):
         put(old, **{key: "old", f"{key}-deleted": "old", f"{key}-again": "old"})
@@ -136,7 +134,7 @@ async def test_an_open_table_ignores_a_value_that_arrives_after_its_tombstone(cl
         assert dict(table) == {"b": "kept"}
 
 
-async def test_tombstones_are_forgotten_once_all_partitions_are_read(cluster: Cluster, client: Client) -> None:
+async def test_table_forgets_tombstones_once_all_partitions_are_read(cluster: Cluster, client: Client) -> None:
     first, _ = cluster.create("t", partitions=2)
     put(first, **dict.fromkeys(map(str, range(TOMBSTONES_MAX))))
     async with client.table("t") as table:
@@ -145,7 +143,7 @@ async def test_tombstones_are_forgotten_once_all_partitions_are_read(cluster: Cl
         assert not table._tombstones
 
 
-async def test_it_outlives_leaders_and_silence(cluster: Cluster, client: Client, clock: LoopClock) -> None:
+async def test_table_survives_an_outage_and_a_leader_change(cluster: Cluster, client: Client, clock: LoopClock) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=str, value=int, unavailable_timeout_ms=2_000) as table:
@@ -165,7 +163,7 @@ async def test_it_outlives_leaders_and_silence(cluster: Cluster, client: Client,
             assert await anext(changes) == ("a", 2)
 
 
-async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: Cluster, client: Client) -> None:
+async def test_fatal_table_error_is_raised_by_every_access(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=int.from_bytes) as table:
@@ -181,7 +179,7 @@ async def test_what_ends_it_is_raised_wherever_it_is_used(cluster: Cluster, clie
             await table.caught_up()
 
 
-async def test_a_key_that_cannot_be_read_is_named(cluster: Cluster, client: Client) -> None:
+async def test_undecodable_table_key_is_named_in_the_error(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     partition.append(make_batch([types_pb2.Record(key=b"\xff", value=b"")]))
     with pytest.raises(errors.InvalidArgument, match=message("key-at-cannot-be-decoded", key="b'\\xff'", at="t/0@0")):
@@ -189,13 +187,13 @@ async def test_a_key_that_cannot_be_read_is_named(cluster: Cluster, client: Clie
             pass
 
 
-async def test_a_topic_that_is_not_there(client: Client) -> None:
+async def test_table_of_a_missing_topic_raises_unknown_topic(client: Client) -> None:
     with pytest.raises(errors.UnknownTopic):
         async with client.table("nothing"):
             pass
 
 
-async def test_any_thread_looks_things_up(cluster: Cluster) -> None:
+async def test_blocking_table_supports_lookups_and_changes(cluster: Cluster) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", hat="20")
 
@@ -215,6 +213,6 @@ async def test_any_thread_looks_things_up(cluster: Cluster) -> None:
     await program(cluster, work)
 
 
-def test_both_clients_have_the_same_table() -> None:
+def test_blocking_table_has_every_method_of_the_async_table() -> None:
     public = {name for name in vars(Table) if not name.startswith("_")}
     assert public <= set(dir(raftmq.blocking.BlockingTable))

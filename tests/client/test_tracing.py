@@ -1,4 +1,4 @@
-"""Spans and contexts of OpenTelemetry: a record carries the trace in which it was sent, to whoever works on it."""
+"""Tests OpenTelemetry spans and context propagation from the producer of a record to its consumer."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def read(client: Client, topic: str) -> list[raftmq.ConsumedRecord]:
         return [record async for record in consumer]
 
 
-async def test_a_record_carries_its_trace_and_baggage_to_the_work_on_it(
+async def test_trace_and_baggage_propagate_from_producer_to_consumer(
     cluster: Cluster, client: Client, spans: Spans
 ) -> None:
     cluster.create("orders")
@@ -76,7 +76,9 @@ async def test_a_record_carries_its_trace_and_baggage_to_the_work_on_it(
     }  # fmt: skip
 
 
-async def test_records_that_one_span_sends_share_their_headers(cluster: Cluster, client: Client, spans: Spans) -> None:
+async def test_records_sent_in_one_span_share_their_trace_headers(
+    cluster: Cluster, client: Client, spans: Spans
+) -> None:
     cluster.create("orders")
     async with client.producer("orders") as producer:
         with spans.tracer.start_as_current_span("import"):
@@ -93,7 +95,9 @@ async def test_records_that_one_span_sends_share_their_headers(cluster: Cluster,
     ]  # fmt: skip
 
 
-async def test_headers_of_the_program_win(cluster: Cluster, client: Client, spans: Spans) -> None:
+async def test_application_traceparent_header_is_not_overwritten(
+    cluster: Cluster, client: Client, spans: Spans
+) -> None:
     cluster.create("orders")
     async with client.producer("orders") as producer:
         await producer.send(b"a", headers=[OWN])
@@ -103,7 +107,9 @@ async def test_headers_of_the_program_win(cluster: Cluster, client: Client, span
     assert [header for header, _ in third.headers] == ["x", "traceparent"]
 
 
-async def test_a_record_that_just_fits_goes_without(cluster: Cluster, client: Client, spans: Spans) -> None:
+async def test_trace_header_is_omitted_if_the_record_would_be_too_large(
+    cluster: Cluster, client: Client, spans: Spans
+) -> None:
     cluster.create("orders")
     cluster.alter("orders", max_batch_bytes=1_024)
     async with client.producer("orders") as producer:
@@ -116,7 +122,9 @@ async def test_a_record_that_just_fits_goes_without(cluster: Cluster, client: Cl
     assert spans.named("send orders")[1].attributes["error.type"] == "MESSAGE_TOO_LARGE"  # type: ignore[index]
 
 
-async def test_who_repeats_a_call_sends_the_same_records(cluster: Cluster, client: Client, spans: Spans) -> None:
+async def test_send_once_adds_no_trace_header_so_that_retries_deduplicate(
+    cluster: Cluster, client: Client, spans: Spans
+) -> None:
     cluster.create("orders")
     for _ in range(2):
         with spans.tracer.start_as_current_span("attempt"):
@@ -127,7 +135,7 @@ async def test_who_repeats_a_call_sends_the_same_records(cluster: Cluster, clien
     assert [span.kind for span in spans.named("send orders")] == [SpanKind.CLIENT] * 2
 
 
-async def test_what_an_exchange_distributes_carries_the_trace(cluster: Cluster, client: Client, spans: Spans) -> None:
+async def test_publish_through_an_exchange_propagates_the_trace(cluster: Cluster, client: Client, spans: Spans) -> None:
     cluster.create("a")
     await client.exchanges.declare("events", "fanout")
     await client.exchanges.bind("events", topic="a")
@@ -154,7 +162,7 @@ async def test_a_request_and_its_reply_belong_to_one_trace(cluster: Cluster, cli
     assert parent(reply.headers)[:32] == name(asking)[:32]
 
 
-async def test_posted_records_carry_the_context_of_their_thread(cluster: Cluster, spans: Spans) -> None:
+async def test_posted_records_carry_the_trace_context_of_their_thread(cluster: Cluster, spans: Spans) -> None:
     cluster.create("orders")
 
     def work(client: BlockingClient) -> list[tuple[str, str]]:
@@ -176,7 +184,7 @@ async def test_posted_records_carry_the_context_of_their_thread(cluster: Cluster
 
 
 class Queue(Partition):
-    """Its messages were sent in one trace."""
+    """A partition whose messages were all sent in one trace."""
 
     async def _receive(self, request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveResponse:
         answer = await super()._receive(request)
@@ -217,7 +225,7 @@ async def test_a_handler_runs_within_the_trace_of_its_message(spans: Spans, is_a
     assert not spans.named("receive orders")
 
 
-async def test_a_loop_over_messages_works_on_each_within_its_trace(spans: Spans) -> None:
+async def test_message_block_runs_within_the_trace_of_its_message(spans: Spans) -> None:
     async with Queue(1).worker() as worker:
         async with await anext(worker) as message:
             assert name(trace.get_current_span())[:32] == parent([OWN])[:32]
@@ -230,7 +238,7 @@ async def test_a_loop_over_messages_works_on_each_within_its_trace(spans: Spans)
     assert len(spans.named("receive orders")) == 1
 
 
-async def test_a_library_that_has_imported_opentelemetry_changes_nothing(cluster: Cluster, client: Client) -> None:
+async def test_importing_opentelemetry_alone_adds_no_trace_headers(cluster: Cluster, client: Client) -> None:
     cluster.create("orders")
     async with client.producer("orders") as producer:
         await producer.send(b"a")
@@ -238,7 +246,7 @@ async def test_a_library_that_has_imported_opentelemetry_changes_nothing(cluster
     assert record.headers == ()
 
 
-def test_who_does_not_use_opentelemetry_does_not_import_it() -> None:
+def test_client_does_not_import_opentelemetry_by_itself() -> None:
     made = (
         "import sys, raftmq; from raftmq.client import tracing; client = raftmq.connect('127.0.0.1:1');"
         "print(type(client.producer('orders')).__name__, tracing.find(), 'opentelemetry' in sys.modules)"
@@ -247,7 +255,7 @@ def test_who_does_not_use_opentelemetry_does_not_import_it() -> None:
     assert run.stdout.split() == [Producer.__name__, "None", "False"]
 
 
-async def test_records_of_a_transaction_belong_to_the_trace(cluster: Cluster, client: Client, spans: Spans) -> None:
+async def test_transactional_records_carry_the_trace_header(cluster: Cluster, client: Client, spans: Spans) -> None:
     (bills,) = cluster.create("bills")
     with spans.tracer.start_as_current_span("bill"):
         async with client.transaction("billing") as transaction:

@@ -1,4 +1,4 @@
-"""Transactions of the client: what counts together, whatever goes wrong."""
+"""Tests that the client's transactions are atomic under faults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import field, message
 
 
-async def test_records_count_once_the_block_has_ended(cluster: Cluster, client: Client) -> None:
+async def test_transactional_records_become_visible_at_commit(cluster: Cluster, client: Client) -> None:
     bills, mails = cluster.create("bills", partitions=1), cluster.create("mails", partitions=1)
     for number in range(3):
         async with client.transaction("billing") as transaction:
@@ -32,7 +32,7 @@ async def test_records_count_once_the_block_has_ended(cluster: Cluster, client: 
     )
 
 
-async def test_many_records_travel_together(cluster: Cluster, client: Client) -> None:
+async def test_records_of_a_transaction_share_one_produce_request(cluster: Cluster, client: Client) -> None:
     cluster.create("bills")
     for _ in range(2):
         async with client.transaction("billing") as transaction:
@@ -41,7 +41,7 @@ async def test_many_records_travel_together(cluster: Cluster, client: Client) ->
     assert (cluster.count("Produce"), cluster.count("EndTransaction")) == (2, 2)
 
 
-async def test_an_error_of_the_program_aborts(cluster: Cluster, client: Client) -> None:
+async def test_exception_in_the_block_aborts_the_transaction(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -59,7 +59,7 @@ async def test_an_error_of_the_program_aborts(cluster: Cluster, client: Client) 
     assert cluster.count("BeginTransaction") == 1
 
 
-async def test_nothing_is_ended_that_nothing_belongs_to(cluster: Cluster, client: Client) -> None:
+async def test_empty_transaction_sends_no_end_request(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing"):
         pass
@@ -72,7 +72,7 @@ async def test_nothing_is_ended_that_nothing_belongs_to(cluster: Cluster, client
     assert bills.values() == [b"a"]
 
 
-async def test_a_cancelled_block_aborts(cluster: Cluster, client: Client) -> None:
+async def test_cancelling_the_block_aborts_the_transaction(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -88,8 +88,8 @@ async def test_a_cancelled_block_aborts(cluster: Cluster, client: Client) -> Non
     assert (bills.values(), list(await client.transactions.list("open"))) == ([], [])
 
 
-async def test_a_caller_that_is_cancelled_during_a_commit_starts_over(cluster: Cluster, client: Client) -> None:
-    """Whether it was committed is found out before the next one."""
+async def test_next_transaction_succeeds_after_a_cancelled_commit(cluster: Cluster, client: Client) -> None:
+    """The client resolves the cancelled commit before it begins the next transaction."""
     (bills,) = cluster.create("bills")
     gate = asyncio.Event()
     cluster.script("EndTransaction", Fault(gate=gate))
@@ -113,7 +113,9 @@ async def test_a_caller_that_is_cancelled_during_a_commit_starts_over(cluster: C
     [Fault(lose_answer=True), Fault(refuse=errors.NotReady("the previous transaction is ending", retry_after_ms=1))],
 )
 @pytest.mark.parametrize("method", ["BeginTransaction", "Produce", "EndTransaction"])
-async def test_what_can_be_repeated_is_repeated(cluster: Cluster, client: Client, method: str, fault: Fault) -> None:
+async def test_transaction_requests_are_retried_without_duplicates(
+    cluster: Cluster, client: Client, method: str, fault: Fault
+) -> None:
     (bills,) = cluster.create("bills")
     cluster.script(method, fault)
     for value in (b"a", b"b"):
@@ -122,8 +124,8 @@ async def test_what_can_be_repeated_is_repeated(cluster: Cluster, client: Client
     assert bills.values() == [b"a", b"b"]
 
 
-async def test_a_record_that_is_refused_aborts_all(cluster: Cluster, client: Client) -> None:
-    """Also those that were stored, and those that the program goes on to send."""
+async def test_rejected_record_aborts_the_whole_transaction(cluster: Cluster, client: Client) -> None:
+    """This includes records that were already stored, and those that the application sends afterwards."""
     bills, mails = cluster.create("bills")[0], cluster.create("mails")[0]
     cluster.script("Produce", None, Fault(refuse=errors.CorruptBatch("of all things")))
 
@@ -147,7 +149,7 @@ async def test_a_record_that_is_refused_aborts_all(cluster: Cluster, client: Cli
     assert (bills.values(), mails.values()) == ([], [])
 
 
-async def test_whoever_is_taken_over_does_no_more(cluster: Cluster, client: Client) -> None:
+async def test_client_is_fenced_when_another_takes_its_transactional_id(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
         await transaction.send("bills", b"a")
@@ -173,8 +175,11 @@ async def test_whoever_is_taken_over_does_no_more(cluster: Cluster, client: Clie
 
 
 @pytest.mark.parametrize("is_sent", [True, False])
-async def test_a_transaction_that_took_too_long_is_told_so(cluster: Cluster, client: Client, is_sent: bool) -> None:
-    """By the call that ends it, or by a partition that takes no more of it. The next one is as good as any."""
+async def test_timed_out_transaction_raises_transaction_aborted(
+    cluster: Cluster, client: Client, is_sent: bool
+) -> None:
+    """The error comes from the commit, or from a partition that rejects further records. The next transaction is
+    unaffected."""
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -192,10 +197,10 @@ async def test_a_transaction_that_took_too_long_is_told_so(cluster: Cluster, cli
     assert bills.values() == [b"c"]
 
 
-async def test_an_end_that_nobody_answers_is_in_doubt(
+async def test_unanswered_transaction_commit_has_an_unknown_outcome(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be committed: the next transaction finds out, and goes on."""
+    """It may have been committed. The next transaction resolves it and proceeds."""
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -214,7 +219,7 @@ async def test_an_end_that_nobody_answers_is_in_doubt(
     assert bills.values() == [b"a", b"b"]
 
 
-async def test_one_at_a_time_under_an_id(cluster: Cluster, client: Client) -> None:
+async def test_only_one_transaction_is_open_per_transactional_id(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.PreconditionFailed, match=message("need-different-ids")):
@@ -226,7 +231,7 @@ async def test_one_at_a_time_under_an_id(cluster: Cluster, client: Client) -> No
     assert sorted(bills.values()) == [b"a", b"b"]
 
 
-async def test_what_comes_after_the_end_is_refused(cluster: Cluster, client: Client) -> None:
+async def test_send_outside_the_transaction_block_raises(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     transaction = client.transaction("billing")
     with pytest.raises(RuntimeError, match=message("not-open-use-inside-async")):
@@ -238,7 +243,7 @@ async def test_what_comes_after_the_end_is_refused(cluster: Cluster, client: Cli
     assert bills.values() == [b"a"]
 
 
-async def test_settings(cluster: Cluster, client: Client) -> None:
+async def test_transaction_applies_and_validates_its_options(cluster: Cluster, client: Client) -> None:
     (bills,) = cluster.create("bills")
     for timeout_ms, compression in ((1_000, "none"), (1_000, "lz4"), (2_000, "lz4")):
         async with client.transaction("billing", timeout_ms=timeout_ms, compression=compression) as transaction:  # type: ignore[arg-type]
@@ -252,7 +257,7 @@ async def test_settings(cluster: Cluster, client: Client) -> None:
         assert caught.value.field == name
 
 
-async def test_a_wrong_topic_is_told_at_once(cluster: Cluster, client: Client) -> None:
+async def test_transaction_send_raises_at_once_on_a_bad_topic_or_value(cluster: Cluster, client: Client) -> None:
     cluster.create("bills")
     async with client.transaction("billing") as transaction:
         with pytest.raises(errors.UnknownTopic):
@@ -261,10 +266,10 @@ async def test_a_wrong_topic_is_told_at_once(cluster: Cluster, client: Client) -
             await transaction.send("bills", "a")  # type: ignore[arg-type]
 
 
-async def test_a_forgotten_id_is_initialized_again(
+async def test_expired_transactional_id_is_initialized_again(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after a week without a transaction."""
+    """An id expires after a week without a transaction."""
     (bills,) = cluster.create("bills")
     for value in (b"a", b"b"):
         async with client.transaction("billing") as transaction:
@@ -275,7 +280,7 @@ async def test_a_forgotten_id_is_initialized_again(
     assert [begin.producer_id for begin in cluster.requests(rpc_methods.BEGIN_TRANSACTION)] == [0, 0]
 
 
-async def test_they_are_listed_described_and_aborted(cluster: Cluster, client: Client) -> None:
+async def test_admin_lists_describes_and_aborts_transactions(cluster: Cluster, client: Client) -> None:
     cluster.create("bills", partitions=4)
     cluster.edits["DescribeTransaction"] = lambda told: told.groups.append("nightly")
 

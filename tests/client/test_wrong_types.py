@@ -1,4 +1,4 @@
-"""What is not of the type that is asked for is refused by name, before anything is sent."""
+"""Tests that an argument of the wrong type is rejected, with its field name, before anything is sent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.messages import message
         ({"value": b"", "timestamp_ms": 1.5}, "timestamp_ms"),
     ],
 )
-async def test_what_is_of_a_wrong_type_is_named(
+async def test_record_field_of_the_wrong_type_is_named_in_the_error(
     cluster: Cluster, client: Client, given: dict[str, Any], field: str
 ) -> None:
     (partition,) = cluster.create("t", partitions=1)
@@ -48,7 +48,7 @@ async def test_what_is_of_a_wrong_type_is_named(
     assert partition.values() == [b"good"]
 
 
-async def test_bare_bytes_are_no_records(cluster: Cluster, client: Client) -> None:
+async def test_batch_of_bare_bytes_instead_of_records_is_rejected(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=1)
     bare: Any = [b"text"]
     async with client.producer("t") as producer:
@@ -62,7 +62,7 @@ async def test_bare_bytes_are_no_records(cluster: Cluster, client: Client) -> No
             assert caught.value.field == "records"
 
 
-async def test_a_level_of_acknowledgement_is_not_told_as_to_other_brokers(client: Client) -> None:
+async def test_acks_given_as_a_string_is_rejected(client: Client) -> None:
     foreign: Any = "all"
     with pytest.raises(errors.InvalidArgument, match=message("all-quorum-leader-or-none-not", acks="'all'")) as caught:
         client.producer("t", acks=foreign)

@@ -1,4 +1,4 @@
-"""Regular expressions over names of topics, beside Python's own."""
+"""Topic name patterns, compared with Python's ``re``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def pattern_of(rng: Random, depth: int = 3) -> str:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_names_match_as_they_do_for_python(seed: int) -> None:
+def test_topic_patterns_match_like_python_re(seed: int) -> None:
     rng = Random(seed)
     for _ in range(60):
         text = pattern_of(rng)
@@ -37,7 +37,7 @@ def test_names_match_as_they_do_for_python(seed: int) -> None:
             assert pattern.matches(name) == bool(re.fullmatch(text, name)), (text, name)
 
 
-def test_no_expression_runs_forever() -> None:
+def test_topic_pattern_does_not_backtrack_exponentially() -> None:
     began = time.process_time()
     assert not TopicPattern("(a+)+(a*)*(a|a)*b").matches("a" * 249)
     assert time.process_time() - began < 1
@@ -62,6 +62,6 @@ def test_no_expression_runs_forever() -> None:
         "(((){200}){200}){200}",
     ],
 )
-def test_what_is_not_understood_is_refused(text: str) -> None:
+def test_invalid_or_oversized_topic_pattern_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         TopicPattern(text)

@@ -14,10 +14,10 @@ class Times(NamedTuple):
     parked_at_ms: int | None
 
 
-def test_milliseconds_come_from_a_number_a_duration_or_a_timestamp() -> None:
+def test_protobuf_numbers_durations_and_timestamps_convert_to_milliseconds() -> None:
     message = PeekedMessage(append_time_ms=7, remaining={"seconds": 1, "nanos": 500_000_000}, parked_at={"seconds": 2})
     assert from_message(Times, message) == (7, 1_500, 2_000)
 
 
-def test_an_unset_time_is_none_only_if_its_field_is_optional() -> None:
+def test_unset_protobuf_time_is_none_only_for_an_optional_field() -> None:
     assert from_message(Times, PeekedMessage()) == (0, 0, None)

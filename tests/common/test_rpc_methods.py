@@ -19,7 +19,7 @@ from raftmq.v1 import broker_pb2
 DECLARED = rpc_methods.BY_PATH.values()
 
 
-def test_every_method_of_the_proto_files_is_declared_once_under_its_own_name() -> None:
+def test_every_proto_rpc_is_declared_once_under_its_own_name() -> None:
     modules = (module.name for module in pkgutil.iter_modules(raftmq.v1.__path__) if module.name.endswith("_pb2"))
     files = (import_module(f"raftmq.v1.{module}").DESCRIPTOR for module in modules)
     methods = [method for file in files for service in file.services_by_name.values() for method in service.methods]
@@ -28,21 +28,21 @@ def test_every_method_of_the_proto_files_is_declared_once_under_its_own_name() -
     assert {name: rpc.path for name, rpc in vars(rpc_methods).items() if isinstance(rpc, Rpc)} == expected
 
 
-def test_every_method_declares_its_permissions_and_only_login_is_anonymous() -> None:
+def test_every_rpc_declares_permissions_and_only_login_is_anonymous() -> None:
     assert [method for method in DECLARED if method.needs is None] == []
     assert [method for method in DECLARED if method.anonymous] == [rpc_methods.LOGIN]
 
 
-def test_the_owner_of_a_transaction_is_checked_wherever_a_request_names_one() -> None:
+def test_every_transactional_rpc_checks_the_transactions_owner() -> None:
     checked = {method.path.rpartition("/")[2] for method in DECLARED if method.is_transactional}
     assert checked == {"Produce", "Ack", "CommitOffsets", "EndTransaction", "Enlist"}
 
 
-def test_every_exemption_is_defined_and_used() -> None:
+def test_every_permission_exemption_is_defined_and_used() -> None:
     assert set(Exemption) == set(CONDITIONS) == {need.unless for method in DECLARED for need in method.needs} - {None}
 
 
-def test_a_declaration_with_the_wrong_response_or_kind_is_rejected() -> None:
+def test_rpc_declaration_with_the_wrong_response_or_kind_is_rejected() -> None:
     with pytest.raises(AssertionError):
         Method(broker_pb2.FetchRequest, broker_pb2.ProduceResponse)
     with pytest.raises(AssertionError):
@@ -61,7 +61,7 @@ def _has(message: Descriptor, path: str) -> bool:
     )
 
 
-def test_the_fields_that_declarations_name_exist() -> None:
+def test_fields_named_in_rpc_declarations_exist() -> None:
     for method in DECLARED:
         for need in method.needs:
             assert (need.resource is Resource.CLUSTER) == (not need.field), method

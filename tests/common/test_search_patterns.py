@@ -40,7 +40,7 @@ def expression(rng: Random, depth: int, *, looks: bool = True) -> str:
     return f"(?{rng.choice('=!')}{expression(rng, depth - 1, looks=False)}){left}"
 
 
-def test_random_patterns_match_like_re():
+def test_random_search_patterns_match_like_re():
     rng = Random(1)
     for _ in range(600):
         text = expression(rng, 4)
@@ -49,7 +49,7 @@ def test_random_patterns_match_like_re():
             assert pattern.search(name) == bool(reference.search(name)), (text, name)
 
 
-def test_random_text_is_compiled_or_rejected():
+def test_random_search_pattern_compiles_within_limits_or_is_rejected():
     rng, compiled = Random(2), 0
     for _ in range(2_000):
         try:
@@ -61,7 +61,7 @@ def test_random_text_is_compiled_or_rejected():
     assert compiled > 100
 
 
-def test_a_pattern_that_backtracks_exponentially_in_re_is_harmless():
+def test_search_pattern_does_not_backtrack_exponentially():
     assert not SearchPattern("^(a+)+(a*)*(a|a)*b").search("a" * 255)
 
 
@@ -76,6 +76,6 @@ def test_a_pattern_that_backtracks_exponentially_in_re_is_harmless():
         (r"(a)\1", message("escape-sequence-is-not-supported")),
     ],
 )
-def test_unsupported_patterns_are_rejected(text, cause):
+def test_unsupported_search_patterns_are_rejected(text, cause):
     with pytest.raises(ValueError, match=cause):
         SearchPattern(text)

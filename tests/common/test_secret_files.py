@@ -1,4 +1,4 @@
-"""Every file of secrets means the same, however it was saved."""
+"""A secret file is read the same way in any encoding and with any line endings."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_secret_is_the_same_with_a_byte_order_mark_and_crlf(tmp_path: Path, re
     assert read(saved) == read(plain)
 
 
-def test_an_undecodable_file_is_rejected_without_quoting_it(tmp_path: Path) -> None:
+def test_undecodable_secret_file_is_rejected_without_quoting_it(tmp_path: Path) -> None:
     (tmp_path / "latin").write_bytes(b"secr\xe9t")
     with pytest.raises(OSError, check=lambda error: "e9" not in error.strerror):
         read_secret_file(tmp_path / "latin")

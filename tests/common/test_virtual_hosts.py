@@ -22,11 +22,11 @@ from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost, local_name, 
         ("__raftmq", "a", "_x5f__raftmq~a"),
     ],
 )
-def test_broker_names(vhost: str, name: str, expected: str) -> None:
+def test_amqp_names_map_to_escaped_broker_names_per_virtual_host(vhost: str, name: str, expected: str) -> None:
     assert VirtualHost(vhost).broker_name(name) == expected
 
 
-def test_no_name_leaves_its_virtual_host() -> None:
+def test_no_amqp_name_escapes_its_virtual_host() -> None:
     rng = random.Random(1)
 
     def text() -> str:

@@ -36,13 +36,13 @@ def with_listener(listener: str, sections: str = "", second: str = "{}") -> Clus
         ("{kafka_port: 9, tls: false, allow_plain_text_passwords: true}", "", "checked only with the sections"),
     ],
 )
-def test_a_contradiction_is_an_error(listener: str, sections: str, message: str) -> None:
+def test_contradictory_listener_settings_are_rejected(listener: str, sections: str, message: str) -> None:
     with pytest.raises(ConfigError) as raised:
         with_listener(listener, sections)
     assert message in str(raised.value)
 
 
-def test_each_node_advertises_its_own_address() -> None:
+def test_each_node_advertises_its_own_listener_address() -> None:
     config = with_listener(
         "{kafka_port: 9}", second="{out: {kafka_port: 9, advertised_host: b, advertised_kafka_port: 8}}"
     )
@@ -64,6 +64,6 @@ def test_each_node_advertises_its_own_address() -> None:
         ("{kafka_port: 9}", "{out: {kafka_port: 9, advertised_host: 127.0.0.1}}", "advertise the same address"),
     ],
 )
-def test_likely_mistakes_cause_a_warning(listener: str, second: str, warning: str) -> None:
+def test_likely_listener_mistakes_cause_a_warning(listener: str, second: str, warning: str) -> None:
     (found,) = (line for line in pitfalls(with_listener(listener, SECURED, second)) if ".listeners." in line)
     assert warning in found

@@ -48,7 +48,7 @@ def loaded(*options: str, text: str | None = FILE, **variables: str) -> ClusterC
         return load(DEFAULT_CONFIG, options)
 
 
-def test_specific_overrides_win_and_options_beat_variables() -> None:
+def test_specific_config_overrides_win_and_set_options_beat_variables() -> None:
     config = loaded(
         "limits.max_topics=7",
         "nodes.kafka_port=9092",
@@ -60,17 +60,17 @@ def test_specific_overrides_win_and_options_beat_variables() -> None:
     assert [node.kafka_port for node in config.nodes] == [9092, 9093, 9092]
 
 
-def test_text_is_not_parsed_as_yaml() -> None:
+def test_string_override_is_not_parsed_as_yaml() -> None:
     config = loaded("insecure=true", RAFTMQ_CFG_CLUSTER="010", RAFTMQ_CFG_NODES_BIND="::", RAFTMQ_CFG_NODES_RACK="no")
     assert (config.cluster, config.nodes[0].bind, config.nodes[0].rack) == ("010", "::", "no")
 
 
-def test_a_value_that_nodes_share_through_an_alias_changes_for_one_node() -> None:
+def test_override_of_a_yaml_alias_changes_only_one_node() -> None:
     config = loaded("nodes.1.peer_overrides.3=b:2")
     assert [str(node.peer_overrides[3]) for node in config.nodes[:2]] == ["b:2", "a:1"]
 
 
-def test_other_variables_change_nothing() -> None:
+def test_kubernetes_and_client_variables_do_not_override_the_config() -> None:
     assert loaded(**OF_KUBERNETES_AND_CLIENTS) == parse(FILE)
     forgotten = {"RAFTMQ_LIMITS_MAX_TOPICS": "5"}
     assert list(variables_without_prefix(OF_KUBERNETES_AND_CLIENTS | forgotten)) == [
@@ -78,7 +78,7 @@ def test_other_variables_change_nothing() -> None:
     ]
 
 
-def test_no_two_keys_have_the_same_variable() -> None:
+def test_no_two_config_keys_share_an_environment_variable() -> None:
     names = ["_".join(map(str, key)) for key, _ in _keys(ClusterConfig, ["nodes", "1", *["x"] * 5])]
     assert "nodes_1_advertised_kafka_port" in names
     assert len(names) == len(set(names))
@@ -98,13 +98,13 @@ def test_no_two_keys_have_the_same_variable() -> None:
         ("NODES_BIND", "0.0.0.0", "is open to the network"),
     ],
 )
-def test_a_mistake_is_explained(name: str, value: str, message: str) -> None:
+def test_invalid_config_variable_gets_an_explanation(name: str, value: str, message: str) -> None:
     with pytest.raises(ConfigError) as raised:
         loaded(**{f"RAFTMQ_CFG_{name}": value})
     assert message in str(raised.value)
 
 
-def test_random_options_give_a_configuration_or_a_clear_error() -> None:
+def test_random_set_options_give_a_config_or_a_config_error() -> None:
     rng = random.Random(1)
     keys = ["nodes", "nodes.1", "nodes.1.id", "nodes.id", "nodes.7.host", "nodes.peer_overrides.2", "tls", "tls.ca", ""]
     values = ["", "1", "[]", "[1]", "{}", "[{}]", "[{id: []}]", "{id: 2}", "null", "*a", "2026-13-01", "{1: 2}"]
@@ -118,7 +118,7 @@ def test_random_options_give_a_configuration_or_a_clear_error() -> None:
     assert outcomes == {ClusterConfig, ConfigError}
 
 
-def test_overrides_that_list_the_nodes_replace_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overrides_that_list_the_nodes_need_no_config_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"CLUSTER": "shop", "TLS": "", "NODES_2_HOST": "mq2.shop", "NODES_1_HOST": "mq1.shop"}.items():
         monkeypatch.setenv(f"RAFTMQ_CFG_{name}", value)
     config = load(DEFAULT_CONFIG)
@@ -133,7 +133,7 @@ def test_overrides_that_list_the_nodes_replace_the_file(tmp_path: Path, monkeypa
         load("named.yml")
 
 
-def test_other_overrides_do_not_start_an_empty_cluster_in_the_wrong_directory() -> None:
+def test_overrides_without_nodes_still_need_the_config_file() -> None:
     with pytest.raises(ConfigError, match="No such file"):
         loaded("cluster=shop", "nodes.kafka_port=9092", text=None)
 

@@ -21,7 +21,7 @@ def hosts(*nodes: str, more: str = "") -> ClusterConfig:
     return parse(f"cluster: c\ninsecure: true\n{more}\nnodes:\n{lines}")
 
 
-def test_a_process_has_a_derived_id_ports_and_directory() -> None:
+def test_additional_process_gets_a_derived_id_ports_and_directory() -> None:
     listener = "listeners: {outside: {kafka_port: 19092, advertised_host: x.example, advertised_kafka_port: 443}}"
     config = hosts(f"id: 1, host: a, rack: r, processes: 3, {listener}", "id: 2, host: b", more="tls:")
     assert config.process_ids == (1, 2, 1001, 2001)
@@ -63,7 +63,7 @@ def test_nodes_with_consecutive_ports_on_one_machine_need_no_port_step() -> None
         ),
     ],
 )
-def test_conflicts_are_rejected(first: str, second: str, problem: str) -> None:
+def test_process_id_and_port_conflicts_are_rejected(first: str, second: str, problem: str) -> None:
     with pytest.raises(ConfigError, match=rf"nodes\[0\].processes: .*{problem}"):
         hosts(f"host: a, {first}", f"host: b, {second}")
 

@@ -100,7 +100,7 @@ async def first_difference(seed: int, kafka: str, node: str, *, shares: bool) ->
 
 
 @pytest.mark.parametrize("shares", [False, True], ids=["consumer groups", "share groups"])
-async def test_random_sequences_agree_with_kafka(kafka: str, node: str, shares: bool) -> None:
+async def test_random_request_sequences_give_the_same_results_as_kafka(kafka: str, node: str, shares: bool) -> None:
     seeds, differences = iter(SEEDS), []
 
     async def work() -> None:
@@ -115,7 +115,7 @@ async def test_random_sequences_agree_with_kafka(kafka: str, node: str, shares: 
 
 @pytest.mark.skipif(INSTALLATION is None, reason="RAFTMQ_TEST_KAFKA names no Kafka installation")
 @pytest.mark.timeout(600)
-async def test_share_members_on_three_nodes_agree_with_kafka_through_a_crash(tmp_path: Path) -> None:
+async def test_share_group_behaves_like_kafka_through_a_node_crash(tmp_path: Path) -> None:
     async with KafkaCluster(INSTALLATION, tmp_path, 3) as kafka:
         expected = await observe_share_group(kafka.addresses, kafka)
     cluster = LocalCluster(cluster_launcher.configuration("differential", tmp_path, count=3))

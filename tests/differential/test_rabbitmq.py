@@ -172,17 +172,17 @@ async def expect_agreement(
 
 
 @pytest.mark.parametrize("first", range(0, len(SEEDS), SEEDS_PER_TEST))
-async def test_sequences_agree_with_rabbitmq(node: LocalCluster, first: int) -> None:
+async def test_random_amqp_sequences_give_the_same_results_as_rabbitmq(node: LocalCluster, first: int) -> None:
     seeds = SEEDS[first : first + SEEDS_PER_TEST]
     await expect_agreement(node, seeds, lambda comparison: comparison(Generator).difference())
 
 
 @pytest.mark.parametrize("generator", [StreamGenerator, HashGenerator])
-async def test_streams_and_hashing_agree_with_rabbitmq(node: LocalCluster, generator: type) -> None:
+async def test_streams_and_consistent_hash_exchanges_behave_like_rabbitmq(node: LocalCluster, generator: type) -> None:
     await expect_agreement(node, STREAM_SEEDS, lambda comparison: comparison(generator).difference())
 
 
-async def test_delayed_messages_follow_the_bindings_when_they_are_due(node: LocalCluster) -> None:
+async def test_delayed_messages_are_routed_when_due_like_in_rabbitmq(node: LocalCluster) -> None:
     async def compare(comparison: Callable[..., Comparison], delay_ms: int = DELAY_MS) -> str | None:
         try:
             return await comparison(partial(DelayGenerator, delay_ms=delay_ms)).difference()

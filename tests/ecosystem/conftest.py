@@ -1,4 +1,4 @@
-"""The nodes are those that the tests of ``tests/integration`` hand on to each other."""
+"""These tests reuse the cluster that the tests of ``tests/integration`` share."""
 
 from __future__ import annotations
 

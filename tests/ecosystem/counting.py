@@ -1,7 +1,7 @@
-"""Counts that go on where they were.
+"""Checks that a word count resumes after failures.
 
-The programs read lines in the topic "lines", and write to the topic "counts" each new count of a word, with the word as
-its key. What they have counted they keep beside them, and in a topic.
+The programs read lines from the topic "lines", and write each new count of a word to the topic "counts", with the word
+as its key. They keep their state both locally and in a topic.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ WORDS = ("one", "fish", "two")
 
 
 def counts(cluster: LocalCluster) -> dict[str, list[int]]:
-    """What was told of each word, in order."""
+    """Return the counts that were written for each word, in order."""
     found = defaultdict(list)
     for message in read(cluster, "counts"):
         found[message.key().decode()].append(int(message.value()))
     return found
 
 
-async def count_through_deaths(
+async def check_word_count_survives_kills(
     cluster: LocalCluster, start: Callable[[], Program], *, exactly_once: bool, ready: str = ""
 ) -> None:
-    """A node dies while the program that `start` starts is at work, and then the program, with all that it had.
-    `ready`: its successor gets no lines before its log says this."""
+    """Kill a node while the program from `start` runs, and then restart the program without its local state. The new
+    process gets no lines until its log contains `ready`."""
 
     def has_counted(lines: int) -> bool:
         found = counts(cluster)

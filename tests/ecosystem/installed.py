@@ -1,7 +1,7 @@
-"""What the programs need, installed once: jars by Maven, packages by pip.
+"""Installs the programs' dependencies once: jars with Maven, and packages with pip.
 
-It lies in a folder of the user's cache, named by what was asked for, and serves until that changes. Where a registry or
-a toolchain is not to be had, the test is skipped and says which.
+Each installation is a folder in the user's cache, named after its requirements and reused until they change. If a
+registry or toolchain is unavailable, the test is skipped and says which.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.toolchains import fetched, tool
+from tests.integration.toolchains import fetch_or_skip, tool
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftmq-tests"
 POMS = Path(__file__).parent / "java"
@@ -28,23 +28,23 @@ SHORT_LIVED = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 
 
 def jars(project: str) -> Path:
-    """A folder with all that java/`project`/pom.xml names as a dependency."""
+    """Return a folder with all dependencies of java/`project`/pom.xml."""
     pom = POMS / project / "pom.xml"
 
     def install(place: Path) -> None:
         copy = ["dependency:copy-dependencies", "-DincludeScope=runtime", f"-DoutputDirectory={place}"]
-        fetched([tool("mvn"), "--quiet", "--batch-mode", f"--file={pom}", *copy], place)
+        fetch_or_skip([tool("mvn"), "--quiet", "--batch-mode", f"--file={pom}", *copy], place)
 
     return _installed(project, pom.read_text(), install)
 
 
 def archive(artifact: str) -> Path:
-    """A folder with what is in an archive of Maven's, which `artifact` names: group:name:version:type:classifier."""
+    """Return a folder with the contents of a Maven archive. `artifact` is group:name:version:type:classifier."""
 
     def install(place: Path) -> None:
         maven = [tool("mvn"), "--quiet", "--batch-mode"]
-        fetched([*maven, "dependency:get", "-Dtransitive=false", f"-Dartifact={artifact}"], place)
-        fetched([*maven, "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={place}"], place)
+        fetch_or_skip([*maven, "dependency:get", "-Dtransitive=false", f"-Dartifact={artifact}"], place)
+        fetch_or_skip([*maven, "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={place}"], place)
         (packed,) = place.iterdir()
         shutil.unpack_archive(packed, place)
         packed.unlink()
@@ -53,11 +53,11 @@ def archive(artifact: str) -> Path:
 
 
 def python(name: str, *requirements: str) -> Path:
-    """An interpreter that has these packages, beside nothing of raftmq's."""
+    """Return an interpreter that has these packages, and none of raftmq's."""
 
     def install(place: Path) -> None:
         subprocess.run([sys.executable, "-m", "venv", place], check=True)
-        fetched([str(place / "bin" / "python"), "-m", "pip", "install", "--quiet", *requirements], place)
+        fetch_or_skip([str(place / "bin" / "python"), "-m", "pip", "install", "--quiet", *requirements], place)
 
     return _installed(name, " ".join((sys.version, *requirements)), install) / "bin" / "python"
 

@@ -43,18 +43,18 @@ class Program:
             )
 
     def kill(self) -> None:
-        """Its helpers die with it."""
+        """Kill the process and its children."""
         if self._process.poll() is None:
             os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait(WAIT_S)
 
     def stop(self) -> None:
-        """Ask it to end, as operators do, and wait until it has."""
+        """Send SIGTERM, and wait until the process exits."""
         self._process.terminate()
         self._process.wait(WAIT_S)
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Wait until `condition`, which may take its time, is true. The program has to run until then."""
+        """Wait until `condition`, which may block, is true. Fail if the program exits first."""
         async with asyncio.timeout(WAIT_S):
             while not await asyncio.to_thread(condition):
                 assert self._process.poll() is None, f"it ended with {self._process.returncode}"
@@ -67,9 +67,12 @@ class Program:
         feed: Callable[[range], None],
         has_done: Callable[[int], bool],
     ) -> tuple[NodeId, int]:
-        """Kill a node in the middle of the program's work: it is fed the numbers from `first` on without a break, from
-        before it has done the first of them until it has done some that came after the death. `has_done`: all below a
-        number. Returns the node, and the number behind the last, once all are done."""
+        """Kill a node while the program is busy.
+
+        The program is fed consecutive numbers from `first` without a pause, until it has processed some that were fed
+        after the kill. `has_done` returns whether all numbers below its argument are processed. Once all are, return
+        the killed node and the next unused number.
+        """
         fed, is_enough = first, False
 
         async def feeding() -> None:
@@ -90,14 +93,14 @@ class Program:
 
 
 class Programs:
-    """Those of one test. What they said is shown where it failed."""
+    """The programs of one test. Their logs are shown if it fails."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._started: list[Program] = []
 
     def folder(self) -> Path:
-        """A new and empty one."""
+        """Create an empty folder."""
         folder = self._directory / f"{len(list(self._directory.iterdir()))}"
         folder.mkdir()
         return folder
@@ -125,13 +128,13 @@ def bootstrap(cluster: LocalCluster) -> str:
 
 
 def settings(cluster: LocalCluster, **more: object) -> dict[str, object]:
-    """Of a client of this process; an underscore in a name stands for a dot."""
+    """Return the settings for a Kafka client in this process. An underscore in a name stands for a dot."""
     quiet = {"log_level": 0}  # the death of a node is no news here
     return {"bootstrap.servers": bootstrap(cluster), **quiet, **{key.replace("_", "."): more[key] for key in more}}
 
 
 def create(cluster: LocalCluster, *topics: str) -> None:
-    """Each has three partitions."""
+    """Create topics with three partitions each."""
     admin = AdminClient(settings(cluster))
     for made in admin.create_topics([NewTopic(topic, 3, 3) for topic in topics]).values():
         made.result(WAIT_S)
@@ -146,7 +149,7 @@ async def kill_leader(cluster: LocalCluster, topic: str) -> NodeId:
 
 
 def write(cluster: LocalCluster, topic: str, records: Iterable[tuple[str | None, str]]) -> None:
-    """Each key and value once."""
+    """Produce each key and value exactly once."""
     errors: list[KafkaError] = []
     producer = Producer(settings(cluster, enable_idempotence=True))
     for key, value in records:
@@ -156,9 +159,9 @@ def write(cluster: LocalCluster, topic: str, records: Iterable[tuple[str | None,
 
 
 def read(cluster: LocalCluster, topic: str, group: str = "") -> list[Message]:
-    """All that is in a topic by now, partition by partition; nothing of transactions that were aborted, or may be.
+    """Return a topic's committed records, ordered by partition and offset.
 
-    With a `group`: from where that group is, and it is at the end then.
+    With a `group`, start at its committed offsets, and commit the end afterwards.
     """
     options = {"enable_auto_commit": False, "auto_offset_reset": "earliest", "isolation_level": "read_committed"}
     # The end is reported only after a fetch has waited for more.
@@ -190,7 +193,7 @@ def read(cluster: LocalCluster, topic: str, group: str = "") -> list[Message]:
 
 
 def has_offsets(cluster: LocalCluster, topic: str, group: str) -> bool:
-    """Whether a group has read of a topic, or is said to have."""
+    """Return whether a group has a committed offset above zero in the topic."""
     reader = Consumer(settings(cluster, group_id=group))
     try:
         partitions = reader.list_topics(topic, WAIT_S).topics[topic].partitions

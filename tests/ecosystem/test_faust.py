@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
 from tests.ecosystem import installed
-from tests.ecosystem.counting import count_through_deaths
+from tests.ecosystem.counting import check_word_count_survives_kills
 from tests.ecosystem.programs import Program, Programs, bootstrap
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
@@ -17,7 +17,9 @@ PACKAGES = ("faust-streaming==0.15.3", "aiokafka==0.14.0")  # it does not work w
 
 
 @pytest.mark.parametrize("guarantee", ["at_least_once"])
-async def test_counts_go_on(cluster: LocalCluster, programs: Programs, guarantee: str) -> None:
+async def test_faust_word_count_survives_node_and_worker_kills(
+    cluster: LocalCluster, programs: Programs, guarantee: str
+) -> None:
     def start() -> Program:
         return programs.start(
             installed.python("faust", *PACKAGES),
@@ -28,4 +30,6 @@ async def test_counts_go_on(cluster: LocalCluster, programs: Programs, guarantee
         )
 
     # Of lines that wait while it restores its table, it sometimes leaves some uncounted, and commits no further.
-    await count_through_deaths(cluster, start, exactly_once=guarantee != "at_least_once", ready="Worker ready")
+    await check_word_count_survives_kills(
+        cluster, start, exactly_once=guarantee != "at_least_once", ready="Worker ready"
+    )

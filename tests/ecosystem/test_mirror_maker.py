@@ -1,4 +1,4 @@
-"""MirrorMaker 2 copies a topic, and how far its groups are, from one cluster to another."""
+"""MirrorMaker 2 copies a topic and its group offsets from one cluster to another."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ GROUP = "billing"
 
 
 @pytest.fixture
-async def another(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three more nodes, which know nothing of the first three."""
+async def target_cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+    """Start a second, independent cluster of three nodes."""
     running = LocalCluster(configuration(tmp_path / "another"))
     try:
         await running.start_all()
@@ -57,17 +57,17 @@ def start(programs: Programs, here: LocalCluster, there: LocalCluster, *, exactl
 
 
 @pytest.mark.parametrize("exactly_once", [False, True])
-async def test_a_topic_is_copied(
-    cluster: LocalCluster, another: LocalCluster, programs: Programs, exactly_once: bool
+async def test_mirror_maker_copies_a_topic_and_offsets_despite_node_and_process_kills(
+    cluster: LocalCluster, target_cluster: LocalCluster, programs: Programs, exactly_once: bool
 ) -> None:
-    """A node of each cluster dies while records flow, and then the program. A group that moves to the other cluster
-    goes on there."""
+    """A node of each cluster is killed while records flow, and then MirrorMaker. A group that moves to the other
+    cluster resumes there."""
 
     def numbers(messages: list[Message]) -> Counter[int]:
         return Counter(int(message.value()) for message in messages)
 
     def has_copied(count: int) -> bool:
-        return numbers(read(another, COPY)).keys() >= set(range(count))
+        return numbers(read(target_cluster, COPY)).keys() >= set(range(count))
 
     def feed(more: range) -> None:
         write(cluster, TOPIC, [(None, f"{number}") for number in more])
@@ -77,24 +77,24 @@ async def test_a_topic_is_copied(
         await copying.until(lambda: has_copied(first + COUNT))
 
     await asyncio.to_thread(create, cluster, TOPIC)
-    copying = start(programs, cluster, another, exactly_once=exactly_once)
+    copying = start(programs, cluster, target_cluster, exactly_once=exactly_once)
     await go_on(0)
     assert len(await asyncio.to_thread(read, cluster, TOPIC, GROUP)) == COUNT
-    await copying.until(lambda: has_offsets(another, COPY, GROUP))
-    await copying.until(lambda: read(another, "mm2-offsets.here.internal"))
-    second, count = await copying.works_through(partial(kill_leader, another, COPY), COUNT, feed, has_copied)
+    await copying.until(lambda: has_offsets(target_cluster, COPY, GROUP))
+    await copying.until(lambda: read(target_cluster, "mm2-offsets.here.internal"))
+    second, count = await copying.works_through(partial(kill_leader, target_cluster, COPY), COUNT, feed, has_copied)
     first, count = await copying.works_through(partial(kill_leader, cluster, TOPIC), count, feed, has_copied)
     copying.kill()
     await cluster.start(first)
-    await another.start(second)
-    copying = start(programs, cluster, another, exactly_once=exactly_once)
+    await target_cluster.start(second)
+    copying = start(programs, cluster, target_cluster, exactly_once=exactly_once)
     await go_on(count)
     copying.stop()
-    found = numbers(await asyncio.to_thread(read, another, COPY))
+    found = numbers(await asyncio.to_thread(read, target_cluster, COPY))
     if exactly_once:
         assert set(found.values()) == {1}
     else:
         assert min(found[number] for number in range(COUNT)) == 1, "it has begun again, and not gone on"
-    rest = numbers(await asyncio.to_thread(read, another, COPY, GROUP))
+    rest = numbers(await asyncio.to_thread(read, target_cluster, COPY, GROUP))
     assert rest.keys() >= set(range(COUNT, count + COUNT))
     assert len(rest) < count + COUNT, "the group has begun again, and not gone on"

@@ -41,7 +41,7 @@ def apicurio(programs: Programs, cluster: LocalCluster) -> tuple[Program, str]:
 
 
 def karapace(programs: Programs, cluster: LocalCluster) -> tuple[Program, str]:
-    """No registry of packages has it: whoever wants to try it installs it."""
+    """Start Karapace, which is in no package registry and must be installed manually."""
     (port,) = free_ports(1)
     started = programs.start(
         tool("karapace"),
@@ -56,7 +56,7 @@ def karapace(programs: Programs, cluster: LocalCluster) -> tuple[Program, str]:
 
 
 def answer(address: str, path: str) -> Any:
-    """What the registry says; None while it starts."""
+    """Return the registry's response, or None while it starts."""
     try:
         with urlopen(f"{address}/{path}", timeout=WAIT_S) as told:
             return json.load(told)
@@ -72,14 +72,15 @@ def answer(address: str, path: str) -> Any:
         (karapace, "_schemas", ("master_available", {"master_available": True})),
     ],
 )
-async def test_schemas_outlive_their_registry(
+async def test_schema_registry_keeps_its_schemas_after_node_and_registry_kills(
     cluster: LocalCluster,
     programs: Programs,
     start: Callable[..., tuple[Program, str]],
     topic: str,
     ready: tuple[str, object],
 ) -> None:
-    """A node dies, and then the registry. The next one knows the schemas by the same numbers: those in the records."""
+    """A node is killed, and then the registry. The next registry has the same schema ids, which the records
+    refer to."""
     python = installed.python("avro", "confluent-kafka[avro,schemaregistry]==2.16.2")
 
     def clients(what: str, *numbers: int) -> str:

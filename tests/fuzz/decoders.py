@@ -1,4 +1,4 @@
-"""Every decoder of what lies on a disk, with bytes that it takes and the errors that it may raise."""
+"""Every decoder of stored data, with valid inputs and the errors that it may raise."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ CORPUS = Path(__file__).parent / "corpus"
 
 @dataclass(frozen=True)
 class Decoder:
-    """`valid`: bytes that it takes. What it may raise for others is `errors`, and nothing else."""
+    """A decoder with its `valid` inputs. For any other input, it may raise only `errors`."""
 
     read: Callable[[bytes], object]
     valid: Sequence[bytes]
@@ -219,6 +219,6 @@ DECODERS: dict[str, Decoder] = {
 
 
 def corpus(name: str) -> list[bytes]:
-    """Kept cases: a line of hexadecimal each, with a remark behind it."""
+    """Return the saved inputs. Each is a line of hexadecimal, followed by a comment."""
     lines = (CORPUS / f"{name}.txt").read_text().splitlines()
     return [bytes.fromhex(line.partition("#")[0]) for line in lines]

@@ -1,7 +1,7 @@
-"""Decoders of stored bytes: whatever they are given, they answer or raise the errors that they are known for.
+"""The decoders of stored data return a value or raise one of their declared errors, for any input.
 
-Mutations begin with bytes that are valid, so that most of them get past the first check; checksums at the end are made
-good again in half of the cases, or nothing behind them would ever be reached.
+Mutations start from valid bytes, so that most pass the first check. Trailing checksums are recomputed in half of the
+cases, because the code behind them would otherwise never be reached.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ MEMORY_MAX = 32 * 1024 * 1024
 """The largest record batch takes half of it."""
 
 
-def answers(decoder: Decoder, data: bytes) -> None:
-    """Nothing but an answer or a known error."""
+def decode_ignoring_declared_errors(decoder: Decoder, data: bytes) -> None:
+    """Decode `data`, and let only undeclared errors propagate."""
     with suppress(*decoder.errors):
         decoder.read(data)
 
@@ -54,7 +54,7 @@ def mutated(draw: st.DrawFn, name: str) -> bytes:
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_what_is_valid_is_taken(name: str) -> None:
+def test_decoders_accept_valid_input(name: str) -> None:
     for data in DECODERS[name].valid:
         DECODERS[name].read(data)
 
@@ -62,35 +62,35 @@ def test_what_is_valid_is_taken(name: str) -> None:
 @pytest.mark.parametrize("name", DECODERS)
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(data=st.data())
-def test_mutations_raise_nothing_else(name: str, data: st.DataObject) -> None:
-    answers(DECODERS[name], data.draw(mutated(name)))
+def test_decoders_raise_only_declared_errors_on_mutated_input(name: str, data: st.DataObject) -> None:
+    decode_ignoring_declared_errors(DECODERS[name], data.draw(mutated(name)))
 
 
 @pytest.mark.parametrize("name", DECODERS)
 @settings(max_examples=20, deadline=None, derandomize=True)
 @given(noise=st.binary(max_size=200))
-def test_noise_raises_nothing_else(name: str, noise: bytes) -> None:
-    answers(DECODERS[name], noise)
+def test_decoders_raise_only_declared_errors_on_random_bytes(name: str, noise: bytes) -> None:
+    decode_ignoring_declared_errors(DECODERS[name], noise)
 
 
-def test_a_number_of_the_state_beyond_63_bits_raises_nothing_else() -> None:
+def test_state_decoder_raises_only_declared_errors_on_integers_over_63_bits() -> None:
     for valid in DECODERS["state"].valid:
         for at in range(min(len(valid), 400)):
-            answers(DECODERS["state"], valid[:at] + b"\x80" + valid[at + 1 :])
+            decode_ignoring_declared_errors(DECODERS["state"], valid[:at] + b"\x80" + valid[at + 1 :])
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in CORPUS.glob("*.txt")))
-def test_kept_cases_raise_nothing_else_and_take_little_memory(name: str) -> None:
-    """Sizes that are declared are not believed."""
+def test_decoders_handle_the_fuzz_corpus_with_declared_errors_and_little_memory(name: str) -> None:
+    """A decoder must not trust the sizes that its input declares."""
     for data in corpus(name):
         tracemalloc.start()
         try:
-            answers(DECODERS[name], data)
+            decode_ignoring_declared_errors(DECODERS[name], data)
             _, peak = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
         assert peak < MEMORY_MAX, f"{len(data)} bytes took {peak}"
 
 
-def test_there_are_kept_cases() -> None:
+def test_decoder_fuzz_corpus_has_at_least_30_cases() -> None:
     assert sum(len(corpus(path.stem)) for path in CORPUS.glob("*.txt")) >= 30

@@ -1,4 +1,4 @@
-"""Bad requests of those who read logs for a backup."""
+"""Invalid requests to the Backup service."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ def literal(name: bytes, value: bytes) -> bytes:
 
 
 def request_headers(path: str) -> bytes:
-    """Those of a gRPC call: POST, http, the rest spelled out."""
+    """Return the headers of a gRPC call. Only the method and the scheme are indexed."""
     return b"\x83\x86" + b"".join(
         literal(name, value)
         for name, value in (
@@ -52,7 +52,7 @@ class Connection:
         self.send(first)
 
     def send(self, data: bytes) -> bool:
-        """Whether the server still takes it. What it sends is thrown away, so that nobody waits for anybody."""
+        """Return whether the server still accepts data. Its responses are discarded, so that neither side blocks."""
         try:
             self._socket.sendall(data)
             self._drain()
@@ -61,11 +61,11 @@ class Connection:
         return self.is_open
 
     def hears(self) -> bool:
-        """Wait for something from the server, such as its settings. False where it hangs up instead."""
+        """Wait for data from the server, such as its settings. Return False if it disconnects instead."""
         return self._heard or bool(self._socket.recv(65_536))
 
     def read_to_end(self) -> bytes:
-        """Everything until the server hangs up."""
+        """Read until the server disconnects."""
         received = bytearray()
         try:
             while data := self._socket.recv(65_536):

@@ -1,4 +1,4 @@
-"""Requests made from descriptors: every field of the right type, and of any value, the interesting ones above all."""
+"""Generates requests from descriptors. Each field has the right type and any value, with a bias towards edge cases."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def messages(descriptor: Descriptor, depth: int) -> st.SearchStrategy[Any]:
     """Messages of a kind, with any of their fields set."""
     if descriptor.full_name == "raftmq.v1.RecordBatch":
         return st.one_of(
-            st.sampled_from(BATCHES), st.builds(_dented, st.sampled_from(BATCHES), _any(descriptor, depth))
+            st.sampled_from(BATCHES), st.builds(_with_foreign_header, st.sampled_from(BATCHES), _any(descriptor, depth))
         )
     return _any(descriptor, depth)
 
@@ -56,8 +56,8 @@ def _any(descriptor: Descriptor, depth: int) -> st.SearchStrategy[Any]:
     return st.fixed_dictionaries({}, optional=fields).map(lambda values: kind(**values))
 
 
-def _dented(batch: types_pb2.RecordBatch, other: types_pb2.RecordBatch) -> types_pb2.RecordBatch:
-    """A good batch, with some of its header from somewhere else."""
+def _with_foreign_header(batch: types_pb2.RecordBatch, other: types_pb2.RecordBatch) -> types_pb2.RecordBatch:
+    """Return a valid batch with some header fields taken from `other`."""
     made = types_pb2.RecordBatch()
     made.CopyFrom(batch)
     made.header.MergeFrom(other.header)
@@ -94,7 +94,7 @@ def _value(field: FieldDescriptor, depth: int) -> st.SearchStrategy[Any]:
 
 @st.composite
 def damaged(draw: st.DrawFn, data: bytes) -> bytes:
-    """`data` with a byte changed, removed or put in; or cut."""
+    """Return `data` truncated, or with one byte changed, removed or inserted."""
     if not data:
         return draw(st.binary(max_size=10))
     at = draw(st.integers(0, len(data) - 1))

@@ -1,4 +1,4 @@
-"""A real node, alone in its cluster, and what has to hold after anything that was sent to it."""
+"""A real single-node cluster, and the invariants that must hold after any request to it."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ CHANNEL_OPTIONS = (("grpc.max_send_message_length", -1), ("grpc.max_receive_mess
 
 
 def methods() -> dict[str, MethodDescriptor]:
-    """Every method of every service that has a descriptor, the nodes' own among them, by its name on the wire."""
+    """Return the methods of all services, including the internal one, by their full gRPC names."""
     return {
         f"/{service.full_name}/{method.name}": method
         for file in FILES
@@ -73,8 +73,8 @@ METHODS = methods()
 
 
 @dataclass(frozen=True)
-class Said:
-    """How a call ended: an error, or None; and what was answered before that."""
+class CallResult:
+    """The result of a call: its error, if any, and the responses that came before it."""
 
     error: RaftmqError | None
     answers: list[Any]
@@ -117,10 +117,10 @@ class Node:
         self.cluster_id = self.metadata().header.cluster_id
 
     def connection(self) -> Any:
-        """One more connection to the port for clients."""
+        """Open another connection to the client listener."""
         return grpc.insecure_channel(f"127.0.0.1:{self.client_port}", options=CHANNEL_OPTIONS)
 
-    def call(self, method: str, messages: Sequence[bytes], timeout: float = TIMEOUT_S, **options: Any) -> Said:
+    def call(self, method: str, messages: Sequence[bytes], timeout: float = TIMEOUT_S, **options: Any) -> CallResult:
         """Send `messages` to a method as its client would, and read until it ends."""
         described = METHODS.get(method)
         streams = described is not None and described.client_streaming
@@ -134,7 +134,7 @@ class Node:
             made = channel.unary_unary(method).future(messages[0], timeout=timeout, **options)
         return self._read(made, described)
 
-    def _read(self, call: Any, method: MethodDescriptor | None) -> Said:
+    def _read(self, call: Any, method: MethodDescriptor | None) -> CallResult:
         answers: list[Any] = []
         parse: Callable[[bytes], Any] = GetMessageClass(method.output_type).FromString if method else bytes
         try:
@@ -144,9 +144,9 @@ class Node:
                 answers.append(parse(call.result()))
         except grpc.RpcError:
             code, trailers = call.code(), call.trailing_metadata() or ()
-            return Said(grpc_status.decode(code.name, call.details() or "", trailers), answers)
+            return CallResult(grpc_status.decode(code.name, call.details() or "", trailers), answers)
         refused = [grpc_status.from_message(answer.error) for answer in answers if _refuses(answer)]
-        return Said(refused[0] if refused else None, answers)
+        return CallResult(refused[0] if refused else None, answers)
 
     # -- what must not change --------------------------------------------------------------------------------------
 
@@ -154,8 +154,8 @@ class Node:
         return self.broker.GetMetadata(broker_pb2.GetMetadataRequest(), timeout=TIMEOUT_S)
 
     def state(self) -> list[tuple[object, ...]]:
-        """Everything that is replicated, but for the canary's records: term, ends and chain hash of every log, the
-        controller's among them."""
+        """Return the term, end positions and chain hash of every log, including the controller's, except those of the
+        canary topic."""
         answer = self.operators.ListReplicas(cluster_pb2.ListReplicasRequest(), timeout=TIMEOUT_S)
         return [
             (
@@ -171,7 +171,7 @@ class Node:
         ] + [(self.metadata().metadata_version,)]
 
     def canary(self) -> None:
-        """The next request is served: a record goes in, and comes out."""
+        """Check that the node still serves requests, by producing and fetching a record."""
         batch = make_batch([types_pb2.Record(value=b"canary")])
         request = broker_pb2.ProduceRequest(topic=CANARY, partition=0, batch=batch)
         receipt = self.broker.Produce(request, timeout=TIMEOUT_S).receipt
@@ -190,7 +190,7 @@ class Node:
 
     @contextmanager
     def unchanged(self) -> Iterator[None]:
-        """Within the block nothing is replicated; after it the node serves."""
+        """Check that the block replicates nothing, and that the node serves requests afterwards."""
         before = self.state()
         yield
         assert self.state() == before
@@ -207,7 +207,7 @@ def _refuses(answer: Any) -> bool:
 
 @contextmanager
 def serving(directory: Path) -> Iterator[Node]:
-    """A node of its own process, with two topics."""
+    """Run a node with two topics in its own process."""
     client, peer, http = free_ports(3)
     entry = NodeEntry(id=1, client_port=client, peer_port=peer, http_port=http, data=directory / "n1")
     # An empty group is marked idle by a background write some time later, which must not happen here.
@@ -231,5 +231,5 @@ async def _start(cluster: LocalCluster) -> None:
 
 
 def bodies(messages: Iterable[Any]) -> tuple[bytes, ...]:
-    """`messages` on the wire; bytes as they are."""
+    """Serialize `messages`, and pass bytes through unchanged."""
     return tuple(message if isinstance(message, bytes) else message.SerializeToString() for message in messages)

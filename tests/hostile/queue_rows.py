@@ -22,11 +22,11 @@ Parts = tuple[str, str, tuple[bytes, ...], str, str]
 
 def rows(topic: str) -> Iterator[Parts]:
     yield from _receives(topic)
-    yield from _verdicts(topic)
-    yield from _handed_over(topic)
+    yield from _settle_rows(topic)
+    yield from _ack_and_publish_rows(topic)
     yield from _groups(topic)
-    yield from _tended(topic)
-    yield from _worked(topic)
+    yield from _admin_rows(topic)
+    yield from _work_stream_rows(topic)
 
 
 def _row(name: str, what: str, message: Any, field: str, reason: str = "INVALID_ARGUMENT") -> Parts:
@@ -59,7 +59,7 @@ def _receives(topic: str) -> Iterator[Parts]:
     yield receive("any partition, here", "partition", partition=None, no_forward=True)
 
 
-def _verdicts(topic: str) -> Iterator[Parts]:
+def _settle_rows(topic: str) -> Iterator[Parts]:
     for what, field, transaction in BAD_TRANSACTIONS:
         ack = queue_pb2.AckRequest(topic=topic, group="g", tokens=[TOKEN], transaction=transaction)
         yield _row("Ack", what, ack, field)
@@ -97,7 +97,7 @@ def _verdicts(topic: str) -> Iterator[Parts]:
             yield verdict("a lease backwards", "lease", lease=Duration(seconds=-1))
 
 
-def _handed_over(topic: str) -> Iterator[Parts]:
+def _ack_and_publish_rows(topic: str) -> Iterator[Parts]:
     def hand(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
         told: dict[str, Any] = {"topic": topic, "group": "g", "tokens": [TOKEN], "records": [types_pb2.Record()]}
         return _row("AckAndPublish", what, queue_pb2.AckAndPublishRequest(**(told | values)), field, reason)
@@ -191,7 +191,7 @@ def _groups(topic: str) -> Iterator[Parts]:
     yield settings("a pause backwards", "breaker_pause", breaker_pause=Duration(seconds=-1))
 
 
-def _tended(topic: str) -> Iterator[Parts]:
+def _admin_rows(topic: str) -> Iterator[Parts]:
     def tend(name: str, what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
         kind: Any = getattr(queue_pb2, f"{name}Request")
         return _row(name, what, kind(**({"topic": topic, "group": "g"} | values)), field, reason)
@@ -239,7 +239,7 @@ def _tended(topic: str) -> Iterator[Parts]:
     yield tend("CancelScheduled", "of an unknown group", "group", "UNKNOWN_QUEUE_GROUP", partition=0, offset=1)
 
 
-def _worked(topic: str) -> Iterator[Parts]:
+def _work_stream_rows(topic: str) -> Iterator[Parts]:
     def subscribe(what: str, field: str, reason: str = "INVALID_ARGUMENT", **values: Any) -> Parts:
         told: dict[str, Any] = {"topic": topic, "group": "g"}
         request = queue_pb2.WorkRequest(subscription=queue_pb2.ReceiveRequest(**(told | values)))

@@ -1,4 +1,4 @@
-"""One kind of bad request, and what must be answered to it."""
+"""One invalid request, and the error that it must get."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ def row(method: str, what: str, message: Any, reason: str, field: str = "") -> R
 
 
 def filled(kind: type[Any], values: dict[str, Any]) -> Any:
-    """A message of this kind. Values may be of no type that it knows, and names no name in Python."""
+    """Build a message without type checks, so that values may have the wrong type and field names need not be Python
+    identifiers."""
     return kind(**values)
 
 

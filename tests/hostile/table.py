@@ -1,6 +1,6 @@
-"""What is sent, and what must be answered: a row for each kind of bad request, for every method.
+"""The invalid requests for every gRPC method, each with the error that it must get.
 
-README.md of raftmq/node/broker tells the same for people. A row is tried against a real node (test_requests.py).
+README.md of raftmq/node/broker describes the same errors. test_invalid_grpc_requests.py sends each row to a real node.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def many(tag: int, body: bytes, size: int) -> bytes:
 
 
 def too_many_parts() -> Iterator[Row]:
-    """A few bytes each on the wire, and fifty times as much once they are parsed."""
+    """Each part takes a few bytes on the wire, and fifty times as much once it is parsed."""
     yield row(
         f"{BROKER}/Produce", "8 million empty records", many(4, b"", 16 * MIB - 64), "MESSAGE_TOO_LARGE", "records"
     )

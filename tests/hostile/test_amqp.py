@@ -85,7 +85,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-async def test_it_is_refused_with_its_code(node: LocalCluster, what: str) -> None:
+async def test_invalid_amqp_frame_is_rejected_with_the_right_reply_code(node: LocalCluster, what: str) -> None:
     data, code = REFUSED[what]
     async with connected(node) as client:
         client.writer.write(data)
@@ -94,7 +94,7 @@ async def test_it_is_refused_with_its_code(node: LocalCluster, what: str) -> Non
 
 
 @pytest.mark.parametrize("greeting", [b"GET / HTTP/1.1\r\n\r\n", b"AMQP\0\1\0\0", b"\x16\3\1"])
-async def test_another_protocol_is_told_this_one(node: LocalCluster, greeting: bytes) -> None:
+async def test_wrong_protocol_header_is_answered_with_the_amqp_header(node: LocalCluster, greeting: bytes) -> None:
     async with dialled(node.config.nodes[0].amqp_port) as client:
         client.writer.write(greeting)
         assert await client.reader.read() == methods.PROTOCOL
@@ -115,7 +115,7 @@ async def test_the_socket_stays_open_after_close_ok_until_the_client_closes_it(n
 
 
 @pytest.mark.slow
-async def test_a_client_beyond_the_connection_limit_is_told_so(tmp_path: Path) -> None:
+async def test_amqp_client_over_the_connection_limit_is_rejected_with_the_reason(tmp_path: Path) -> None:
     python = tmp_path / "python"
     python.write_text(f'#!/bin/sh\nulimit -n 320\nexec "{sys.executable}" "$@"\n')
     python.chmod(0o755)
@@ -133,7 +133,7 @@ async def test_a_client_beyond_the_connection_limit_is_told_so(tmp_path: Path) -
         assert "connection rejected" in small.log_file(NodeId(1)).read_text()
 
 
-async def test_a_client_that_sends_no_heartbeats_is_hung_up_on(node: LocalCluster) -> None:
+async def test_amqp_client_that_sends_no_heartbeats_is_disconnected(node: LocalCluster) -> None:
     async with dialled(node.config.nodes[0].amqp_port) as client:
         await client.open("guest", "guest", heartbeat=1)
         with pytest.raises((EOFError, ConnectionError)):
@@ -141,7 +141,7 @@ async def test_a_client_that_sends_no_heartbeats_is_hung_up_on(node: LocalCluste
         assert client.unasked, "it was sent some"
 
 
-async def test_messages_that_never_end_take_no_more_than_their_share(node: LocalCluster) -> None:
+async def test_too_many_incomplete_amqp_messages_cause_a_resource_error(node: LocalCluster) -> None:
     async with connected(node) as client:
         for channel in range(2, 20):
             client.writer.write(method("channel.open", channel) + method("basic.publish", channel, key=b"q"))
@@ -149,7 +149,7 @@ async def test_messages_that_never_end_take_no_more_than_their_share(node: Local
         assert (await rejection(client.delivery())).code == 506
 
 
-async def test_publishers_are_blocked_while_the_queues_in_memory_are_full(node: LocalCluster) -> None:
+async def test_publishers_are_blocked_while_transient_queues_are_at_their_memory_limit(node: LocalCluster) -> None:
     async with connected(node) as publisher, connected(node) as consumer:
         await consumer.declare("full", lasts=False, exclusive=True)
         for _ in range(4):
@@ -175,8 +175,8 @@ async def test_a_consumer_that_does_not_read_is_sent_no_more_than_its_socket_hol
             await deaf.delivery()
 
 
-def conversation(rng: Random) -> bytes:
-    """What clients say, in any order, and a few bytes of it changed."""
+def random_frames(rng: Random) -> bytes:
+    """Return client methods in random order, with a few bytes corrupted."""
     names, numbers = ["", "a", "b@", "amq.topic", "amq.rabbitmq.reply-to"], [0, 1, 2, 65_535]
     arguments = [{}, {"x-max-length": 1}, {"x-message-ttl": 0, "x-dead-letter-exchange": ""}, {"x-match": 3}]
     said = [name for name in methods.METHODS if not name.startswith("connection") and not name.endswith("_ok")]
@@ -195,12 +195,12 @@ def conversation(rng: Random) -> bytes:
     return bytes(data)
 
 
-async def test_random_conversations_end_and_leave_the_node_well(node: LocalCluster) -> None:
+async def test_fuzzed_amqp_frames_cause_no_internal_error(node: LocalCluster) -> None:
     codes = set()
     for seed in range(150):
         async with dialled(node.config.nodes[0].amqp_port) as client:
             await client.open("guest", "guest")
-            client.writer.write(conversation(Random(seed)) + method("connection.close", 0))
+            client.writer.write(random_frames(Random(seed)) + method("connection.close", 0))
             client.writer.write_eof()
             with suppress(ConnectionError):
                 answers = await asyncio.wait_for(client.reader.read(), 120)

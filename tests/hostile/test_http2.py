@@ -20,7 +20,7 @@ MEMORY_MIB = 64
 
 
 @contextmanager
-def bounded(node: Node) -> Iterator[None]:
+def memory_stays_bounded(node: Node) -> Iterator[None]:
     before = node.memory_mib()
     with node.unchanged():
         yield
@@ -28,7 +28,7 @@ def bounded(node: Node) -> Iterator[None]:
 
 
 def flood(node: Node, piece: Callable[[int], bytes], times: int) -> bool:
-    """Send so many pieces, or as many as the node takes; the canary sings every hundred. Whether it took all."""
+    """Send `times` pieces, with a canary request after every hundred. Return whether the node accepted all of them."""
     with Connection(node.client_port) as connection:
         for number in range(times):
             if not connection.send(piece(number)):
@@ -38,8 +38,8 @@ def flood(node: Node, piece: Callable[[int], bytes], times: int) -> bool:
     return True
 
 
-def test_streams_opened_and_reset_at_once(node: Node) -> None:
-    """ "Rapid reset": 50 calls a packet, none of which is waited for."""
+def test_http2_rapid_reset_keeps_memory_bounded(node: Node) -> None:
+    """Each packet opens and resets 50 streams without waiting for a response."""
     headers = request_headers(FETCH)
     streams = count(1, 2)
 
@@ -50,35 +50,35 @@ def test_streams_opened_and_reset_at_once(node: Node) -> None:
             for stream, _ in zip(streams, range(50), strict=False)
         )
 
-    with bounded(node):
+    with memory_stays_bounded(node):
         flood(node, piece, 300)
 
 
-def test_pings_without_end(node: Node) -> None:
+def test_http2_ping_flood_closes_the_connection(node: Node) -> None:
     """Two excess ones are tolerated, and then the node sends GOAWAY."""
-    with bounded(node):
+    with memory_stays_bounded(node):
         assert not flood(node, lambda number: frame(http2.PING, 0, 0, number.to_bytes(8, "big")) * 50, 2_000)
 
 
-def test_settings_without_end(node: Node) -> None:
-    with bounded(node):
+def test_http2_settings_flood_keeps_memory_bounded(node: Node) -> None:
+    with memory_stays_bounded(node):
         flood(node, lambda number: settings((4, 65_535 + number)) * 50, 300)
 
 
-def test_headers_that_never_end(node: Node) -> None:
-    """Ten mebibytes of them, and never the flag that one was the last: gRPC forgets what is above its limit."""
+def test_http2_continuation_flood_keeps_memory_bounded(node: Node) -> None:
+    """The client sends 10 MiB of headers without END_HEADERS. gRPC discards what exceeds its limit."""
 
     def piece(number: int) -> bytes:
         if number == 0:
             return frame(http2.HEADERS, 0, 1, request_headers(FETCH))
         return frame(http2.CONTINUATION, 0, 1, literal(b"x-%d" % number, b"y" * 100) * 50)
 
-    with bounded(node):
+    with memory_stays_bounded(node):
         flood(node, piece, 2_000)
 
 
-def test_connections_that_say_half_a_word(node: Node) -> None:
-    """A preface cut short, half a frame, half a message: held open, all of them, while others are served."""
+def test_stalled_partial_http2_requests_do_not_block_other_clients(node: Node) -> None:
+    """Connections with a partial preface, frame or message stay open while other clients are served."""
     half_a_message = frame(http2.HEADERS, END_HEADERS, 1, request_headers(FETCH)) + frame(
         http2.DATA, 0, 1, b"\x00" + (2**20).to_bytes(4, "big") + b"only this"
     )
@@ -90,7 +90,7 @@ def test_connections_that_say_half_a_word(node: Node) -> None:
     ]
     held: list[Connection] = []
     try:
-        with bounded(node):
+        with memory_stays_bounded(node):
             for first in firsts * 50:
                 held.append(Connection(node.client_port, first))  # noqa: PERF401  what was opened is closed
     finally:
@@ -98,8 +98,8 @@ def test_connections_that_say_half_a_word(node: Node) -> None:
             connection.__exit__(None, None, None)
 
 
-def test_idle_connections_cost_little(node: Node) -> None:
-    """They have said hello and nothing since. About 15 KiB each was measured, with 10,000 of them too."""
+def test_idle_http2_connections_use_little_memory(node: Node) -> None:
+    """The connections send only their preface. Each takes about 15 KiB, also with 10,000 of them."""
     held: list[Connection] = []
     before = node.memory_mib()
     try:
@@ -113,20 +113,20 @@ def test_idle_connections_cost_little(node: Node) -> None:
             connection.__exit__(None, None, None)
 
 
-def test_a_message_that_says_it_is_larger_than_any(node: Node) -> None:
-    """Its five bytes of prefix promise four gibibytes: refused before the first of them."""
+def test_grpc_length_prefix_of_4_gib_keeps_memory_bounded(node: Node) -> None:
+    """The five-byte prefix declares 4 GiB, and is rejected before any of the body arrives."""
     promise = frame(http2.DATA, 0, 1, b"\x00" + (2**32 - 1).to_bytes(4, "big"))
-    with bounded(node), Connection(node.client_port) as connection:
+    with memory_stays_bounded(node), Connection(node.client_port) as connection:
         connection.send(frame(http2.HEADERS, END_HEADERS, 1, request_headers(FETCH)) + promise)
         connection.send(frame(http2.GOAWAY, 0, 0, bytes(8)))
 
 
-def test_a_window_that_stays_closed(node: Node) -> None:
-    """Settings that let the node send nothing, and a hundred calls that all have an answer."""
+def test_zero_http2_flow_control_window_does_not_block_other_clients(node: Node) -> None:
+    """The client sets a window size of zero, and makes a hundred calls that each have a response."""
     closed = http2.PREFACE + settings((4, 0))
     asked = frame(http2.DATA, http2.END_STREAM, 1, b"\x00\x00\x00\x00\x00")
     info = request_headers("/raftmq.v1.Broker/GetMetadata")
-    with bounded(node), Connection(node.client_port, closed) as connection:
+    with memory_stays_bounded(node), Connection(node.client_port, closed) as connection:
         for stream in range(1, 200, 2):
             connection.send(
                 frame(http2.HEADERS, END_HEADERS, stream, info) + asked[:5] + stream.to_bytes(4, "big") + asked[9:]
@@ -135,6 +135,6 @@ def test_a_window_that_stays_closed(node: Node) -> None:
 
 
 @pytest.mark.parametrize("what", ["GET / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x02\x00\x01", "SSH-2.0-x\r\n", "\0" * 100])
-def test_other_protocols_are_hung_up_on(node: Node, what: str) -> None:
-    with bounded(node), Connection(node.client_port, what.encode("latin-1")) as connection:
+def test_grpc_listener_disconnects_clients_of_other_protocols(node: Node, what: str) -> None:
+    with memory_stays_bounded(node), Connection(node.client_port, what.encode("latin-1")) as connection:
         connection.read_to_end()

@@ -19,7 +19,7 @@ JUNK = (("", ""), ("", "\0<ü" * 100), ("", "arn:aws:sns:::: "), (".member.1.ent
 """What is added to a parameter's name, and its value."""
 
 
-async def test_nonsense_in_any_parameter(node: LocalCluster) -> None:  # noqa: F811
+async def test_junk_in_any_sns_parameter_causes_no_server_error(node: LocalCluster) -> None:  # noqa: F811
     with Amazon(node.config.nodes[0].sqs_port) as amazon:
         topic = await amazon.topic("shop")
         subscription = await amazon.subscribed(topic, "work", FilterPolicy='{"n": [1]}')

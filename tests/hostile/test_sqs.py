@@ -13,7 +13,7 @@ import pytest
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.protocols.sqs.operations import OPERATIONS
 from tests.protocols.amqp.client import until
-from tests.protocols.sqs.speaker import Refused, arn, redrive, refused, speaking
+from tests.protocols.sqs.speaker import Refused, arn, redrive, refused, sqs_json_client
 from tests.support.hostile.sqs import MIB, node
 
 __all__ = ["node"]  # fixtures
@@ -23,17 +23,17 @@ pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 JUNK = (None, True, -1, 2**70, 1.5, "", "\ud800", "x" * 300, [[]], {"\ud800": {}})
 
 
-def spoiled(value: Any) -> Iterator[Any]:
+def junk_variants(value: Any) -> Iterator[Any]:
     """`value`, with each of its parts in turn replaced by each piece of junk."""
     for key, part in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():
-        for other in (*JUNK, *spoiled(part)):
+        for other in (*JUNK, *junk_variants(part)):
             copy = value.copy()
             copy[key] = other
             yield copy
 
 
 def good_requests(handle: str) -> dict[str, dict[str, Any]]:
-    """With all parameters that are looked at."""
+    """Return a valid request for each operation, with every parameter that the listener reads."""
     queue, line, source = {"QueueUrl": "q"}, {"QueueUrl": "line.fifo"}, {"SourceArn": arn("dead")}
     text, page = {"DataType": "String", "StringValue": "x"}, {"MaxResults": 1, "NextToken": "YQ=="}
     message = {
@@ -72,15 +72,15 @@ def good_requests(handle: str) -> dict[str, dict[str, Any]]:
     }  # fmt: skip
 
 
-async def test_junk_in_any_parameter_is_the_senders_fault(node: LocalCluster) -> None:
-    async with speaking(node) as sqs:
+async def test_junk_in_any_sqs_parameter_causes_no_server_error(node: LocalCluster) -> None:
+    async with sqs_json_client(node) as sqs:
         await sqs.create("line.fifo")
         await sqs.send(await sqs.create("q", RedrivePolicy=redrive(await sqs.create("dead"), 9)), "x")
         requests = good_requests((await sqs.receive("q", VisibilityTimeout=3_600))[0]["ReceiptHandle"])
         assert requests.keys() == OPERATIONS.keys()
         wrong, never_good = [], set(requests)
         for operation, good in requests.items():
-            for request in (good, *spoiled(good)):
+            for request in (good, *junk_variants(good)):
                 try:
                     await sqs.post(operation, json.dumps(request).encode())
                     never_good.discard(operation)
@@ -102,8 +102,8 @@ async def test_junk_in_any_parameter_is_the_senders_fault(node: LocalCluster) ->
     ],
     ids=["a list", "cut short", "no UTF-8", "deep", "a long number", "a million values"],
 )
-async def test_bodies_that_are_not_read(node: LocalCluster, body: bytes) -> None:
-    async with speaking(node) as sqs:
+async def test_malformed_sqs_json_body_fails_with_serialization_exception(node: LocalCluster, body: bytes) -> None:
+    async with sqs_json_client(node) as sqs:
         assert await refused(sqs.post("ListQueues", body)) == "SerializationException"
 
 
@@ -137,15 +137,15 @@ HEADS = {
 
 
 @pytest.mark.parametrize("what", HEADS)
-async def test_it_is_answered_with_its_status(node: LocalCluster, what: str) -> None:
+async def test_sqs_listener_answers_unusual_http_requests_with_the_right_status(node: LocalCluster, what: str) -> None:
     data, status = HEADS[what]
     async with sent(node, data) as (reader, _):
         assert int((await reader.readline()).split()[1]) == status
 
 
-async def test_unfinished_bodies_keep_only_large_requests_out_and_only_while_they_last(node: LocalCluster) -> None:
+async def test_incomplete_sqs_uploads_throttle_only_large_requests_until_they_close(node: LocalCluster) -> None:
     large = b"{}" + b" " * (MIB // 2)
-    async with speaking(node) as sqs, AsyncExitStack() as stack:
+    async with sqs_json_client(node) as sqs, AsyncExitStack() as stack:
 
         async def outcome() -> str:
             try:

@@ -30,7 +30,7 @@ def configuration(directory: Path, links: Links | None = None, count: int = 3) -
 
 
 async def end(running: LocalCluster) -> None:
-    """Kill what runs. The logs are shown where the test failed."""
+    """Kill all nodes and print their logs, which pytest shows if the test failed."""
     for node in running.nodes:
         await running.kill(node)
     show_logs(running)
@@ -49,9 +49,8 @@ def show_logs(running: LocalCluster) -> None:
 
 
 class Spare:
-    """Keeps the cluster that a test has done with, if it is well: starting one takes longer than most tests, and nodes
-    that have been killed serve as well as others.
-    """
+    """Keeps a healthy cluster for the next test. Starting one takes longer than most tests, and restarted nodes work as
+    well as new ones."""
 
     def __init__(self, folders: pytest.TempPathFactory) -> None:
         self._folders = folders
@@ -59,9 +58,8 @@ class Spare:
 
     @asynccontextmanager
     async def lent(self, *, new: bool = False) -> AsyncIterator[LocalCluster]:
-        """Three nodes that are up and know each other. They may have served other tests, unless they are to be `new`,
-        and have no topics, groups, exchanges or quotas.
-        """
+        """Yield a running cluster of three nodes without topics, groups, exchanges or quotas. Unless `new` is set,
+        earlier tests may have used it."""
         if new:
             await self.end()
         running, self._cluster = self._cluster, None
@@ -73,7 +71,7 @@ class Spare:
                 await running.start_all()
                 await running.wait_ready()
             yield running
-            is_kept = await _emptied(running)
+            is_kept = await _reset(running)
         finally:
             if is_kept:
                 self._cluster = running
@@ -82,14 +80,15 @@ class Spare:
                 await end(running)
 
     async def end(self) -> None:
-        """Nobody goes on with it."""
+        """Kill the kept cluster, if there is one."""
         if self._cluster is not None:
             await end(self._cluster)
             self._cluster = None
 
 
-async def _emptied(running: LocalCluster) -> bool:
-    """Start what does not run, and delete all that clients have made; False where that does not work at once."""
+async def _reset(running: LocalCluster) -> bool:
+    """Restart stopped nodes and delete everything that clients created. Return False if that does not
+    succeed promptly."""
     try:
         await running.start_all()
         await running.wait_ready(timeout=EMPTIED_SECONDS)
@@ -98,7 +97,7 @@ async def _emptied(running: LocalCluster) -> bool:
                 await client.admin.delete_topic(topic.name)
             for group in await client.groups.list():
                 with suppress(UnknownGroup):  # one without members goes with the topics that it has offsets in
-                    await _dismiss(client, group.group)
+                    await _remove_members(client, group.group)
                     await client.groups.delete(group.group)
             for exchange in await client.exchanges.list():
                 await client.exchanges.delete(exchange.name, force=True)
@@ -114,8 +113,8 @@ async def _emptied(running: LocalCluster) -> bool:
     return True
 
 
-async def _dismiss(client: raftmq.Client, group: str) -> None:
-    """Let members leave: those with an instance id do not when they close."""
+async def _remove_members(client: raftmq.Client, group: str) -> None:
+    """Remove a group's members, because static members do not leave when they close."""
     described = await client.groups.describe(group)
     calls = CoordinatorCalls(client._router, group)
     for member in described.members:

@@ -1,4 +1,4 @@
-"""No test shares a cluster with another at the same time; most leave one that others can go on with."""
+"""Tests never use a cluster at the same time, but most leave theirs for the next test to reuse."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ from tests.integration.links import Links
 
 @pytest.fixture
 async def cluster(request: pytest.FixtureRequest, spare: Spare) -> AsyncIterator[LocalCluster]:
-    """Three nodes that are up and know each other, and no topics. Ids, metrics and internal topics are those of nodes
-    with a past, unless the test is marked ``new_nodes``.
-    """
+    """Yield a running cluster of three nodes without topics. Ids, metrics and internal topics carry over from earlier
+    tests, unless the test is marked ``new_nodes``."""
     async with spare.lent(new=request.node.get_closest_marker("new_nodes") is not None) as cluster:
         yield cluster
 
 
 @pytest.fixture
 async def linked(tmp_path: Path) -> AsyncIterator[tuple[LocalCluster, Links]]:
-    """Three nodes that are up, and every directed link between them in the test's hand."""
+    """Yield three running nodes, and the links between them, which the test can cut in each direction."""
     async with Links() as links:
         await links.listen()
         config = configuration(tmp_path, links)

@@ -57,7 +57,7 @@ class Host:
 
 
 def why_missing() -> str:
-    """Why there can be no such hosts on this machine; empty: there can."""
+    """Return the reason why this machine cannot create such hosts, or an empty string if it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     done = subprocess.run([*_HOLDER[:-2], "ip", "link", "set", "lo", "up"], capture_output=True, text=True, check=False)

@@ -1,4 +1,5 @@
-"""Acknowledge and publish on three real nodes: of each message the records of exactly one worker are in the log."""
+"""Atomic acknowledge-and-publish on three real nodes: for each message, the log has the records of exactly
+one worker."""
 
 from __future__ import annotations
 
@@ -54,14 +55,16 @@ def is_result(message: QueueMessage | raftmq.ConsumedRecord) -> bool:
     return any(name == "of" for name, _ in message.headers)
 
 
-async def taken(worker: QueueWorker) -> QueueMessage:
+async def next_message(worker: QueueWorker) -> QueueMessage:
     message = await worker.get(TIMEOUT_MS)
     assert message is not None
     return message
 
 
-async def test_every_message_leads_to_one_result_while_leaders_die(client: Client, cluster: LocalCluster) -> None:
-    """Workers do nothing about errors: what did not happen comes again, and what happened does not."""
+async def test_ack_and_publish_writes_one_result_per_message_while_leaders_are_killed(
+    client: Client, cluster: LocalCluster
+) -> None:
+    """The workers do not handle errors: a message is redelivered if its call was not applied, and not otherwise."""
     rules = QueueSettings(lease_ms=3_000, attempts_max=1_000, backoff_first_ms=1)
     await client.queues.set_group(TOPIC, GROUP, rules)
     await fill(client, MESSAGES)
@@ -102,17 +105,17 @@ async def test_every_message_leads_to_one_result_while_leaders_die(client: Clien
     assert [(one.key, one.offset) for one in found] == [(b"0", 0), (b"1", 1)]
 
 
-async def test_a_late_worker_publishes_nothing_and_a_repeated_call_is_told_so(
+async def test_ack_and_publish_rejects_an_expired_lease_and_deduplicates_retries(
     client: Client, cluster: LocalCluster
 ) -> None:
     await fill(client, 3)
     result = [raftmq.NewRecord(b"result")]
     async with AsyncExitStack() as workers:
         slow = await workers.enter_async_context(client.queue(TOPIC, GROUP, lease_ms=200, prefetch=1))
-        late = await taken(slow)
+        late = await next_message(slow)
         await until(lambda: _true(late.lease_left_ms == 0))
         quick = await workers.enter_async_context(client.queue(TOPIC, GROUP, lease_ms=LEASE_MS))
-        held = sorted([await taken(quick) for _ in range(3)], key=lambda message: message.offset)
+        held = sorted([await next_message(quick) for _ in range(3)], key=lambda message: message.offset)
         with pytest.raises(LeaseExpired) as caught:
             await late.ack_and_publish(result)
         assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -143,7 +146,7 @@ async def test_a_late_worker_publishes_nothing_and_a_repeated_call_is_told_so(
     assert (work.partition, work.offset) == (0, 0)
 
 
-async def test_a_program_without_an_event_loop(client: Client, cluster: LocalCluster) -> None:
+async def test_ack_and_publish_works_in_the_blocking_client(client: Client, cluster: LocalCluster) -> None:
     await fill(client, 2)
 
     def work() -> None:
@@ -159,8 +162,8 @@ async def test_a_program_without_an_event_loop(client: Client, cluster: LocalClu
     assert [record.value for record in await log(client)] == [b"0", b"1", b"one", b"two"]
 
 
-async def test_the_accounts_of_the_worked_example(cluster: LocalCluster) -> None:
-    """And what another process reads from the start of the log, after the node is gone that led it."""
+async def test_accounts_example_rebuilds_its_balances_after_the_leader_is_killed(cluster: LocalCluster) -> None:
+    """A second process rebuilds the balances from the start of the log, after the partition's leader is killed."""
     accounts = example("accounts")
     expected = {"ann": 70, "bob": 80}
     assert await accounts.main(cluster.bootstrap) == (expected, True)

@@ -1,4 +1,4 @@
-"""The port for RabbitMQ's clients on three real nodes: beside raftmq's other clients, and while nodes die."""
+"""The AMQP listener on three real nodes: together with gRPC clients, and while nodes fail."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def leader_of(cluster: LocalCluster, topic: str) -> int:
         return (await client.admin.describe_topic(topic)).partitions[0].leader
 
 
-async def test_a_queue_is_the_same_for_raftmqs_own_clients(cluster: LocalCluster) -> None:
+async def test_amqp_and_grpc_clients_exchange_messages_through_one_queue(cluster: LocalCluster) -> None:
     async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await rabbit.declare("jobs eu")
         await rabbit.publish("jobs eu", b"from amqp", headers={"shop": "eu"}, correlation_id="7")
@@ -46,7 +46,7 @@ async def test_a_queue_is_the_same_for_raftmqs_own_clients(cluster: LocalCluster
         assert got.properties.headers == {"shop": "us", "raftmq-key": "k"}
 
 
-async def test_any_topic_is_a_queue_and_any_exchange_an_exchange(cluster: LocalCluster) -> None:
+async def test_amqp_clients_can_use_topics_and_exchanges_created_over_grpc(cluster: LocalCluster) -> None:
     async with connected(cluster, 2) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("orders", partitions=3)
         await client.exchanges.declare("shop", "fanout")
@@ -67,7 +67,7 @@ async def test_any_topic_is_a_queue_and_any_exchange_an_exchange(cluster: LocalC
         assert (sum(one.acked for one in counts), sum(one.parked for one in counts)) == (5, 1)
 
 
-async def test_a_dead_letter_waits_until_its_exchange_is_there(cluster: LocalCluster) -> None:
+async def test_dead_letter_stays_parked_until_its_queue_has_an_existing_exchange(cluster: LocalCluster) -> None:
     async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await rabbit.declare("work", x_dead_letter_exchange="amq.none")
         await rabbit.publish("work", b"hard")
@@ -80,7 +80,7 @@ async def test_a_dead_letter_waits_until_its_exchange_is_there(cluster: LocalClu
         assert (await until(lambda: rabbit.get(graves))).body == b"hard"
 
 
-async def test_a_paused_queue_delivers_nothing_and_takes_acknowledgements(cluster: LocalCluster) -> None:
+async def test_paused_queue_delivers_nothing_but_accepts_acks(cluster: LocalCluster) -> None:
     async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await rabbit.declare("paused")
         await rabbit.publish("paused", b"first", b"second", b"third")
@@ -95,7 +95,7 @@ async def test_a_paused_queue_delivers_nothing_and_takes_acknowledgements(cluste
         assert (await rabbit.delivery()).body == b"second"
 
 
-async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster) -> None:
+async def test_amqp_rpc_replies_reach_a_caller_on_another_node(cluster: LocalCluster) -> None:
     async with connected(cluster, 1) as caller, connected(cluster, 2) as server:
         await server.declare("rpc", lasts=False, exclusive=True)
         await server.consume("rpc", no_ack=True)
@@ -113,7 +113,9 @@ async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster)
         assert (await rejection(server.count(own))).code == 404
 
 
-async def test_what_deletes_itself_does_so_when_its_last_user_at_any_node_has_gone(cluster: LocalCluster) -> None:
+async def test_auto_delete_queue_and_exchange_last_until_the_last_consumer_on_any_node_cancels(
+    cluster: LocalCluster,
+) -> None:
     async with connected(cluster, 1) as maker, connected(cluster, 2) as user:
         await maker.exchange("events", "fanout", auto_delete=True)
         await maker.declare("listener", auto_delete=True)
@@ -134,7 +136,7 @@ async def test_what_deletes_itself_does_so_when_its_last_user_at_any_node_has_go
         await until(is_gone)
 
 
-async def test_thousands_of_queues_come_and_go_without_a_trace(cluster: LocalCluster) -> None:
+async def test_thousands_of_exclusive_queues_are_freed_when_their_connection_closes(cluster: LocalCluster) -> None:
     before = [metric(cluster, 1, name) for name in ("temporary_queues", "temporary_queue_bytes")]
     async with connected(cluster, 1) as owner, connected(cluster, 2) as other:
         for _ in range(2_000):
@@ -148,7 +150,7 @@ async def test_thousands_of_queues_come_and_go_without_a_trace(cluster: LocalClu
     assert [metric(cluster, 1, name) for name in ("temporary_queues", "temporary_queue_bytes")] == before
 
 
-async def test_queues_in_memory_are_listed_without_the_names_that_open_them(cluster: LocalCluster) -> None:
+async def test_listing_transient_queues_truncates_server_generated_names(cluster: LocalCluster) -> None:
     async with (
         connected(cluster, 2) as second,
         connected(cluster, 3) as third,
@@ -165,7 +167,7 @@ async def test_queues_in_memory_are_listed_without_the_names_that_open_them(clus
         assert (await client.queues.list_temporary(made_up[:17])).total == 0
 
 
-async def test_a_delayed_message_waits(cluster: LocalCluster) -> None:
+async def test_delayed_message_exchange_holds_a_message_for_its_x_delay(cluster: LocalCluster) -> None:
     async with connected(cluster) as rabbit:
         await rabbit.exchange("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
         for queue in ((await rabbit.declare(lasts=False, exclusive=True)).queue, (await rabbit.declare("lasts")).queue):
@@ -176,7 +178,7 @@ async def test_a_delayed_message_waits(cluster: LocalCluster) -> None:
             assert await rabbit.get(queue) is None
 
 
-async def test_a_message_that_cannot_be_stored_is_not_lost_in_silence(cluster: LocalCluster) -> None:
+async def test_failed_publish_without_confirms_closes_the_channel(cluster: LocalCluster) -> None:
     async with connected(cluster, confirms=False) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("small", partitions=1, max_batch_bytes=2_048)
         rabbit.begin_publish("small", bytes(5_000))
@@ -194,7 +196,7 @@ async def test_a_durable_queue_takes_a_message_of_16_mib(cluster: LocalCluster) 
         assert (await rejection(publisher.publish("large", body + b"x"))).code == 406
 
 
-async def test_a_program_that_ends_without_a_word_has_published_all(cluster: LocalCluster) -> None:
+async def test_messages_published_just_before_an_abrupt_disconnect_are_stored(cluster: LocalCluster) -> None:
     async with connected(cluster, confirms=False) as hasty, connected(cluster, 2) as reader:
         hasty.send(Queue.Declare(queue="hasty", durable=True, nowait=True))
         for number in range(100):
@@ -246,13 +248,13 @@ async def test_a_burst_does_not_overflow_a_short_queue_whose_consumer_has_credit
             assert int((await consumer.delivery()).body) == number
 
 
-async def test_unknown_virtual_hosts_are_refused_clearly(cluster: LocalCluster) -> None:
+async def test_amqp_connection_to_an_unknown_virtual_host_is_refused(cluster: LocalCluster) -> None:
     async with dialled(cluster.config.nodes[0].amqp_port) as client:
         refused = await rejection(client.open("guest", "guest", vhost="shop"))
         assert (refused.code, "vhost shop not found" in refused.text) == (530, True)
 
 
-async def test_a_killed_leader_costs_no_message_and_doubles_none(cluster: LocalCluster) -> None:
+async def test_killing_the_leader_neither_loses_nor_duplicates_amqp_messages(cluster: LocalCluster) -> None:
     async with connected(cluster) as maker:
         await maker.declare("payments")
     leader = await leader_of(cluster, "payments")
@@ -283,7 +285,7 @@ async def test_a_killed_leader_costs_no_message_and_doubles_none(cluster: LocalC
         assert await publisher.count("its-own") == 1
 
 
-async def test_a_node_that_stops_hands_its_consumers_messages_back(cluster: LocalCluster) -> None:
+async def test_stopping_a_node_requeues_the_unacked_messages_of_its_consumers(cluster: LocalCluster) -> None:
     async with connected(cluster, 1) as staying, connected(cluster, 2) as leaving:
         await staying.declare("work")
         await staying.publish("work", b"begun")
@@ -297,7 +299,7 @@ async def test_a_node_that_stops_hands_its_consumers_messages_back(cluster: Loca
 
 
 @pytest.mark.slow
-async def test_a_node_that_hangs_loses_its_names_and_its_leases_and_says_so_when_it_is_back(
+async def test_hung_node_loses_its_queue_names_and_leases_and_notifies_clients_on_resume(
     cluster: LocalCluster,
 ) -> None:
     async with connected(cluster, 2) as stalled:

@@ -1,8 +1,8 @@
-"""RabbitMQ's clients, used as their users do, while the node that they are connected to is killed.
+"""RabbitMQ client libraries in ordinary use, while the node that they are connected to is killed.
 
-Each program of tests/clients publishes 300 messages with confirms and consumes them, putting every tenth back once. It
-connects to the first address that answers, and runs the command that it is given when half is published. It counts a
-message as done if it came with its header and, where it was put back, as redelivered.
+Each program in tests/clients publishes 300 messages with confirms and consumes them, requeueing every tenth once. It
+connects to the first address that responds, and runs a given command when half of the messages are published. It counts
+a message as done if it arrived with its header and, if it was requeued, with the redelivered flag.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from tests.integration.toolchains import built, copied, fetched, tool
+from tests.integration.toolchains import copy_client, fetch_or_skip, run_build, tool
 from tests.support.integration.amqp_clients import addresses, kill_first, told
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -24,7 +24,9 @@ CONNECTIONS_UNDISTURBED = 3
 """To publish, to consume, and to delete the queue."""
 
 
-async def survives(cluster: LocalCluster, command: Sequence[str], directory: Path, **variables: str) -> None:
+async def check_survives_node_kill(
+    cluster: LocalCluster, command: Sequence[str], directory: Path, **variables: str
+) -> None:
     arguments = ",".join(addresses(cluster)), "work", kill_first(cluster)
     said = await told([*command, *arguments], directory, **variables)
     assert cluster.running == cluster.nodes[1:]
@@ -32,32 +34,36 @@ async def survives(cluster: LocalCluster, command: Sequence[str], directory: Pat
     assert said["moved"] if "moved" in said else said["connections"] > CONNECTIONS_UNDISTURBED
 
 
-async def test_pika(cluster: LocalCluster, tmp_path: Path) -> None:
-    await survives(cluster, [sys.executable, "check.py"], copied("pika", tmp_path))
+async def test_pika_client_survives_a_node_kill(cluster: LocalCluster, tmp_path: Path) -> None:
+    await check_survives_node_kill(cluster, [sys.executable, "check.py"], copy_client("pika", tmp_path))
 
 
-async def test_aio_pika(cluster: LocalCluster, tmp_path: Path) -> None:
-    place = copied("aio-pika", tmp_path)
-    fetched([sys.executable, "-m", "pip", "install", "--quiet", "--target", "build", "aio-pika"], place)
-    await survives(cluster, [sys.executable, "check.py"], place, PYTHONPATH="build")
+async def test_aio_pika_client_survives_a_node_kill(cluster: LocalCluster, tmp_path: Path) -> None:
+    place = copy_client("aio-pika", tmp_path)
+    fetch_or_skip([sys.executable, "-m", "pip", "install", "--quiet", "--target", "build", "aio-pika"], place)
+    await check_survives_node_kill(cluster, [sys.executable, "check.py"], place, PYTHONPATH="build")
 
 
-async def test_amqplib(cluster: LocalCluster, tmp_path: Path) -> None:
-    place = copied("amqplib", tmp_path)
-    fetched([tool("npm"), "install", "--ignore-scripts", "--no-audit", "--no-fund"], place)
-    await survives(cluster, [tool("node"), "check.js"], place)
+async def test_amqplib_client_survives_a_node_kill(cluster: LocalCluster, tmp_path: Path) -> None:
+    place = copy_client("amqplib", tmp_path)
+    fetch_or_skip([tool("npm"), "install", "--ignore-scripts", "--no-audit", "--no-fund"], place)
+    await check_survives_node_kill(cluster, [tool("node"), "check.js"], place)
 
 
-async def test_amqp091_go(cluster: LocalCluster, tmp_path: Path) -> None:
-    go, place = tool("go"), copied("amqp091-go", tmp_path)
-    fetched([go, "mod", "download"], place, GOTOOLCHAIN="local")
-    built([go, "build", "-o", "build/check", "."], place, GOTOOLCHAIN="local")
-    await survives(cluster, [str(place / "build/check")], place)
+async def test_amqp091_go_client_survives_a_node_kill(cluster: LocalCluster, tmp_path: Path) -> None:
+    go, place = tool("go"), copy_client("amqp091-go", tmp_path)
+    fetch_or_skip([go, "mod", "download"], place, GOTOOLCHAIN="local")
+    run_build([go, "build", "-o", "build/check", "."], place, GOTOOLCHAIN="local")
+    await check_survives_node_kill(cluster, [str(place / "build/check")], place)
 
 
 @pytest.mark.parametrize("client", ["amqp-java", "amqp-spring"])
-async def test_those_for_java(cluster: LocalCluster, tmp_path: Path, client: str) -> None:
-    place = copied(client, tmp_path)
-    fetched([tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place)
-    built([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
-    await survives(cluster, [tool("java"), "-cp", "libs/*:build", "Check"], place)
+async def test_java_and_spring_amqp_clients_survive_a_node_kill(
+    cluster: LocalCluster, tmp_path: Path, client: str
+) -> None:
+    place = copy_client(client, tmp_path)
+    fetch_or_skip(
+        [tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place
+    )
+    run_build([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
+    await check_survives_node_kill(cluster, [tool("java"), "-cp", "libs/*:build", "Check"], place)

@@ -1,5 +1,5 @@
-"""Queues of RabbitMQ's clients on three real nodes. Each test runs for each place that a queue can be in: a topic, the
-memory of the client's node, and that of another."""
+"""AMQP queues on three real nodes. Each test runs for a durable queue, a transient queue on the client's node, and a
+transient queue on another node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 
 @dataclass
-class Place:
+class QueueLocation:
     """`client` uses queues that `maker` declares."""
 
     cluster: LocalCluster
@@ -35,20 +35,20 @@ class Place:
         return name
 
     async def with_graves(self, **more: Any) -> tuple[str, str]:
-        """A queue, and the one that gets its dead letters."""
+        """Declare a queue and its dead-letter queue, and return both names."""
         graves = await self.queue()
         return await self.queue(x_dead_letter_exchange="", x_dead_letter_routing_key=graves, **more), graves
 
 
 @pytest.fixture(params=["topic", "memory", "memory elsewhere"])
-async def place(request: pytest.FixtureRequest, cluster: LocalCluster) -> AsyncIterator[Place]:
+async def place(request: pytest.FixtureRequest, cluster: LocalCluster) -> AsyncIterator[QueueLocation]:
     async with connected(cluster, 1) as client, connected(cluster, 1 if request.param == "memory" else 2) as maker:
-        yield (found := Place(cluster, client, maker, request.param == "topic", []))
+        yield (found := QueueLocation(cluster, client, maker, request.param == "topic", []))
         for name in () if found.lasts else found.made:
             await maker.call(Queue.Delete(queue=name))
 
 
-async def test_messages_come_in_order_and_those_put_back_come_first(place: Place) -> None:
+async def test_messages_are_delivered_in_order_with_requeued_ones_first(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     for number in range(6):
         client.begin_publish(queue, b"%d" % number)
@@ -69,7 +69,9 @@ async def test_messages_come_in_order_and_those_put_back_come_first(place: Place
     assert await client.drain(queue) == [b"3", b"4", b"5"]
 
 
-async def test_what_was_leased_ahead_of_a_quick_consumer_comes_back_as_if_nobody_had_it(place: Place) -> None:
+async def test_messages_leased_ahead_but_never_delivered_return_without_the_redelivered_flag(
+    place: QueueLocation,
+) -> None:
     client, queue = place.client, await place.queue()
     await client.publish(queue, *(b"%d" % number for number in range(4_000)))
     await client.consume(queue, prefetch=200)
@@ -88,7 +90,7 @@ async def test_what_was_leased_ahead_of_a_quick_consumer_comes_back_as_if_nobody
         assert (got.body, got.method.redelivered) == (b"1200", False)
 
 
-async def test_properties_and_a_large_body_come_byte_for_byte(place: Place) -> None:
+async def test_properties_and_a_large_body_are_delivered_byte_for_byte(place: QueueLocation) -> None:
     client, queue, content = place.client, await place.queue(), secrets.token_bytes(3_000_000)
     properties = {"headers": {"n": 7, "deep": {"list": [1.5, None]}}, "content_type": "a/b", "message_id": "m"}
     await client.publish(queue, content, b"", **properties)
@@ -97,7 +99,7 @@ async def test_properties_and_a_large_body_come_byte_for_byte(place: Place) -> N
         assert (got.written, got.body) == (Basic.Properties(**properties).marshal(), expected)
 
 
-async def test_the_messages_of_a_lost_connection_go_to_the_next_consumer(place: Place) -> None:
+async def test_unacked_messages_of_a_lost_connection_go_to_another_consumer(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     await client.publish(queue, b"a", b"b")
     async with connected(place.cluster, 3) as dying:
@@ -111,7 +113,7 @@ async def test_the_messages_of_a_lost_connection_go_to_the_next_consumer(place: 
     assert [(one.body, one.method.redelivered) for one in again] == [(b"a", True), (b"b", True)]
 
 
-async def test_a_new_message_of_a_higher_priority_goes_first(place: Place) -> None:
+async def test_newer_message_with_a_higher_priority_is_delivered_first(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue(x_max_priority=5)
     for priority in (0, 1, 3):
         await client.publish(queue, b"%d" % priority, priority=priority)
@@ -121,14 +123,14 @@ async def test_a_new_message_of_a_higher_priority_goes_first(place: Place) -> No
     assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
 
 
-async def test_a_limit_on_bytes_counts_bodies_and_priorities_stay_distinct(place: Place) -> None:
+async def test_max_length_bytes_counts_only_bodies_and_high_priorities_stay_distinct(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)
     for priority in (101, 102, 100):
         await client.publish(queue, b"%d" % priority, priority=priority, headers={"trace": "0" * 55})
     assert await client.drain(queue) == [b"102", b"101", b"100"]
 
 
-async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place: Place) -> None:
+async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue(x_max_length=0)
     await client.publish(queue, b"lost")
     assert await client.count(queue) == 0
@@ -137,7 +139,9 @@ async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place:
     assert (await client.delivery()).body == b"taken"
 
 
-async def test_a_quorum_queue_parks_a_poison_message_and_drops_a_rejected_one(cluster: LocalCluster) -> None:
+async def test_quorum_queue_parks_a_message_at_its_delivery_limit_and_drops_a_rejected_one(
+    cluster: LocalCluster,
+) -> None:
     async with connected(cluster, 1) as client, raftmq.connect(cluster.bootstrap) as own:
         await client.declare("poisoned", x_queue_type="quorum")
         await client.publish("poisoned", b"poison", b"rejected", b"good")
@@ -152,7 +156,7 @@ async def test_a_quorum_queue_parks_a_poison_message_and_drops_a_rejected_one(cl
 
 
 @pytest.mark.parametrize("reason", ["rejected", "expired", "maxlen", "delivery_limit"])
-async def test_a_dead_letter_says_why_it_is_one(place: Place, reason: str) -> None:
+async def test_dead_letter_has_its_reason_in_the_x_death_header(place: QueueLocation, reason: str) -> None:
     limits = {"expired": {"x_message_ttl": 1}, "maxlen": {"x_max_length": 1}, "delivery_limit": {"x_delivery_limit": 1}}
     client, (queue, graves) = place.client, await place.with_graves(**limits.get(reason, {}))
     await client.consume(graves)
@@ -166,14 +170,14 @@ async def test_a_dead_letter_says_why_it_is_one(place: Place, reason: str) -> No
     assert await client.drain(queue) == [b"lives"] * (reason == "maxlen")
 
 
-async def test_who_rejects_a_message_finds_the_dead_letter_at_once(place: Place) -> None:
+async def test_rejected_message_is_immediately_readable_from_the_dead_letter_queue(place: QueueLocation) -> None:
     client, (queue, graves) = place.client, await place.with_graves()
     await client.publish(queue, b"dead")
     client.send(Basic.Reject((await client.get(queue, no_ack=False)).tag, requeue=False))
     assert await client.drain(graves) == [b"dead"]
 
 
-async def test_a_rejected_message_comes_again_after_its_wait_in_another_queue(place: Place) -> None:
+async def test_rejected_message_returns_through_a_ttl_retry_queue(place: QueueLocation) -> None:
     client, work = place.client, f"work-{secrets.token_hex(4)}"
     wait = await place.queue(x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=work)
     place.made.append(work)
@@ -186,7 +190,7 @@ async def test_a_rejected_message_comes_again_after_its_wait_in_another_queue(pl
     assert [(one["queue"], one["count"]) for one in deaths] == [(wait, 2), (work, 2)]
 
 
-async def test_a_full_queue_refuses_exactly_what_is_too_much(place: Place) -> None:
+async def test_reject_publish_nacks_exactly_the_messages_over_max_length(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue(x_max_length=5, x_overflow="reject-publish")
     await client.publish(queue, b"0", b"1")
     await client.publish(queue, *(b"%d" % number for number in range(2, 9)))
@@ -194,7 +198,7 @@ async def test_a_full_queue_refuses_exactly_what_is_too_much(place: Place) -> No
     assert await client.drain(queue) == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_one_consumer_is_active_at_a_time_at_whatever_node(place: Place) -> None:
+async def test_single_active_consumer_is_enforced_across_nodes(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue(x_single_active_consumer=True)
     tag = await client.consume(queue, no_ack=True)
     await client.publish(queue, b"first")
@@ -209,7 +213,7 @@ async def test_one_consumer_is_active_at_a_time_at_whatever_node(place: Place) -
         assert (await second.delivery()).body == b"next"
 
 
-async def test_an_exclusive_consumer_keeps_out_those_of_all_nodes(place: Place) -> None:
+async def test_exclusive_consumer_is_enforced_across_nodes(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     tag = await client.consume(queue, exclusive=True)
     async with connected(place.cluster, 3) as other:
@@ -220,7 +224,7 @@ async def test_an_exclusive_consumer_keeps_out_those_of_all_nodes(place: Place) 
         assert (await rejection(client.consume(queue, exclusive=True))).code == 403
 
 
-async def test_consumers_hear_that_their_queue_was_purged_of_nothing_of_theirs_and_deleted(place: Place) -> None:
+async def test_queue_purge_skips_unacked_messages_and_queue_delete_cancels_consumers(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     await client.publish(queue, b"a", b"b", b"c")
     tag = await client.consume(queue, prefetch=1)
@@ -232,7 +236,7 @@ async def test_consumers_hear_that_their_queue_was_purged_of_nothing_of_theirs_a
     assert (await rejection(client.count(queue))).code == 404
 
 
-async def test_a_queue_that_nobody_uses_ends(place: Place) -> None:
+async def test_unused_queue_is_deleted_after_x_expires(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue(x_expires=1_000)
 
     async def is_gone() -> bool:
@@ -243,7 +247,7 @@ async def test_a_queue_that_nobody_uses_ends(place: Place) -> None:
     assert (await client.expect(Basic.Return)).method.reply_code == 312
 
 
-async def test_every_kind_of_exchange_leads_to_it(place: Place) -> None:
+async def test_every_exchange_type_routes_to_durable_and_transient_queues(place: QueueLocation) -> None:
     client, queue, rest = place.client, await place.queue(), await place.queue()
     await client.exchange("shop", "topic", arguments={"alternate-exchange": "later"})
     for name, kind in (("later", "fanout"), ("by-headers", "headers")):
@@ -269,7 +273,7 @@ async def test_every_kind_of_exchange_leads_to_it(place: Place) -> None:
     assert await client.count(queue) == 0
 
 
-async def test_a_transaction_holds_back_what_it_publishes_and_acknowledges(place: Place) -> None:
+async def test_amqp_transaction_defers_publishes_and_acks_until_commit(place: QueueLocation) -> None:
     queue = await place.queue()
     await place.client.publish(queue, b"order")
     async with connected(place.cluster, confirms=False) as client:
@@ -283,7 +287,7 @@ async def test_a_transaction_holds_back_what_it_publishes_and_acknowledges(place
     assert await place.client.drain(queue) == [b"bill"]
 
 
-async def test_nodes_that_declare_one_name_at_once_get_one_queue(place: Place) -> None:
+async def test_concurrent_declarations_on_different_nodes_create_one_queue(place: QueueLocation) -> None:
     async with connected(place.cluster, 3) as third:
         clients = (place.client, place.maker, third)
         for round_ in range(2 if place.lasts else 10):
@@ -293,7 +297,7 @@ async def test_nodes_that_declare_one_name_at_once_get_one_queue(place: Place) -
             assert [await client.count(name) for client in clients] == [3, 3, 3]
 
 
-async def test_a_message_that_is_published_again_with_its_history_is_not_taken_for_a_cycle(place: Place) -> None:
+async def test_message_republished_with_x_death_is_not_treated_as_a_dead_letter_cycle(place: QueueLocation) -> None:
     client, (lower, tasks) = place.client, await place.with_graves(x_message_ttl=1)
     upper = await place.queue(x_message_ttl=1, x_dead_letter_exchange="", x_dead_letter_routing_key=lower)
     await client.consume(tasks, no_ack=True)
@@ -305,7 +309,7 @@ async def test_a_message_that_is_published_again_with_its_history_is_not_taken_f
         assert not [name for name in headers if "raftmq" in name]
 
 
-async def test_a_full_queue_can_also_dead_letter_what_it_rejects(place: Place) -> None:
+async def test_reject_publish_dlx_dead_letters_the_rejected_message(place: QueueLocation) -> None:
     client, (queue, graves) = place.client, await place.with_graves(x_max_length=1, x_overflow="reject-publish-dlx")
     await client.consume(graves, no_ack=True)
     await client.publish(queue, b"kept", b"too much")
@@ -318,7 +322,7 @@ async def test_a_full_queue_can_also_dead_letter_what_it_rejects(place: Place) -
     assert await client.drain(queue) == [b"kept"]
 
 
-async def test_a_wildcard_within_a_word_of_a_binding_key_is_an_ordinary_character(place: Place) -> None:
+async def test_a_wildcard_within_a_word_of_a_binding_key_is_an_ordinary_character(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     await client.bind(queue, "amq.topic", "C#.*")
     for key in ("C.jobs", "C#.jobs", "Cpp.jobs"):
@@ -328,7 +332,7 @@ async def test_a_wildcard_within_a_word_of_a_binding_key_is_an_ordinary_characte
     assert await client.drain(queue) == [b"C#.jobs"]
 
 
-async def test_a_transaction_routes_each_message_when_it_is_published(place: Place) -> None:
+async def test_amqp_transaction_routes_each_message_at_publish_time(place: QueueLocation) -> None:
     queue = await place.queue()
     async with connected(place.cluster, confirms=False) as client:
         await client.call(Tx.Select())
@@ -341,7 +345,7 @@ async def test_a_transaction_routes_each_message_when_it_is_published(place: Pla
     assert await place.client.drain(queue) == [b"after"]
 
 
-async def test_a_commit_reaches_a_queue_that_was_deleted_and_declared_again(place: Place) -> None:
+async def test_tx_commit_delivers_to_a_queue_that_was_deleted_and_redeclared(place: QueueLocation) -> None:
     queue = await place.queue()
     async with connected(place.cluster, confirms=False) as client:
         await client.call(Tx.Select())
@@ -352,7 +356,7 @@ async def test_a_commit_reaches_a_queue_that_was_deleted_and_declared_again(plac
     assert await place.client.drain(queue) == [b"order"]
 
 
-async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: Place) -> None:
+async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: QueueLocation) -> None:
     client, (queue, graves) = (
         place.client,
         await place.with_graves(x_max_length_bytes=1_000, x_overflow="reject-publish-dlx"),
@@ -362,14 +366,14 @@ async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: Pla
     assert [len(body) for body in await client.drain(graves)] == [1_001, 200, 1_002, 1]
 
 
-async def test_a_length_limit_of_zero_is_the_reason_of_its_dead_letters(place: Place) -> None:
+async def test_queue_with_max_length_zero_dead_letters_with_reason_maxlen(place: QueueLocation) -> None:
     client, (queue, graves) = place.client, await place.with_graves(x_max_length=0)
     await client.consume(graves, no_ack=True)
     await client.publish(queue, b"nobody waits")
     assert (await client.delivery()).properties.headers["x-first-death-reason"] == "maxlen"
 
 
-async def test_consumers_on_different_nodes_get_equal_shares(place: Place) -> None:
+async def test_consumers_on_different_nodes_get_equal_shares(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     async with connected(place.cluster, 3) as other:
         await client.consume(queue, no_ack=True)

@@ -1,4 +1,4 @@
-"""Three nodes are backed up while they serve, and are restored one by one as three new nodes."""
+"""Three nodes are backed up under load, and restored one by one as three new nodes."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ FAR_AHEAD_MS = 4_102_444_800_000
 
 
 async def fill(client: Client) -> None:
-    """Messages that are done, parked, scheduled and open; offsets; a message id; a transaction; an exchange and a
-    quota."""
+    """Create acknowledged, parked, scheduled and ready messages, committed offsets, a message id, a transaction, an
+    exchange and a quota."""
     await client.admin.create_topic("letters", partitions=1)
     await client.admin.create_topic(TOPIC, partitions=1)
     settings = raftmq.QueueSettings(dead_letter_topic="letters", lease_ms=600_000)
@@ -51,8 +51,8 @@ async def fill(client: Client) -> None:
     await client.admin.set_quota("reports", fetch_bytes_per_s=1_000_000)
 
 
-async def look(client: Client, acknowledged: int) -> None:
-    """All of that is there, and goes on where it was."""
+async def check_restored_state(client: Client, acknowledged: int) -> None:
+    """Check that everything from the backup is present, and that clients continue where they stopped."""
     async with client.consumer("live", start="earliest", until="high_watermark") as consumer:
         values = [int(record.value or b"") async for record in consumer]
     assert values == list(range(len(values)))
@@ -84,7 +84,7 @@ async def look(client: Client, acknowledged: int) -> None:
         assert (await producer.send(b"new")).offset == len(values)
 
 
-async def test_a_cluster_that_serves_becomes_another_one(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_backup_taken_under_load_restores_into_a_new_cluster(cluster: LocalCluster, tmp_path: Path) -> None:
     backup = str(tmp_path / "backup")
     async with raftmq.connect(cluster.bootstrap) as client:
         await fill(client)
@@ -129,6 +129,6 @@ async def test_a_cluster_that_serves_becomes_another_one(cluster: LocalCluster, 
         await restored.wait_ready()
         async with raftmq.connect(restored.bootstrap) as client:
             assert client.cluster_id == told["cluster_id"]
-            await look(client, before)
+            await check_restored_state(client, before)
     finally:
         await end(restored)

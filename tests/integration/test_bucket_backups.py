@@ -66,7 +66,7 @@ async def test_a_point_in_time_is_restored_and_exported_from_the_bucket_alone(
         assert sorted(await read(client, TOPIC)) == [(0, b"first"), (0, b"second")]
 
 
-async def test_a_restore_leaves_out_topics_and_keeps_the_rest_of_their_transactions(
+async def test_restore_that_excludes_a_topic_keeps_the_rest_of_its_transactions(
     raftmq_command: Command, tmp_path: Path
 ) -> None:
     url, new = f"file://{tmp_path}/bucket", configuration(tmp_path / "new", 1, hosts=1)
@@ -86,7 +86,9 @@ async def test_a_restore_leaves_out_topics_and_keeps_the_rest_of_their_transacti
         assert await read(client, "orders") == [(0, b"value")]
 
 
-async def test_a_running_backup_takes_points_and_serves_their_age(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_continuous_backup_creates_restore_points_and_exposes_their_age_as_a_metric(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "raftmq", "backup", str(tmp_path / "bucket"), "--every", "1s", "--metrics", address,
@@ -111,7 +113,7 @@ async def test_a_running_backup_takes_points_and_serves_their_age(cluster: Local
         (BUCKET, {"AWS_ACCESS_KEY_ID": READER_KEY_ID}, "bucket-access-denied"),
     ],
 )
-async def test_a_wrong_bucket_key_or_permission_ends_the_command_at_once(
+async def test_backup_fails_fast_on_a_wrong_bucket_key_or_permission(
     raftmq_command: Command, seaweedfs: SeaweedFs, bucket: str, variables: dict[str, str], cause: str
 ) -> None:
     ended = await raftmq_command("backup", f"s3://{bucket}/p", "--every", "1m", **seaweedfs.environment | variables)

@@ -20,7 +20,7 @@ KEYS = 1_500
 RECORDS = 5_000
 
 
-async def test_nodes_that_die_while_they_compact_have_the_same_in_the_end(cluster: LocalCluster) -> None:
+async def test_replicas_converge_after_nodes_are_killed_during_log_compaction(cluster: LocalCluster) -> None:
     rng, newest = Random(1), dict[bytes, bytes]()
 
     async def write(producer: raftmq.Producer) -> None:

@@ -21,7 +21,7 @@ from raftmq.v1 import queue_pb2, queue_pb2_grpc
 from tests.cli.conftest import Command, against, raftmq_command
 from tests.integration.clusters import configuration, end
 from tests.protocols.amqp.client import connected, rejection, until
-from tests.protocols.sqs.speaker import speaking
+from tests.protocols.sqs.speaker import sqs_json_client
 from tests.server.console.api import Api
 from tests.support.integration import kafka
 
@@ -72,7 +72,7 @@ async def test_a_hung_amqp_consumer_is_found_and_closed(
         await client.connections.close(f"{first.id}000000")
 
 
-async def test_a_generated_queue_name_stays_secret(cluster: LocalCluster, client: raftmq.Client) -> None:
+async def test_connection_list_hides_server_generated_queue_names(cluster: LocalCluster, client: raftmq.Client) -> None:
     async with connected(cluster) as amqp:
         name = (await amqp.declare(lasts=False, exclusive=True)).queue
         await amqp.consume(name)
@@ -82,9 +82,7 @@ async def test_a_generated_queue_name_stays_secret(cluster: LocalCluster, client
 
 
 @pytest.mark.parametrize("argument_of", ["queue", "consumer"])
-async def test_the_consumer_timeout_requeues_what_an_amqp_consumer_holds(
-    cluster: LocalCluster, argument_of: str
-) -> None:
+async def test_consumer_timeout_requeues_unacked_amqp_messages(cluster: LocalCluster, argument_of: str) -> None:
     await kafka.until_newest_version(cluster)
     async with connected(cluster, 1) as other, connected(cluster, 2) as hung:
         await other.declare("jobs", x_consumer_timeout=50 if argument_of == "queue" else 3_600_000)
@@ -126,7 +124,7 @@ async def test_the_clusters_consumer_timeout_applies_to_amqp_and_grpc(tmp_path: 
         await end(cluster)
 
 
-async def test_a_grpc_workers_messages_are_counted_by_its_partitions_leaders(
+async def test_connection_list_counts_a_grpc_workers_messages_across_partition_leaders(
     cluster: LocalCluster, raftmq_command: Command
 ) -> None:
     api, command = Api(cluster), against(cluster.bootstrap, raftmq_command)
@@ -166,8 +164,10 @@ async def test_closing_a_grpc_connection_ends_its_calls(
             await call
 
 
-async def test_an_sqs_connection_shows_what_it_has_received(cluster: LocalCluster, client: raftmq.Client) -> None:
-    async with speaking(cluster, 2) as sqs:
+async def test_connection_list_shows_message_counts_of_an_sqs_client(
+    cluster: LocalCluster, client: raftmq.Client
+) -> None:
+    async with sqs_json_client(cluster, 2) as sqs:
         await sqs.send(await sqs.create("parcels"), "a", "b", "c")
         first, *_ = await sqs.receive("parcels", wait=20)
         await sqs.delete("parcels", first)

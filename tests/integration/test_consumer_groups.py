@@ -1,4 +1,4 @@
-"""Consumer groups of real processes: members come, go and die, and so do their coordinators."""
+"""Consumer groups on real processes: members join, leave and hang, and coordinators are killed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TOPIC, GROUP, PARTITIONS = "orders", "billing", 6
 
 
 class Reader:
-    """A member that notes what it is given."""
+    """A group member that records the offsets that it receives."""
 
     def __init__(self, client: raftmq.Client, name: str) -> None:
         self.consumer: GroupConsumer = client.consumer(
@@ -57,7 +57,7 @@ async def _committed(client: raftmq.Client) -> dict[tuple[str, int], int]:
     return {key: group.offset for key, group in (await client.groups.committed(GROUP)).items()}
 
 
-async def test_members_share_a_topic_while_members_and_coordinators_come_and_go(cluster: LocalCluster) -> None:
+async def test_group_reads_every_record_despite_a_coordinator_kill_and_a_member_leaving(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(TOPIC, partitions=PARTITIONS, replication_factor=3)
         await _produce(client, 600)
@@ -103,7 +103,7 @@ async def test_members_share_a_topic_while_members_and_coordinators_come_and_go(
         assert committed == {(TOPIC, bound.partition): bound.high_watermark for bound in bounds}
 
 
-async def test_a_member_that_slept_past_its_session_is_fenced(cluster: LocalCluster) -> None:
+async def test_member_paused_past_its_session_timeout_is_fenced(cluster: LocalCluster) -> None:
     """Its partitions go to another member, and its commit after it resumes is rejected with an error."""
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(TOPIC, partitions=1, replication_factor=3)
@@ -152,7 +152,7 @@ async def _line(stream: asyncio.StreamReader) -> str:
         return (await stream.readline()).decode().strip()
 
 
-async def test_offsets_are_reset_and_groups_deleted(cluster: LocalCluster) -> None:
+async def test_group_offsets_can_be_reset_and_only_an_empty_group_deleted(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(TOPIC, partitions=2, replication_factor=3)
         await _produce(client, 100)

@@ -1,4 +1,4 @@
-"""Real processes die, at any time and in any number; every acknowledged record is accounted for."""
+"""Node processes are killed or restarted under load, and no acknowledged record is lost."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize("victim", [1, 2, 3])
-async def test_kill_of_any_one_node_under_load(cluster: LocalCluster, victim: int) -> None:
+async def test_killing_any_one_node_under_load_loses_no_acked_record(cluster: LocalCluster, victim: int) -> None:
     async with Workload(cluster) as load:
         await load.more()
         await cluster.kill(NodeId(victim))
@@ -23,7 +23,7 @@ async def test_kill_of_any_one_node_under_load(cluster: LocalCluster, victim: in
         await load.check()
 
 
-async def test_kill_again_and_again_whoever_leads(cluster: LocalCluster) -> None:
+async def test_repeatedly_killing_leaders_loses_no_acked_record(cluster: LocalCluster) -> None:
     async with Workload(cluster) as load:
         for partition in (0, 1, 2, 0):
             await load.more(300)
@@ -35,7 +35,7 @@ async def test_kill_again_and_again_whoever_leads(cluster: LocalCluster) -> None
         await load.check()
 
 
-async def test_kill_of_all_three_at_once(cluster: LocalCluster) -> None:
+async def test_killing_all_nodes_at_once_loses_no_acked_record(cluster: LocalCluster) -> None:
     async with Workload(cluster) as load:
         await load.more(1_000)
         for node in cluster.nodes:
@@ -47,7 +47,7 @@ async def test_kill_of_all_three_at_once(cluster: LocalCluster) -> None:
         await load.check()
 
 
-async def test_rolling_restart_under_load(cluster: LocalCluster) -> None:
+async def test_rolling_restart_under_load_loses_no_acked_record(cluster: LocalCluster) -> None:
     async with Workload(cluster) as load:
         for node in cluster.nodes:
             await load.more()
@@ -59,7 +59,7 @@ async def test_rolling_restart_under_load(cluster: LocalCluster) -> None:
         await load.check()
 
 
-async def test_a_node_away_and_back_catches_up_from_the_log(cluster: LocalCluster) -> None:
+async def test_restarted_node_catches_up_from_the_log(cluster: LocalCluster) -> None:
     async with Workload(cluster) as load:
         await load.more()
         await cluster.kill(NodeId(3))

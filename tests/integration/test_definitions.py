@@ -53,7 +53,9 @@ def _use_through_amqp_and_kafka(amqp_port: int, kafka_port: int) -> None:
         created.result()
 
 
-async def test_a_file_is_applied_once_and_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_definitions_file_creates_missing_resources_and_never_alters_existing_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("BILLING_PASSWORD", "correct horse battery")
     *_, kafka_port, amqp_port = ports = free_ports(5)
     (file := tmp_path / "cluster.yml").write_text(CONFIG.format(*ports))

@@ -1,4 +1,4 @@
-"""Exchanges on real processes: declared through one node, published to through another, and there after a restart."""
+"""Exchanges on real processes: declared through one node, published to through another, and kept across a restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.integration.exchanges import example
 pytestmark = pytest.mark.integration
 
 
-async def test_the_worked_examples(cluster: LocalCluster) -> None:
+async def test_notifications_and_request_reply_examples_give_the_expected_results(cluster: LocalCluster) -> None:
     notifications = example("notifications")
     expected = {
         "mails": [b"orders.eu.created", b"orders.us.created"],
@@ -36,7 +36,7 @@ async def test_the_worked_examples(cluster: LocalCluster) -> None:
 
 
 async def _publish(cluster: LocalCluster, node: NodeId, **values: Any) -> exchanges_pb2.PublishResponse:
-    """Through this node, with a generated stub. The header makes it the very record that the Python client sends."""
+    """Publish through `node` with a generated stub. The header makes the record identical to the Python client's."""
     address = str(cluster.config.node(node).client_address)
     told = types_pb2.Header(name=ROUTING_KEY, value=b"k")
     async with aio.insecure_channel(address) as channel:
@@ -48,7 +48,7 @@ async def _publish(cluster: LocalCluster, node: NodeId, **values: Any) -> exchan
         return await stub.Publish(request, timeout=60)
 
 
-async def test_each_topic_tells_for_itself_and_a_restart_forgets_nothing(cluster: LocalCluster) -> None:
+async def test_publish_reports_a_result_per_topic_and_bindings_survive_a_restart(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         # One replica: nobody takes over when its node dies.
         alone = await client.admin.create_topic("alone", partitions=1, replication_factor=1)

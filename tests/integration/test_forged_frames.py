@@ -1,9 +1,9 @@
-"""Real nodes, and somebody at the port for nodes who knows the cluster's id: what cannot be right changes nothing.
+"""A client that knows the cluster id sends invalid Raft messages to a real node's peer port, and they have no effect.
 
-What each kind of message is refused for is tested where it is refused (tests/node/transport/test_codec_hostile.py,
-tests/core/raft, tests/node/replica/test_manager.py). Here the whole way is: bytes on a stream of gRPC, to a process
-that leads and follows. Snapshots cannot be pushed at a node, it fetches them: their parts are forged in
-tests/node/replica/test_snapshots.py and tests/node/transport/test_snapshots.py.
+The reasons for rejecting each kind of message are tested where it is rejected (tests/node/transport, tests/core/raft
+and tests/node/replica). These tests cover the whole path, from bytes on a gRPC stream to a process with leaders and
+followers. A node fetches snapshots and cannot have them pushed to it, so forged snapshot parts are tested in
+tests/node/replica and tests/node/transport.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ async def send(cluster: LocalCluster, cluster_id: str, source: peer_pb2.ReplicaI
 def forged(
     source: peer_pb2.ReplicaId, target: peer_pb2.ReplicaId, replica: ReplicaDescription
 ) -> list[peer_pb2.RaftMessage]:
-    """To a replica, in the name of another one."""
+    """Return invalid messages for a replica that claim to come from `source`."""
 
     def message(term: int, group: int = replica.group_id) -> peer_pb2.RaftMessage:
         made = peer_pb2.RaftMessage(group=group, source=source, target=target, term=term)
@@ -91,7 +91,7 @@ def forged(
     return messages
 
 
-async def test_forged_and_repeated_frames_change_nothing(cluster: LocalCluster) -> None:
+async def test_forged_and_replayed_raft_messages_have_no_effect(cluster: LocalCluster) -> None:
     async with Workload(cluster) as load:
         await load.more()
         cluster_id = load.client.cluster_id
@@ -123,7 +123,7 @@ async def _highest_term(client: Client) -> int:
     return max(replica.term for replicas in held for replica in replicas)
 
 
-async def test_a_node_tells_of_its_replicas_while_nobody_leads(cluster: LocalCluster) -> None:
+async def test_node_lists_its_replicas_without_a_quorum(cluster: LocalCluster) -> None:
     async with Workload(cluster) as load:
         await load.more()
         await load.stop()

@@ -1,4 +1,4 @@
-"""Programs that were written for Kafka, on real nodes. librdkafka stands for all clients here."""
+"""Kafka clients on real nodes. librdkafka represents all clients here."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def consume(
     return found
 
 
-async def test_records_and_offsets_are_the_same_for_both_protocols(cluster: LocalCluster) -> None:
+async def test_kafka_and_grpc_clients_see_the_same_records_and_offsets(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("shared", partitions=3)
         await asyncio.to_thread(produce, cluster, "shared", 500)
@@ -77,8 +77,7 @@ async def test_records_and_offsets_are_the_same_for_both_protocols(cluster: Loca
     assert (first.key, first.headers) == (b"key 0", (("n", b"0"),))
 
 
-async def test_leaders_die_and_every_record_is_read_once(cluster: LocalCluster) -> None:
-    """The leader of a partition dies under a producer, and the group's coordinator under its consumer."""
+async def test_kafka_producer_writes_each_record_once_when_the_leader_is_killed(cluster: LocalCluster) -> None:
     loop = asyncio.get_running_loop()
     async with raftmq.connect(cluster.bootstrap) as client:
         topic = await client.admin.create_topic("outlives", partitions=1)
@@ -143,7 +142,7 @@ KEPT = {"segment.bytes": "104857600", "min.insync.replicas": "1"}
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.1", "delete.retention.ms": "100"}
 
 
-async def test_topics_are_administered_by_kafkas_names(cluster: LocalCluster) -> None:
+async def test_kafka_admin_client_creates_alters_grows_and_deletes_topics(cluster: LocalCluster) -> None:
     admin = AdminClient(settings(cluster))
 
     def described(topic: str) -> dict[str, str]:
@@ -175,7 +174,7 @@ async def test_topics_are_administered_by_kafkas_names(cluster: LocalCluster) ->
 
 
 def _grow(admin: AdminClient) -> None:
-    """The topic "limited" gets a third partition, and no fewer ones after that."""
+    """Add a third partition to the topic "limited", and check that a count that is no increase is rejected."""
     for count, is_check in ((3, True), (3, False)):
         admin.create_partitions([NewPartitions("limited", count)], validate_only=is_check)["limited"].result(WAIT_S)
         partitions = admin.list_topics("limited", timeout=WAIT_S).topics["limited"].partitions
@@ -186,7 +185,7 @@ def _grow(admin: AdminClient) -> None:
         assert refused.value.args[0].code() == KafkaError.INVALID_PARTITIONS
 
 
-async def test_records_are_found_by_their_time_and_deleted_before_an_offset(cluster: LocalCluster) -> None:
+async def test_kafka_offsets_for_times_and_delete_records_work(cluster: LocalCluster) -> None:
     def change() -> tuple[list[int], int, int]:
         producer, part = Producer(settings(cluster)), partial(TopicPartition, "dated", 0)
         for number in range(10):
@@ -212,7 +211,7 @@ async def test_records_are_found_by_their_time_and_deleted_before_an_offset(clus
     assert (bounds.log_start_offset, bounds.high_watermark) == (4, 10)
 
 
-async def test_what_tools_ask_of_nodes(cluster: LocalCluster) -> None:
+async def test_kafka_admin_client_describes_cluster_broker_configs_and_log_dirs(cluster: LocalCluster) -> None:
     def ask() -> tuple[int, str, list[dict]]:
         admin = AdminClient(settings(cluster))
         described = admin.describe_cluster().result(WAIT_S)
@@ -244,8 +243,8 @@ async def _has_one(member) -> bool:
     return len(member.assignment) == 1
 
 
-async def test_members_of_two_protocols_share_a_group(cluster: LocalCluster) -> None:
-    """Where the coordinator assigns: the second member gets a partition of the first once that has let it go."""
+async def test_kafka_and_grpc_consumers_share_one_group(cluster: LocalCluster) -> None:
+    """With server-side assignment, the second member gets a partition after the first has released it."""
     by_kafka: list[int] = []
     by_grpc: list[int] = []
     stopped = threading.Event()
@@ -284,7 +283,7 @@ async def test_members_of_two_protocols_share_a_group(cluster: LocalCluster) -> 
     assert sorted(by_kafka + by_grpc) == list(range(300)), "each once"
 
 
-async def test_a_request_that_is_none_ends_its_connection_alone(cluster: LocalCluster) -> None:
+async def test_malformed_kafka_request_closes_only_its_own_connection(cluster: LocalCluster) -> None:
     port = cluster.config.nodes[0].kafka_port
     bad = [
         b"GET / HTTP/1.1\r\n\r\n",
@@ -304,8 +303,8 @@ async def test_a_request_that_is_none_ends_its_connection_alone(cluster: LocalCl
     assert len((await asyncio.to_thread(admin.list_topics, timeout=WAIT_S)).brokers) == 3
 
 
-async def test_offsets_are_committed_without_a_group(cluster: LocalCluster) -> None:
-    """As programs do that choose their partitions themselves."""
+async def test_kafka_consumer_commits_offsets_without_joining_the_group(cluster: LocalCluster) -> None:
+    """Consumers that assign their own partitions commit this way."""
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("chosen", partitions=2)
 
@@ -324,7 +323,7 @@ async def test_offsets_are_committed_without_a_group(cluster: LocalCluster) -> N
         }
 
 
-async def test_the_next_coordinator_knows_the_members(cluster: LocalCluster) -> None:
+async def test_kafka_group_survives_coordinator_failover_without_a_rebalance(cluster: LocalCluster) -> None:
     """The group keeps its generation, so no member rejoins and nothing is read twice."""
     loop = asyncio.get_running_loop()
     async with raftmq.connect(cluster.bootstrap) as client:

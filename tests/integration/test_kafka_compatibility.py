@@ -65,7 +65,7 @@ class Nodes:
 
     async def produce(self, batch: bytes) -> Any:
         """Send a batch once."""
-        response = await self.connections[1].call(ApiKey.PRODUCE, **production(batch))
+        response = await self.connections[1].call(ApiKey.PRODUCE, **produce_request(batch))
         return response.responses[0].partition_responses[0]
 
     async def fetch(self, offset: int) -> Any:
@@ -76,7 +76,7 @@ class Nodes:
         return int((await self.call(ApiKey.FIND_COORDINATOR, coordinator_keys=[GROUP])).coordinators[0].node_id)
 
 
-def production(batch: bytes, acks: int = -1, partitions: int = 1) -> dict[str, Any]:
+def produce_request(batch: bytes, acks: int = -1, partitions: int = 1) -> dict[str, Any]:
     data = [{"index": index, "records": batch} for index in range(partitions)]
     return {"acks": acks, "timeout_ms": TIMEOUT_MS, "topic_data": [{"name": TOPIC, "partition_data": data}]}
 
@@ -93,7 +93,7 @@ async def nodes(cluster: LocalCluster) -> AsyncIterator[Nodes]:
         yield Nodes({at: await stack.enter_async_context(connect(f"127.0.0.1:{port}")) for at, port in ports.items()})
 
 
-async def test_a_forgotten_producer_resumes_in_order_and_its_sequence_wraps_around(nodes: Nodes) -> None:
+async def test_unknown_idempotent_producer_resumes_in_order_and_its_sequence_wraps_around(nodes: Nodes) -> None:
     await nodes.create()
     producer = Producer((await nodes.call(ApiKey.INIT_PRODUCER_ID)).producer_id, 0)
 
@@ -108,7 +108,7 @@ async def test_a_forgotten_producer_resumes_in_order_and_its_sequence_wraps_arou
     assert await send(first - 1) == "OUT_OF_ORDER_SEQUENCE_NUMBER", "it was never stored, so it is no duplicate"
 
 
-async def test_a_producer_whose_transactional_id_has_expired_continues(nodes: Nodes) -> None:
+async def test_init_producer_id_succeeds_after_the_transactional_id_expired(nodes: Nodes) -> None:
     old = {"producer_id": (await nodes.call(ApiKey.INIT_PRODUCER_ID)).producer_id, "producer_epoch": 3}
     request = {"transactional_id": f"expired-{old['producer_id']}", "transaction_timeout_ms": 3_600_000}
     new = await nodes.call(ApiKey.INIT_PRODUCER_ID, **request, **old)
@@ -118,17 +118,17 @@ async def test_a_producer_whose_transactional_id_has_expired_continues(nodes: No
     assert error_of(await nodes.call(ApiKey.INIT_PRODUCER_ID, **request)) == "INVALID_TRANSACTION_TIMEOUT"
 
 
-async def test_a_failed_request_without_acks_closes_its_connection(nodes: Nodes) -> None:
+async def test_failed_produce_with_acks_0_closes_the_connection(nodes: Nodes) -> None:
     await nodes.create()
     for node in (1, 2):
-        nodes.connections[node].send(ApiKey.PRODUCE, 12, **production(plain(RECORD), acks=0))
+        nodes.connections[node].send(ApiKey.PRODUCE, 12, **produce_request(plain(RECORD), acks=0))
     assert (await nodes.topic(1)).name == TOPIC, "the leader keeps the connection"
     with pytest.raises((EOFError, ConnectionError)):
         await nodes.topic(2)
 
 
-async def test_a_request_may_be_larger_than_a_grpc_message(nodes: Nodes) -> None:
-    request = production(plain(RECORD._replace(value=bytes(10**6))), partitions=20)
+async def test_kafka_request_may_exceed_the_grpc_message_size_limit(nodes: Nodes) -> None:
+    request = produce_request(plain(RECORD._replace(value=bytes(10**6))), partitions=20)
     assert error_of(await nodes.call(ApiKey.PRODUCE, **request)) == "UNKNOWN_TOPIC_OR_PARTITION"
 
 
@@ -146,12 +146,12 @@ async def test_log_compaction_changes_neither_null_headers_nor_timestamps(nodes:
     assert error_of(await nodes.fetch(-1)) == "OFFSET_OUT_OF_RANGE"
 
 
-async def test_a_producer_learns_the_append_time(nodes: Nodes) -> None:
+async def test_produce_response_has_the_log_append_time(nodes: Nodes) -> None:
     await nodes.create(message_timestamp_type="LogAppendTime")
     assert visible_time((await nodes.produce(plain(RECORD))).log_append_time_ms) == NOW
 
 
-async def test_committed_offsets_go_back_exactly_and_minus_one_removes_them(nodes: Nodes) -> None:
+async def test_offset_commit_can_rewind_and_minus_one_deletes_the_offset(nodes: Nodes) -> None:
     await nodes.create([1], [1])
     node = await nodes.coordinator()
 

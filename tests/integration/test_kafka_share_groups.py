@@ -14,7 +14,7 @@ from confluent_kafka import AcknowledgeType, Message, Producer
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.settings import QueueSettings
-from tests.integration.toolchains import built, copied, fetched, tool
+from tests.integration.toolchains import copy_client, fetch_or_skip, run_build, tool
 from tests.integration.workload import until
 from tests.support.integration.kafka import (
     WAIT_S,
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.integration
 CONFIGS = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": "600000"}
 
 
-async def test_committed_records_are_accepted_released_and_rejected(cluster: LocalCluster) -> None:
+async def test_share_consumer_accepts_releases_and_rejects_committed_records(cluster: LocalCluster) -> None:
     def verdict(message: Message) -> AcknowledgeType:
         if message.value() == b"flaky" and message.delivery_count() == 1:
             return AcknowledgeType.RELEASE
@@ -59,7 +59,7 @@ async def test_committed_records_are_accepted_released_and_rejected(cluster: Loc
             assert (await anext(consumer)).value == b"poison"
 
 
-async def test_an_existing_group_gets_superseded_records_and_a_new_one_skips_the_compacted_part(
+async def test_existing_share_group_gets_superseded_records_and_a_new_one_skips_compacted_ones(
     cluster: LocalCluster,
 ) -> None:
     def offsets(group: str, count: int) -> list[int]:
@@ -87,10 +87,14 @@ async def test_an_existing_group_gets_superseded_records_and_a_new_one_skips_the
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-async def test_the_container_of_spring_accepts_releases_and_rejects(cluster: LocalCluster, tmp_path: Path) -> None:
-    place = copied("kafka-spring", tmp_path)
-    fetched([tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place)
-    built([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
+async def test_spring_share_container_accepts_releases_and_rejects_records(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
+    place = copy_client("kafka-spring", tmp_path)
+    fetch_or_skip(
+        [tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place
+    )
+    run_build([tool("javac"), "-cp", "libs/*", "-d", "build", "src/main/java/Check.java"], place)
 
     async def is_settled() -> bool:
         return (await client.queues.describe_group("orders", "packers"))[1][0].lowest_unfinished == 3

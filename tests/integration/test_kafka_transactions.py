@@ -1,4 +1,4 @@
-"""Transactions of programs that were written for Kafka, on real nodes. librdkafka stands for all clients here."""
+"""Transactions of Kafka clients on real nodes. librdkafka represents all clients here."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ORDERS = 30
 
 
 class Biller:
-    """Reads orders and writes a bill for each: the group's offsets count with the bills, or not at all."""
+    """Reads orders and writes a bill for each, committing the group's offsets atomically with the bills."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.producer = Producer(settings(cluster, transactional_id="biller", linger_ms=0))
@@ -26,7 +26,7 @@ class Biller:
         self.consumer.assign(self.consumer.committed([TopicPartition("orders", 0)], WAIT_S))
 
     def bill(self, count: int) -> None:
-        """In a transaction that stays open."""
+        """Bill `count` orders in a transaction, and leave it open."""
         self.producer.begin_transaction()
         for _ in range(count):
             order = self.consumer.poll(WAIT_S)
@@ -57,8 +57,8 @@ def bill_all(cluster: LocalCluster) -> KafkaException:
     return refused.value
 
 
-async def test_every_order_is_billed_once(cluster: LocalCluster) -> None:
-    """Though a transaction is aborted, and a worker is replaced with one open. Clients that speak gRPC see the same."""
+async def test_kafka_transactions_process_each_record_once_despite_abort_and_fencing(cluster: LocalCluster) -> None:
+    """One transaction is aborted, and a worker is replaced while another is open. gRPC clients see the same result."""
     async with raftmq.connect(cluster.bootstrap) as client:
         for topic in ("orders", "bills"):
             await client.admin.create_topic(topic, partitions=1)

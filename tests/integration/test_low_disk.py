@@ -1,4 +1,4 @@
-"""One node's disk runs low, then full, then has room again: nothing stops, and nothing is lost."""
+"""One node's disk runs low, fills up and is freed again. The cluster keeps serving and loses nothing."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def cluster(tmp_path: Path, disk: Path) -> AsyncIterator[LocalCluster]:
 
 
 def leave_free(disk: Path, free: int) -> None:
-    """Fill the disk up to so many free bytes with what is not the node's, or empty it again."""
+    """Grow or shrink a ballast file until the disk has `free` bytes left."""
     with (disk / "ballast").open("ab") as file:
         size = file.tell()
         system = os.statvfs(disk)
@@ -67,7 +67,9 @@ async def disk_of(load: Workload) -> str:
     return next(node.disk for node in cluster.nodes if node.info.node_id == NODE)
 
 
-async def test_a_low_disk_gives_way_a_full_one_lags_and_both_come_back(cluster: LocalCluster, disk: Path) -> None:
+async def test_node_low_on_disk_gives_up_leadership_survives_a_full_disk_and_recovers(
+    cluster: LocalCluster, disk: Path
+) -> None:
     async with Workload(cluster) as load:
         await load.more()
 
@@ -97,7 +99,7 @@ async def test_a_low_disk_gives_way_a_full_one_lags_and_both_come_back(cluster: 
     assert NODE in cluster.running
 
 
-async def test_a_partition_with_its_only_replica_there_refuses_and_can_be_deleted(
+async def test_single_replica_topic_on_a_low_disk_rejects_writes_and_can_be_deleted(
     cluster: LocalCluster, disk: Path
 ) -> None:
     async with Workload(cluster) as load:
@@ -111,7 +113,7 @@ async def test_a_partition_with_its_only_replica_there_refuses_and_can_be_delete
 
         await send(60_000)
         leave_free(disk, FLOOR * 7 // 8)  # what the node has in memory counts as written
-        await until(lambda: _is(load, "low"))
+        await until(lambda: _has_disk_level(load, "low"))
         with pytest.raises((StorageFull, DeadlineExceeded)) as refused:
             await send(1_000)
         assert "disk" in str(refused.value)
@@ -121,9 +123,9 @@ async def test_a_partition_with_its_only_replica_there_refuses_and_can_be_delete
         leave_free(disk, 3 * FLOOR)
         await waiting
         leave_free(disk, FLOOR // 4)
-        await until(lambda: _is(load, "full"))
+        await until(lambda: _has_disk_level(load, "full"))
         await load.client.admin.delete_topic("single")
 
 
-async def _is(load: Workload, level: str) -> bool:
+async def _has_disk_level(load: Workload, level: str) -> bool:
     return await disk_of(load) == level

@@ -152,13 +152,13 @@ async def test_streams_need_the_permissions_of_queues(node: Node) -> None:
     assert (await node.request("queues/%2F/audit", "ann:ann"))[0] == 404
 
 
-async def test_what_nservicebus_requires_at_startup(node: Node) -> None:
+async def test_management_api_has_the_feature_flags_and_stats_that_nservicebus_requires(node: Node) -> None:
     flags = {one["name"]: one["state"] for one in await node.get("feature-flags", "ann:ann")}
     assert flags == {"quorum_queue": "enabled", "stream_queue": "enabled"}
     assert (await node.get("overview", "ann:ann"))["disable_stats"] is False
 
 
-async def test_channels_and_consumers(node: Node) -> None:
+async def test_management_api_lists_channels_and_consumers(node: Node) -> None:
     async with dialled(node.amqp_port) as amqp:
         await amqp.open("root", "root")
         await amqp.publish("work.c", b"1")
@@ -177,7 +177,7 @@ async def test_channels_and_consumers(node: Node) -> None:
         await amqp.close()
 
 
-async def test_users_have_their_permissions_and_no_secrets(node: Node) -> None:
+async def test_management_api_lists_users_and_permissions_without_secrets(node: Node) -> None:
     assert await node.get("users/ann") == {"name": "ann", "tags": [], "limits": {}}
     assert [one["name"] for one in await node.get("users") if one["tags"]] == ["admin", "root"]
     work = r"^(work\..*)$"
@@ -185,12 +185,12 @@ async def test_users_have_their_permissions_and_no_secrets(node: Node) -> None:
     assert await node.get("permissions/live/root") == permission("root", "live")
 
 
-async def test_a_node_has_its_resource_usage(node: Node) -> None:
+async def test_management_api_reports_node_memory_and_uptime(node: Node) -> None:
     found = await node.get("nodes/shop@node-1")
     assert (found["running"], found["mem_used"] > 0, found["uptime"] > 0) == (True, True, True)
 
 
-async def test_a_user_sees_only_what_the_acls_allow(node: Node) -> None:
+async def test_management_api_shows_only_resources_that_acls_allow(node: Node) -> None:
     for path in ("queues", "exchanges", "bindings", "vhosts"):
         text = json.dumps(await node.get(path, "ann:ann"))
         assert not any(f'"{name}"' in text for name in ("secret", "shop", "live")), path
@@ -204,7 +204,7 @@ async def test_a_user_sees_only_what_the_acls_allow(node: Node) -> None:
     assert {path: (await node.request(path, "ann:ann"))[0] for path in statuses} == statuses
 
 
-async def test_a_login_is_required_and_the_file_does_not_create_an_administrator(node: Node) -> None:
+async def test_management_api_requires_login_and_definitions_cannot_create_an_administrator(node: Node) -> None:
     for login in ("", "root:wrong", "admin:admin"):
         assert (await node.request("overview", login))[0] == 401
     assert (await node.request("health/checks/alarms", ""))[0] == 401
@@ -254,10 +254,10 @@ async def test_the_exported_definitions_equal_the_loaded_ones_without_users(node
         (KEDA.format("a.%7B40%7Db", 1), 400),
     ],
 )
-async def test_statuses(node: Node, path: str, status: int) -> None:
+async def test_management_api_paths_return_the_expected_http_status(node: Node, path: str, status: int) -> None:
     assert (await node.request(path))[0] == status
 
 
-async def test_the_api_is_read_only(node: Node) -> None:
+async def test_management_api_is_read_only(node: Node) -> None:
     assert (await node.request("queues/%2F/secret", method="DELETE"))[0] == 405
     assert (await node.get("queues/%2F/secret"))["name"] == "secret"

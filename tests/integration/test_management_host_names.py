@@ -25,7 +25,7 @@ STATUSES = {
 }
 
 
-async def test_a_public_host_name_is_rejected_and_a_service_name_is_not(tmp_path: Path) -> None:
+async def test_management_api_rejects_public_host_headers_and_accepts_service_names(tmp_path: Path) -> None:
     cluster = LocalCluster(configuration("shop", tmp_path, 1))
     url = f"http://{HOST}:{cluster.config.nodes[0].http_port}/api/queues"
     async with started(cluster), aiohttp.ClientSession() as session:

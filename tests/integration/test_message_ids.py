@@ -1,4 +1,4 @@
-"""Clients without any state, retrying under message ids while processes die: everything is there, and nothing twice."""
+"""Stateless clients retry with message ids while nodes are killed, and each record is stored exactly once."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ TOPIC = "named"
 COUNT = 40
 
 
-class Thin:
-    """One client: a generated stub for each node, one attempt after the other at any of them."""
+class StubClient:
+    """A client with a generated stub for each node, which tries the nodes in turn."""
 
     def __init__(self, cluster: LocalCluster, name: str) -> None:
         self.name = name
@@ -33,7 +33,7 @@ class Thin:
         self.retried = 0
 
     async def send(self, number: int) -> types_pb2.Receipt:
-        """Try until it is acknowledged, whatever the errors mean."""
+        """Retry on any error until the record is acknowledged."""
         request = broker_pb2.ProduceRequest(
             topic=TOPIC,
             partition=0,
@@ -56,7 +56,7 @@ class Thin:
             self.offsets[f"{self.name}:{number}"] = (await self.send(number)).base_offset
 
     async def send_again(self) -> list[tuple[bool, bool]]:
-        """(duplicate, where it went the first time) of each."""
+        """Resend all records. Return for each whether it was a duplicate, and whether it has its original offset."""
         receipts = [await self.send(number) for number in range(COUNT)]
         first = [self.offsets[f"{self.name}:{number}"] for number in range(COUNT)]
         return [(r.duplicate, r.base_offset == offset) for r, offset in zip(receipts, first, strict=True)]
@@ -79,7 +79,7 @@ async def _leader(client: raftmq.Client) -> NodeId:
 
 
 async def _run_again_after_all_nodes_died(cluster: LocalCluster, client: raftmq.Client) -> None:
-    """The same program twice, with nothing left in any memory between."""
+    """Send the same records twice, and kill and restart all nodes in between."""
     records = [raftmq.NewRecord(b"%d" % number, key=b"k%d" % number) for number in range(20)]
     await client.admin.create_topic("imported", partitions=3, replication_factor=3)
     first = await client.send_once("imported", records, message_id="import")
@@ -97,8 +97,8 @@ async def _run_again_after_all_nodes_died(cluster: LocalCluster, client: raftmq.
     assert sum(partition.high_watermark for partition in bounds) == 20
 
 
-async def test_retries_under_a_message_id_are_appended_once_while_leaders_die(cluster: LocalCluster) -> None:
-    clients = [Thin(cluster, name) for name in "abc"]
+async def test_retries_with_a_message_id_are_appended_once_while_leaders_are_killed(cluster: LocalCluster) -> None:
+    clients = [StubClient(cluster, name) for name in "abc"]
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(TOPIC, partitions=1, replication_factor=3)
         sending = [asyncio.create_task(thin.send_all()) for thin in clients]

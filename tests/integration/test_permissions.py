@@ -1,4 +1,4 @@
-"""What users may do, on real nodes: every method, the commands, and calls that last while rules change."""
+"""ACLs on real nodes: every gRPC method, and long-running calls while the rules change."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ WITHOUT = {operation: f"no-{operation}" for operation in OPERATIONS}
 USERS = ("outsider", "everything", "billing", "other", *WITHOUT.values())
 
 
-class Closed:
+class SecuredCluster:
     """A cluster with permissions, and a certificate for each of its users."""
 
     def __init__(self, cluster: LocalCluster, folder: Path) -> None:
@@ -76,10 +76,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def closed(folder: Path) -> AsyncIterator[Closed]:
+async def secured(folder: Path) -> AsyncIterator[SecuredCluster]:
     file = folder / "cluster.yml"
     file.write_text(dump(configuration(folder)) + "\ntls:\npermissions: {administrators: [admin]}\n")
-    made = Closed(LocalCluster(load(file), config_file=file), folder)
+    made = SecuredCluster(LocalCluster(load(file), config_file=file), folder)
     made.run("certs", "create")
     authority = Authority.load(folder / "certs" / "ca.pem", folder / "certs" / "ca.key")
     for user in USERS:
@@ -116,12 +116,12 @@ async def _error(channel: aio.Channel, method: str) -> RaftmqError | None:
     A denial can be lost: gRPC's client reports INTERNAL instead if it was about to write when the call ended. The call
     is then retried, as raftmq's client does.
     """
-    while (error := await _ending(channel, method)) is not None and error.metadata.get("grpc_code") == "INTERNAL":
+    while (error := await _call_once(channel, method)) is not None and error.metadata.get("grpc_code") == "INTERNAL":
         pass
     return error
 
 
-async def _ending(channel: aio.Channel, method: str) -> RaftmqError | None:
+async def _call_once(channel: aio.Channel, method: str) -> RaftmqError | None:
     described, request = METHODS[method], _request(method).SerializeToString()
     name = full_name(described)
     try:
@@ -157,15 +157,15 @@ def _missing(needs: Iterable[Need]) -> Iterator[str]:
             yield (need.operation.name or "").lower()
 
 
-async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
+async def test_every_grpc_method_enforces_its_required_permissions(secured: SecuredCluster) -> None:
     everywhere = [(resource, "*") for resource in RESOURCES]
-    async with closed.connect() as admin:
+    async with secured.connect() as admin:
         await admin.admin.add_rules(AccessRule("everything", *of, allow=OPERATIONS) for of in everywhere)
         for operation, user in WITHOUT.items():
             await admin.admin.add_rules(AccessRule(user, *of, allow=OPERATIONS, deny=[operation]) for of in everywhere)
     for user in ("everything", *WITHOUT.values()):
-        await closed.known(user, len(RESOURCES))
-    channels = {user: closed.channel(user) for user in ("outsider", "everything", *WITHOUT.values())}
+        await secured.known(user, len(RESOURCES))
+    channels = {user: secured.channel(user) for user in ("outsider", "everything", *WITHOUT.values())}
 
     async def wrong(method: str) -> list[str]:
         needs = None if method == "Access.Login" else rpc.METHODS[method].needs
@@ -185,7 +185,7 @@ async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
     assert list(chain.from_iterable(found)) == []
 
     def logged() -> set[tuple[str, str, str]]:
-        lines = map(json.loads, (closed.cluster.config.node(1).data_directory / FILE).read_text().splitlines())
+        lines = map(json.loads, (secured.cluster.config.node(1).data_directory / FILE).read_text().splitlines())
         return {(line["caller"], line["method"], line["outcome"]) for line in lines if line["address"]}
 
     expected = {("everything", "Backup.ReadState", "OK"), ("everything", "Cluster.AddNode", "INVALID_ARGUMENT")}
@@ -224,17 +224,17 @@ async def _write(client: raftmq.Client) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_who_loses_a_right_is_told_and_others_notice_nothing(closed: Closed) -> None:
-    """Under load: streams and long polls end, and each says why."""
+async def test_revoking_an_acl_ends_that_users_streams_and_does_not_affect_others(secured: SecuredCluster) -> None:
+    """Streams and long polls end under load, each with a permission error."""
     rules = {
         user: [AccessRule(user, of, "*", allow=["read", "write"]) for of in ("topic", "group")]
         for user in ("billing", "other")
     }
-    async with closed.connect() as admin, closed.connect("billing") as billing, closed.connect("other") as other:
+    async with secured.connect() as admin, secured.connect("billing") as billing, secured.connect("other") as other:
         await admin.admin.create_topic("lasting", partitions=3)
         for user, its_rules in rules.items():
             await admin.admin.add_rules(its_rules)
-            await closed.known(user, len(its_rules))
+            await secured.known(user, len(its_rules))
         sent, received = 0, 0
 
         async def send() -> None:
@@ -272,12 +272,12 @@ async def test_who_loses_a_right_is_told_and_others_notice_nothing(closed: Close
         assert received <= sent + 1
 
 
-async def test_nobody_fences_the_producer_of_another_user(closed: Closed) -> None:
-    async with closed.connect() as admin:
+async def test_user_cannot_fence_another_users_producer(secured: SecuredCluster) -> None:
+    async with secured.connect() as admin:
         await admin.admin.create_topic("fenced", partitions=1)
         for user in ("billing", "other"):
             await admin.admin.add_rules([AccessRule(user, "topic", "fenced", allow=["write"])])
-    channels = {user: closed.channel(user) for user in ("billing", "other")}
+    channels = {user: secured.channel(user) for user in ("billing", "other")}
     brokers = {user: broker_pb2_grpc.BrokerStub(channel) for user, channel in channels.items()}
     given = await brokers["billing"].InitProducer(broker_pb2.InitProducerRequest())
 

@@ -20,7 +20,7 @@ from raftmq.server.main import EXIT_REFUSED
 from tests.integration.workload import TOPIC, Workload, until
 from tests.protocols.amqp.client import connected
 from tests.protocols.amqp.client import until as until_found
-from tests.protocols.sqs.speaker import speaking
+from tests.protocols.sqs.speaker import sqs_json_client
 from tests.support.integration import kafka
 from tests.support.integration.backups import command
 from tests.support.integration.processes import configuration, pids, started, with_processes
@@ -62,7 +62,7 @@ async def test_the_supervisor_restarts_a_process_and_leaves_no_orphans(tmp_path:
 
 
 @pytest.mark.slow
-async def test_processes_are_raised_under_load_and_a_killed_host_loses_nothing(tmp_path: Path) -> None:
+async def test_adding_processes_under_load_and_killing_a_host_lose_no_record(tmp_path: Path) -> None:
     async with started(configuration(tmp_path, 1)) as cluster, Workload(cluster, partitions=6) as load:
         cluster.config = with_processes(cluster.config, 2)
         cluster.config_file.write_text(dump(cluster.config))
@@ -97,13 +97,13 @@ async def test_processes_are_raised_under_load_and_a_killed_host_loses_nothing(t
 
 
 @pytest.mark.slow
-async def test_all_protocols_need_one_address_and_a_backup_restores_all_processes(tmp_path: Path) -> None:
+async def test_multi_process_host_serves_all_protocols_and_restores_from_a_backup(tmp_path: Path) -> None:
     backup = str(tmp_path / "backup")
     async with started(configuration(tmp_path, 2, hosts=1)) as cluster, raftmq.connect(cluster.bootstrap) as client:
         topic = await client.admin.create_topic("events", partitions=2)
         assert {partition.leader for partition in topic.partitions} == {1, 1001}
         await asyncio.to_thread(kafka.produce, cluster, "events", 100)
-        async with connected(cluster) as rabbit, speaking(cluster, HOST) as sqs:
+        async with connected(cluster) as rabbit, sqs_json_client(cluster, HOST) as sqs:
             for name in ("a", "b"):
                 await rabbit.declare(name)
                 await rabbit.publish(name, b"job")

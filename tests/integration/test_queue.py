@@ -1,4 +1,4 @@
-"""Queue groups on three real nodes: messages are leased, settled, handed out again, and survive the leader's death."""
+"""Queue groups on three real nodes: messages are leased, settled and redelivered, and survive a leader failure."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def fill(client: Client, count: int) -> set[bytes]:
     return values
 
 
-async def test_workers_share_all_partitions_and_nothing_is_handed_out_twice(client: Client) -> None:
+async def test_workers_share_all_partitions_and_each_message_is_delivered_once(client: Client) -> None:
     values = await fill(client, 60)
     taken: list[bytes | None] = []
 
@@ -67,7 +67,7 @@ async def test_workers_share_all_partitions_and_nothing_is_handed_out_twice(clie
     assert sorted(taken, key=str) == sorted(values, key=str)
 
 
-async def test_messages_survive_the_death_of_their_leader(client: Client, cluster: LocalCluster) -> None:
+async def test_leases_and_acks_survive_a_leader_kill(client: Client, cluster: LocalCluster) -> None:
     values = await fill(client, 30)
     async with client.queue(TOPIC, "billing", prefetch=30) as worker:
         held = [await worker.get(TIMEOUT_MS) for _ in values]
@@ -92,7 +92,7 @@ async def test_messages_survive_the_death_of_their_leader(client: Client, cluste
         assert {message.value for message in again} == values - done
 
 
-async def test_any_node_serves_a_thin_client_that_names_no_partition(client: Client, cluster: LocalCluster) -> None:
+async def test_grpc_stub_receives_and_acks_without_naming_a_partition(client: Client, cluster: LocalCluster) -> None:
     await fill(client, 1)
     async with aio.insecure_channel(str(cluster.config.node(NodeId(2)).client_address)) as channel:
         stub = queue_pb2_grpc.QueueStub(channel)
@@ -117,7 +117,7 @@ async def test_any_node_serves_a_thin_client_that_names_no_partition(client: Cli
         assert sum(partition.acked for partition in described.partitions) == 1
 
 
-async def test_a_message_whose_lease_is_over_comes_again_and_its_late_ack_fails(client: Client) -> None:
+async def test_message_is_redelivered_after_lease_expiry_and_the_late_ack_fails(client: Client) -> None:
     await fill(client, 1)
     async with client.queue(TOPIC, "slow", lease_ms=200, prefetch=1) as first:
         late = await first.get(TIMEOUT_MS)
@@ -132,7 +132,7 @@ async def test_a_message_whose_lease_is_over_comes_again_and_its_late_ack_fails(
 
 
 async def test_workers_that_close_leave_nothing_leased(client: Client) -> None:
-    """Answers on their way to a worker that closes once held their messages until the lease was over."""
+    """A response in flight to a closing worker must not keep its messages leased until the lease expires."""
     await client.admin.create_topic("tail", partitions=1, replication_factor=3)
 
     async def none_leased() -> bool:
@@ -151,10 +151,11 @@ async def test_workers_that_close_leave_nothing_leased(client: Client) -> None:
             await until(none_leased)
 
 
-async def test_what_several_partitions_have_at_once_for_one_call_is_lost_to_nobody(
+async def test_receive_strands_no_message_when_several_partitions_respond_at_once(
     client: Client, cluster: LocalCluster
 ) -> None:
-    """A call for any partition waits at all of them. What the second one had sent already once stayed leased."""
+    """A call without a partition waits at all of them. Messages that a second partition has already sent must not stay
+    leased."""
     taken: list[bytes] = []
     async with aio.insecure_channel(str(cluster.config.node(NodeId(1)).client_address)) as channel:
         stub = queue_pb2_grpc.QueueStub(channel)
@@ -181,7 +182,7 @@ async def test_what_several_partitions_have_at_once_for_one_call_is_lost_to_nobo
         working.cancel()
 
 
-async def test_a_stream_pushes_messages_and_takes_verdicts(client: Client, cluster: LocalCluster) -> None:
+async def test_work_stream_pushes_messages_and_accepts_acks(client: Client, cluster: LocalCluster) -> None:
     await fill(client, 4)
     async with aio.insecure_channel(str(cluster.config.node(NodeId(1)).client_address)) as channel:
         stream: Any = cast(Any, queue_pb2_grpc.QueueStub(channel)).Work(timeout=80)
@@ -209,7 +210,7 @@ async def test_a_stream_pushes_messages_and_takes_verdicts(client: Client, clust
         assert await stream.read() is cast(Any, aio).EOF
 
 
-async def test_what_fails_too_often_is_parked_looked_at_and_redriven(client: Client) -> None:
+async def test_message_over_max_attempts_is_parked_and_can_be_peeked_and_redriven(client: Client) -> None:
     await client.queues.set_group(TOPIC, "picky", QueueSettings(attempts_max=2, backoff_first_ms=1))
     await fill(client, 3)
     handled: list[bytes | None] = []
@@ -244,7 +245,7 @@ async def test_what_fails_too_often_is_parked_looked_at_and_redriven(client: Cli
     assert sorted(handled, key=str) == [b"0", b"1", b"2"]
 
 
-async def test_priorities_schedules_and_seeking(client: Client) -> None:
+async def test_queue_honours_priority_expiry_scheduling_and_seek(client: Client) -> None:
     soon = 1_500
     async with client.producer(TOPIC) as producer:
         now = round(time.time() * 1000)
@@ -276,7 +277,7 @@ async def test_priorities_schedules_and_seeking(client: Client) -> None:
         await message.ack()
 
 
-async def test_what_is_done_is_removed_and_what_is_parked_outlives_the_log(client: Client) -> None:
+async def test_delete_on_ack_trims_the_log_but_keeps_parked_messages(client: Client) -> None:
     await client.admin.create_topic(TIDIED, partitions=2, replication_factor=3)
     await client.queues.set_group(TIDIED, "tidy", QueueSettings(retention="delete_on_ack"))
     async with client.producer(TIDIED) as producer:
@@ -352,13 +353,15 @@ async def _same(asked: Awaitable[object], expected: object) -> bool:
     return await asked == expected
 
 
-async def test_the_worked_examples(cluster: LocalCluster) -> None:
+async def test_order_queue_and_slow_api_examples_give_the_expected_results(cluster: LocalCluster) -> None:
     first, later = await example("order_queue").main(cluster.bootstrap)
     assert (first, later) == ([b"order 1", b"order 3"], [b"order 2"])
     assert await example("slow_api").main(cluster.bootstrap) > 2
 
 
-async def test_a_program_without_an_event_loop(client: Client, cluster: LocalCluster) -> None:
+async def test_blocking_client_consumes_a_queue_by_iteration_and_by_handler(
+    client: Client, cluster: LocalCluster
+) -> None:
     await fill(client, 2)
 
     def work() -> list[bytes]:
@@ -391,8 +394,8 @@ async def _true(value: bool) -> bool:
     return value
 
 
-async def test_records_that_no_worker_can_have_stop_nobody(client: Client, cluster: LocalCluster) -> None:
-    """What a batch holds is its sender's affair until a queue looks into it."""
+async def test_undecodable_records_are_parked_and_do_not_block_the_queue(client: Client, cluster: LocalCluster) -> None:
+    """The records of a batch are not validated until a queue decodes them."""
     wild = types_pb2.Record(value=b"wild", priority=200, deliver_at_ms=-1, expires_at_ms=-(2**63))
     raw = types_pb2.RecordSet(records=[wild]).SerializeToString()
     header = types_pb2.BatchHeader(count=1, raw_size=len(raw))
@@ -420,8 +423,10 @@ async def test_records_that_no_worker_can_have_stop_nobody(client: Client, clust
     await until(parked)
 
 
-async def test_who_waits_is_told_what_was_deleted(client: Client, cluster: LocalCluster) -> None:
-    """A missing leader once was the answer, when five seconds were over."""
+async def test_long_polls_fail_with_not_found_when_their_group_or_topic_is_deleted(
+    client: Client, cluster: LocalCluster
+) -> None:
+    """The error must name the deletion, and not report a missing leader after five seconds."""
     async with aio.insecure_channel(str(cluster.config.node(NodeId(1)).client_address)) as channel:
         stub, broker = queue_pb2_grpc.QueueStub(channel), broker_pb2_grpc.BrokerStub(channel)
 

@@ -1,4 +1,4 @@
-"""What queue groups let go of, and what a worker is held to, on real nodes."""
+"""The overflow policies of queue groups, and the limits on workers, on real nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,16 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.v1 import queue_pb2, queue_pb2_grpc
 from tests.integration.workload import until
-from tests.support.integration.queue_rules import GROUP, LONG_MS, alter, counts, fail, messages, take, topic_of
+from tests.support.integration.queue_rules import (
+    GROUP,
+    LONG_MS,
+    alter,
+    counts,
+    create_filled_queue,
+    fail,
+    messages,
+    take,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -23,23 +32,23 @@ PARKED = 6
 QUIET_S = 0.3
 
 
-async def test_a_group_that_is_too_far_behind_loses_what_its_rule_says(cluster: LocalCluster) -> None:
+async def test_queue_group_over_its_depth_limit_drops_messages_by_overflow_policy(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as rules:
-        rules.create_task(those_of_the_lowest_priority(client))
-        rules.create_task(all_but_some_of_the_oldest(client))
-        rules.create_task(what_is_beyond_so_many_bytes(client))
-        rules.create_task(what_is_older_than_it_may_be(client))
+        rules.create_task(check_drop_lowest_priority(client))
+        rules.create_task(check_sampling(client))
+        rules.create_task(check_byte_limit(client))
+        rules.create_task(check_age_limit(client))
 
 
-async def until_lost(client: Client, name: str, least: int) -> None:
+async def until_overflowed(client: Client, name: str, least: int) -> None:
     async def lost() -> bool:
         return (await counts(client, name)).overflowed >= least
 
     await until(lost)
 
 
-async def left(client: Client, name: str, count: int) -> list[bytes]:
-    """The values of all that the group still gets."""
+async def remaining_values(client: Client, name: str, count: int) -> list[bytes]:
+    """Receive the group's remaining `count` messages, and return their values."""
     found: list[bytes] = []
     while len(found) < count:
         found += [message.record.value for message in await messages(client, name, count, wait_ms=20_000)]
@@ -47,43 +56,43 @@ async def left(client: Client, name: str, count: int) -> list[bytes]:
     return found
 
 
-async def those_of_the_lowest_priority(client: Client) -> None:
-    await topic_of(client, "urgent", [], max_depth_records=3, overflow="drop_lowest_priority")
+async def check_drop_lowest_priority(client: Client) -> None:
+    await create_filled_queue(client, "urgent", [], max_depth_records=3, overflow="drop_lowest_priority")
     async with client.producer("urgent") as producer:
         for priority in PRIORITIES:
             await producer.send(b"%d" % priority, partition=0, priority=priority)
-    await until_lost(client, "urgent", 3)
-    assert await left(client, "urgent", 3) == [b"9", b"9", b"5"]
+    await until_overflowed(client, "urgent", 3)
+    assert await remaining_values(client, "urgent", 3) == [b"9", b"9", b"5"]
 
 
-async def all_but_some_of_the_oldest(client: Client) -> None:
+async def check_sampling(client: Client) -> None:
     values = [b"%d" % number for number in range(40)]
-    await topic_of(client, "samples", values, max_depth_records=10, overflow="sample", sample_one_in=8)
-    await until_lost(client, "samples", 30)  # in one step or in many: so many it is in the end
-    kept = await left(client, "samples", 10)
+    await create_filled_queue(client, "samples", values, max_depth_records=10, overflow="sample", sample_one_in=8)
+    await until_overflowed(client, "samples", 30)  # in one step or in many: so many it is in the end
+    kept = await remaining_values(client, "samples", 10)
     assert set(values[-5:]) < set(kept), "the newest"
     assert set(kept) - set(values[-10:]), "and a sample of the others"
 
 
-async def what_is_beyond_so_many_bytes(client: Client) -> None:
+async def check_byte_limit(client: Client) -> None:
     values = [b"%d" % number + b"." * 10_000 for number in range(8)]
-    await topic_of(client, "large", values, max_depth_bytes=25_000, overflow="drop_oldest")
-    await until_lost(client, "large", 6)
-    assert await left(client, "large", 2) == values[-2:]
+    await create_filled_queue(client, "large", values, max_depth_bytes=25_000, overflow="drop_oldest")
+    await until_overflowed(client, "large", 6)
+    assert await remaining_values(client, "large", 2) == values[-2:]
 
 
-async def what_is_older_than_it_may_be(client: Client) -> None:
-    await topic_of(client, "stale", [b"0", b"1"], max_depth_age_ms=500, overflow="drop_oldest")
-    await until_lost(client, "stale", 2)
+async def check_age_limit(client: Client) -> None:
+    await create_filled_queue(client, "stale", [b"0", b"1"], max_depth_age_ms=500, overflow="drop_oldest")
+    await until_overflowed(client, "stale", 2)
     await alter(client, "stale")
     async with client.producer("stale") as producer:
         await producer.send(b"new", partition=0)
-    assert await left(client, "stale", 1) == [b"new"]
+    assert await remaining_values(client, "stale", 1) == [b"new"]
 
 
 async def test_dead_letters_are_redriven_no_faster_than_asked(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
-        await topic_of(client, "letters", [b"%d" % number for number in range(PARKED)], attempts_max=1)
+        await create_filled_queue(client, "letters", [b"%d" % number for number in range(PARKED)], attempts_max=1)
         await fail(client, "letters", await take(client, "letters", PARKED))
         (driven,) = await client.queues.redrive("letters", GROUP, rate_per_s=1, timeout_ms=2_500)
         assert driven.matched == PARKED
@@ -91,9 +100,11 @@ async def test_dead_letters_are_redriven_no_faster_than_asked(cluster: LocalClus
         assert driven.remaining == PARKED - driven.redriven == (await counts(client, "letters")).parked
 
 
-async def test_a_stream_gives_as_much_as_it_was_credited_and_takes_every_verdict(cluster: LocalCluster) -> None:
+async def test_work_stream_respects_credit_and_accepts_extend_release_park_and_ack(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
-        await topic_of(client, "streams", [b"%d" % number for number in range(5)], attempts_max=9, backoff_first_ms=1)
+        await create_filled_queue(
+            client, "streams", [b"%d" % number for number in range(5)], attempts_max=9, backoff_first_ms=1
+        )
         async with aio.insecure_channel(cluster.bootstrap.split(",")[0]) as channel:
             stream: Any = cast(Any, queue_pb2_grpc.QueueStub(channel)).Work(timeout=80)
             subscription = queue_pb2.ReceiveRequest(topic="streams", group=GROUP, partition=0)
@@ -132,24 +143,24 @@ async def test_a_stream_gives_as_much_as_it_was_credited_and_takes_every_verdict
             stream.cancel()
 
 
-async def test_a_rejected_message_comes_again_by_a_queue_without_workers(cluster: LocalCluster) -> None:
+async def test_dead_letter_returns_through_a_ttl_queue_that_has_no_workers(cluster: LocalCluster) -> None:
     values = [b"%d" % number for number in range(200)]
     async with raftmq.connect(cluster.bootstrap) as client:
         back = {"dead_letter_exchange": "again", "dead_letter_remove": True}
-        await topic_of(client, "waiting", [], message_ttl_ms=200, at_expiry="park", **back)
-        await topic_of(client, "work", values, dead_letter_topic="waiting", dead_letter_remove=True)
+        await create_filled_queue(client, "waiting", [], message_ttl_ms=200, at_expiry="park", **back)
+        await create_filled_queue(client, "work", values, dead_letter_topic="waiting", dead_letter_remove=True)
         await client.queues.settle("work", GROUP, await take(client, "work", len(values)), "park", reason="later")
         await client.exchanges.declare("again", "fanout")
         await client.exchanges.bind("again", topic="work")
-        assert sorted(await left(client, "work", len(values))) == sorted(values)
+        assert sorted(await remaining_values(client, "work", len(values))) == sorted(values)
 
 
-async def test_of_workers_without_names_one_is_active_until_it_closes(
+async def test_single_active_worker_hands_over_to_the_next_when_it_closes(
     cluster: LocalCluster,
 ) -> None:
-    """What it had fetched ahead was not delivered: with a limit of one delivery, it would be a dead letter."""
+    """Prefetched messages do not count as delivered. If they did, the delivery limit of one would dead-letter them."""
     async with raftmq.connect(cluster.bootstrap) as client:
-        await topic_of(client, "turns", [b"0", b"1", b"2"], single_active_worker=True, deliveries_max=1)
+        await create_filled_queue(client, "turns", [b"0", b"1", b"2"], single_active_worker=True, deliveries_max=1)
         async with client.queue("turns", GROUP, prefetch=2) as first:
             await (await anext(first)).ack()
             second = await client.queue("turns", GROUP).__aenter__()

@@ -37,7 +37,7 @@ EXPORT = {
 }  # fmt: skip
 
 
-async def test_users_log_in_with_their_passwords_and_keep_their_limits(tmp_path: Path) -> None:
+async def test_users_imported_from_rabbitmq_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
     *_, port = ports = free_ports(4)
     (file := tmp_path / "cluster.yml").write_text(CONFIGURATION.format(*ports))
     (tmp_path / "export.json").write_text(json.dumps(EXPORT))

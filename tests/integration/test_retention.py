@@ -16,7 +16,7 @@ async def _trimmed(load: Workload, least: int = 1) -> bool:
     return all(o.log_start_offset >= least for o in await load.client.list_offsets(TOPIC))
 
 
-async def test_old_records_go_under_load_and_readers_are_told(cluster: LocalCluster) -> None:
+async def test_retention_deletes_old_records_and_readers_get_offset_out_of_range(cluster: LocalCluster) -> None:
     async with Workload(cluster, retention_bytes=50_000) as load:
         await load.more(3_000)
         await until(lambda: _trimmed(load))
@@ -33,7 +33,7 @@ async def test_old_records_go_under_load_and_readers_are_told(cluster: LocalClus
         await load.check()
 
 
-async def test_trimmed_replicas_survive_the_death_of_all(cluster: LocalCluster) -> None:
+async def test_logs_trimmed_by_retention_survive_killing_all_nodes(cluster: LocalCluster) -> None:
     async with Workload(cluster, retention_bytes=20_000) as load:
         await load.more(1_000)
         await until(lambda: _trimmed(load))
@@ -44,7 +44,7 @@ async def test_trimmed_replicas_survive_the_death_of_all(cluster: LocalCluster) 
         await load.check()
 
 
-async def test_records_of_an_idle_topic_age_away(cluster: LocalCluster) -> None:
+async def test_time_retention_deletes_the_records_of_an_idle_topic(cluster: LocalCluster) -> None:
     async with Workload(cluster, retention_ms=1_000) as load:
         await load.more(100)
         await load.stop()

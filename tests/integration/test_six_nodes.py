@@ -33,7 +33,7 @@ def six_nodes(directory: Path) -> ClusterConfig:
     )
 
 
-async def test_the_sixth_node_learns_the_metadata_and_takes_replicas(tmp_path: Path) -> None:
+async def test_sixth_node_gets_metadata_and_replicas_without_being_a_controller_voter(tmp_path: Path) -> None:
     cluster = LocalCluster(six_nodes(tmp_path))
     try:
         await cluster.start_all()

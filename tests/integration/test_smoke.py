@@ -46,7 +46,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         asyncio.run(end(cluster))
 
 
-def test_kafka(nodes: LocalCluster) -> None:
+def test_kafka_client_produces_and_consumes_a_record(nodes: LocalCluster) -> None:
     with raftmq.blocking.connect(nodes.bootstrap) as client:
         client.sync.admin.create_topic("clicks", partitions=1, timeout_ms=TIMEOUT_S * 1000)
     settings = {"bootstrap.servers": f"{HOST}:{nodes.config.nodes[0].kafka_port}"}
@@ -60,7 +60,7 @@ def test_kafka(nodes: LocalCluster) -> None:
         assert (message.offset(), message.value()) == (0, b"click")
 
 
-def test_amqp(nodes: LocalCluster) -> None:
+def test_amqp_client_publishes_and_consumes_a_message(nodes: LocalCluster) -> None:
     timeouts = {"socket_timeout": TIMEOUT_S, "stack_timeout": TIMEOUT_S, "heartbeat": 0}
     with pika.BlockingConnection(pika.ConnectionParameters(HOST, nodes.config.nodes[1].amqp_port, **timeouts)) as amqp:
         channel = amqp.channel()
@@ -72,7 +72,7 @@ def test_amqp(nodes: LocalCluster) -> None:
     assert body == b"job"
 
 
-def test_sqs(nodes: LocalCluster) -> None:
+def test_sqs_client_sends_and_receives_a_message(nodes: LocalCluster) -> None:
     sqs = boto3.client(
         "sqs",
         endpoint_url=f"http://{HOST}:{nodes.config.nodes[2].sqs_port}",
@@ -90,7 +90,7 @@ def test_sqs(nodes: LocalCluster) -> None:
     assert messages[0]["Body"] == "mail"
 
 
-async def test_grpc_with_a_killed_node(nodes: LocalCluster) -> None:
+async def test_grpc_client_produces_and_consumes_across_a_leader_kill(nodes: LocalCluster) -> None:
     async with raftmq.connect(nodes.bootstrap) as client:
         await client.admin.create_topic("orders", partitions=1, timeout_ms=TIMEOUT_S * 1000)
         async with client.producer("orders", delivery_timeout_ms=TIMEOUT_S * 1000) as producer:

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.integration
 KEPT = 20_000
 
 
-async def outlive(load: Workload, victim: NodeId) -> None:
-    """Go on until every partition has removed what the node that is down would need."""
+async def kill_until_log_is_trimmed(load: Workload, victim: NodeId) -> None:
+    """Kill `victim`, and produce until every partition has deleted the entries that it would need to catch up."""
     await load.cluster.kill(victim)
     ends = {o.partition: o.high_watermark for o in await load.client.list_offsets(TOPIC)}
 
@@ -42,11 +42,11 @@ async def in_sync(load: Workload, node: NodeId) -> bool:
     return all(node in partition.in_sync for partition in topic.partitions)
 
 
-async def test_a_node_away_for_longer_than_retention_comes_back_under_load(cluster: LocalCluster) -> None:
+async def test_node_down_for_longer_than_retention_catches_up_from_a_snapshot(cluster: LocalCluster) -> None:
     async with Workload(cluster, retention_bytes=KEPT) as load:
         await load.more()
         victim = NodeId(await load.leader_of(0))
-        await outlive(load, victim)
+        await kill_until_log_is_trimmed(load, victim)
         await cluster.start(victim)
         await until(lambda: in_sync(load, victim))
         await load.more()
@@ -54,11 +54,11 @@ async def test_a_node_away_for_longer_than_retention_comes_back_under_load(clust
         await load.check()
 
 
-async def test_it_can_lead_afterwards_and_survives_its_own_restart(cluster: LocalCluster) -> None:
+async def test_node_that_installed_a_snapshot_can_restart_and_become_leader(cluster: LocalCluster) -> None:
     async with Workload(cluster, retention_bytes=KEPT) as load:
         await load.more()
         victim = NodeId(await load.leader_of(0))
-        await outlive(load, victim)
+        await kill_until_log_is_trimmed(load, victim)
         await cluster.start(victim)
         await until(lambda: in_sync(load, victim))
         await cluster.kill(victim)
@@ -80,7 +80,7 @@ async def test_it_can_lead_afterwards_and_survives_its_own_restart(cluster: Loca
 
 @pytest.fixture
 async def slow(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    """Three nodes that send snapshots so slowly that one can be caught in the middle."""
+    """Start three nodes that send snapshots slowly enough to interrupt a transfer."""
     limits = Limits(snapshot_bytes_per_s=KEPT)
     running = LocalCluster(configuration(tmp_path).model_copy(update={"limits": limits}))
     try:
@@ -91,12 +91,12 @@ async def slow(tmp_path: Path) -> AsyncIterator[LocalCluster]:
         await end(running)
 
 
-async def test_a_receiver_killed_in_the_middle_completes_at_its_next_start(slow: LocalCluster) -> None:
+async def test_node_killed_during_a_snapshot_transfer_catches_up_after_restart(slow: LocalCluster) -> None:
     cluster = slow
     async with Workload(cluster, retention_bytes=KEPT) as load:
         await load.more()
         victim = NodeId(await load.leader_of(0))
-        await outlive(load, victim)
+        await kill_until_log_is_trimmed(load, victim)
         for _ in range(3):
             begun = cluster.log_tail(victim, 100_000).count("fetching snapshot")
             await cluster.start(victim)

@@ -1,4 +1,4 @@
-"""SNS on three real nodes, by boto3: beside raftmq's other clients, and while a node dies."""
+"""SNS through boto3 on three real nodes: together with other protocols, and while a node is killed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def amazon(cluster: LocalCluster) -> Iterator[Amazon]:
         yield clients
 
 
-async def test_the_example(amazon: Amazon) -> None:
+async def test_sns_fan_out_example_delivers_to_the_matching_queues(amazon: Amazon) -> None:
     got = await asyncio.to_thread(example("sns_fan_out").main, amazon.endpoint)
     assert got == {"billing": ["socks", "voucher"], "shipping": ["socks"]}
 
@@ -62,7 +62,7 @@ async def test_placeholder_signatures_have_the_form_that_the_dotnet_library_requ
     assert b64decode(envelope["Signature"], validate=True) == b"unsigned"
 
 
-async def test_topic_attributes_are_stored_and_the_size_limit_applies(amazon: Amazon) -> None:
+async def test_sns_topic_attributes_are_stored_and_the_size_limit_applies(amazon: Amazon) -> None:
     topic = await amazon.topic("shop")
     default = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]["Policy"]
     assert [statement["Resource"] for statement in json.loads(default)["Statement"]] == [topic]
@@ -86,14 +86,14 @@ async def test_topic_attributes_are_stored_and_the_size_limit_applies(amazon: Am
     assert "too long" in await refused(amazon.publish(TopicArn=topic, Message="x" * 300_001))
 
 
-async def test_an_existing_exchange_with_a_dot_is_a_topic(cluster: LocalCluster, amazon: Amazon) -> None:
+async def test_sns_topic_name_may_have_a_dot_only_if_the_exchange_exists(cluster: LocalCluster, amazon: Amazon) -> None:
     assert "Name" in await refused(amazon.topic("shop.events"))
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.exchanges.declare("shop.events", "fanout")
     assert (await amazon.topic("shop.events")).endswith(":shop.events")
 
 
-async def test_each_queue_gets_what_its_filter_takes_as_it_asks_for_it(amazon: Amazon) -> None:
+async def test_sns_subscriptions_apply_their_filter_policy_and_raw_delivery_setting(amazon: Amazon) -> None:
     topic, text = await amazon.topic("shop"), "<ü> & \r\n"
     await amazon.subscribed(topic, "raw", **RAW)
     socks = await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}')
@@ -128,7 +128,9 @@ async def test_each_queue_gets_what_its_filter_takes_as_it_asks_for_it(amazon: A
     assert await amazon.bodies("socks") == []
 
 
-async def test_changes_through_different_nodes_at_once_are_all_kept(cluster: LocalCluster, amazon: Amazon) -> None:
+async def test_concurrent_sns_changes_through_different_nodes_are_all_kept(
+    cluster: LocalCluster, amazon: Amazon
+) -> None:
     topic = await amazon.topic("shop", DisplayName="Shop")
     subscription = await amazon.subscribed(topic, "work")
     with Amazon(cluster.config.nodes[2].sqs_port) as other:
@@ -164,7 +166,7 @@ async def test_changes_through_different_nodes_at_once_are_all_kept(cluster: Loc
     assert (told["DisplayName"], told["SubscriptionsConfirmed"]) == ("Shop", "2")
 
 
-async def test_what_is_not_offered_or_not_there_is_refused_by_name(amazon: Amazon) -> None:
+async def test_unsupported_or_invalid_sns_requests_fail_with_a_specific_error(amazon: Amazon) -> None:
     topic = await amazon.topic("shop")
     await amazon.subscribed(topic, "work")
     for call, words in [
@@ -189,7 +191,7 @@ async def test_what_is_not_offered_or_not_there_is_refused_by_name(amazon: Amazo
     assert (await amazon.list_topics())["Topics"] == []
 
 
-async def test_other_publishers_reach_raw_subscriptions_and_pass_over_no_filter(
+async def test_non_sns_publishers_reach_raw_subscriptions_but_cannot_bypass_filters(
     cluster: LocalCluster, amazon: Amazon
 ) -> None:
     topic = await amazon.topic("shop")
@@ -210,7 +212,7 @@ async def test_other_publishers_reach_raw_subscriptions_and_pass_over_no_filter(
     assert (await amazon.bodies("raw"), await amazon.bodies("socks")) == (["by grpc", "by sns"], [])
 
 
-async def test_a_publish_fails_if_one_copy_does_and_a_fifo_topic_doubles_none(
+async def test_sns_fifo_publish_fails_if_one_queue_fails_and_its_retry_adds_no_duplicate(
     cluster: LocalCluster, amazon: Amazon
 ) -> None:
     topic = await amazon.topic("shop.fifo", ContentBasedDeduplication="true")
@@ -227,9 +229,7 @@ async def test_a_publish_fails_if_one_copy_does_and_a_fifo_topic_doubles_none(
     assert [len(await amazon.bodies(queue)) for queue in ("standard", "small.fifo")] == [1, 1]
 
 
-async def test_amqp_clients_declare_a_topic_and_listen_with_a_transient_queue(
-    cluster: LocalCluster, amazon: Amazon
-) -> None:
+async def test_amqp_transient_queue_receives_messages_from_an_sns_topic(cluster: LocalCluster, amazon: Amazon) -> None:
     topic = await amazon.topic("shop", DisplayName="Shop")
     async with amqp.connected(cluster, 3) as rabbit:
         await rabbit.call(Exchange.Declare(exchange="shop", exchange_type="fanout", durable=False))
@@ -240,7 +240,7 @@ async def test_amqp_clients_declare_a_topic_and_listen_with_a_transient_queue(
     assert (got.body, got.method.exchange, got.properties.headers["kind"]) == (b"sold", "shop", "sock")
 
 
-async def test_retries_after_a_full_queue_duplicate_nothing(cluster: LocalCluster, amazon: Amazon) -> None:
+async def test_sns_publish_retried_after_a_full_queue_adds_no_duplicate(cluster: LocalCluster, amazon: Amazon) -> None:
     def same_invocation(request: AWSPreparedRequest, **_: object) -> None:
         request.headers["amz-sdk-invocation-id"] = "the same in every retry"
 
@@ -259,7 +259,7 @@ async def test_retries_after_a_full_queue_duplicate_nothing(cluster: LocalCluste
     assert [await amazon.bodies(queue) for queue in ("unlimited", "roomy", "full")] == [["once"]] * 3
 
 
-async def test_a_fifo_topic_keeps_order_and_loses_nothing_while_a_node_dies(
+async def test_sns_fifo_topic_keeps_order_and_loses_nothing_when_a_node_is_killed(
     cluster: LocalCluster, amazon: Amazon
 ) -> None:
     topic = await amazon.topic("shop.fifo")

@@ -1,4 +1,4 @@
-"""The port for SQS's clients, on real nodes. Queues are made through node 1, which leads them then."""
+"""The SQS listener on real nodes. Queues are created through node 1, which then leads them."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import partition_for_key
 from tests.protocols.amqp.client import connected, until
-from tests.protocols.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
+from tests.protocols.sqs.speaker import Json, SqsJsonClient, arn, entries, metric, redrive, refused, sqs_json_client
 from tests.support import messages
 from tests.support.integration.exchanges import EXAMPLES
 from tests.support.integration.kafka_suites import run
-from tests.support.integration.sqs import bodies, comes_to, status_of
+from tests.support.integration.sqs import bodies, status_of, wait_for_value
 
 pytestmark = pytest.mark.integration
 
@@ -30,15 +30,15 @@ HOUR = 3_600
 
 
 @pytest.fixture
-async def sqs(cluster: LocalCluster) -> AsyncIterator[Speaker]:
-    async with speaking(cluster, 1) as speaker:
+async def sqs(cluster: LocalCluster) -> AsyncIterator[SqsJsonClient]:
+    async with sqs_json_client(cluster, 1) as speaker:
         yield speaker
     assert not any("sqs port failed" in cluster.log_file(node).read_text() for node in cluster.nodes)
 
 
 @pytest.fixture
-async def other(cluster: LocalCluster) -> AsyncIterator[Speaker]:
-    async with speaking(cluster, 2) as speaker:
+async def other(cluster: LocalCluster) -> AsyncIterator[SqsJsonClient]:
+    async with sqs_json_client(cluster, 2) as speaker:
         yield speaker
 
 
@@ -48,8 +48,8 @@ async def client(cluster: LocalCluster) -> AsyncIterator[raftmq.Client]:
         yield opened
 
 
-async def dead_letters(sqs: Speaker, client: raftmq.Client, count: int) -> list[str]:
-    """So many in the queue "dead", as if they had come from "work"."""
+async def dead_letters(sqs: SqsJsonClient, client: raftmq.Client, count: int) -> list[str]:
+    """Put `count` messages into the queue "dead", marked as dead letters of "work"."""
     await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1))
     texts = [f"{number:03}" for number in range(count)]
     async with client.producer("dead") as producer:
@@ -61,7 +61,9 @@ async def dead_letters(sqs: Speaker, client: raftmq.Client, count: int) -> list[
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_message_is_the_same_at_every_node(sqs: Speaker, other: Speaker) -> None:
+async def test_sqs_message_keeps_its_body_attributes_and_md5_across_nodes(
+    sqs: SqsJsonClient, other: SqsJsonClient
+) -> None:
     attributes = {
         "kind": {"DataType": "String", "StringValue": "söck"},
         "price": {"DataType": "Number.cents", "StringValue": "-1.5e3"},
@@ -78,7 +80,9 @@ async def test_a_message_is_the_same_at_every_node(sqs: Speaker, other: Speaker)
     assert await sqs.counts(queue) == (0, 0, 0)
 
 
-async def test_a_batch_is_one_append_and_a_bad_entry_fails_alone(sqs: Speaker, client: raftmq.Client) -> None:
+async def test_send_message_batch_is_one_append_and_fails_only_invalid_entries(
+    sqs: SqsJsonClient, client: raftmq.Client
+) -> None:
     queue = await sqs.create("orders", MaximumMessageSize=1_024)
     rows = [{"MessageBody": "a"}, {"MessageBody": "\0"}, {"MessageBody": "x" * 1_025}, {"MessageBody": "b"}]
     said = await sqs.ask("SendMessageBatch", queue, Entries=entries([*rows, {"MessageBody": "c", "DelaySeconds": 900}]))
@@ -90,7 +94,9 @@ async def test_a_batch_is_one_append_and_a_bad_entry_fails_alone(sqs: Speaker, c
     assert (await client.admin.describe_topic(queue)).partitions[0].replicas[0] == 1
 
 
-async def test_the_largest_message_gets_through_and_to_its_dead_letter_queue(sqs: Speaker, other: Speaker) -> None:
+async def test_sqs_message_of_maximum_size_is_delivered_and_dead_lettered(
+    sqs: SqsJsonClient, other: SqsJsonClient
+) -> None:
     queue, body = await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1)), "ä" * 2**19
     await other.send(queue, body)
     assert bodies(await other.receive(queue, VisibilityTimeout=0)) == [body]
@@ -100,7 +106,7 @@ async def test_the_largest_message_gets_through_and_to_its_dead_letter_queue(sqs
     assert await refused(sqs.send(queue, body, "x")) == "BatchRequestTooLong"
 
 
-async def test_each_message_is_hidden_for_its_own_time(sqs: Speaker, other: Speaker) -> None:
+async def test_change_message_visibility_applies_per_message(sqs: SqsJsonClient, other: SqsJsonClient) -> None:
     queue = await sqs.create("orders", VisibilityTimeout=HOUR)
     await sqs.send(queue, "a", "b", "c")
     a, b, c = await sqs.receive(queue)
@@ -122,7 +128,7 @@ async def test_each_message_is_hidden_for_its_own_time(sqs: Speaker, other: Spea
     assert await sqs.counts(queue) == (0, 2, 0)
 
 
-async def test_a_handle_is_good_in_no_other_queue(sqs: Speaker) -> None:
+async def test_receipt_handle_is_invalid_in_another_or_recreated_queue(sqs: SqsJsonClient) -> None:
     for queue in ("one", "two"):
         await sqs.send(await sqs.create(queue, VisibilityTimeout=0), "x")
     [got], _ = await sqs.receive("one"), await sqs.receive("two")
@@ -133,7 +139,7 @@ async def test_a_handle_is_good_in_no_other_queue(sqs: Speaker) -> None:
     assert (await sqs.counts("one"), await sqs.counts("two")) == ((1, 0, 0), (1, 0, 0))
 
 
-async def test_a_purge_takes_what_is_in_flight_or_delayed_too(sqs: Speaker, other: Speaker) -> None:
+async def test_sqs_purge_also_removes_in_flight_and_delayed_messages(sqs: SqsJsonClient, other: SqsJsonClient) -> None:
     queue = await sqs.create("orders")
     await sqs.send(queue, "later", DelaySeconds=900)
     await sqs.send(queue, "a", "b")
@@ -144,7 +150,7 @@ async def test_a_purge_takes_what_is_in_flight_or_delayed_too(sqs: Speaker, othe
     assert await sqs.counts(queue) == (1, 0, 0)
 
 
-async def test_fifo_queues_keep_groups_in_order_and_take_an_id_once(sqs: Speaker, other: Speaker) -> None:
+async def test_fifo_queue_orders_message_groups_and_deduplicates(sqs: SqsJsonClient, other: SqsJsonClient) -> None:
     queue = await sqs.create("line.fifo", ContentBasedDeduplication="true", VisibilityTimeout=HOUR)
     first = await sqs.send(queue, "1", "2", "1", "3", MessageGroupId="a")
     [again] = await other.send(queue, "2", MessageGroupId="a")
@@ -163,8 +169,10 @@ async def test_fifo_queues_keep_groups_in_order_and_take_an_id_once(sqs: Speaker
     assert await refused(sqs.delete(queue, last)) == "InvalidParameterValue"
 
 
-async def test_an_attempt_that_has_nothing_to_repeat_is_a_new_one(sqs: Speaker, other: Speaker) -> None:
-    """As for a program that takes another id only when it has got something, or never."""
+async def test_reused_receive_attempt_id_gets_new_messages_if_none_are_in_flight(
+    sqs: SqsJsonClient, other: SqsJsonClient
+) -> None:
+    """Some clients change the attempt id only after they receive something, or never."""
     queue = await sqs.create("line.fifo", ContentBasedDeduplication="true", VisibilityTimeout=HOUR)
     assert await other.receive(queue, ReceiveRequestAttemptId="same") == []
     for body in "12":
@@ -174,7 +182,7 @@ async def test_an_attempt_that_has_nothing_to_repeat_is_a_new_one(sqs: Speaker, 
         await sqs.delete(queue, got[0])
 
 
-async def test_ids_may_count_for_each_group(sqs: Speaker) -> None:
+async def test_fifo_deduplication_can_be_scoped_to_the_message_group(sqs: SqsJsonClient) -> None:
     queue = await sqs.create("line.fifo", DeduplicationScope="messageGroup")
     for group in "aab":
         await sqs.send(queue, group, MessageGroupId=group * 128, MessageDeduplicationId="d" * 128)
@@ -185,43 +193,47 @@ async def test_ids_may_count_for_each_group(sqs: Speaker) -> None:
 
 
 @pytest.mark.parametrize("node", [1, 2])
-async def test_many_polls_wait_and_those_whose_clients_left_take_nothing(
-    cluster: LocalCluster, sqs: Speaker, node: int
+async def test_sqs_long_polls_of_disconnected_clients_take_no_messages(
+    cluster: LocalCluster, sqs: SqsJsonClient, node: int
 ) -> None:
     queue = await sqs.create("orders", VisibilityTimeout=HOUR)
-    async with speaking(cluster, node) as crowd:
+    async with sqs_json_client(cluster, node) as crowd:
 
         async def poll() -> list[Json]:
             return list(await until(lambda: crowd.receive(queue, 1, 20)))
 
         polls = [asyncio.create_task(poll()) for _ in range(150)]
-        await comes_to(metric, cluster, node, "polls", value=150)
+        await wait_for_value(metric, cluster, node, "polls", value=150)
         for leaving in polls[5:]:
             leaving.cancel()
         await asyncio.wait(polls[5:])  # a message that is sent to a connection that is still open stays in flight
         await sqs.send(queue, *"0123456789")
         got = [message for answer in await asyncio.gather(*polls[:5]) for message in answer]
-    await comes_to(sqs.counts, queue, value=(5, 5, 0))
+    await wait_for_value(sqs.counts, queue, value=(5, 5, 0))
     got += await sqs.receive(queue)
     assert sorted(bodies(got)) == list("0123456789")
 
 
-async def test_a_node_that_stops_answers_its_polls(cluster: LocalCluster, sqs: Speaker, other: Speaker) -> None:
+async def test_stopping_node_ends_sqs_long_polls_with_an_empty_response(
+    cluster: LocalCluster, sqs: SqsJsonClient, other: SqsJsonClient
+) -> None:
     queue = await sqs.create("orders")
     poll = asyncio.create_task(other.receive(queue, wait=20))
-    await comes_to(metric, cluster, 2, "polls", value=1)
+    await wait_for_value(metric, cluster, 2, "polls", value=1)
     await cluster.stop(NodeId(2))
     assert await poll == []
     await sqs.send(queue, "x")
     assert bodies(await sqs.receive(queue, wait=20)) == ["x"]
 
 
-async def test_calls_go_on_under_the_next_leader(cluster: LocalCluster, sqs: Speaker, other: Speaker) -> None:
+async def test_sqs_send_delete_and_long_poll_continue_after_leader_failover(
+    cluster: LocalCluster, sqs: SqsJsonClient, other: SqsJsonClient
+) -> None:
     queue = await sqs.create("line.fifo", ContentBasedDeduplication="true", VisibilityTimeout=HOUR)
     await sqs.send(queue, "before", MessageGroupId="a")
     [held] = await other.receive(queue)
     poll = asyncio.create_task(until(lambda: other.receive(queue, wait=20)))
-    await comes_to(metric, cluster, 2, "polls", value=1)
+    await wait_for_value(metric, cluster, 2, "polls", value=1)
     cluster.pause(NodeId(1))
     try:
         await other.send(queue, "before", "after", MessageGroupId="a")
@@ -231,8 +243,8 @@ async def test_calls_go_on_under_the_next_leader(cluster: LocalCluster, sqs: Spe
         cluster.resume(NodeId(1))
 
 
-async def test_the_quota_of_an_address_holds_a_sender_up(
-    cluster: LocalCluster, sqs: Speaker, client: raftmq.Client
+async def test_ip_address_quota_delays_an_sqs_sender(
+    cluster: LocalCluster, sqs: SqsJsonClient, client: raftmq.Client
 ) -> None:
     await client.admin.set_quota("@ipv4:127.0.0.1", produce_bytes_per_s=3_000)
     queue = await sqs.create("known-behind-the-quota")
@@ -252,7 +264,7 @@ async def test_the_quota_of_an_address_holds_a_sender_up(
     assert await sqs.counts(queue) == (2, 0, 0)
 
 
-async def test_a_paused_queue_is_empty(sqs: Speaker, client: raftmq.Client) -> None:
+async def test_sqs_receive_returns_nothing_from_a_paused_queue(sqs: SqsJsonClient, client: raftmq.Client) -> None:
     await sqs.send(await sqs.create("orders"), "x")
     await client.queues.alter_group("orders", "sqs", paused=True)
     assert await sqs.counts("orders") == (1, 0, 0)
@@ -262,7 +274,9 @@ async def test_a_paused_queue_is_empty(sqs: Speaker, client: raftmq.Client) -> N
 # -- queues ------------------------------------------------------------------------------------------------------------
 
 
-async def test_changes_through_two_nodes_at_once_are_all_kept(sqs: Speaker, other: Speaker) -> None:
+async def test_concurrent_sqs_tag_and_attribute_changes_on_two_nodes_are_all_kept(
+    sqs: SqsJsonClient, other: SqsJsonClient
+) -> None:
     queue, tags = await sqs.create("orders"), {f"tag {number}": "ä" for number in range(6)}
     attributes = {"VisibilityTimeout": "7", "MessageRetentionPeriod": "99", "DelaySeconds": "3"}
     changes = [("TagQueue", {"Tags": dict([pair])}) for pair in tags.items()]
@@ -272,7 +286,9 @@ async def test_changes_through_two_nodes_at_once_are_all_kept(sqs: Speaker, othe
     assert (await sqs.attributes(queue)).items() >= attributes.items()
 
 
-async def test_queues_are_made_once_found_and_listed(sqs: Speaker, other: Speaker, client: raftmq.Client) -> None:
+async def test_sqs_queues_are_created_idempotently_listed_and_deleted(
+    sqs: SqsJsonClient, other: SqsJsonClient, client: raftmq.Client
+) -> None:
     await client.admin.create_topic("a-log", partitions=1)
     await asyncio.gather(sqs.create("a1", DelaySeconds=5), other.create("a1", DelaySeconds=5), sqs.create("a2"))
     assert await refused(other.create("a1", DelaySeconds=6)) == "QueueNameExists"
@@ -286,7 +302,9 @@ async def test_queues_are_made_once_found_and_listed(sqs: Speaker, other: Speake
     assert await refused(sqs.ask("DeleteQueue", "a-log")) == "QueueDoesNotExist"
 
 
-async def test_other_protocols_have_the_same_queue(cluster: LocalCluster, sqs: Speaker, client: raftmq.Client) -> None:
+async def test_sqs_grpc_and_amqp_clients_share_one_queue(
+    cluster: LocalCluster, sqs: SqsJsonClient, client: raftmq.Client
+) -> None:
     queue = await sqs.create("orders")
     await client.queues.alter_group(queue, "sqs", lease_ms=77_000)
     assert (await sqs.attributes(queue))["VisibilityTimeout"] == "77"
@@ -310,8 +328,8 @@ async def test_other_protocols_have_the_same_queue(cluster: LocalCluster, sqs: S
     assert "amqp" not in text["MessageAttributes"]
 
 
-async def test_a_fifo_message_from_another_protocol_has_a_group_and_its_encoding(
-    sqs: Speaker, client: raftmq.Client
+async def test_grpc_record_in_a_fifo_queue_gets_a_message_group_id_and_body_encoding(
+    sqs: SqsJsonClient, client: raftmq.Client
 ) -> None:
     queue = await sqs.create("steps.fifo")
     async with client.producer(queue) as producer:
@@ -323,7 +341,9 @@ async def test_a_fifo_message_from_another_protocol_has_a_group_and_its_encoding
     ]
 
 
-async def test_an_amqp_key_chooses_the_partition(cluster: LocalCluster, client: raftmq.Client) -> None:
+async def test_raftmq_key_header_of_an_amqp_message_selects_the_partition(
+    cluster: LocalCluster, client: raftmq.Client
+) -> None:
     await client.admin.create_topic("keyed", partitions=2)
     keys = [b"%d" % number for number in range(6)]
     async with connected(cluster) as rabbit:
@@ -334,14 +354,14 @@ async def test_an_amqp_key_chooses_the_partition(cluster: LocalCluster, client: 
     assert {one.key: one.partition for one in got} == {key: partition_for_key(key, 2) for key in keys}
 
 
-async def test_ten_large_messages_arrive_together(sqs: Speaker) -> None:
+async def test_one_sqs_receive_returns_ten_large_messages(sqs: SqsJsonClient) -> None:
     queue = await sqs.create("large")
     for count in (4, 4, 2):
         await sqs.send(queue, *["x" * 250_000] * count)
     assert len(await sqs.receive(queue)) == 10
 
 
-async def test_the_trace_header_of_a_request_is_the_default(sqs: Speaker) -> None:
+async def test_aws_trace_header_defaults_to_the_requests_trace_id(sqs: SqsJsonClient) -> None:
     queue = await sqs.create("traced")
     sqs.session.headers["X-Amzn-Trace-Id"] = "Root=request"
     own = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=own"}}
@@ -350,7 +370,7 @@ async def test_the_trace_header_of_a_request_is_the_default(sqs: Speaker) -> Non
     assert [one["Attributes"]["AWSTraceHeader"] for one in await sqs.receive(queue)] == ["Root=request", "Root=own"]
 
 
-async def test_queue_urls_keep_the_path_of_a_proxy(sqs: Speaker) -> None:
+async def test_sqs_queue_urls_keep_the_path_prefix_of_a_proxy(sqs: SqsJsonClient) -> None:
     body, paths = json.dumps({"QueueName": await sqs.create("orders")}), []
     for path, prefix in (("/aws/sqs/", ""), ("/", "/aws/sqs"), ("/aws/sqs/000000000000/other", ""), ("/", "<b>")):
         headers = {"X-Amz-Target": "AmazonSQS.GetQueueUrl", "X-Forwarded-Prefix": prefix}
@@ -359,7 +379,9 @@ async def test_queue_urls_keep_the_path_of_a_proxy(sqs: Speaker) -> None:
     assert paths == ["/aws/sqs/000000000000/orders"] * 3 + ["/000000000000/orders"]
 
 
-async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raftmq.Client) -> None:
+async def test_existing_topic_serves_as_an_sqs_queue_and_survives_delete_queue(
+    sqs: SqsJsonClient, client: raftmq.Client
+) -> None:
     await client.admin.create_topic("shop.events", partitions=3)
     async with client.producer("shop.events") as producer:
         await asyncio.gather(*(producer.send(b"%d" % number, key=b"%d" % number) for number in range(6)))
@@ -377,8 +399,13 @@ async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raf
 
 
 @pytest.mark.parametrize(("partitions", "paused"), [(1, False), (1, True), (3, False)])
-async def test_polls_do_not_bring_a_deleted_queue_back(
-    cluster: LocalCluster, sqs: Speaker, other: Speaker, client: raftmq.Client, partitions: int, paused: bool
+async def test_sqs_long_polls_do_not_recreate_a_deleted_queue(
+    cluster: LocalCluster,
+    sqs: SqsJsonClient,
+    other: SqsJsonClient,
+    client: raftmq.Client,
+    partitions: int,
+    paused: bool,
 ) -> None:
     """Its topic stays, so a recreated group would deliver all of it again."""
     await client.admin.create_topic("events", partitions=partitions)
@@ -388,14 +415,17 @@ async def test_polls_do_not_bring_a_deleted_queue_back(
     await client.queues.alter_group(queue, "sqs", paused=paused)
     polls = [asyncio.create_task(refused(speaker.receive(queue, wait=20))) for speaker in (sqs, other)]
     for node in (1, 2):
-        await comes_to(metric, cluster, node, "polls", value=1)
+        await wait_for_value(metric, cluster, node, "polls", value=1)
     await sqs.ask("DeleteQueue", queue)
     assert await asyncio.gather(*polls) == ["QueueDoesNotExist"] * 2
     assert await sqs.ask("ListQueues") == {}
 
 
-async def test_a_topic_becomes_a_fifo_queue_only_as_one_that_deduplicates(sqs: Speaker, client: raftmq.Client) -> None:
-    """For five minutes, and across groups that other producers would spread over its partitions."""
+async def test_existing_topic_needs_a_deduplication_window_to_become_a_fifo_queue(
+    sqs: SqsJsonClient, client: raftmq.Client
+) -> None:
+    """It must deduplicate for five minutes, and across message groups that other producers would spread over its
+    partitions."""
     await client.admin.create_topic("line.fifo", partitions=3)
     assert await refused(sqs.create("line.fifo")) == "InvalidParameterValue"
     await client.admin.alter_topic("line.fifo", message_id_window_ms=300_000, message_id_window_count=1_000_000)
@@ -405,8 +435,8 @@ async def test_a_topic_becomes_a_fifo_queue_only_as_one_that_deduplicates(sqs: S
     assert sum(one.high_watermark for one in await client.list_offsets(queue)) == 1
 
 
-async def test_a_fifo_queue_that_deduplicates_by_group_puts_keys_where_others_do(
-    sqs: Speaker, client: raftmq.Client
+async def test_fifo_queue_with_group_deduplication_partitions_keys_like_other_producers(
+    sqs: SqsJsonClient, client: raftmq.Client
 ) -> None:
     window = {"message_id_window_ms": 300_000, "message_id_window_count": 1_000_000}
     await client.admin.create_topic("wide.fifo", partitions=3, **window)
@@ -423,7 +453,7 @@ async def test_a_fifo_queue_that_deduplicates_by_group_puts_keys_where_others_do
         await client.admin.alter_topic(queue, partitions=4)
 
 
-async def test_deduplication_survives_a_new_scope_and_ends_with_a_purge(sqs: Speaker) -> None:
+async def test_fifo_deduplication_survives_a_scope_change_and_is_reset_by_a_purge(sqs: SqsJsonClient) -> None:
     queue, ids = await sqs.create("once.fifo"), {"MessageGroupId": "g", "MessageDeduplicationId": "d"}
     for scope in ("messageGroup", "queue"):
         await sqs.send(queue, "first", **ids)
@@ -433,7 +463,7 @@ async def test_deduplication_survives_a_new_scope_and_ends_with_a_purge(sqs: Spe
         await sqs.ask("PurgeQueue", queue)
 
 
-async def test_a_queues_delay_applies_to_every_sender(sqs: Speaker, client: raftmq.Client) -> None:
+async def test_sqs_queue_delay_also_applies_to_grpc_producers(sqs: SqsJsonClient, client: raftmq.Client) -> None:
     queue = await sqs.create("slow", DelaySeconds=900)
     async with client.producer(queue) as producer:
         await producer.send(b"grpc")
@@ -446,7 +476,9 @@ async def test_a_queues_delay_applies_to_every_sender(sqs: Speaker, client: raft
 
 
 @pytest.mark.parametrize("kind", ["", ".fifo"])
-async def test_a_dead_letter_keeps_its_id_there_and_back(sqs: Speaker, other: Speaker, kind: str) -> None:
+async def test_sqs_message_keeps_its_id_when_dead_lettered_and_moved_back(
+    sqs: SqsJsonClient, other: SqsJsonClient, kind: str
+) -> None:
     dead = await sqs.create(f"dead{kind}")
     work = await sqs.create(f"work{kind}", RedrivePolicy=redrive(dead, 2), VisibilityTimeout=0)
     more = {"MessageGroupId": "g", "MessageDeduplicationId": "d"} if kind else {}
@@ -461,15 +493,15 @@ async def test_a_dead_letter_keeps_its_id_there_and_back(sqs: Speaker, other: Sp
     assert len((await sqs.ask("ListDeadLetterSourceQueues", dead))["queueUrls"]) == 1
     assert await refused(sqs.ask("StartMessageMoveTask", SourceArn=arn(work))) == "InvalidParameterValue"
     await other.ask("StartMessageMoveTask", SourceArn=arn(dead))
-    await comes_to(status_of, other, dead, value="COMPLETED")
+    await wait_for_value(status_of, other, dead, value="COMPLETED")
     [back] = await sqs.receive(work)
     assert (back["MessageId"], back["Attributes"]["ApproximateReceiveCount"]) == (sent["MessageId"], "1")
     assert "DeadLetterQueueSourceArn" not in back["Attributes"]
     assert ((await sqs.task(dead))["ApproximateNumberOfMessagesMoved"], await sqs.counts(dead)) == (1, (0, 0, 0))
 
 
-async def test_a_move_task_is_cancelled_through_another_node_or_fails(
-    sqs: Speaker, other: Speaker, client: raftmq.Client
+async def test_sqs_move_task_can_be_cancelled_on_another_node_and_fails_on_unknown_sources(
+    sqs: SqsJsonClient, other: SqsJsonClient, client: raftmq.Client
 ) -> None:
     await dead_letters(sqs, client, 300)
     handle = await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"), MaxNumberOfMessagesPerSecond=1)
@@ -479,31 +511,31 @@ async def test_a_move_task_is_cancelled_through_another_node_or_fails(
     assert await refused(sqs.ask("CancelMessageMoveTask", **handle)) == "ResourceNotFoundException"
     await sqs.send("dead", "from nowhere")
     await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"))
-    await comes_to(status_of, other, "dead", value="FAILED")
+    await wait_for_value(status_of, other, "dead", value="FAILED")
     failed, cancelled = (await sqs.ask("ListMessageMoveTasks", SourceArn=arn("dead"), MaxResults=10))["Results"]
     assert (failed["FailureReason"].partition(":")[0], cancelled["Status"]) == (
         "CouldNotDetermineMessageSource", "CANCELLED",
     )  # fmt: skip
-    await comes_to(sqs.counts, "dead", value=(1, 0, 0))
+    await wait_for_value(sqs.counts, "dead", value=(1, 0, 0))
     assert await sqs.counts("work") == (300, 0, 0)
 
 
-async def test_a_move_task_outlives_its_node_and_leaves_later_messages(
-    cluster: LocalCluster, sqs: Speaker, other: Speaker, client: raftmq.Client
+async def test_sqs_move_task_survives_a_node_kill_and_skips_later_messages(
+    cluster: LocalCluster, sqs: SqsJsonClient, other: SqsJsonClient, client: raftmq.Client
 ) -> None:
     texts = await dead_letters(sqs, client, 30)
     await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"), MaxNumberOfMessagesPerSecond=10)
     await sqs.send("dead", "later")
     got = await other.receive("work", wait=20, VisibilityTimeout=HOUR)
     await cluster.kill(NodeId(1))
-    await comes_to(status_of, other, "dead", value="COMPLETED")
+    await wait_for_value(status_of, other, "dead", value="COMPLETED")
     while more := await other.receive("work", VisibilityTimeout=HOUR):
         got += more
     assert sorted(bodies(got)) == texts
     assert bodies(await other.receive("dead", wait=20)) == ["later"]
 
 
-async def test_the_example_with_boto3(cluster: LocalCluster) -> None:
+async def test_boto3_sqs_example_processes_and_redrives_its_orders(cluster: LocalCluster) -> None:
     endpoint = f"http://127.0.0.1:{cluster.config.nodes[0].sqs_port}"
     said = await run([sys.executable, "sqs_orders.py", endpoint], EXAMPLES, AWS_EC2_METADATA_DISABLED="true")
     assert said.splitlines() == ["packed order 1", "packed order 3", "gave up order 2", "packed order 2"]

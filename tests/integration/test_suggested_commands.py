@@ -98,7 +98,9 @@ async def follow(lines: set[str], command: Command, api: Api) -> list[str]:
     return outcomes
 
 
-async def test_advice_for_queues_and_groups_loses_no_message(cluster: LocalCluster, raftmq_command: Command) -> None:
+async def test_commands_suggested_for_queues_and_groups_lose_no_message(
+    cluster: LocalCluster, raftmq_command: Command
+) -> None:
     api = Api(cluster)
     await create_backlogs(cluster, api)
     lines = {
@@ -119,7 +121,7 @@ async def test_advice_for_queues_and_groups_loses_no_message(cluster: LocalClust
 
 @pytest.mark.slow
 @pytest.mark.new_nodes
-async def test_advice_for_nodes_partitions_and_transactions_loses_no_message(
+async def test_commands_suggested_for_nodes_partitions_and_transactions_lose_no_message(
     cluster: LocalCluster, raftmq_command: Command
 ) -> None:
     api = Api(cluster)

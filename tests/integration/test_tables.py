@@ -1,4 +1,4 @@
-"""A topic that keeps the newest record of each key, on real nodes: for tables, and for programs written for Kafka."""
+"""Compacted topics on real nodes, used by tables and by Kafka clients."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 KEYS = 50
 
 
-async def test_a_table_follows_its_topic_while_leaders_die(cluster: LocalCluster) -> None:
+async def test_table_stays_up_to_date_when_a_leader_is_killed(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("prices", partitions=3, cleanup_policy="compact")
         async with client.producer("prices") as producer:
@@ -42,7 +42,7 @@ async def test_a_table_follows_its_topic_while_leaders_die(cluster: LocalCluster
                 assert dict([await anext(changes) for _ in range(KEYS)]) == dict(prices)
 
 
-async def test_a_table_is_the_same_once_its_topic_is_compacted(cluster: LocalCluster) -> None:
+async def test_table_has_the_same_contents_after_log_compaction(cluster: LocalCluster) -> None:
     """Readers find the latest value per key, and gaps where records were replaced."""
     settings: dict[str, Any] = {"cleanup_policy": "compact", "min_dirty_percent": 0, "delete_retention_ms": 0}
     async with raftmq.connect(cluster.bootstrap) as client:
@@ -68,7 +68,7 @@ async def test_a_table_is_the_same_once_its_topic_is_compacted(cluster: LocalClu
                 }
 
 
-async def test_kafka_clients_hear_of_keys_that_are_missing(cluster: LocalCluster) -> None:
+async def test_compacted_topic_rejects_a_kafka_record_without_a_key(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("state", partitions=1, cleanup_policy="compact")
 
@@ -92,7 +92,7 @@ async def test_kafka_clients_hear_of_keys_that_are_missing(cluster: LocalCluster
     assert answers == 2 * [(b"with", None), (b"without", KafkaError.INVALID_RECORD)]
 
 
-async def test_the_worked_example(cluster: LocalCluster) -> None:
+async def test_prices_example_sees_the_latest_values_and_tombstones(cluster: LocalCluster) -> None:
     known, heard = await example("prices").main(cluster.bootstrap)
     assert known == {"socks": 3.9, "hat": 20}
     assert dict(heard) == {"socks": 3.9, "belt": None}

@@ -79,7 +79,7 @@ def read_sqs(port: int) -> list[bytes]:
     return found
 
 
-async def test_every_protocol_reads_evicted_records(
+async def test_every_protocol_reads_records_evicted_to_tiered_storage(
     seaweedfs: SeaweedFs, raftmq_command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in seaweedfs.environment.items():

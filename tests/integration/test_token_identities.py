@@ -150,12 +150,16 @@ async def test_a_rejected_token_is_audited_with_the_reason(home: Home, listeners
 
 
 @pytest.mark.parametrize(("claims", "name"), USERS)
-async def test_a_token_is_the_same_user_everywhere(listeners: Listeners, claims: dict[str, Any], name: str) -> None:
+async def test_jwt_maps_to_the_same_user_in_grpc_kafka_http_and_the_console(
+    listeners: Listeners, claims: dict[str, Any], name: str
+) -> None:
     assert [*await listeners.bearing(listeners.token(claims), name), await listeners.console(claims)] == [name] * 4
 
 
 @pytest.mark.parametrize(("claims", "reason"), REJECTED)
-async def test_a_token_is_rejected_everywhere(listeners: Listeners, claims: dict[str, Any], reason: str) -> None:
+async def test_invalid_jwt_is_rejected_by_grpc_kafka_http_and_the_console(
+    listeners: Listeners, claims: dict[str, Any], reason: str
+) -> None:
     errors = [*await listeners.bearing(listeners.token(claims)), await listeners.console(claims)]
     assert [error for error in errors if not says(error, reason)] == []
 
@@ -173,7 +177,7 @@ async def test_an_issuer_with_a_prefix_cannot_name_the_administrator(listeners: 
     assert answer["code"] == "PERMISSION_DENIED"
 
 
-async def test_the_size_limit_is_the_same_everywhere(home: Home, listeners: Listeners) -> None:
+async def test_token_size_limit_is_the_same_for_grpc_kafka_and_http(home: Home, listeners: Listeners) -> None:
     spare = (TOKEN_BYTES_MAX - len(listeners.token(ADA | {"padding": ""}))) * 3 // 4
     largest, larger = (listeners.token(ADA | {"padding": "x" * size}) for size in (spare - 1, spare + 2))
     assert TOKEN_BYTES_MAX - 4 < len(largest) <= TOKEN_BYTES_MAX < len(larger)
@@ -190,7 +194,7 @@ async def test_a_token_file_may_begin_with_a_byte_order_mark(home: Home, listene
     assert "corp:ada@example.com" in await asyncio.to_thread(home.done, "whoami", RAFTMQ_TOKEN_FILE="token")
 
 
-async def test_a_login_names_the_marker_for_too_many_groups(home: Home, listeners: Listeners) -> None:
+async def test_console_login_warns_about_a_group_overage_claim(home: Home, listeners: Listeners) -> None:
     answer = await listeners.log_in({"email": "many@example.com", "_claim_names": {"groups": "src1"}})
     assert says(answer["warning"], "group-overage-marker", marker="_claim_names")
     assert (answer["account"]["startPage"], answer["account"]["contact"]) == ("/account", "admin")

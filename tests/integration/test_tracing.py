@@ -1,4 +1,4 @@
-"""Traces over three real nodes: through retries to the dead letter, and the program of the manual."""
+"""Tracing on three real nodes: across retries and dead-lettering, and in the manual's example."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.integration
 MANUAL = Path(__file__).parents[2] / "docs" / "clients.md"
 
 
-async def test_a_message_keeps_its_trace_until_it_is_a_dead_letter(cluster: LocalCluster, spans: Spans) -> None:
+async def test_message_keeps_its_trace_through_retries_and_dead_lettering(cluster: LocalCluster, spans: Spans) -> None:
     async def fail(message: QueueMessage) -> None:
         raise ValueError("no such customer")
 
@@ -74,7 +74,7 @@ def printed(text: str) -> dict[str, Any]:
     return found
 
 
-async def test_the_program_of_the_manual(cluster: LocalCluster) -> None:
+async def test_documented_tracing_example_prints_nested_spans(cluster: LocalCluster) -> None:
     [section] = re.findall(r"^## Traces\n(.*?)^## ", MANUAL.read_text(), re.DOTALL | re.MULTILINE)
     [program] = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     program = program.replace("127.0.0.1:9401", cluster.bootstrap)

@@ -1,4 +1,4 @@
-"""Transactions on three real nodes: each is whole or absent, whoever dies."""
+"""Transactions on three real nodes stay atomic when nodes or clients fail."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ async def bill_all(cluster: LocalCluster, worker: str) -> None:
                     await transaction.send("totals", b"%d" % len(batch.records))
 
 
-async def test_each_order_is_billed_once_while_nodes_die(client: Client, cluster: LocalCluster) -> None:
+async def test_transactions_process_each_record_once_while_nodes_are_killed(
+    client: Client, cluster: LocalCluster
+) -> None:
     async def billed(least: int) -> bool:
         with suppress(RaftmqError):
             group = await client.groups.describe(GROUP)
@@ -83,8 +85,10 @@ async def test_each_order_is_billed_once_while_nodes_die(client: Client, cluster
     assert sum(map(int, filter(None, totals))) == ORDERS, "of each transaction all is there, or nothing"
 
 
-async def test_a_worker_that_was_taken_for_dead_does_no_more(client: Client, cluster: LocalCluster) -> None:
-    """Its successor begins where it has begun, and it finds out with the next thing that it does."""
+async def test_new_producer_with_the_same_transactional_id_fences_the_old_one(
+    client: Client, cluster: LocalCluster
+) -> None:
+    """The successor aborts the open transaction, and the old producer learns of it at its next call."""
     async with raftmq.connect(cluster.bootstrap) as successor:
 
         async def hang() -> None:
@@ -98,7 +102,7 @@ async def test_a_worker_that_was_taken_for_dead_does_no_more(client: Client, clu
     assert await read(client, "bills") == [b"in time"]
 
 
-async def test_messages_of_a_queue_are_acknowledged_with_what_comes_of_them(client: Client) -> None:
+async def test_transaction_acks_a_queue_message_atomically_with_its_output(client: Client) -> None:
     """A message whose transaction fails is tried again, and one that is billed is not."""
     failed, done = list[int](), asyncio.Event()
 
@@ -126,8 +130,8 @@ async def test_messages_of_a_queue_are_acknowledged_with_what_comes_of_them(clie
     assert sorted(failed) == [0, 0, 1, 1]
 
 
-async def test_the_worked_examples(cluster: LocalCluster) -> None:
-    """The program, and the one of the manual, which runs until somebody ends it."""
+async def test_billing_example_and_documented_transaction_snippet_produce_bills(cluster: LocalCluster) -> None:
+    """The manual's snippet runs until it is cancelled."""
     bills = await example("billing").main(cluster.bootstrap)
     assert bills == [b"to pay: order %d" % number for number in range(30)]
 

@@ -1,6 +1,6 @@
-"""What programs in other languages need: a compiler, and the first time the package registry of their language.
+"""Builds the client programs in other languages, which need a compiler and, the first time, a package registry.
 
-Where one of them is missing, the test is skipped and says which.
+If either is missing, the test is skipped and says which.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ Command = Callable[[Sequence[str]], list[str]]
 """How to run a program with its arguments."""
 
 
-def copied(language: str, directory: Path) -> Path:
-    """The programs in one language, in a place where they can be built; without what was built beside them."""
+def copy_client(language: str, directory: Path) -> Path:
+    """Copy one language's programs into `directory`, without earlier build output, and return the copy."""
     place = directory / language
     source = GRPC_EXAMPLES if (GRPC_EXAMPLES / language).is_dir() else CLIENTS
     shutil.copytree(source / language, place, ignore=shutil.ignore_patterns(*LEFT_OVER))
@@ -38,22 +38,22 @@ def tool(name: str) -> str:
     return found
 
 
-def fetched(command: Sequence[str], directory: Path, **variables: str) -> None:
-    """Run what may need a registry; skip where it cannot be had."""
+def fetch_or_skip(command: Sequence[str], directory: Path, **variables: str) -> None:
+    """Run a command that may need a package registry, and skip the test if it fails."""
     environment = {**os.environ, **variables}
     ended = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     if ended.returncode:
         pytest.skip(f"{' '.join(command[:2])}: {ended.stderr.strip()[-300:]}")
 
 
-def built(command: Sequence[str], directory: Path, **variables: str) -> None:
-    """Run what has all that it needs by now: what it refuses is a fault of the program."""
+def run_build(command: Sequence[str], directory: Path, **variables: str) -> None:
+    """Run a build command whose dependencies are present, so that a failure is the program's fault."""
     subprocess.run(command, cwd=directory, env={**os.environ, **variables}, check=True)
 
 
 def java(place: Path) -> Command:
     maven = [tool("mvn"), "--quiet", "--batch-mode", f"-Draftmq.proto={ROOT / 'proto'}"]
-    fetched([*maven, "compile", "exec:java", "-Dmaven.main.skip", "-Dexec.skip"], place)
-    built([*maven, "--offline", "compile"], place)
+    fetch_or_skip([*maven, "compile", "exec:java", "-Dmaven.main.skip", "-Dexec.skip"], place)
+    run_build([*maven, "--offline", "compile"], place)
     pom = str(place / "pom.xml")
     return lambda arguments: [*maven, "--offline", "--file", pom, "exec:java", f"-Dexec.args={' '.join(arguments)}"]

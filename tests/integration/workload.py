@@ -1,4 +1,4 @@
-"""Records with unique values, produced while things happen, and accounted for afterwards."""
+"""Produces records with unique values while a test injects faults, and verifies them afterwards."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 90) -
 
 
 class Workload:
-    """Produces numbered records with acks=ALL, in the background, until it leaves its ``async with`` block.
+    """Produces numbered records with acks=ALL in the background, until its ``async with`` block ends.
 
-    At full speed while a test waits for records, else a few hundred a second: nodes that start, vote and catch up need
-    the processor, too.
+    It runs at full speed while a test waits for records, and otherwise sends a few hundred per second, because nodes
+    that start, vote and catch up need CPU time too.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Workload:
             self.errors.append(error)
 
     async def more(self, count: int = 500) -> None:
-        """Wait until so many further records are acknowledged."""
+        """Wait until `count` more records are acknowledged."""
         target = len(self.acked) + count
         self._is_awaited = True
         async with asyncio.timeout(90):
@@ -111,7 +111,7 @@ class Workload:
         self._is_awaited = False
 
     async def stop(self) -> None:
-        """Send no more, and wait until every record has its answer."""
+        """Stop sending, and wait until every record is acknowledged or has failed."""
         self._stop.set()
         assert self._task is not None
         await self._task
@@ -119,7 +119,8 @@ class Workload:
     # -- the account -----------------------------------------------------------------------------------------------
 
     async def check(self) -> None:
-        """Nothing acknowledged is lost or moved, nothing is there twice, keys keep their order, replicas are equal."""
+        """Check that no acknowledged record is lost, moved or duplicated, that keys keep their order, and that the
+        replicas are equal."""
         await self.stop()
         assert self.errors == []
         assert len(self.acked) == self.sent
@@ -150,7 +151,7 @@ class Workload:
         await until(self._replicas_equal)
 
     async def _replicas_equal(self) -> bool:
-        """All nodes hold the same chain of entries for each partition, to the same end."""
+        """Return whether all replicas of each partition end at the same index and chain hash."""
         ends: dict[tuple[str, int], set[tuple[int, bytes]]] = {}
         for node in self.cluster.config.process_ids:
             try:
@@ -164,7 +165,7 @@ class Workload:
         return all(len(chains) == 1 for chains in ends.values()) and (TOPIC, 0) in ends
 
     async def can_produce(self) -> bool:
-        """Every partition takes a record again."""
+        """Return whether every partition accepts a record."""
         try:
             async with self.client.producer(TOPIC, delivery_timeout_ms=2_000) as producer:
                 for _ in range(KEYS):
@@ -175,7 +176,7 @@ class Workload:
         return True
 
     async def leader_of(self, partition: int) -> int:
-        """The node that leads a partition now; waits for one."""
+        """Wait until the partition has a leader, and return its node id."""
         found = 0
 
         async def known() -> bool:

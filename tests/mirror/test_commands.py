@@ -114,7 +114,7 @@ async def clusters(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cl
 
 
 @pytest.mark.parametrize("kind", ["kafka", "raftmq"])
-async def test_a_source_with_tls_and_a_password_is_copied(clusters: Clusters, kind: str) -> None:
+async def test_mirror_copies_from_a_source_with_tls_and_a_password(clusters: Clusters, kind: str) -> None:
     options = clusters.source_options(kind, PASSWORD)
     running = asyncio.create_task(clusters.mirror("run", kind, "--interval", "0.1", *options))
     await clusters.until_created(kind, running)
@@ -134,14 +134,14 @@ async def test_a_wrong_password_is_reported_as_a_failed_login_at_the_source(clus
     assert "a wrong password" not in out
 
 
-async def test_a_missing_kafka_permission_is_reported_with_the_ones_that_are_needed(clusters: Clusters) -> None:
+async def test_denied_kafka_source_access_lists_the_required_permissions(clusters: Clusters) -> None:
     code, out = await clusters.mirror("run", "secret", *clusters.source_options("kafka", PASSWORD))
     assert code
     assert says(out, "source-kafka-cluster-denies-access")
     assert says(out, "needs-read-and-describeconfigs")
 
 
-async def test_a_group_that_moves_back_in_the_source_moves_back_in_the_copy(clusters: Clusters) -> None:
+async def test_mirror_copies_a_rewound_group_offset(clusters: Clusters) -> None:
     client, destination, copy = clusters.client, Destination(clusters.client), PREFIX + "events"
     await client.admin.create_topic("events", partitions=1)
     await destination.create(SourceTopic(copy, "a test", 1, {}), 0)

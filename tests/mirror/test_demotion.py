@@ -39,7 +39,7 @@ async def copy(client: Client, offset: int) -> None:
     await Destination(client).append(topic, 0, append, offset + 1)
 
 
-def test_delayed_commands_do_not_undo_later_ones() -> None:
+def test_delayed_fence_and_demote_commands_do_not_undo_later_ones() -> None:
     demoted = NO_MIRROR.fenced(0).demoted(1, Offset(5))
     assert demoted.accepts(Offset(5))
     assert demoted.fenced(0) == demoted
@@ -49,7 +49,7 @@ def test_delayed_commands_do_not_undo_later_ones() -> None:
     assert promoted.demoted(2, Offset(9)).accepts(Offset(9))
 
 
-def test_the_leader_rejects_writes_that_stale_metadata_admits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demoted_leader_rejects_writes_that_stale_metadata_admits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MetadataView, "expect_writable", lambda *_: None)
 
     async def scenario(client: Client) -> None:
@@ -67,7 +67,7 @@ def test_the_leader_rejects_writes_that_stale_metadata_admits(monkeypatch: pytes
     simulate(scenario)
 
 
-def test_a_demotion_waits_for_an_open_transaction() -> None:
+def test_topic_demotion_is_not_ready_while_a_transaction_is_open() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         async with client.transaction("till") as transaction:
@@ -98,7 +98,7 @@ def test_a_transaction_without_records_leaves_no_marker_after_the_demotion() -> 
     simulate(scenario)
 
 
-def test_outdated_requests_are_rejected() -> None:
+def test_outdated_demote_replace_and_mirror_append_requests_are_rejected() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         await demote(client, source=PENDING + SOURCE)
@@ -119,7 +119,7 @@ def test_outdated_requests_are_rejected() -> None:
     simulate(scenario)
 
 
-def test_a_mirror_does_not_expire_when_unused() -> None:
+def test_mirrored_topic_does_not_expire_when_unused() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, unused_ms=10_000)
         await demote(client)

@@ -102,7 +102,7 @@ async def command(*arguments: str | Path, answers: Sequence[str] = ()) -> tuple[
     return process.returncode, out.decode()
 
 
-async def test_planned_switches_back_and_forth_keep_the_topics(pair: Pair, tmp_path: Path) -> None:
+async def test_repeated_planned_failbacks_keep_the_topics_in_place(pair: Pair, tmp_path: Path) -> None:
     expected, old, new = [b"a", b"b", b"c"], pair.east, pair.west
     ids = [(await client.admin.describe_topic(TOPIC)).topic_id for client in (old, new)]
     for number in range(3):
@@ -118,7 +118,7 @@ async def test_planned_switches_back_and_forth_keep_the_topics(pair: Pair, tmp_p
     assert [(await client.admin.describe_topic(TOPIC)).topic_id for client in (pair.east, pair.west)] == ids
 
 
-async def test_positions_that_are_ahead_in_the_old_cluster_move_back(pair: Pair, tmp_path: Path) -> None:
+async def test_failback_rewinds_offsets_and_acks_that_are_ahead_in_the_old_cluster(pair: Pair, tmp_path: Path) -> None:
     await finish_messages(pair.east, 3)
     await pair.east.groups.commit_offsets("billing", {(TOPIC, 0): 3})
     assert await fail_back(pair.west, pair.east, tmp_path) == ("", {})
@@ -127,7 +127,7 @@ async def test_positions_that_are_ahead_in_the_old_cluster_move_back(pair: Pair,
     assert sum(one.backlog for one in (await pair.east.queues.describe_group(TOPIC, "work"))[1]) == 3
 
 
-async def test_a_topic_that_has_removed_unfinished_messages_is_copied_in_full(pair: Pair, tmp_path: Path) -> None:
+async def test_failback_copies_in_full_if_unfinished_messages_were_deleted(pair: Pair, tmp_path: Path) -> None:
     await finish_messages(pair.east, 3)
     await pair.east.admin.delete_records(TOPIC, {0: 3})
     reason, saved = await fail_back(pair.west, pair.east, tmp_path)
@@ -137,7 +137,7 @@ async def test_a_topic_that_has_removed_unfinished_messages_is_copied_in_full(pa
 
 
 @pytest.mark.parametrize("own", [(), (b"same",)])
-async def test_records_that_the_new_cluster_has_removed_are_saved(
+async def test_failback_saves_records_that_the_new_cluster_has_deleted(
     pair: Pair, tmp_path: Path, own: tuple[bytes, ...]
 ) -> None:
     await finish_messages(pair.west, 3)
@@ -150,14 +150,14 @@ async def test_records_that_the_new_cluster_has_removed_are_saved(
     assert [one["offset"] for one in saved.get(DIVERGED, ())] == [3] * len(own)
 
 
-async def test_a_topic_that_is_not_the_source_is_refused(pair: Pair) -> None:
+async def test_failback_rejects_a_topic_that_is_not_the_original_source(pair: Pair) -> None:
     await pair.east.admin.delete_topic(TOPIC)
     await pair.east.admin.create_topic(TOPIC, partitions=2)
     await write(pair.east, b"a", b"b", b"c")
     assert says(await rejection(pair.west, pair.east), "not-promoted-copy")
 
 
-async def test_nothing_is_deleted_if_the_records_cannot_be_saved(pair: Pair, tmp_path: Path) -> None:
+async def test_failback_deletes_nothing_if_records_cannot_be_saved(pair: Pair, tmp_path: Path) -> None:
     await write(pair.east, b"own")
     with pytest.raises(FileNotFoundError):
         await fail_back(pair.west, pair.east, tmp_path / "missing")
@@ -169,7 +169,7 @@ async def test_nothing_is_deleted_if_the_records_cannot_be_saved(pair: Pair, tmp
     assert [one["value"] for one in saved[DIVERGED]] == ["own", "later"]
 
 
-async def test_the_command_saves_diverged_records_that_can_be_produced_again(pair: Pair, tmp_path: Path) -> None:
+async def test_failback_command_saves_diverged_records_for_replay(pair: Pair, tmp_path: Path) -> None:
     east, west = pair.east, pair.west
     async with east.producer(TOPIC) as producer:
         await producer.send(b"\xff", b"key", 1, [("trace", b"\xfe")], 1_700_000_000_000)

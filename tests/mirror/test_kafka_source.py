@@ -55,7 +55,7 @@ def read_all(config: dict[str, Any]) -> tuple[list[object], int]:
     return records, message.offset()
 
 
-async def test_kafka_consumers_read_the_same_from_the_copy(tmp_path: Path) -> None:
+async def test_kafka_consumer_reads_the_same_records_from_source_and_mirror(tmp_path: Path) -> None:
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
     old, new = (LocalCluster(configuration(name, tmp_path / name, 1)) for name in ("old", "new"))
@@ -82,7 +82,7 @@ async def test_kafka_consumers_read_the_same_from_the_copy(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("policy", "retention_ms"), [("delete", 3_000), ("", 0)])
-def test_a_topic_without_a_cleanup_policy_is_kept_forever(policy: str, retention_ms: int) -> None:
+def test_kafka_topic_without_a_cleanup_policy_is_mirrored_without_retention(policy: str, retention_ms: int) -> None:
     configs = {"cleanup.policy": policy, "retention.ms": "3000"}
     entries = {name: ConfigEntry(name, value, ConfigSource.DYNAMIC_TOPIC_CONFIG) for name, value in configs.items()}
     settings, findings = read_configs(TOPIC, entries)
@@ -95,7 +95,7 @@ def resolved(result: object) -> Future[object]:
     return future
 
 
-async def test_groups_of_all_types_are_read_and_a_forbidden_one_fails_alone() -> None:
+async def test_kafka_source_reads_all_group_types_and_isolates_a_forbidden_one() -> None:
     def offsets(request: list[Any], **_: object) -> dict[str, Future[object]]:
         if request[0].group_id == "foreign":
             return {"foreign": resolved(KafkaException(KafkaError(KafkaError.GROUP_AUTHORIZATION_FAILED)))}

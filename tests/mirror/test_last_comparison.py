@@ -46,13 +46,13 @@ def machine(cluster: FrontEndCluster) -> PartitionMachine:
 
 
 @pytest.mark.parametrize("last", [NEW, None], ids=["a comparison", "a mirror of an earlier release"])
-def test_a_forced_promotion_lists_what_was_reported_last(last: Finding | None) -> None:
+def test_forced_promotion_lists_the_last_reported_differences(last: Finding | None) -> None:
     with front_end_cluster() as cluster:
         cluster.run(report(cluster, OLD, last))
         assert cluster.run(last_known_after_a_crash(cluster)) == ([last] if last else [])
 
 
-def test_only_a_changed_comparison_is_written_and_it_is_part_of_the_stored_state() -> None:
+def test_mirror_comparison_is_persisted_only_when_it_changes() -> None:
     with front_end_cluster() as cluster:
         cluster.run(report(cluster, OLD))
         index = machine(cluster).applied_index
@@ -63,7 +63,7 @@ def test_only_a_changed_comparison_is_written_and_it_is_part_of_the_stored_state
         assert restored.comparison == to_wire([NEW]).SerializeToString()
 
 
-def test_an_earlier_cluster_version_stores_no_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_cluster_version_stores_no_mirror_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirrors, "FAILBACK", CLUSTER_VERSION + 1)
     with front_end_cluster() as cluster:
         cluster.run(report(cluster, NEW))

@@ -15,7 +15,7 @@ from tests.support.switch.sites import two_sites
 @pytest.mark.parametrize(
     ("is_in_source", "expected"), [(True, [Kind.POLICIES]), (False, [Kind.POLICIES, Kind.VIRTUAL_HOSTS])]
 )
-def test_it_is_a_difference_in_a_virtual_host_without_topics(is_in_source: bool, expected: list[str]) -> None:
+def test_standby_only_policy_is_a_difference_in_a_vhost_without_topics(is_in_source: bool, expected: list[str]) -> None:
     async def scenario() -> list[str]:
         async with east.grpc() as source, west.grpc() as standby:
             await source.admin.create_topic("orders", partitions=1)

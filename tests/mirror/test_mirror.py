@@ -37,7 +37,7 @@ from tests.support.mirrored_copies import COPY, catch_up, differences, mirror, m
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
 
-def test_a_gap_after_every_record_does_not_shorten_batches() -> None:
+def test_offset_gaps_do_not_shorten_mirrored_batches() -> None:
     appends = list(pack(records_at(*range(0, 4 * BATCH_RECORDS, 2), end=4 * BATCH_RECORDS), 0))
     assert [append.batch and append.batch.header.count for append in appends] == [BATCH_RECORDS, BATCH_RECORDS, None]
     assert all(one.end_offset == following.base_offset for one, following in pairwise(appends))
@@ -51,7 +51,7 @@ def test_a_sparse_batch_with_wrong_offsets_is_rejected(deltas: tuple[int | None,
         check_mirrored(batch, 6, 0, 1024)
 
 
-def test_consumers_and_queue_groups_skip_gaps_of_billions() -> None:
+def test_consumers_and_queue_groups_skip_huge_offset_gaps_in_a_mirror() -> None:
     offsets = [3 * GAP_MAX, 3 * GAP_MAX + 2, 4 * GAP_MAX - 5, 6 * GAP_MAX]
 
     async def scenario(client: Client) -> None:
@@ -72,7 +72,7 @@ def test_consumers_and_queue_groups_skip_gaps_of_billions() -> None:
     simulate(scenario)
 
 
-def test_only_the_mirror_writes_until_the_promotion_and_never_after_it() -> None:
+def test_only_the_mirror_may_write_before_promotion_and_never_after() -> None:
     async def scenario(client: Client) -> None:
         topic, destination = await mirrored_topic(client, records_at(1, end=3)), Destination(client)
         with pytest.raises(UnexpectedOffset):
@@ -99,7 +99,7 @@ def test_only_the_mirror_writes_until_the_promotion_and_never_after_it() -> None
     simulate(scenario)
 
 
-def test_settings_partitions_and_offsets_follow_but_never_pass_the_copy() -> None:
+def test_mirror_copies_settings_partitions_and_offsets_up_to_the_copied_end() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         async with mirroring(client):
@@ -158,7 +158,7 @@ def test_a_paused_mirror_does_not_overwrite_an_offset_after_the_promotion(own_of
 
 
 @pytest.mark.parametrize(("before", "expected", "is_listed"), [("", "new", False), ("old", "old", True)])
-def test_new_metadata_of_an_idle_group_is_copied_or_listed(before: str, expected: str, is_listed: bool) -> None:
+def test_mirror_copies_or_reports_changed_offset_metadata(before: str, expected: str, is_listed: bool) -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, b"a")
@@ -175,7 +175,7 @@ def test_new_metadata_of_an_idle_group_is_copied_or_listed(before: str, expected
     simulate(scenario)
 
 
-def test_an_offset_that_is_ahead_in_the_copy_is_a_difference() -> None:
+def test_group_offset_ahead_in_the_standby_is_reported_as_a_difference() -> None:
     async def scenario(client: Client) -> None:
         await mirrored_group(client, 1)
         await client.groups.commit_offsets(PREFIX + "billing", {(COPY, 0): 3})
@@ -200,7 +200,7 @@ def test_a_slow_mirror_does_not_undo_the_offsets_of_a_second_one() -> None:
     simulate(scenario)
 
 
-def test_a_queue_group_resumes_at_a_message_that_has_left_the_source_log() -> None:
+def test_mirror_copies_an_unacked_message_that_has_left_the_source_log() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings(lease_ms=600_000)})
         await write(client, b"done", b"in flight", b"done too")
@@ -216,7 +216,7 @@ def test_a_queue_group_resumes_at_a_message_that_has_left_the_source_log() -> No
     simulate(scenario)
 
 
-def test_a_report_keeps_a_scheduled_message_that_has_left_the_log_of_the_copy() -> None:
+def test_standby_keeps_a_scheduled_message_that_has_left_its_log() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings()})
         async with client.producer(TOPIC) as producer:
@@ -245,7 +245,7 @@ def test_a_promotion_waits_for_committed_records_behind_an_open_transaction() ->
     simulate(scenario)
 
 
-def test_a_rejected_setting_does_not_keep_new_partitions_from_being_added() -> None:
+def test_mirror_adds_partitions_despite_a_rejected_setting() -> None:
     async def scenario(client: Client) -> None:
         topic = await mirrored_topic(client, records_at(0))
         await Destination(client).alter(topic, SourceTopic(COPY, "a test", 2, {"max_batch_bytes": 1}))
@@ -254,7 +254,7 @@ def test_a_rejected_setting_does_not_keep_new_partitions_from_being_added() -> N
     simulate(scenario)
 
 
-def test_a_copy_that_lacks_partitions_is_never_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_that_lacks_partitions_is_never_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     alter = Destination.alter
 
     async def beyond_the_limit(self: Destination, topic: TopicDescription, source: SourceTopic) -> None:
@@ -271,7 +271,7 @@ def test_a_copy_that_lacks_partitions_is_never_complete(monkeypatch: pytest.Monk
     simulate(scenario)
 
 
-def test_no_topic_is_created_in_a_cluster_that_predates_mirrors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_creates_no_topic_in_a_cluster_that_predates_mirrors(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
         with pytest.raises(MirrorError, match=message("does-not-support-mirrored-topics")):
             await mirrored_topic(client, records_at(0))
@@ -296,7 +296,7 @@ def test_records_that_were_deleted_before_they_were_copied_stop_the_mirror() -> 
     simulate(scenario)
 
 
-def test_a_copy_that_is_deleted_under_a_running_mirror_is_copied_again() -> None:
+def test_running_mirror_recreates_a_deleted_destination_topic() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, b"a")
@@ -326,7 +326,7 @@ def test_a_recreated_source_stops_a_running_mirror() -> None:
 @pytest.mark.parametrize(
     ("written", "finding"), [(1, message("ends-at-offset", end=1)), (4, message("no-longer-has-record"))]
 )
-def test_a_truncated_source_is_noticed_even_if_it_has_grown_since(written: int, finding) -> None:
+def test_mirror_detects_a_truncated_source_even_after_it_has_grown(written: int, finding) -> None:
     async def scenario(client: Client) -> None:
         topic, source = await mirrored_topic(client, records_at(0, 1, end=3)), RaftmqSource(client)
         await client.admin.create_topic(TOPIC, partitions=1)
@@ -338,7 +338,7 @@ def test_a_truncated_source_is_noticed_even_if_it_has_grown_since(written: int, 
     simulate(scenario)
 
 
-def test_a_rejection_by_a_node_with_stale_metadata_does_not_end_the_copying(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_retries_an_append_rejected_by_stale_metadata(monkeypatch: pytest.MonkeyPatch) -> None:
     append, rejections = Destination.append, [MirrorFenced("the node does not know the failback yet")]
 
     async def reject_once(*arguments: Any) -> None:
@@ -409,7 +409,7 @@ def test_a_topic_whose_copier_fails_stays_quarantined_through_its_retries() -> N
     simulate(scenario)
 
 
-def test_skipped_and_deleted_topics_are_differences_but_a_promoted_one_is_not() -> None:
+def test_mirror_reports_skipped_and_deleted_topics_but_not_promoted_ones() -> None:
     async def scenario(client: Client) -> None:
         for topic in (TOPIC, "kept", "skipped", "deleted"):
             await client.admin.create_topic(topic, partitions=1)
@@ -426,7 +426,7 @@ def test_skipped_and_deleted_topics_are_differences_but_a_promoted_one_is_not() 
     simulate(scenario)
 
 
-def test_offsets_that_a_group_with_members_rejects_are_a_difference() -> None:
+def test_mirror_reports_offsets_that_an_active_group_rejects() -> None:
     async def scenario(client: Client) -> None:
         for topic in (TOPIC, "moved"):
             await client.admin.create_topic(topic, partitions=1)
@@ -442,7 +442,7 @@ def test_offsets_that_a_group_with_members_rejects_are_a_difference() -> None:
     simulate(scenario)
 
 
-def test_findings_that_do_not_fit_into_a_report_are_counted_for_all_topics() -> None:
+def test_mirror_findings_beyond_the_report_size_are_summarized() -> None:
     findings = [Finding(Kind.TOPICS, "x" * 1_000, f"topic-{number}") for number in range(1_000)]
     check_comparison(comparison := to_wire(findings))
     *listed, rest = from_wire(comparison)
@@ -450,12 +450,12 @@ def test_findings_that_do_not_fit_into_a_report_are_counted_for_all_topics() -> 
 
 
 @pytest.mark.parametrize("findings", [[{"kind": "a\nb"}], [{"kind": "a", "text": "x" * 601}], [{"kind": "a"}] * 201])
-def test_a_report_with_invalid_findings_is_rejected(findings: list[dict[str, str]]) -> None:
+def test_mirror_report_with_invalid_findings_is_rejected(findings: list[dict[str, str]]) -> None:
     with pytest.raises(InvalidArgument):
         check_comparison(mirrors_pb2.Comparison(findings=findings))
 
 
-def test_findings_hide_the_names_that_the_caller_may_not_describe() -> None:
+def test_mirror_findings_hide_names_that_the_caller_may_not_describe() -> None:
     own = Finding(Kind.SETTINGS, "about mine", "mine")
     secrets = [
         Finding(Kind.TOPICS, "about secret", "secret"),
@@ -469,7 +469,7 @@ def test_findings_hide_the_names_that_the_caller_may_not_describe() -> None:
     assert len(comparison.findings) == 5
 
 
-def test_a_copy_delivers_queue_messages_only_from_its_promotion_on() -> None:
+def test_mirrored_queue_delivers_messages_only_after_promotion() -> None:
     async def scenario(client: Client) -> None:
         await mirrored_topic(client, records_at(0))
         await client.queues.set_group(COPY, "work")
@@ -483,7 +483,7 @@ def test_a_copy_delivers_queue_messages_only_from_its_promotion_on() -> None:
     simulate(scenario)
 
 
-def test_a_table_of_the_copy_has_the_newest_value_of_a_key_that_changed_its_partition() -> None:
+def test_mirrored_table_has_the_newest_value_of_a_key_that_changed_partition() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=2)
         async with client.producer(TOPIC) as producer:
@@ -498,7 +498,7 @@ def test_a_table_of_the_copy_has_the_newest_value_of_a_key_that_changed_its_part
     simulate(scenario)
 
 
-def test_a_mirror_that_stopped_just_before_the_wait_is_silent() -> None:
+def test_report_sent_before_the_wait_does_not_confirm_a_mirror() -> None:
     async def scenario(client: Client) -> None:
         await Destination(client).report(await mirrored_topic(client, records_at(0)), 0, 1, {})
         confirmation = await wait_for_mirror(Destination(client), [COPY], 0.59)
@@ -507,7 +507,7 @@ def test_a_mirror_that_stopped_just_before_the_wait_is_silent() -> None:
     simulate(scenario)
 
 
-def test_a_copy_knows_that_the_keys_of_its_source_have_moved() -> None:
+def test_mirror_preserves_which_partitions_were_added_later() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, cleanup_policy="compact")
         await client.admin.alter_topic(TOPIC, partitions=3)
@@ -524,7 +524,7 @@ def test_a_copy_knows_that_the_keys_of_its_source_have_moved() -> None:
     simulate(scenario)
 
 
-def test_a_time_gives_the_same_offset_in_the_source_and_its_promoted_copy() -> None:
+def test_seek_by_time_gives_the_same_offset_in_source_and_promoted_copy() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         for _ in range(7):

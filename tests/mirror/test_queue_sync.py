@@ -31,7 +31,7 @@ SETTINGS = QueueSettings(lease_ms=600_000)
 BOTH = [(Kind.ACKNOWLEDGEMENTS, COPY), (Kind.DEAD_LETTERS, COPY)]
 
 
-async def filled(client: Client, count: int, settings: QueueSettings = SETTINGS) -> None:
+async def create_queue(client: Client, count: int, settings: QueueSettings = SETTINGS) -> None:
     await client.admin.create_topic(TOPIC, partitions=1, queue_groups={GROUP: settings})
     await append(client, count)
 
@@ -54,7 +54,7 @@ async def work(client: Client, verdict: Callable[[int], str | None], topic: str 
     return sorted(offsets)
 
 
-async def promoted(client: Client) -> list[int]:
+async def promote_and_receive(client: Client) -> list[int]:
     """Promote the copy, and return the offsets that it delivers."""
     await Destination(client).promote(COPY)
     return await work(client, lambda _: None, COPY)
@@ -90,17 +90,17 @@ def before_writes(monkeypatch: pytest.MonkeyPatch, action: Callable[[int], Await
     return written
 
 
-async def nothing(_: int) -> None:
+async def do_nothing(_: int) -> None:
     pass
 
 
-def test_finished_messages_do_not_return_and_dead_letters_stay() -> None:
+def test_promotion_keeps_dead_letters_and_redelivers_no_acked_message() -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 6)
+        await create_queue(client, 6)
         async with mirroring_all(client, TOPIC):
             await work(client, {1: "ack", 2: "park", 3: "ack", 5: "ack"}.get)
             assert await differences(client) == []
-        assert await promoted(client) == [0, 4]
+        assert await promote_and_receive(client) == [0, 4]
         (letter,) = await dead_letters(client, COPY)
         assert (letter.offset, letter.reason, letter.error, letter.attempts) == (2, "BAD", "no such account", 1)
         assert [letter] == await dead_letters(client, TOPIC)
@@ -111,7 +111,7 @@ def test_finished_messages_do_not_return_and_dead_letters_stay() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_copy_follows_seeks_redrives_drops_and_recreated_groups(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_follows_seeks_redrives_drops_and_recreated_groups(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
     settings = replace(SETTINGS, ordered_by_key=seed % 2 == 1, lease_ms=1_000, attempts_max=0)
     monkeypatch.setattr(state_export, "TEXT_MAX", 60)
@@ -134,7 +134,7 @@ def test_the_copy_follows_seeks_redrives_drops_and_recreated_groups(seed: int, m
                 await client.queues.set_group(TOPIC, GROUP, settings)
 
     async def scenario(client: Client) -> None:
-        await filled(client, 30, settings)
+        await create_queue(client, 30, settings)
         async with mirroring_all(client, TOPIC), mirroring_all(client, TOPIC):
             for _ in range(14):
                 await change(client)
@@ -148,90 +148,90 @@ def test_the_copy_follows_seeks_redrives_drops_and_recreated_groups(seed: int, m
     simulate(scenario)
 
 
-def test_only_the_pages_that_changed_are_transferred(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_transfers_only_changed_queue_state_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_export, "LISTED_MAX", 1)
     kept = {0: "park", 3 * WIDTH + 5: None}
 
     async def scenario(client: Client) -> None:
-        await filled(client, 4 * WIDTH + 10)
+        await create_queue(client, 4 * WIDTH + 10)
         await catch_up(client)
         await work(client, lambda at: kept.get(at, "ack"))
-        queue, written = await copier(client), before_writes(monkeypatch, nothing)
+        queue, written = await copier(client), before_writes(monkeypatch, do_nothing)
         for _ in range(2):
             assert await remaining(queue) == Differences()
             assert [one.first_offset for one in written] == [0, 3 * WIDTH, 4 * WIDTH]
         await client.queues.redrive(TOPIC, GROUP)
         assert await remaining(queue) == Differences()
         assert len(written) == 4
-        assert await promoted(client) == list(kept)
+        assert await promote_and_receive(client) == list(kept)
 
     simulate(scenario)
 
 
-def test_a_mirror_that_was_paused_across_a_seek_finishes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_paused_across_a_seek_applies_no_stale_acks(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
         async def seek_and_compare(_: int) -> None:
             await client.queues.seek(TOPIC, GROUP, "earliest")
             assert await remaining(await copier(client)) == Differences()
 
-        await filled(client, 3)
+        await create_queue(client, 3)
         await catch_up(client)
         await work(client, {1: "ack"}.get)
         before_writes(monkeypatch, seek_and_compare)
         assert await remaining(await copier(client)) == Differences(interrupted=1)
-        assert await promoted(client) == [0, 1, 2]
+        assert await promote_and_receive(client) == [0, 1, 2]
 
     simulate(scenario)
 
 
-def test_offsets_that_are_not_copied_are_not_finished_and_are_a_difference() -> None:
+def test_acks_of_uncopied_offsets_are_reported_and_not_applied() -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 3)
+        await create_queue(client, 3)
         await catch_up(client)
         await append(client, 3)
         await work(client, {1: "ack", 2: "ack", 3: "ack", 4: "park"}.get)
         assert await remaining(await copier(client)) == Differences(unfinished=1, dead_letters=1)
         await Destination(client).promote(COPY)
         await write(client, b"a", b"b", topic=COPY)
-        assert await promoted(client) == [0, 3, 4]
+        assert await promote_and_receive(client) == [0, 3, 4]
 
     simulate(scenario)
 
 
-def test_a_recreated_source_topic_finishes_nothing() -> None:
+def test_acks_from_a_recreated_source_topic_are_not_mirrored() -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 3)
+        await create_queue(client, 3)
         await catch_up(client)
         queue = await copier(client)
         await client.admin.delete_topic(TOPIC)
-        await filled(client, 3)
+        await create_queue(client, 3)
         await work(client, lambda _: "ack")
         with pytest.raises(UnknownTopic):
             await queue.run()
-        assert await promoted(client) == [0, 1, 2]
+        assert await promote_and_receive(client) == [0, 1, 2]
 
     simulate(scenario)
 
 
-def test_a_source_that_ends_before_the_copy_finishes_nothing() -> None:
+def test_acks_from_a_source_shorter_than_the_copy_are_not_mirrored() -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 2)
+        await create_queue(client, 2)
         await mirrored_topic(client, records_at(0, 1, 2))
         await client.queues.set_group(COPY, GROUP, SETTINGS)
         await work(client, lambda _: "ack")
         assert await remaining(await copier(client)) == Differences(interrupted=1)
-        assert await promoted(client) == [0, 1, 2]
+        assert await promote_and_receive(client) == [0, 1, 2]
 
     simulate(scenario)
 
 
-def test_a_promotion_in_the_middle_rejects_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_promotion_during_a_queue_sync_rejects_the_remaining_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
         async def promote(number: int) -> None:
             if number == 2:
                 await Destination(client).promote(COPY)
 
-        await filled(client, WIDTH + 3)
+        await create_queue(client, WIDTH + 3)
         await catch_up(client)
         await work(client, lambda at: "ack" if at % WIDTH else None)
         before_writes(monkeypatch, promote)
@@ -239,12 +239,12 @@ def test_a_promotion_in_the_middle_rejects_the_rest(monkeypatch: pytest.MonkeyPa
         assert await queue.run() is None
         with pytest.raises(MirrorFenced):
             await queue.copy.begin()
-        assert await promoted(client) == [0, WIDTH, WIDTH + 1, WIDTH + 2]
+        assert await promote_and_receive(client) == [0, WIDTH, WIDTH + 1, WIDTH + 2]
 
     simulate(scenario)
 
 
-def test_copying_continues_after_a_change_of_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_sync_continues_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
         async def transfer(number: int) -> None:
             if number == 2:
@@ -252,36 +252,36 @@ def test_copying_continues_after_a_change_of_leader(monkeypatch: pytest.MonkeyPa
                     await client.cluster.transfer_leader(topic, 0)
 
         async with client:
-            await filled(client, WIDTH + 3)
+            await create_queue(client, WIDTH + 3)
             await catch_up(client)
             await work(client, lambda at: {0: "park", WIDTH: None}.get(at, "ack"))
             before_writes(monkeypatch, transfer)
             queue = await copier(client)
             assert await remaining(queue) == Differences(interrupted=1)
             assert await remaining(queue) == Differences()
-            assert await promoted(client) == [WIDTH]
+            assert await promote_and_receive(client) == [WIDTH]
             assert await dead_letters(client, COPY) == await dead_letters(client, TOPIC)
 
     with Cluster(nodes=3) as cluster:
         cluster.run(scenario(cluster.client()), limit_s=120)
 
 
-def test_a_message_that_the_copy_has_lost_is_a_difference() -> None:
+def test_message_lost_in_the_standby_is_reported_as_a_difference() -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 3)
+        await create_queue(client, 3)
         async with mirroring_all(client, TOPIC):
             await client.queues.purge(COPY, GROUP)
             assert await differences(client) == []
             await client.admin.delete_records(COPY, {0: 1})
             assert await differences(client) == [(Kind.ACKNOWLEDGEMENTS, COPY)]
-        assert await promoted(client) == [1, 2]
+        assert await promote_and_receive(client) == [1, 2]
 
     simulate(scenario)
 
 
-def test_a_dead_letter_stays_one_after_its_expiry_time() -> None:
+def test_mirrored_dead_letter_survives_its_expiry_time() -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 0)
+        await create_queue(client, 0)
         await write(client, b"shows the time")
         (first,) = await client.queues.receive(TOPIC, GROUP, wait_ms=1_000)
         await client.queues.settle(TOPIC, GROUP, [first.token], "ack")
@@ -293,19 +293,19 @@ def test_a_dead_letter_stays_one_after_its_expiry_time() -> None:
         assert [one.reason for one in await dead_letters(client, COPY)] == ["BAD"]
         await client.queues.redrive(TOPIC, GROUP)
         await catch_up(client)
-        assert await promoted(client) == [1]
+        assert await promote_and_receive(client) == [1]
 
     simulate(scenario)
 
 
-def test_only_the_dead_letters_that_the_source_has_not_forwarded_are_forwarded_after_the_promotion() -> None:
+def test_promotion_forwards_only_dead_letters_not_yet_forwarded_by_the_source() -> None:
     async def forwarded(client: Client) -> int:
         await asyncio.sleep(3)
         return (await client.list_offsets("dead"))[0].high_watermark
 
     async def scenario(client: Client) -> None:
         await client.admin.create_topic("dead", partitions=1)
-        await filled(client, 1, replace(SETTINGS, dead_letter_topic="dead"))
+        await create_queue(client, 1, replace(SETTINGS, dead_letter_topic="dead"))
         await work(client, lambda _: "park")
         await append(client, 1)
         await catch_up(client)
@@ -313,7 +313,7 @@ def test_only_the_dead_letters_that_the_source_has_not_forwarded_are_forwarded_a
         await work(client, lambda _: "park")
         assert await remaining(await copier(client)) == Differences()
         assert await forwarded(client) == 1
-        assert await promoted(client) == []
+        assert await promote_and_receive(client) == []
         assert await forwarded(client) == 2
 
     simulate(scenario)
@@ -330,41 +330,43 @@ def as_earlier_release(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
 
 
 @pytest.mark.parametrize("side", ["source", "standby", "cluster version"])
-def test_with_an_earlier_release_both_remain_differences(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_release_reports_acks_and_dead_letters_as_differences(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
     as_earlier_release(monkeypatch, side)
 
     async def scenario(client: Client) -> None:
-        await filled(client, 4)
+        await create_queue(client, 4)
         async with mirroring_all(client, TOPIC):
             await work(client, {0: "ack", 1: "park", 2: "ack"}.get)
             assert await differences(client) == BOTH
             await client.queues.drop_parked(TOPIC, GROUP)
             assert await differences(client) == []
-        assert await promoted(client) == [3]
+        assert await promote_and_receive(client) == [3]
 
     simulate(scenario)
 
 
-def test_acknowledgements_are_discarded_once_the_source_cannot_confirm_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirrored_acks_are_discarded_if_the_source_cannot_confirm_them(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
-        await filled(client, 3)
+        await create_queue(client, 3)
         await work(client, {1: "ack"}.get)
         await catch_up(client)
         as_earlier_release(monkeypatch, "source")
         await client.queues.seek(TOPIC, GROUP, "earliest")
         await catch_up(client)
-        assert await promoted(client) == [0, 1, 2]
+        assert await promote_and_receive(client) == [0, 1, 2]
 
     simulate(scenario)
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_transaction_markers_in_a_backlog_are_no_difference(is_earlier: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transaction_markers_in_a_backlog_are_not_a_mirror_difference(
+    is_earlier: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if is_earlier:
         as_earlier_release(monkeypatch, "source")
 
     async def scenario(client: Client) -> None:
-        await filled(client, 0)
+        await create_queue(client, 0)
         for value in (b"a", b"b", b"c"):
             async with client.transaction("till") as transaction:
                 await transaction.send(TOPIC, value)
@@ -378,7 +380,7 @@ def test_transaction_markers_in_a_backlog_are_no_difference(is_earlier: bool, mo
     simulate(scenario)
 
 
-def test_a_range_that_contradicts_itself_is_rejected() -> None:
+def test_inconsistent_mirrored_queue_range_is_rejected() -> None:
     valid = {"first_offset": 1, "next_offset": 3, "unfinished": b"\x02"}
     changes: list[dict[str, Any]] = [
         {"next_offset": 1},
@@ -392,7 +394,7 @@ def test_a_range_that_contradicts_itself_is_rejected() -> None:
     ]
 
     async def scenario(client: Client) -> None:
-        await filled(client, 3)
+        await create_queue(client, 3)
         await catch_up(client)
         calls = (await copier(client)).copy
         token, _ = await calls.begin()
@@ -400,6 +402,6 @@ def test_a_range_that_contradicts_itself_is_rejected() -> None:
             with pytest.raises(InvalidArgument):
                 await calls.write(token, QueueRange(**valid | change))
         assert (await calls.write(b"", QueueRange(**valid))).is_superseded
-        assert await promoted(client) == [0, 1, 2]
+        assert await promote_and_receive(client) == [0, 1, 2]
 
     simulate(scenario)

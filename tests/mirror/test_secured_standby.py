@@ -76,7 +76,7 @@ async def sign(client: Client, record: types_pb2.Record) -> bytes:
     return (await Connection(client).read(rpc_methods.SIGN_RECORDS, request)).seals[0].value
 
 
-async def test_valid_seals_are_renewed_and_forged_ones_are_not(sides: list[Side]) -> None:
+async def test_mirror_renews_valid_seals_but_not_forged_ones(sides: list[Side]) -> None:
     east, west = (side.admin for side in sides)
     record = types_pb2.Record(value=b"signed")
     await east.admin.create_topic("sealed", partitions=1)
@@ -100,7 +100,7 @@ async def test_only_administrators_get_seals_and_password_verifiers(sides: list[
             await Users().export(Connection(reader))
 
 
-async def test_users_are_copied_with_their_passwords_only_on_request(sides: list[Side]) -> None:
+async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Side]) -> None:
     east, west = (side.admin for side in sides)
     await east.admin.create_topic("logins", partitions=1)
     await east.users.add("shop", "the first password")
@@ -127,7 +127,7 @@ async def test_bindings_that_the_mirror_may_not_see_are_kept_and_reported(sides:
     assert (await west.exchanges.trace("shop")).topics == ("queue",)
 
 
-async def test_access_keys_follow_their_users_and_differ_until_the_seed_is_copied(sides: list[Side]) -> None:
+async def test_mirrored_access_keys_differ_until_their_seed_is_copied(sides: list[Side]) -> None:
     east, west = (side.admin for side in sides)
     await east.admin.create_topic("keys", partitions=1)
     key = await east.users.add_key("sender")

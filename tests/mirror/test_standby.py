@@ -98,7 +98,7 @@ async def test_publishes_reach_their_queue_after_a_failover_and_a_failback(pair:
         await source.admin.delete_topic(ORDERS)
 
 
-async def test_changes_and_deletions_of_definitions_follow(pair: Pair) -> None:
+async def test_mirror_follows_changed_and_deleted_definitions(pair: Pair) -> None:
     east = pair.east
     await east.exchanges.declare("live~old", "fanout")
     await east.exchanges.bind("live~old", topic=ORDERS)
@@ -114,7 +114,7 @@ async def test_changes_and_deletions_of_definitions_follow(pair: Pair) -> None:
     assert await exported(pair.west) == await exported(east)
 
 
-async def test_definitions_that_were_deleted_while_no_mirror_ran_are_differences(pair: Pair) -> None:
+async def test_definitions_deleted_while_the_mirror_was_stopped_are_reported(pair: Pair) -> None:
     east, west = pair.east, pair.west
     await east.admin.create_virtual_host("former")
     await east.exchanges.declare("live~old", "fanout")
@@ -130,7 +130,7 @@ async def test_definitions_that_were_deleted_while_no_mirror_ran_are_differences
     await west.admin.delete_virtual_host("former", force=True)
 
 
-async def test_a_mirror_of_some_topics_copies_only_what_leads_to_them(pair: Pair) -> None:
+async def test_partial_mirror_copies_only_the_exchanges_that_route_to_its_topics(pair: Pair) -> None:
     east = pair.east
     await east.admin.create_topic("live~audit", partitions=1)
     for name in ("live~front", "live~unrelated"):
@@ -146,7 +146,7 @@ async def test_a_mirror_of_some_topics_copies_only_what_leads_to_them(pair: Pair
     assert not await pair.west.policies.list()
 
 
-async def test_a_stream_keeps_its_policy_and_a_hash_exchange_routes_alike(pair: Pair) -> None:
+async def test_mirror_preserves_stream_policies_and_consistent_hash_routing(pair: Pair) -> None:
     east, west, stream = pair.east, pair.west, "live~log"
     label = Declaration("log", arguments={"x-queue-type": "stream"}).label
     await east.admin.create_topic(stream, partitions=1, amqp_settings=label)
@@ -166,7 +166,7 @@ async def test_a_stream_keeps_its_policy_and_a_hash_exchange_routes_alike(pair: 
     assert {topic for (topic,) in routes[0]} == {ORDERS, stream}
 
 
-async def test_delayed_messages_that_are_left_behind_are_a_difference(pair: Pair) -> None:
+async def test_unmirrored_delayed_messages_are_reported_as_a_difference(pair: Pair) -> None:
     east, holding = pair.east, "live~raftmq.delayed"
     await east.exchanges.declare("live~later", "fanout", label='{"arguments": {"x-delayed-type": "fanout"}}')
     await east.exchanges.bind("live~later", topic=ORDERS)
@@ -178,7 +178,7 @@ async def test_delayed_messages_that_are_left_behind_are_a_difference(pair: Pair
         assert await differences(pair.west, ORDERS) == [Kind.TOPICS]
 
 
-async def test_what_would_change_writable_topics_is_refused_until_it_is_accepted(pair: Pair) -> None:
+async def test_definitions_that_affect_writable_topics_block_promotion_until_accepted(pair: Pair) -> None:
     west = pair.west
     await pair.east.policies.set("limit", ".*", {"max-length": 1}, vhost=VHOST)
     await west.admin.create_virtual_host(VHOST)
@@ -205,7 +205,7 @@ async def test_what_would_change_writable_topics_is_refused_until_it_is_accepted
     assert not (await west.admin.describe_topic(ORDERS)).mirror_source
 
 
-async def test_acls_and_quotas_are_copied_only_on_request(pair: Pair) -> None:
+async def test_mirror_copies_acls_and_quotas_only_on_request(pair: Pair) -> None:
     east, kinds = Connection(pair.east), (Kind.ACLS, Kind.QUOTAS)
     read, write = rules_pb2.ACCESS_OPERATION_READ, rules_pb2.ACCESS_OPERATION_WRITE
     rule = {"user": "shop", "resource": rules_pb2.RESOURCE_KIND_TOPIC, "name": "*"}
@@ -223,7 +223,7 @@ async def test_acls_and_quotas_are_copied_only_on_request(pair: Pair) -> None:
     assert await exported(pair.west, kinds) == await exported(pair.east, kinds)
 
 
-async def test_a_record_of_the_largest_amqp_message_is_accepted(pair: Pair) -> None:
+async def test_mirror_accepts_a_record_of_the_largest_amqp_message(pair: Pair) -> None:
     destination, value = Destination(pair.east), os.urandom(16 * 1024 * 1024)
     await destination.create(SourceTopic("live~scans", "a test", 1, {}), 0)
     (append,) = pack(Slice(1, [0], [encode_record(None, value)]), 0)

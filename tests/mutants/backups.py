@@ -16,25 +16,25 @@ LATE = "tests/node/backup/test_late_restore.py"
 METADATA = "tests/node/backup/test_truncated_metadata.py"
 
 
-@mutant(AREA, TRANSACTIONS, "test_a_decision_counts_before_any_participant_has_its_marker")
+@mutant(AREA, TRANSACTIONS, "test_restore_commits_a_decided_transaction_that_has_no_markers_yet")
 def restore_aborts_decided_transactions(patch: Patch) -> None:
     """A restore aborts every open transaction, even if its coordinator has committed it."""
     patch.setattr(restore_writer, "resolve", lambda backup: Outcomes())
 
 
-@mutant(AREA, TRANSACTIONS, "test_transactions_that_run_during_a_backup_are_whole_or_absent")
+@mutant(AREA, TRANSACTIONS, "test_transactions_running_during_a_backup_are_restored_atomically")
 def backup_without_consistent_cut(patch: Patch) -> None:
     """A backup keeps each state as it was read, without the earlier steps of the transactions that others show."""
     patch.setattr(ConsistentCut, "_last_earlier_step", lambda self, tail: tail.cut)
 
 
-@mutant(AREA, TRANSACTIONS, "test_a_transaction_brings_along_the_one_whose_records_it_consumed")
+@mutant(AREA, TRANSACTIONS, "test_backup_includes_the_transaction_whose_records_a_later_one_consumed")
 def backup_lacks_consumed_records(patch: Patch) -> None:
     """A backup has a transaction, but not the one whose records it consumed."""
     patch.setattr(ConsistentCut, "_last_required_offset", lambda self, tail: tail.cut)
 
 
-@mutant(AREA, "tests/core/records/test_placeholders.py", "test_every_state_machine_rejects_a_placeholder")
+@mutant(AREA, "tests/core/records/test_placeholders.py", "test_every_state_machine_rejects_a_lost_entry_placeholder")
 def placeholder_applied_as_empty_entry(patch: Patch) -> None:
     """A state machine takes a placeholder for an entry without an effect."""
     rewrite(patch, StateMachine, "_check_next", "entry.is_placeholder", "False")
@@ -64,7 +64,7 @@ def records_age_while_a_node_waits(patch: Patch) -> None:
     patch.setattr(FirstStart, "_hold", lambda self: None)
 
 
-@mutant(AREA, LATE, "test_a_node_that_starts_late_takes_the_first_start_from_the_others")
+@mutant(AREA, LATE, "test_late_restored_node_adopts_the_first_start_time_of_its_peers")
 def late_node_takes_new_records_for_restored(patch: Patch) -> None:
     """A node that starts late treats all records from before its own start as restored."""
     rewrite(patch, FirstStart, "run", ", *reported", "")

@@ -30,7 +30,7 @@ def new_number_for_a_retry(patch: Patch) -> None:
     patch.setattr(PartitionSender, "_number", number)
 
 
-@mutant(AREA, "tests/client/test_producer.py", "test_without_idempotence_nothing_is_sent_again_from_the_window_either")
+@mutant(AREA, "tests/client/test_producer.py", "test_pipelined_non_idempotent_producer_does_not_resend_a_lost_batch")
 def repeat_what_is_unknown(patch: Patch) -> None:
     """A producer without idempotence sends again what may have been stored."""
     patch.setattr(ProducerBatch, "note", lambda self, outcome: None)
@@ -54,7 +54,7 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
     patch.setattr(PartitionSender, "_take_back", take_back)
 
 
-@mutant(AREA, "tests/client/test_producer.py", "test_batches_in_flight_behind_it_fail_too")
+@mutant(AREA, "tests/client/test_producer.py", "test_batches_in_flight_behind_a_timed_out_batch_fail_as_unknown")
 def doubtful_batch_renumbered(patch: Patch) -> None:
     """After a failure a batch that may have been stored goes on under another epoch."""
 
@@ -85,7 +85,7 @@ def receipts_one_off(patch: Patch) -> None:
     patch.setattr(RecordReceipt, "offset", property(wrong))
 
 
-@mutant(AREA, "tests/client/test_consumer.py", "test_where_it_starts")
+@mutant(AREA, "tests/client/test_consumer.py", "test_consumer_starts_at_earliest_latest_or_a_given_offset")
 def batch_read_from_its_start(patch: Patch) -> None:
     """A consumer that starts within a batch is given all of it."""
 

@@ -16,8 +16,8 @@ from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
-TIMERS = "tests/node/replica/test_timers.py"
-READING = "tests/node/replica/test_compacted_reading.py"
+TIMERS = "tests/node/replica/test_log_tick_timers.py"
+READING = "tests/node/replica/test_compacted_reads.py"
 
 
 @mutant(AREA)
@@ -38,7 +38,7 @@ def aborted_records_replace(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/node/replica/test_compacted_queues.py",
-    "test_acknowledgements_remove_nothing_while_the_topic_is_compacted",
+    "test_delete_on_ack_removes_nothing_while_the_topic_is_compacted",
 )
 def acks_remove_compacted_keys(patch: Patch) -> None:
     """A queue group that deletes on acknowledgement removes the keys of a compacted topic"""
@@ -48,7 +48,7 @@ def acks_remove_compacted_keys(patch: Patch) -> None:
         original(self, find)
 
 
-@mutant(AREA, READING, "test_tombstones_and_exact_times_stay_once_partitions_were_added")
+@mutant(AREA, READING, "test_compaction_keeps_tombstones_and_timestamps_after_adding_partitions")
 def tombstones_of_moved_keys_expire(patch: Patch) -> None:
     """Tombstones expire after partitions were added, so that values in the old partitions come back"""
 
@@ -64,13 +64,15 @@ def newest_batch_never_compacted(patch: Patch) -> None:
     patch.setattr(reconciler, "COMPACTED_END", 1 << 30)
 
 
-@mutant(AREA, "tests/node/replica/test_hidden.py", "test_an_aborted_transaction_adds_no_records_bytes_or_age")
+@mutant(
+    AREA, "tests/node/replica/test_undeliverable_offsets.py", "test_aborted_transaction_does_not_count_toward_depth"
+)
 def aborted_records_count_as_depth(patch: Patch) -> None:
     """Aborted records and transaction markers count against depth limits"""
     patch.setattr(HiddenOffsets, "add", lambda self, entry: None)
 
 
-@mutant(AREA, TIMERS, "test_a_partition_without_timers_writes_nothing")
+@mutant(AREA, TIMERS, "test_partition_without_timers_writes_no_clock_checkpoints")
 def timers_restart_with_each_leader(patch: Patch) -> None:
     """A new leader continues the log tick from the last entry, so that idle time is lost"""
 
@@ -79,7 +81,7 @@ def timers_restart_with_each_leader(patch: Patch) -> None:
         original(self, now, wall_ms)
 
 
-@mutant(AREA, TIMERS, "test_time_without_a_leader_does_not_count")
+@mutant(AREA, TIMERS, "test_log_tick_does_not_advance_without_a_leader")
 def timers_run_without_a_leader(patch: Patch) -> None:
     """A new leader counts the time during which the partition had no leader"""
 
@@ -88,7 +90,7 @@ def timers_run_without_a_leader(patch: Patch) -> None:
         original(self, now, wall_ms, now)
 
 
-@mutant(AREA, TIMERS, "test_repeated_restarts_of_all_nodes_do_not_stop_a_lease")
+@mutant(AREA, TIMERS, "test_lease_expires_despite_repeated_restarts_of_all_nodes")
 def no_clock_checkpoints(patch: Patch) -> None:
     """An idle leader never writes its log tick, so that repeated restarts stop all timers"""
     patch.setattr(clock_checkpoints, "UNRECORDED_MIN_MS", 1 << 40)

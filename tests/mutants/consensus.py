@@ -88,7 +88,7 @@ def truncate_on_a_short_append(patch: Patch) -> None:
     patch.setitem(Follower.handlers, AppendEntries, on_append)
 
 
-@mutant(AREA, REPLICATION, "test_5_3_the_consistency_check_refuses_and_hints")
+@mutant(AREA, REPLICATION, "test_append_that_fails_the_consistency_check_is_rejected_with_a_hint")
 def append_without_matching(patch: Patch) -> None:
     """A follower takes entries whatever the entry before them is."""
     take = Follower.on_append_entries
@@ -105,7 +105,7 @@ def append_without_matching(patch: Patch) -> None:
     patch.setitem(Follower.handlers, AppendEntries, on_append)
 
 
-@mutant(AREA, REPLICATION, "test_5_3_only_conflicting_entries_are_removed")
+@mutant(AREA, REPLICATION, "test_follower_truncates_only_conflicting_entries")
 def keep_what_conflicts(patch: Patch) -> None:
     """A follower keeps its own entry where the leader has another one."""
 
@@ -115,16 +115,14 @@ def keep_what_conflicts(patch: Patch) -> None:
             take(self, entry)
 
 
-@mutant(
-    AREA, "tests/core/raft/test_checklist.py", "test_item_21_a_follower_commits_no_further_than_the_message_verified"
-)
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_follower_commits_only_up_to_the_last_entry_of_the_append")
 def commit_beyond_verified(patch: Patch) -> None:
     """A follower commits its own end as soon as the leader's commit index is there."""
     commit = Follower._commit
     patch.setattr(Follower, "_commit", lambda self, leader, verified: commit(self, leader, self.core.log.last))
 
 
-@mutant(AREA, "tests/core/raft/paper/test_5_1_terms.py", "test_5_1_every_other_message_of_an_older_term_is_dropped")
+@mutant(AREA, "tests/core/raft/paper/test_5_1_terms.py", "test_replies_and_timeout_now_from_an_older_term_are_ignored")
 def match_index_from_an_older_term(patch: Patch) -> None:
     """An answer to an append of an earlier term counts in this one."""
 
@@ -137,7 +135,7 @@ def match_index_from_an_older_term(patch: Patch) -> None:
             step(self, message, now)
 
 
-@mutant(AREA, REPLICATION, "test_5_3_figure_7_every_follower_is_brought_to_the_leaders_log")
+@mutant(AREA, REPLICATION, "test_divergent_follower_logs_of_figure_7_converge_to_the_leaders_log")
 def rejection_counts_as_match(patch: Patch) -> None:
     """Where a follower's log may agree is taken for where it does."""
     take = Leader.on_append_reply
@@ -165,7 +163,7 @@ def leader_rewrites_its_log(patch: Patch) -> None:
         start(self)
 
 
-@mutant(AREA, "tests/core/raft/test_durability.py", "test_a_late_mark_does_not_cover_rewritten_entries")
+@mutant(AREA, "tests/core/raft/test_durability.py", "test_late_persist_mark_does_not_cover_rewritten_entries")
 def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     """A sync that was begun before a truncation vouches for what was appended after it."""
 
@@ -175,13 +173,17 @@ def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     patch.setattr(Durability, "truncated", truncated)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_the_latest_offset_needs_a_quorum")
+@mutant(AREA, "tests/node/replica/test_local_partitions.py", "test_reading_the_latest_offset_requires_a_quorum")
 def read_without_a_quorum(patch: Patch) -> None:
     """A leader takes its own word for being one."""
     patch.setattr(Barriers, "barrier", lambda self, group, now, done: done(True))
 
 
-@mutant(AREA, "tests/core/raft/paper/test_8_reads.py", "test_8_an_answer_to_an_earlier_round_confirms_nothing_newer")
+@mutant(
+    AREA,
+    "tests/core/raft/paper/test_8_reads.py",
+    "test_reply_to_an_earlier_heartbeat_round_does_not_confirm_a_newer_read",
+)
 def read_round_reused(patch: Patch) -> None:
     """An answer to an earlier round confirms reads that were asked for after it."""
     confirm = ReadRounds.confirm
@@ -195,19 +197,19 @@ def serve_before_the_first_entry(patch: Patch) -> None:
     patch.setattr(Leader, "commits_own_term", property(lambda self: True))
 
 
-@mutant(AREA, MEMBERSHIP, "test_6_a_joint_configuration_commits_nothing_without_both_majorities")
+@mutant(AREA, MEMBERSHIP, "test_joint_configuration_commits_nothing_without_both_majorities")
 def joint_quorum_of_the_new_half(patch: Patch) -> None:
     """In a joint configuration the incoming voters decide alone."""
     patch.setattr(membership, "halves", lambda membership: (membership.voters,))
 
 
-@mutant(AREA, MEMBERSHIP, "test_4_1_the_published_bug_of_single_server_changes_does_not_happen")
+@mutant(AREA, MEMBERSHIP, "test_single_server_membership_changes_cannot_create_disjoint_majorities")
 def change_before_the_first_entry(patch: Patch) -> None:
     """A leader changes the configuration before an entry of its own term is committed."""
     patch.setattr(Leader, "commits_own_term", property(lambda self: True))
 
 
-@mutant(AREA, TRANSFER, "test_3_10_a_target_that_lags_is_brought_up_to_date_first")
+@mutant(AREA, TRANSFER, "test_leadership_transfer_first_catches_up_a_lagging_target")
 def transfer_to_a_lagging_replica(patch: Patch) -> None:
     """Leadership is handed to a replica that does not hold the whole log yet."""
 
@@ -218,13 +220,13 @@ def transfer_to_a_lagging_replica(patch: Patch) -> None:
     patch.setattr(Leader, "_hand_over", hand_over)
 
 
-@mutant(AREA, TRANSFER, "test_3_10_proposals_are_refused_meanwhile_and_taken_again_when_it_fails")
+@mutant(AREA, TRANSFER, "test_proposals_are_rejected_until_a_leadership_transfer_times_out")
 def propose_during_a_transfer(patch: Patch) -> None:
     """A leader takes records while it hands over, so that the target never holds the whole log."""
     patch.setattr(Leader, "_refuse_in_transfer", lambda self: None)
 
 
-@mutant(AREA, PREVOTE, "test_6_2_a_leader_without_a_quorum_steps_down_within_one_election_timeout")
+@mutant(AREA, PREVOTE, "test_leader_without_a_quorum_steps_down_within_one_election_timeout")
 def lead_without_a_quorum(patch: Patch) -> None:
     """A leader that hears from nobody goes on leading."""
     patch.setattr(Leader, "_has_quorum", lambda self: True)
@@ -245,7 +247,7 @@ def payload_lost_on_resend(patch: Patch) -> None:
         return message
 
 
-@mutant(AREA, "tests/core/raft/test_checklist.py", "test_item_19_never_truncate_what_is_committed")
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_truncating_a_committed_entry_fails_an_assertion")
 def cut_what_is_committed(patch: Patch) -> None:
     """A follower takes away what is committed when somebody who calls itself the leader has something else."""
 
@@ -255,9 +257,7 @@ def cut_what_is_committed(patch: Patch) -> None:
         truncate(self, index)
 
 
-@mutant(
-    AREA, "tests/core/raft/test_checklist.py", "test_item_39_a_transfer_stops_proposals_catches_up_and_gives_up_in_time"
-)
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_leadership_transfer_blocks_proposals_until_it_times_out")
 def transfer_never_given_up(patch: Patch) -> None:
     """A leader rejects records forever if the target of a leadership transfer never takes over."""
 

@@ -18,31 +18,37 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "controller"
-DECISIONS_IN_ORDER = "tests/node/controller/test_decisions_in_order.py"
-LEADING = "tests/node/replica/test_leading.py"
+DECISIONS_IN_ORDER = "tests/node/controller/test_controller_decisions.py"
+LEADING = "tests/node/replica/test_leader_table.py"
 
 
-@mutant(AREA, DECISIONS_IN_ORDER, "test_a_caller_that_goes_away_does_not_hold_up_the_next_one")
+@mutant(AREA, DECISIONS_IN_ORDER, "test_cancelled_controller_decision_commits_and_does_not_block_the_next")
 def decide_on_an_old_image(patch: Patch) -> None:
     """The controller decides before everything in its log is applied."""
     patch.setattr(Decisions, "_is_caught_up", staticmethod(lambda group: True))
 
 
 @mutant(
-    AREA, "tests/node/controller/test_reconciler.py", "test_an_image_that_is_replayed_after_a_restart_moves_nothing"
+    AREA,
+    "tests/node/controller/test_reconciler.py",
+    "test_metadata_replay_after_a_restart_creates_and_removes_no_replica",
 )
 def reconcile_by_the_past(patch: Patch) -> None:
     """Replicas are created and removed while the log of the metadata is still being replayed."""
     patch.setattr(ReplayProgress, "is_current", lambda self: True)
 
 
-@mutant(AREA, "tests/node/controller/test_reconciler.py", "test_metadata_is_current_once_the_controller_has_spoken")
+@mutant(
+    AREA,
+    "tests/node/controller/test_reconciler.py",
+    "test_restarted_nodes_metadata_is_current_only_once_there_is_a_controller",
+)
 def deny_topics_while_replaying(patch: Patch) -> None:
     """A node says that a topic does not exist before it has learnt which topics there are."""
     patch.setattr(Controller, "is_current", lambda self: True)
 
 
-@mutant(AREA, "tests/node/controller/test_reconciler.py", "test_replicas_come_and_go_with_their_topic")
+@mutant(AREA, "tests/node/controller/test_reconciler.py", "test_replicas_are_created_and_removed_with_their_topic")
 def deleted_replicas_stay(patch: Patch) -> None:
     """A node keeps its replica of a topic that was deleted."""
     patch.setattr(reconciler, "_is_gone", lambda group_id, image: False)
@@ -60,7 +66,7 @@ def two_leaders_told(patch: Patch) -> None:
         return leader_of(self, group_id)
 
 
-@mutant(AREA, LEADING, "test_an_older_notice_changes_nothing_and_one_without_an_in_sync_set_takes_none_away")
+@mutant(AREA, LEADING, "test_stale_or_empty_leader_notice_keeps_the_known_in_sync_set")
 def old_notice_wins(patch: Patch) -> None:
     """Whatever is heard last of who leads is believed, however old it is."""
 
@@ -81,7 +87,7 @@ def name_not_looked_up(patch: Patch) -> None:
         return create(replace(image, topics=others), wish, policy, *rest)
 
 
-@mutant(AREA, "tests/node/controller/test_sessions.py", "test_a_silent_node_is_fenced_and_unfenced_when_it_is_heard")
+@mutant(AREA, "tests/node/controller/test_sessions.py", "test_silent_node_is_fenced_and_unfenced_when_it_responds")
 def nobody_is_unfenced(patch: Patch) -> None:
     """A node that comes back stays fenced."""
     observe = Sessions.observe

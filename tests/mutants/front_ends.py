@@ -20,7 +20,9 @@ from raftmq.protocols.sqs import receive_and_delete, send_message
 from tests.mutants.table import Patch, instead, mutant, rewrite
 
 front_end_mutant = mutant(
-    "front ends", "tests/protocols/test_shared_queue_model.py", "test_every_acknowledged_message_is_accounted_for"
+    "front ends",
+    "tests/protocols/test_shared_queue_model.py",
+    "test_queue_shared_by_four_protocols_loses_no_acknowledged_message",
 )
 
 
@@ -36,13 +38,17 @@ def direct_append_without_authorization(patch: Patch) -> None:
     rewrite(patch, CallDispatcher, "begin_append", "if self.checks_callers:", "if False:")
 
 
-@mutant("front ends", "tests/protocols/kafka/test_produce.py", "test_a_direct_batch_overtakes_none_that_needs_a_call")
+@mutant(
+    "front ends", "tests/protocols/kafka/test_produce.py", "test_direct_append_does_not_overtake_a_dispatched_batch"
+)
 def direct_append_overtakes(patch: Patch) -> None:
     """A Kafka batch is appended directly although an earlier one of its connection is still waiting."""
     patch.setattr(AppendOrder, "is_free", lambda order, topic, partition: True)
 
 
-@mutant("front ends", "tests/protocols/kafka/test_fetch_sessions.py", "test_a_session_shows_what_full_fetches_do")
+@mutant(
+    "front ends", "tests/protocols/kafka/test_fetch_sessions.py", "test_incremental_fetch_session_matches_full_fetches"
+)
 def fetch_session_omits_records(patch: Patch) -> None:
     """A fetch session leaves out a partition that has records if its offsets have not changed."""
     rewrite(patch, fetches._Fetch, "_responses", "partition.reported and records is None", "partition.reported")

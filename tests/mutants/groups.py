@@ -18,12 +18,12 @@ from raftmq.node.replica.log_maintenance import LogMaintenance
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consumer groups"
-GROUPS_MACHINE = "tests/core/consumer_groups/test_groups_machine.py"
+GROUPS_MACHINE = "tests/core/consumer_groups/test_state_machine.py"
 POSITIONS = "tests/node/coordinator/test_committed_offset_poller.py"
 REBALANCING = "tests/client/test_rebalancing.py"
 
 
-@mutant(AREA, GROUPS_MACHINE, "test_only_the_present_owner_of_a_partition_commits")
+@mutant(AREA, GROUPS_MACHINE, "test_only_the_current_owner_of_a_partition_can_commit")
 def zombie_commits_count(patch: Patch) -> None:
     """Whoever commits is not asked whether it is a member that owns the partition."""
     error = ConsumerGroup._rejection
@@ -33,7 +33,7 @@ def zombie_commits_count(patch: Patch) -> None:
     )
 
 
-@mutant(AREA, GROUPS_MACHINE, "test_a_partition_moves_by_stop_confirmed_start")
+@mutant(AREA, GROUPS_MACHINE, "test_partition_is_reassigned_only_after_its_revocation_is_confirmed")
 def partition_not_waited_for(patch: Patch) -> None:
     """A partition goes to its target before its owner has given it up."""
 
@@ -69,7 +69,7 @@ def record_in_hand_committed(patch: Patch) -> None:
         owned.done = after
 
 
-@mutant(AREA, "tests/client/test_commits.py", "test_nobody_knows_of_a_commit_that_is_refused_only_when_it_is_repeated")
+@mutant(AREA, "tests/client/test_commits.py", "test_commit_rejected_after_a_lost_response_has_an_unknown_outcome")
 def commit_surely_failed(patch: Patch) -> None:
     """A rejected commit is reported as definitely failed, although an earlier attempt may have succeeded."""
     patch.setattr(OutcomeTracker, "of", lambda self, error: error)
@@ -77,8 +77,8 @@ def commit_surely_failed(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/testing/sim/test_memberships.py",
-    "test_members_come_and_go_while_coordinators_die_and_forget_their_logs",
+    "tests/testing/sim/test_consumer_group_workload.py",
+    "test_group_invariants_hold_under_member_churn_and_coordinator_failures",
 )
 def groups_never_trimmed(patch: Patch) -> None:
     """A topic without limits keeps everything, the log of consumer groups too."""
@@ -88,7 +88,7 @@ def groups_never_trimmed(patch: Patch) -> None:
     )
 
 
-@mutant(AREA, REBALANCING, "test_where_a_group_begins_is_committed_before_it_is_given_anything")
+@mutant(AREA, REBALANCING, "test_start_offset_is_committed_before_the_first_record_is_delivered")
 def start_uncommitted(patch: Patch) -> None:
     """A group's start offset is not committed, so each new owner looks it up again until a record is processed."""
 
@@ -107,7 +107,7 @@ def start_uncommitted(patch: Patch) -> None:
         return await commit(self, rest, metadata, only_advances=only_advances) if rest else {}
 
 
-@mutant(AREA, POSITIONS, "test_whoever_begins_to_read_finds_what_it_was_told_of_though_the_leader_has_not_heard_of_it")
+@mutant(AREA, POSITIONS, "test_records_stay_while_a_new_consumer_may_start_at_their_offset")
 def removed_unannounced(patch: Patch) -> None:
     """What all groups that a leader has heard of are done with goes at once."""
     patch.setattr(ConsumedPositions, "agreed", lambda self, group, term, done_below: done_below)

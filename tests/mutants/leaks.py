@@ -8,9 +8,7 @@ from raftmq.node.replica.leader.append import Traffic
 from raftmq.node.replica.manager import ReplicaManager
 from tests.mutants.table import Patch, mutant
 
-leak_mutant = mutant(
-    "leaks", "tests/year/test_year.py", "test_after_a_year_of_churn_nodes_hold_no_more_than_when_they_were_new"
-)
+leak_mutant = mutant("leaks", "tests/year/test_year.py", "test_nodes_leak_no_state_over_a_simulated_year_of_churn")
 
 
 @leak_mutant

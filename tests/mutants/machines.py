@@ -26,8 +26,8 @@ from raftmq.errors import FencedProducer, OutOfOrderSequence, RaftmqError
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "state machines"
-DECISIONS = "tests/core/metadata/test_decisions.py"
-PARTITION_MACHINE = "tests/core/partition/test_partition_machine.py"
+DECISIONS = "tests/core/metadata/test_topics_and_nodes.py"
+PARTITION_MACHINE = "tests/core/partition/test_state_machine.py"
 
 
 def _decide(patch: Patch, deciding: Any) -> None:
@@ -50,7 +50,7 @@ def skip_deduplication(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/core/partition/test_producer_state.py", "test_a_gap_is_out_of_order")
+@mutant(AREA, "tests/core/partition/test_producer_state.py", "test_sequence_gap_is_rejected_as_out_of_order")
 def gap_accepted(patch: Patch) -> None:
     """A batch is appended although the one before it is missing."""
     decide = producer_state.decide
@@ -64,7 +64,7 @@ def gap_accepted(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/core/partition/test_producer_state.py", "test_an_older_epoch_is_fenced_whatever_its_sequence")
+@mutant(AREA, "tests/core/partition/test_producer_state.py", "test_older_producer_epoch_is_fenced_at_any_sequence")
 def older_epoch_accepted(patch: Patch) -> None:
     """A producer that was fenced goes on."""
     decide = producer_state.decide
@@ -78,26 +78,30 @@ def older_epoch_accepted(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/core/partition/test_overlay.py", "test_an_uncommitted_batch_already_counts")
+@mutant(
+    AREA, "tests/core/partition/test_producer_overlay.py", "test_uncommitted_batch_counts_for_producer_sequence_checks"
+)
 def no_overlay(patch: Patch) -> None:
     """The leader forgets what it has appended and not yet committed."""
     patch.setattr(ProducerOverlay, "note", lambda self, batch, placement: None)
 
 
-@mutant(AREA, "tests/core/partition/test_overlay.py", "test_overlay_and_table_decide_as_one_table")
+@mutant(
+    AREA, "tests/core/partition/test_producer_overlay.py", "test_producer_overlay_decides_like_a_fully_applied_table"
+)
 def overlay_kept_after_applying(patch: Patch) -> None:
     """The leader's own view of its producers is never brought up to what was applied."""
     patch.setattr(ProducerOverlay, "get", lambda self, producer_id, _: self._states.get(producer_id, (0, None))[1])
 
 
-@mutant(AREA, PARTITION_MACHINE, "test_time_passes_with_every_kind_of_entry_and_producers_expire_by_it")
+@mutant(AREA, PARTITION_MACHINE, "test_every_entry_kind_advances_the_log_tick_and_expires_producers")
 def producers_expire_early(patch: Patch) -> None:
     """A producer is forgotten while its batches may still be sent again."""
     patch.setattr(ProducerTable, "is_expired", lambda self, state, log_tick: log_tick - state.log_tick >= 100)
 
 
 @mutant(
-    AREA, "tests/core/partition/test_producer_state.py", "test_a_batch_in_the_window_is_a_duplicate_with_its_original"
+    AREA, "tests/core/partition/test_producer_state.py", "test_retried_batch_is_a_duplicate_with_its_original_offset"
 )
 def window_of_two(patch: Patch) -> None:
     """Only the last two batches of a producer are remembered."""
@@ -116,7 +120,7 @@ def offsets_count_entries(patch: Patch) -> None:
         return applied
 
 
-@mutant(AREA, PARTITION_MACHINE, "test_a_trim_moves_the_log_start_forward_only_and_never_past_what_is_committed")
+@mutant(AREA, PARTITION_MACHINE, "test_trim_advances_the_log_start_but_not_past_the_committed_end")
 def log_start_falls(patch: Patch) -> None:
     """A trim takes the log start wherever it says, back too."""
 
@@ -143,7 +147,7 @@ def forget_message_ids(patch: Patch) -> None:
         patch.setattr(kind, "find", lambda self, batch, log_tick: None)
 
 
-@mutant(AREA, DECISIONS, "test_whatever_is_decided_can_be_replayed_and_numbers_are_never_reused")
+@mutant(AREA, DECISIONS, "test_controller_events_always_replay_and_group_ids_are_never_reused")
 def ids_given_again(patch: Patch) -> None:
     """The numbers of the newest topic are free again when it is deleted."""
 
@@ -156,7 +160,7 @@ def ids_given_again(patch: Patch) -> None:
         return replace(image, next_topic_id=topic_id, next_group_id=GroupId(topic.partitions[0].group))
 
 
-@mutant(AREA, DECISIONS, "test_producer_ids_are_given_in_blocks_that_do_not_overlap")
+@mutant(AREA, DECISIONS, "test_producer_ids_are_allocated_in_disjoint_blocks")
 def producer_ids_given_again(patch: Patch) -> None:
     """A block of producer ids is given to more than one node."""
 
@@ -165,7 +169,7 @@ def producer_ids_given_again(patch: Patch) -> None:
         return self if isinstance(event, events.ProducerIdsAllocated) else replay(self, event)
 
 
-@mutant(AREA, PARTITION_MACHINE, "test_a_batch_that_should_not_be_in_the_log_is_poison")
+@mutant(AREA, PARTITION_MACHINE, "test_duplicate_fenced_or_out_of_order_batch_in_the_log_is_a_poison_entry")
 def poison_passed_over(patch: Patch) -> None:
     """A committed batch that no honest leader lets in counts all the same, where every replica has to halt."""
 

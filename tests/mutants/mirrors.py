@@ -7,8 +7,8 @@ from tests.mutants.table import Patch, instead, mutant
 
 AREA = "mirrors"
 SWITCH = (
-    "tests/mirror/test_generated_switch.py",
-    "test_a_copy_equals_its_source_or_the_promotion_says_how_it_differs",
+    "tests/mirror/test_switchover_model.py",
+    "test_standby_equals_its_source_or_the_promotion_reports_the_difference",
 )
 
 

@@ -25,7 +25,7 @@ from tests.mutants.table import Patch, instead, mutant
 AREA = "pump and disk"
 MEMORY_STORE = "tests/node/storage/test_memory_store.py"
 REPLICATION = "tests/node/replica/test_replication.py"
-SUSPICION = "tests/node/storage/test_suspicion.py"
+SUSPICION = "tests/node/storage/test_lost_write_detection.py"
 
 
 @mutant(AREA)
@@ -83,7 +83,7 @@ def truncation_not_written(patch: Patch) -> None:
         return made, reads
 
 
-@mutant(AREA, "tests/node/replica/test_io_driver.py", "test_a_real_store_gets_the_same_calls")
+@mutant(AREA, "tests/node/replica/test_io_driver.py", "test_io_driver_write_survives_a_crash_of_the_memory_store")
 def no_sync(patch: Patch) -> None:
     """The storage thread reports what it has written, and not synced."""
 
@@ -93,7 +93,7 @@ def no_sync(patch: Patch) -> None:
     patch.setattr(Driver, "_write_and_sync", write_only)
 
 
-@mutant(AREA, MEMORY_STORE, "test_a_loss_inside_the_last_round_is_not_noticed_until_the_marker_is_settled")
+@mutant(AREA, MEMORY_STORE, "test_loss_of_the_last_sync_is_detected_only_after_the_checkpoint_settles")
 def marker_before_the_sync(patch: Patch) -> None:
     """The sync checkpoint promises what is not synced yet."""
 
@@ -104,7 +104,7 @@ def marker_before_the_sync(patch: Patch) -> None:
         sync(self)
 
 
-@mutant(AREA, SUSPICION, "test_the_marker_knows_a_term_and_a_group_before_they_can_be_told_to_anybody")
+@mutant(AREA, SUSPICION, "test_sync_checkpoint_records_a_new_term_or_group_before_the_wal_sync")
 def marker_not_settled(patch: Patch) -> None:
     """The sync checkpoint is written, and never made durable."""
     patch.setattr(Marker, "settle", lambda self: None)
@@ -129,7 +129,7 @@ def effects_without_the_applied_index(patch: Patch) -> None:
         return [row for row in take(self) if first or row[0] is not StateKind.APPLIED]
 
 
-@mutant(AREA, REPLICATION, "test_derived_state_is_written_with_the_entries_that_it_comes_from")
+@mutant(AREA, REPLICATION, "test_derived_state_is_never_written_before_its_log_entries")
 def effects_ahead_of_the_log(patch: Patch) -> None:
     """Derived state is written a round before the entries that it comes from."""
 
@@ -144,14 +144,14 @@ def effects_ahead_of_the_log(patch: Patch) -> None:
                 del outbox.round.ops[at:]
 
 
-@mutant(AREA, "tests/node/replica/test_tail.py", "test_batches_below_the_tail_are_not_guessed")
+@mutant(AREA, "tests/node/replica/test_entry_cache.py", "test_entry_cache_returns_none_for_evicted_offsets")
 def tail_forgets_too_early(patch: Patch) -> None:
     """Entries leave the memory before the disk has them."""
     evict = EntryCache.evict
     patch.setattr(EntryCache, "evict", lambda self, budget, limit: evict(self, budget, LogIndex(1 << 60)))
 
 
-@mutant(AREA, "tests/node/replica/test_readback.py", "test_what_was_read_before_a_truncation_is_no_longer_in_the_log")
+@mutant(AREA, "tests/node/replica/test_readback.py", "test_truncation_discards_entries_read_back_from_disk")
 def read_back_survives_a_truncation(patch: Patch) -> None:
     """What was read from disk before a truncation is used after it."""
     patch.setattr(ReadBack, "truncated", lambda self: None)
@@ -171,7 +171,7 @@ def applied_before_committed(patch: Patch) -> None:
             core.commit_index = max(committed, core.applied_index)
 
 
-@mutant(AREA, "tests/core/records/test_log_entry.py", "test_no_damaged_row_is_taken_for_an_entry")
+@mutant(AREA, "tests/core/records/test_log_entry.py", "test_bit_flipped_or_truncated_log_entry_is_corrupt")
 def checksums_not_compared(patch: Patch) -> None:
     """Whatever the disk gives back is taken for what was written."""
     real = log_entry.crc32c

@@ -44,23 +44,23 @@ from raftmq.node.replica.queues.single_active_worker import WorkerLine
 from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "queues"
-SETTLING = "tests/client/test_settling.py"
+SETTLING = "tests/client/test_acknowledgements.py"
 LEASES = "tests/core/partition/queues/test_leases.py"
-ORDER = "tests/core/partition/queues/test_order_and_time.py"
-LETTERS = "tests/node/broker/test_dead_letters.py"
-KEEPING = "tests/core/partition/queues/test_keeping.py"
-ON_TIME = "tests/node/broker/test_queue_losses.py"
+ORDER = "tests/core/partition/queues/test_ordering_and_scheduling.py"
+LETTERS = "tests/node/broker/test_dead_letter_copies.py"
+KEEPING = "tests/core/partition/queues/test_dead_letters_and_trimming.py"
+ON_TIME = "tests/node/broker/test_queue_expiry_and_overflow.py"
 TIMING = "tests/node/broker/test_queue_timing.py"
-TURNS = "tests/node/broker/test_queue_turns.py"
-OWN = "tests/node/broker/test_own_leases.py"
+TURNS = "tests/node/broker/test_queue_delivery_order.py"
+OWN = "tests/node/broker/test_message_leases.py"
 RUNS = "tests/testing/sim/test_key_runs.py"
 IDS = "tests/node/broker/test_record_ids.py"
-TOGETHER = "tests/node/replica/test_verdicts_with_batch.py"
+TOGETHER = "tests/node/replica/test_ack_and_publish_entry.py"
 ONE_COMMIT = "tests/node/replica/test_one_commit_delivery.py"
-STALE = "tests/node/broker/test_stale_handles.py"
+STALE = "tests/node/broker/test_stale_tokens_and_offsets.py"
 
 
-@mutant(AREA, LEASES, "test_an_acknowledgement_after_the_lease_is_refused_for_that_record_only")
+@mutant(AREA, LEASES, "test_ack_after_lease_expiry_fails_without_affecting_other_leases")
 def ack_of_expired_lease_accepted(patch: Patch) -> None:
     """Time does not pass before what an entry asks for: a lease that is over still counts."""
     patch.setattr(Queues, "_pass_time", lambda self, now: None)
@@ -78,7 +78,7 @@ def lease_expires_early(patch: Patch) -> None:
         return None if deadline is None else deadline - 1
 
 
-@mutant(AREA, LEASES, "test_another_secret_another_lease_and_another_record_are_late")
+@mutant(AREA, LEASES, "test_ack_with_a_wrong_secret_lease_or_offset_is_rejected")
 def secret_not_compared(patch: Patch) -> None:
     """Whoever guesses the number of a lease may settle it."""
 
@@ -90,7 +90,7 @@ def secret_not_compared(patch: Patch) -> None:
         return settle(group, op, now)
 
 
-@mutant(AREA, LEASES, "test_everything_outlives_a_restart")
+@mutant(AREA, LEASES, "test_leases_retries_and_dead_letters_survive_a_restart")
 def acked_redelivered_after_restore(patch: Patch) -> None:
     """What was acknowledged of a page of records is not written down."""
 
@@ -105,13 +105,13 @@ def acked_redelivered_after_restore(patch: Patch) -> None:
             group.open = kept
 
 
-@mutant(AREA, ORDER, "test_a_keys_next_record_waits_for_the_one_before_and_other_keys_flow_past")
+@mutant(AREA, ORDER, "test_key_ordering_blocks_only_later_records_of_the_same_key")
 def key_order_ignored(patch: Patch) -> None:
     """A key's next record is delivered while the previous one is in flight."""
     patch.setattr(QueueGroup, "_key", lambda self, offset: 0)
 
 
-@mutant(AREA, ORDER, "test_retries_wait_longer_each_time_and_end_with_the_record_parked")
+@mutant(AREA, ORDER, "test_retries_back_off_and_end_in_a_dead_letter")
 def retry_not_counted(patch: Patch) -> None:
     """A record that fails counts as one that was given back."""
 
@@ -122,25 +122,25 @@ def retry_not_counted(patch: Patch) -> None:
     patch.setattr(command_handlers, "_fail", failing)
 
 
-@mutant(AREA, KEEPING, "test_parked_records_outlive_a_restart")
+@mutant(AREA, KEEPING, "test_dead_letters_survive_a_restart")
 def parked_lost_at_restart(patch: Patch) -> None:
     """Why a record is parked is not written down."""
     patch.setattr(Parked, "encode", lambda self, offset: None)
 
 
-@mutant(AREA, KEEPING, "test_a_trim_stops_before_what_a_queue_still_needs_until_it_is_held")
+@mutant(AREA, KEEPING, "test_trim_stops_at_leased_delayed_or_parked_records_until_they_are_held")
 def trim_takes_leased_records(patch: Patch) -> None:
     """A trim takes records that a worker has, or that were kept aside."""
     patch.setattr(Queues, "bound", lambda self, wanted: wanted)
 
 
-@mutant(AREA, KEEPING, "test_a_scheduled_record_that_nobody_asked_for_yet_outlives_the_log")
+@mutant(AREA, KEEPING, "test_trim_keeps_a_scheduled_record_the_group_has_not_loaded")
 def trim_takes_what_nobody_asked_for(patch: Patch) -> None:
     """A trim takes what a group has not been told of, whenever that is to be delivered."""
     patch.setattr(Queues, "known_below", lambda self: Offset(1 << 62))
 
 
-@mutant(AREA, KEEPING, "test_a_dead_letter_whose_time_is_over_is_delivered_again_when_it_is_redriven")
+@mutant(AREA, KEEPING, "test_expired_dead_letter_is_delivered_again_when_redriven")
 def redriven_too_late(patch: Patch) -> None:
     """A dead letter that is redriven after its time is gone."""
 
@@ -154,7 +154,7 @@ def redriven_too_late(patch: Patch) -> None:
         return answer
 
 
-@mutant(AREA, ORDER, "test_a_record_that_waits_for_a_retry_is_not_cancelled")
+@mutant(AREA, ORDER, "test_record_waiting_for_a_retry_cannot_be_cancelled")
 def retries_cancelled(patch: Patch) -> None:
     """What has failed, and waits for its back-off, can be cancelled as if it had never been delivered."""
 
@@ -166,19 +166,19 @@ def retries_cancelled(patch: Patch) -> None:
         return cancel(group, op, now)
 
 
-@mutant(AREA, LEASES, "test_the_same_verdict_again_is_a_duplicate_and_another_one_is_late")
+@mutant(AREA, LEASES, "test_repeated_settle_is_a_duplicate_and_a_different_one_is_rejected")
 def another_verdict_is_a_duplicate(patch: Patch) -> None:
     """A second settlement that contradicts the first one is reported as successful."""
     patch.setattr(Lease, "is_settled", lambda self, position, kind: True)
 
 
-@mutant(AREA, TOGETHER, "test_work_under_a_key_that_is_known_is_not_published_again")
+@mutant(AREA, TOGETHER, "test_ack_and_publish_with_a_processed_key_does_not_publish_again")
 def known_work_published_again(patch: Patch) -> None:
     """A batch with verdicts does not ask whether its work was done before."""
     patch.setattr(SettledBatches, "_remembers", lambda self, group, key: False)
 
 
-@mutant(AREA, TOGETHER, "test_verdicts_on_other_records_need_not_wait_for_each_other")
+@mutant(AREA, TOGETHER, "test_ack_and_publish_calls_for_different_messages_are_pipelined")
 def verdicts_under_way_forgotten(patch: Patch) -> None:
     """A leader decides on a batch with verdicts as if those it has proposed already had never been."""
     patch.setattr(SettledBatches, "proposed", lambda self, index, settles: None)
@@ -196,7 +196,7 @@ def verdicts_told_taken(patch: Patch) -> None:
         return [Status.OK for _ in await settle(self, *request)]
 
 
-@mutant(AREA, SETTLING, "test_a_lease_is_counted_from_before_it_was_granted")
+@mutant(AREA, SETTLING, "test_remaining_lease_excludes_the_response_latency")
 def lease_counted_from_the_answer(patch: Patch) -> None:
     """A worker believes in its lease from when it heard of it, not from when it asked."""
 
@@ -205,7 +205,7 @@ def lease_counted_from_the_answer(patch: Patch) -> None:
         init(self, worker, wire, Holding(lease.length_ms, asyncio.get_running_loop().time()))
 
 
-@mutant(AREA, SETTLING, "test_nobody_knows_of_a_verdict_that_is_late_only_when_it_is_repeated")
+@mutant(AREA, SETTLING, "test_ack_rejected_after_a_lost_response_has_an_unknown_outcome")
 def doubtful_verdict_told_refused(patch: Patch) -> None:
     """A client says that a verdict was surely not taken, of which an attempt before may have counted."""
     patch.setattr(acknowledgements, "_rejection", lambda error, doubtful: status.from_message(error))
@@ -242,7 +242,11 @@ def published_without_its_verdicts(patch: Patch) -> None:
         return draft(self, batch, stamp, ())
 
 
-@mutant(AREA, "tests/node/replica/test_verdicts_with_batch.py", "test_neither_counts_where_the_lease_does_not")
+@mutant(
+    AREA,
+    "tests/node/replica/test_ack_and_publish_entry.py",
+    "test_ack_and_publish_with_an_invalid_lease_appends_nothing",
+)
 def published_on_a_lease_that_is_over(patch: Patch) -> None:
     """Nobody asks whether the verdicts that go with a batch will count."""
     patch.setattr(Queues, "objection", lambda self, settles, log_tick: "")
@@ -290,7 +294,7 @@ def work_done_before_not_acknowledged(patch: Patch) -> None:
         return known or await publish(self, request)
 
 
-@mutant(AREA, SETTLING, "test_the_last_error_does_not_hide_that_an_attempt_before_may_have_counted")
+@mutant(AREA, SETTLING, "test_ack_that_times_out_after_a_lost_response_has_an_unknown_outcome")
 def doubtful_call_told_refused(patch: Patch) -> None:
     """A client tells of its last attempt only, whatever may have become of those before."""
     patch.setattr(acknowledgements, "with_outcome", lambda error, outcome: error)
@@ -300,7 +304,7 @@ def doubtful_call_told_refused(patch: Patch) -> None:
 # -- dead letters ------------------------------------------------------------------------------------------------------
 
 
-@mutant(AREA, LETTERS, "test_what_cannot_be_copied_stays_and_keeps_nobody_behind_it")
+@mutant(AREA, LETTERS, "test_rejected_dead_letters_stay_parked_and_do_not_block_later_ones")
 def letters_taken_for_sent(patch: Patch) -> None:
     """A dead letter counts as copied whatever became of its copy."""
 
@@ -309,7 +313,7 @@ def letters_taken_for_sent(patch: Patch) -> None:
         await send(self, *letter)
 
 
-@mutant(AREA, LETTERS, "test_a_copy_goes_again_under_the_same_id_and_the_next_parking_under_another")
+@mutant(AREA, LETTERS, "test_dead_letter_message_id_is_stable_per_parking")
 def letters_sent_under_new_ids(patch: Patch) -> None:
     """A dead letter that is copied again is another message each time."""
     attempts = count()
@@ -320,7 +324,7 @@ def letters_sent_under_new_ids(patch: Patch) -> None:
         return replace(letter, message_id=f"{letter.message_id}-{next(attempts)}")
 
 
-@mutant(AREA, ON_TIME, "test_dead_letters_wait_for_their_exchange")
+@mutant(AREA, ON_TIME, "test_dead_letters_stay_parked_until_their_exchange_exists")
 def letters_tried_once(patch: Patch) -> None:
     """A leader copies each dead letter once, and never looks back."""
     tried: dict[tuple[DeadLetters, int, int], OffsetSet] = {}
@@ -330,9 +334,7 @@ def letters_tried_once(patch: Patch) -> None:
         return await copy(self, partition, queue, tried.setdefault((self, partition, queue), OffsetSet()))
 
 
-@mutant(
-    AREA, "tests/node/replica/test_queue_peek.py", "test_dead_letters_that_are_to_be_copied_come_with_their_own_records"
-)
+@mutant(AREA, "tests/node/replica/test_queue_peek.py", "test_peek_of_unrouted_dead_letters_includes_their_records")
 def letter_of_another(patch: Patch) -> None:
     """Of several dead letters each is copied with the record of the first."""
 
@@ -347,13 +349,13 @@ def letter_of_another(patch: Patch) -> None:
 # -- what ends without a worker, and whose turn it is ------------------------------------------------------------------
 
 
-@mutant(AREA, ON_TIME, "test_a_leased_message_expires_when_it_comes_back_and_a_redriven_one_never")
+@mutant(AREA, ON_TIME, "test_leased_message_expires_on_return_and_a_redriven_one_never_does")
 def expired_not_parked(patch: Patch) -> None:
     """What expires is gone, though its group parks it."""
     patch.setattr(QueueGroup, "lose", QueueGroup.close)
 
 
-@mutant(AREA, ON_TIME, "test_a_message_beside_the_log_has_its_own_age")
+@mutant(AREA, ON_TIME, "test_held_message_expires_by_its_own_age")
 def expired_too_young(patch: Patch) -> None:
     """When the oldest message of a group expires, the others do, too."""
 
@@ -375,13 +377,13 @@ def group_delay_ignored(patch: Patch) -> None:
     patch.setattr(Lookahead, "delay_at", lambda self, offset: 0)
 
 
-@mutant(AREA, ON_TIME, "test_of_three_in_a_queue_of_two_the_second_comes_first")
+@mutant(AREA, ON_TIME, "test_drop_oldest_keeps_the_newest_ready_messages")
 def granted_beyond_the_limit(patch: Patch) -> None:
     """A grant does not wait until what is too much has gone."""
     patch.setattr(Sweeper, "before_grant", lambda self, state, call: None)
 
 
-@mutant(AREA, ON_TIME, "test_releases_count_for_the_limit_unless_nobody_saw_the_message")
+@mutant(AREA, ON_TIME, "test_release_counts_toward_the_delivery_limit_unless_undelivered")
 def releases_without_limit(patch: Patch) -> None:
     """A message comes back however often it was delivered."""
 
@@ -392,7 +394,7 @@ def releases_without_limit(patch: Patch) -> None:
     patch.setattr(command_handlers, "_come_back", coming_back)
 
 
-@mutant(AREA, ON_TIME, "test_what_does_not_fit_an_answer_was_not_delivered")
+@mutant(AREA, ON_TIME, "test_messages_cut_by_max_bytes_do_not_count_as_delivered")
 def unseen_delivery_counted(patch: Patch) -> None:
     """A message that nobody has seen counts as delivered."""
 
@@ -401,13 +403,13 @@ def unseen_delivery_counted(patch: Patch) -> None:
         return settle(group, replace(op, undelivered=False), now)
 
 
-@mutant(AREA, TURNS, "test_a_priority_holds_behind_a_backlog")
+@mutant(AREA, TURNS, "test_high_priority_message_overtakes_a_long_backlog")
 def granted_before_priorities_are_read(patch: Patch) -> None:
     """What is ready is granted, whatever has come since."""
     patch.setattr(Sweeper, "urgent_below", lambda self, state: 0)
 
 
-@mutant(AREA, TURNS, "test_the_worker_with_the_leases_is_active_under_the_next_leader")
+@mutant(AREA, TURNS, "test_single_active_worker_stays_active_after_a_leader_change")
 def active_worker_forgotten(patch: Patch) -> None:
     """Under a new leader the first worker to ask is active, whoever has messages."""
 
@@ -416,13 +418,13 @@ def active_worker_forgotten(patch: Patch) -> None:
         init(self, Leases())
 
 
-@mutant(AREA, OWN, "test_a_message_is_leased_for_longer_or_shorter_than_the_others")
+@mutant(AREA, OWN, "test_lease_of_a_single_message_can_be_extended_or_shortened")
 def own_lease_not_found(patch: Patch) -> None:
     """A message that has got a deadline of its own is looked for in the lease that granted it."""
     patch.setattr(Leases, "holding", lambda self, number, secret, _, tick: (number, self.named(number, secret, tick)))
 
 
-@mutant(AREA, OWN, "test_a_message_is_leased_for_longer_or_shorter_than_the_others")
+@mutant(AREA, OWN, "test_lease_of_a_single_message_can_be_extended_or_shortened")
 def own_lease_only_grows(patch: Patch) -> None:
     """The lease of a single message is made longer, but never shorter."""
 
@@ -432,7 +434,7 @@ def own_lease_only_grows(patch: Patch) -> None:
         return retime(group, replace(op, lease_ms=max(op.lease_ms, lease.deadline - now.log_tick if lease else 0)), now)
 
 
-@mutant(AREA, OWN, "test_a_message_is_leased_for_longer_or_shorter_than_the_others")
+@mutant(AREA, OWN, "test_lease_of_a_single_message_can_be_extended_or_shortened")
 def own_lease_ends_with_the_others(patch: Patch) -> None:
     """A message that leaves its lease keeps the deadline of that, if it is the earlier one."""
 
@@ -441,7 +443,7 @@ def own_lease_ends_with_the_others(patch: Patch) -> None:
         return part(self, min(deadline, self.deadline), *rest)
 
 
-@mutant(AREA, OWN, "test_a_late_acknowledgement_counts_unless_another_has_the_message")
+@mutant(AREA, OWN, "test_late_ack_succeeds_if_enabled_and_the_message_is_not_redelivered")
 def late_ack_of_what_another_has(patch: Patch) -> None:
     """A late acknowledgement takes its message from the worker that has it now."""
 
@@ -459,7 +461,7 @@ def late_ack_overtakes(patch: Patch) -> None:
     patch.setattr(command_handlers, "_overtakes", lambda *_: False)
 
 
-@mutant(AREA, OWN, "test_the_time_of_the_first_delivery_is_kept")
+@mutant(AREA, OWN, "test_first_delivery_time_survives_redelivery_and_failover")
 def first_delivery_forgotten(patch: Patch) -> None:
     """The delivery before is taken for the first."""
 
@@ -469,7 +471,7 @@ def first_delivery_forgotten(patch: Patch) -> None:
         self.records.set(self.records.first_delivered, offset, lease.granted_ms)
 
 
-@mutant(AREA, RUNS, "test_nothing_overtakes_a_message_that_comes_again")
+@mutant(AREA, RUNS, "test_redelivered_message_is_not_overtaken_within_its_key")
 def key_run_goes_on_after_failure(patch: Patch) -> None:
     """A worker hands on the next message of a key, whatever became of the one before."""
 
@@ -481,7 +483,7 @@ def key_run_goes_on_after_failure(patch: Patch) -> None:
     patch.setattr(QueueMessage, "_leave_key", leaving)
 
 
-@mutant(AREA, RUNS, "test_nothing_is_done_behind_an_acknowledgement_that_fails")
+@mutant(AREA, RUNS, "test_failed_ack_redelivers_the_rest_of_its_key_run")
 def key_run_acknowledged_side_by_side(patch: Patch) -> None:
     """A worker acknowledges a message of a key before it knows that the one before is done."""
 
@@ -492,13 +494,13 @@ def key_run_acknowledged_side_by_side(patch: Patch) -> None:
         self.go_on()
 
 
-@mutant(AREA, IDS, "test_the_first_record_under_an_id_wins_whatever_later_ones_hold")
+@mutant(AREA, IDS, "test_duplicate_record_id_returns_the_first_records_offset")
 def record_ids_forgotten(patch: Patch) -> None:
     """Replicas do not remember the ids of records."""
     patch.setattr(MessageIdTable, "remember_records", lambda *_: [])
 
 
-@mutant(AREA, IDS, "test_concurrent_calls_know_of_each_other")
+@mutant(AREA, IDS, "test_record_ids_are_deduplicated_across_concurrent_calls")
 def record_ids_in_flight_unknown(patch: Patch) -> None:
     """A leader knows the id of a record only once it is committed."""
     patch.setattr(MessageIdOverlay, "note_records", lambda *_: None)
@@ -507,25 +509,25 @@ def record_ids_in_flight_unknown(patch: Patch) -> None:
 # -- one commit for a record and its lease -----------------------------------------------------------------------------
 
 
-@mutant(AREA, ONE_COMMIT, "test_a_record_of_an_open_transaction_is_not_leased_early")
+@mutant(AREA, ONE_COMMIT, "test_record_of_an_open_transaction_is_not_leased")
 def open_transaction_leased_early(patch: Patch) -> None:
     """A record is leased with its append although its transaction may still abort."""
     patch.setattr("raftmq.node.replica.queues.driver._MAY_BE_HIDDEN", ())
 
 
-@mutant(AREA, ONE_COMMIT, "test_a_deposed_leader_forgets_the_records_that_it_leased_early")
+@mutant(AREA, ONE_COMMIT, "test_deposed_leader_discards_records_leased_before_their_commit")
 def uncommitted_records_stay_cached(patch: Patch) -> None:
     """A deposed leader keeps the records that it decoded before they were committed."""
     patch.setattr(Records, "clear", lambda self: None)
 
 
-@mutant(AREA, ONE_COMMIT, "test_one_round_appends_and_leases_a_record_and_acknowledges_the_last")
+@mutant(AREA, ONE_COMMIT, "test_record_its_lease_and_the_previous_ack_commit_together")
 def lease_waits_for_the_commit(patch: Patch) -> None:
     """The lease of a new record is proposed only after the record's commit."""
     patch.setattr(QueueDriver, "_on_appended", lambda self: None)
 
 
-@mutant(AREA, ONE_COMMIT, "test_an_acknowledgement_that_something_depends_on_does_not_wait")
+@mutant(AREA, ONE_COMMIT, "test_piggybacked_ack_does_not_linger_if_a_lease_or_limit_depends_on_it")
 def every_acknowledgement_lingers(patch: Patch) -> None:
     """An acknowledgement waits for another entry although its lease is about to end, or a message waits for it."""
     patch.setattr(GroupLeader, "linger_until", lambda self, call, acks: self.partition.tick() + 100)
@@ -566,7 +568,7 @@ def dropped_records_not_counted(patch: Patch) -> None:
     patch.setattr(Overflows, "drop", lambda *_: None)
 
 
-@mutant(AREA, LEASES, "test_a_record_with_its_own_deadline_keeps_its_token_after_a_restart")
+@mutant(AREA, LEASES, "test_retimed_record_can_be_acked_under_its_lease_after_a_restart")
 def lease_origin_not_stored(patch: Patch) -> None:
     """The row of a single message's lease lacks the lease that its token names."""
 
@@ -577,7 +579,7 @@ def lease_origin_not_stored(patch: Patch) -> None:
         return encode(stored)
 
 
-@mutant(AREA, LEASES, "test_a_late_acknowledgement_does_not_take_a_record_that_was_never_delivered")
+@mutant(AREA, LEASES, "test_late_ack_is_rejected_for_a_record_that_was_never_delivered")
 def late_ack_of_undelivered_record(patch: Patch) -> None:
     """A late acknowledgement removes a message that was never delivered."""
 
@@ -588,13 +590,13 @@ def late_ack_of_undelivered_record(patch: Patch) -> None:
         return ack_late(group, op, offset, *rest)
 
 
-@mutant(AREA, STALE, "test_a_token_settles_only_messages_of_its_own_group")
+@mutant(AREA, STALE, "test_lease_token_is_valid_only_for_its_own_queue_group")
 def late_ack_of_another_group(patch: Patch) -> None:
     """A token of a deleted topic, or of another group, counts as a late acknowledgement."""
     patch.setattr(LeaseScope, "without_foreign", lambda self, leases, state: leases)
 
 
-@mutant(AREA, STALE, "test_offsets_of_a_deleted_topic_cancel_redrive_drop_and_seek_nothing")
+@mutant(AREA, STALE, "test_queue_requests_with_a_deleted_topics_id_change_nothing")
 def offset_of_a_deleted_topic(patch: Patch) -> None:
     """An offset of a deleted topic cancels or drops a message of the topic that has its name now."""
     patch.setattr(QueueAdminMethods, "_topic", lambda self, request: self._view.topic(request.topic))

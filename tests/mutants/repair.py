@@ -23,7 +23,7 @@ from raftmq.testing.sim.invariant_checker import Checker
 from tests.mutants.table import Patch, mutant, rewrite
 
 AREA = "repair"
-REBUILDS = "tests/node/replica/test_damage.py"
+REBUILDS = "tests/node/replica/test_replica_rebuild.py"
 REPAIRS = "tests/node/replica/test_repair.py"
 FILES = "tests/node/storage/segments/test_rewriting.py"
 DAMAGE = "tests/node/storage/segments/test_damage.py"
@@ -31,73 +31,73 @@ PARITY_CODEC = "tests/node/storage/parity/test_codec.py"
 PARITY_FILES = "tests/node/storage/parity/test_files.py"
 
 
-@mutant(AREA, REBUILDS, "test_a_rebuild_waits_until_the_other_replicas_are_a_majority")
+@mutant(AREA, REBUILDS, "test_replica_rebuild_waits_until_the_other_replicas_form_a_quorum")
 def rebuild_costs_the_quorum(patch: Patch) -> None:
     """A damaged replica starts again empty while another is down, which leaves its group without a quorum."""
     rewrite(patch, ReplicaRebuilder, "consent", "leadership.in_sync.members(now)", "replica.voters()")
 
 
-@mutant(AREA, REBUILDS, "test_a_leader_counts_the_consents_of_its_term")
+@mutant(AREA, REBUILDS, "test_leader_consents_to_rebuilding_only_one_of_three_replicas")
 def two_replicas_rebuilt_at_once(patch: Patch) -> None:
     """A leader lets a second replica start again empty before the first has done so."""
     rewrite(patch, ReplicaRebuilder, "consent", " - leadership.rebuilding", "")
 
 
-@mutant(AREA, REBUILDS, "test_a_consent_of_an_earlier_term_is_ignored")
+@mutant(AREA, REBUILDS, "test_rebuild_consent_from_an_earlier_term_is_rejected")
 def outdated_consent_used(patch: Patch) -> None:
     """A replica starts again empty on the word of a deposed leader, although the new one counts on it."""
     rewrite(patch, ReplicaRebuilder, "start_over", " or replica.newest_term > consent.term", "")
 
 
-@mutant(AREA, REBUILDS, "test_a_damaged_leader_gives_no_consent")
+@mutant(AREA, REBUILDS, "test_damaged_leader_does_not_consent_to_a_rebuild")
 def damaged_leader_consents(patch: Patch) -> None:
     """A replica starts again empty although its leader cannot read everything that it has to send."""
     rewrite(patch, ReplicaRebuilder, "consent", "replica in self._host.damage.replicas()", "False")
 
 
-@mutant(AREA, REBUILDS, "test_a_replica_keeps_its_data_if_there_is_no_room_for_a_second_copy")
+@mutant(AREA, REBUILDS, "test_rebuild_is_refused_without_disk_space_for_a_second_copy")
 def rebuild_fills_the_disk(patch: Patch) -> None:
     """A rebuild begins although its copy does not fit beside the damaged one."""
     rewrite(patch, ReplicaRebuilder, "start_over", "consent.stored_bytes > spare_bytes", "False")
 
 
-@mutant(AREA, REBUILDS, "test_what_is_left_stays_until_all_that_was_committed_is_there_again")
+@mutant(AREA, REBUILDS, "test_rebuild_keeps_the_damaged_data_until_the_replica_has_caught_up")
 def damaged_copy_dropped_early(patch: Patch) -> None:
     """The damaged data is deleted before the rebuilt replica has caught up."""
     rewrite(patch, replica, "row_after_ready", "row.damaged if ready.suspect else None", "None")
 
 
-@mutant(AREA, REPAIRS, "test_data_that_an_earlier_release_set_aside_on_every_node_is_recovered")
+@mutant(AREA, REPAIRS, "test_recovery_restores_replica_data_quarantined_by_an_older_release")
 def set_aside_data_ignored(patch: Patch) -> None:
     """A recovery continues with empty replicas, and deletes the intact data that was set aside."""
     patch.setattr(ReplicaOpener, "_taken_back", lambda self, replica: None)
 
 
-@mutant(AREA, REPAIRS, "test_a_recovery_plan_says_what_unusable_data_it_would_lose")
+@mutant(AREA, REPAIRS, "test_recovery_plan_lists_the_damaged_data_that_it_would_lose")
 def recovery_plan_hides_damaged_copies(patch: Patch) -> None:
     """An operator confirms a recovery without learning that it deletes damaged data with more records."""
     rewrite(patch, planning, "_lost", " or state.damaged_end_offset", "")
 
 
-@mutant(AREA, REPAIRS, "test_halted_replicas_stand_back_in_a_recovery_and_are_then_rebuilt")
+@mutant(AREA, REPAIRS, "test_recovery_marks_halted_replicas_suspect_and_then_rebuilds_them")
 def halted_replica_keeps_its_vote_in_a_recovery(patch: Patch) -> None:
     """Halted replicas can still form the old majority if they are repaired after a recovery."""
     rewrite(patch, RecoveryParticipant, "stand_back", "self._owner.write([PutReplica(replica.row)])", "pass")
 
 
-@mutant(AREA, REPAIRS, "test_a_damaged_replica_keeps_its_vote_and_its_repair_waits_for_the_node_with_the_copy")
+@mutant(AREA, REPAIRS, "test_damaged_replicas_keep_serving_while_the_intact_copy_is_offline")
 def records_given_up_while_a_replica_is_down(patch: Patch) -> None:
     """Records count as lost although a node that has a copy has not responded."""
     rewrite(patch, file_repair, "_missing_run", "bool(search.unreached)", "False")
 
 
-@mutant(AREA, REPAIRS, "test_only_the_named_offsets_are_given_up")
+@mutant(AREA, REPAIRS, "test_give_up_lost_discards_only_the_named_offsets")
 def records_given_up_unasked(patch: Patch) -> None:
     """Lost records are replaced although no operator has named them."""
     rewrite(patch, FileRepair, "_without_copies", "(run, give_up)", "(run, run.readable)")
 
 
-@mutant(AREA, REPAIRS, "test_a_follower_gets_past_given_up_records_with_a_snapshot")
+@mutant(AREA, REPAIRS, "test_follower_skips_given_up_lost_records_with_a_snapshot")
 def placeholder_applied(patch: Patch) -> None:
     """A follower is sent a placeholder as if it were the entry, and its state diverges."""
     rewrite(patch, Replication, "_from_disk", "entry.is_placeholder", "False")
@@ -145,25 +145,25 @@ def files_of_a_damaged_catalog_removed(patch: Patch) -> None:
     rewrite(patch, Catalog, "unlisted", "in self.get(generation)", "in self.logs.get(generation, ())")
 
 
-@mutant(AREA, REPAIRS, "test_records_can_be_given_up_without_the_disks_that_were_declared_lost")
+@mutant(AREA, REPAIRS, "test_give_up_lost_works_after_a_recovery_from_a_lost_quorum")
 def giving_up_waits_for_lost_disks(patch: Patch) -> None:
     """Records cannot be given up until disks respond that were declared lost."""
     patch.setattr(cluster_operations, "taken", tuple)
 
 
-@mutant(AREA, REPAIRS, "test_giving_up_succeeds_if_a_replica_fails_after_another_has_acted")
+@mutant(AREA, REPAIRS, "test_give_up_lost_succeeds_if_a_later_replica_times_out")
 def giving_up_fails_after_its_effect(patch: Patch) -> None:
     """The operator gets an error although another replica has given the records up."""
     rewrite(patch, Repairer, "give_up", "if not given_up:", "if True:")
 
 
-@mutant(AREA, REPAIRS, "test_giving_up_reports_the_first_range_if_the_second_cannot_be_replaced")
+@mutant(AREA, REPAIRS, "test_give_up_lost_reports_the_first_range_if_the_second_fails")
 def giving_up_denies_a_partial_effect(patch: Patch) -> None:
     """A replica reports that it has changed nothing, although it has given up some of the records."""
     rewrite(patch, Repairer, "_give_up", "obstacle and not given_up", "obstacle")
 
 
-@mutant(AREA, REPAIRS, "test_the_checker_rejects_a_placeholder_for_records_that_no_operator_gave_up")
+@mutant(AREA, REPAIRS, "test_checker_rejects_a_placeholder_that_no_operator_authorized")
 def checker_accepts_any_placeholder(patch: Patch) -> None:
     """The simulator overlooks a replica that has replaced readable records with a placeholder."""
     rewrite(patch, Checker, "_original", "not readable or is_given_up", "True")

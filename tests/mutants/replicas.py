@@ -19,8 +19,8 @@ from raftmq.node.replica.partition_reader import OffsetBounds
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "replicas"
-IN_SYNC = "tests/node/replica/test_in_sync.py"
-PUMP = "tests/node/replica/test_pump.py"
+IN_SYNC = "tests/node/replica/test_in_sync_set.py"
+PUMP = "tests/node/replica/test_replica.py"
 
 
 @mutant(AREA)
@@ -38,7 +38,7 @@ def watermark_above_commit(patch: Patch) -> None:
     patch.setattr(LocalPartitions, "_read", read)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_a_least_watermark_is_waited_for")
+@mutant(AREA, "tests/node/replica/test_local_partitions.py", "test_read_waits_for_a_minimum_high_watermark")
 def least_watermark_ignored(patch: Patch) -> None:
     """A reader that asks for its own writes is answered whatever the watermark is."""
 
@@ -59,20 +59,22 @@ def trim_what_is_kept_for_ever(patch: Patch) -> None:
         return propose(self, hosted, retention or Retention(size_bytes=300), now, wall_ms)
 
 
-@mutant(AREA, "tests/node/replica/test_depth.py", "test_records_in_flight_count_and_rejected_ones_are_not_in_the_log")
+@mutant(AREA, "tests/node/replica/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
 def depth_ignored(patch: Patch) -> None:
     """Records are taken however deep the partition is."""
     patch.setattr(DepthLimiter, "admit", lambda self, *judged: None)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_too_few_in_sync_is_refused_before_the_append")
+@mutant(
+    AREA, "tests/node/replica/test_local_partitions.py", "test_produce_is_not_applied_with_too_few_in_sync_replicas"
+)
 def too_few_in_sync(patch: Patch) -> None:
     """Records are taken however few replicas are in sync."""
     admit = PartitionLeader._admit
     patch.setattr(PartitionLeader, "_admit", lambda self, acks, least, now: admit(self, acks, 0, now))
 
 
-@mutant(AREA, PUMP, "test_a_duplicate_that_is_older_than_all_that_is_remembered_waits_for_a_quorum_as_well")
+@mutant(AREA, PUMP, "test_duplicate_older_than_the_sequence_window_still_waits_for_a_quorum")
 def forgotten_duplicate_not_waited_for(patch: Patch) -> None:
     """A batch that is sent again is acknowledged at once if it is older than all that its producer is known for."""
 
@@ -85,13 +87,17 @@ def forgotten_duplicate_not_waited_for(patch: Patch) -> None:
             wait(self, duplicate, append, now)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_a_deadline_before_the_commit_says_unknown_and_after_it_applied")
+@mutant(
+    AREA,
+    "tests/node/replica/test_local_partitions.py",
+    "test_produce_timeout_is_unknown_before_the_commit_and_applied_after_it",
+)
 def all_means_quorum(patch: Patch) -> None:
     """ALL is answered when a majority holds the record."""
     patch.setattr(InSyncSet, "held_by_all", lambda self, now: LogIndex(1 << 60))
 
 
-@mutant(AREA, IN_SYNC, "test_all_waits_for_every_voter_not_known_dead_until_the_term_has_had_lag_max")
+@mutant(AREA, IN_SYNC, "test_acks_all_waits_for_every_live_voter_early_in_a_term")
 def new_leader_guesses_who_is_in_sync(patch: Patch) -> None:
     """A new leader waits only for those whose end it knows already."""
 
@@ -101,7 +107,9 @@ def new_leader_guesses_who_is_in_sync(patch: Patch) -> None:
         self._began = Tick(now - lag_max)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_too_few_in_sync_is_refused_before_the_append")
+@mutant(
+    AREA, "tests/node/replica/test_local_partitions.py", "test_produce_is_not_applied_with_too_few_in_sync_replicas"
+)
 def dead_replica_waited_for(patch: Patch) -> None:
     """ALL waits for a replica whose process is known to be gone."""
     patch.setattr(NodeHeartbeats, "is_dead", lambda self, member: False)
@@ -132,7 +140,7 @@ def duplicate_told_a_new_offset(patch: Patch) -> None:
                     pending.base_offset = self.group.end_offset
 
 
-@mutant(AREA, PUMP, "test_a_duplicate_of_an_uncommitted_batch_waits_with_it")
+@mutant(AREA, PUMP, "test_idempotent_retry_waits_for_the_original_batch_to_commit")
 def duplicate_answered_at_once(patch: Patch) -> None:
     """A batch that came again is acknowledged although the first one is not committed."""
 
@@ -167,7 +175,11 @@ def unknown_told_as_not_applied(patch: Patch) -> None:
         begin(self, message, outcome=Outcome.NOT_APPLIED, **more)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_a_deposed_leader_answers_at_once_and_says_unknown")
+@mutant(
+    AREA,
+    "tests/node/replica/test_local_partitions.py",
+    "test_deposed_leader_fails_a_pending_produce_with_an_unknown_outcome",
+)
 def unknown_told_as_applied(patch: Patch) -> None:
     """A deposed leader reports a batch with an unknown outcome as committed."""
 
@@ -187,7 +199,11 @@ def quorum_means_leader(patch: Patch) -> None:
         progressed(self, now)
 
 
-@mutant(AREA, "tests/node/replica/test_host.py", "test_a_deposed_leader_does_not_say_that_an_offset_does_not_exist")
+@mutant(
+    AREA,
+    "tests/node/replica/test_local_partitions.py",
+    "test_deposed_leader_raises_not_leader_instead_of_offset_out_of_range",
+)
 def deposed_leader_denies_an_offset(patch: Patch) -> None:
     """A leader says that an offset does not exist without asking a quorum whether it still leads."""
 

@@ -16,20 +16,20 @@ from tests.mutants.table import Patch, instead, mutant
 AREA = "links"
 PEER_STREAM = "tests/node/transport/test_peer_stream.py"
 PROGRESS = "tests/core/raft/test_progress.py"
-PROXIES = "tests/node/transport/test_proxies.py"
+PROXIES = "tests/node/transport/test_http2_proxies.py"
 RESOLVER = "tests/node/transport/test_resolver.py"
 SLOW_LINKS = "tests/node/transport/test_slow_links.py"
-WIRE = "tests/node/transport/test_wire.py"
+WIRE = "tests/node/transport/test_http2_connection.py"
 
 
-@mutant(AREA, WIRE, "test_the_window_of_the_connection_is_replenished")
+@mutant(AREA, WIRE, "test_http2_connection_window_is_replenished")
 def no_connection_credit(patch: Patch) -> None:
     """The flow-control window of a connection is never replenished, so each link stalls after 2 GiB."""
 
     patch.setattr(Connection, "_count_received", lambda self, _size: None)
 
 
-@mutant(AREA, WIRE, "test_a_large_frame_earns_credit_before_it_is_complete")
+@mutant(AREA, WIRE, "test_large_http2_frame_earns_window_credit_before_it_is_complete")
 def credit_for_whole_frames_only(patch: Patch) -> None:
     """A receiver gives no credit until a frame is complete, so a slow link looks dead."""
 
@@ -45,13 +45,13 @@ def no_progress_acks(patch: Patch) -> None:
     patch.setattr(server._Stream, "count_received", Call.count_received)
 
 
-@mutant(AREA, SLOW_LINKS, "test_a_large_request_may_take_longer_than_the_arrival_timeout")
+@mutant(AREA, SLOW_LINKS, "test_slow_large_request_does_not_time_out_while_bytes_arrive")
 def slow_request_times_out(patch: Patch) -> None:
     """A forwarded request is refused after a fixed time, although its bytes are still arriving."""
     patch.setattr(InboundCall, "_check_arrival", lambda self, _received: self.on_silence())
 
 
-@mutant(AREA, PROGRESS, "test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again")
+@mutant(AREA, PROGRESS, "test_stalled_replication_window_is_probed_with_an_empty_append")
 def resend_what_is_in_flight(patch: Patch) -> None:
     """A leader sends its whole window again when no reply comes within half an election timeout."""
 
@@ -63,7 +63,7 @@ def resend_what_is_in_flight(patch: Patch) -> None:
         return found
 
 
-@mutant(AREA, PROGRESS, "test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again")
+@mutant(AREA, PROGRESS, "test_stalled_replication_window_is_probed_with_an_empty_append")
 def never_check_for_loss(patch: Patch) -> None:
     """A leader whose window is full waits forever for replies to appends that were lost."""
 
@@ -74,7 +74,7 @@ def never_check_for_loss(patch: Patch) -> None:
         return found
 
 
-@mutant(AREA, RESOLVER, "test_an_address_outlives_a_server_failure_but_not_the_removal_of_its_name")
+@mutant(AREA, RESOLVER, "test_cached_address_survives_a_dns_failure_but_not_name_removal")
 def forget_resolved_addresses(patch: Patch) -> None:
     """Every dial depends on a lookup of its own, so a slow name server keeps nodes apart."""
 
@@ -95,13 +95,13 @@ def trust_the_ping_of_a_proxy(patch: Patch) -> None:
     patch.setattr(Connection, "use_keepalive", lambda _self, _send: None)
 
 
-@mutant(AREA, PEER_STREAM, "test_a_proxy_that_restarts_is_not_a_lost_node")
+@mutant(AREA, PEER_STREAM, "test_peer_is_not_reported_lost_when_its_proxy_restarts")
 def proxy_restart_is_node_down(patch: Patch) -> None:
     """A connection that a restarting proxy refuses is taken as proof that the node behind it is down."""
     patch.setattr(peer_stream._StreamCall, "is_proxied", False)
 
 
-@mutant(AREA, PROXIES, "test_a_stream_that_the_proxy_cuts_is_not_a_lost_node")
+@mutant(AREA, PROXIES, "test_peer_is_not_reported_lost_when_the_proxy_cuts_its_stream")
 def probe_a_proxy_with_tls(patch: Patch) -> None:
     """A plain-text HTTP/2 proxy is probed with a TLS handshake, and its hanging up counts as the node being down."""
     patch.setattr(liveness_probe, "GREETING", liveness_probe.client_hello())
@@ -125,19 +125,19 @@ def _refuse(patch: Patch, *, always: bool) -> None:
         original(self, reason, is_refused=always)
 
 
-@mutant(AREA, PROXIES, "test_a_call_behind_a_goaway_is_repeated_and_earlier_calls_finish")
+@mutant(AREA, PROXIES, "test_call_rejected_by_goaway_is_retried_and_earlier_calls_finish")
 def goaway_outcome_unknown(patch: Patch) -> None:
     """A call behind a GOAWAY fails with an unknown outcome, although it was not processed."""
     _refuse(patch, always=False)
 
 
-@mutant(AREA, WIRE, "test_the_outcome_of_a_reset_call_is_unknown")
+@mutant(AREA, WIRE, "test_call_reset_by_rst_stream_has_an_unknown_outcome")
 def repeat_any_failed_call(patch: Patch) -> None:
     """Every call that breaks off counts as not processed, so a forwarded write can be applied twice."""
     _refuse(patch, always=True)
 
 
-@mutant(AREA, WIRE, "test_the_first_header_block_after_a_smaller_table_size_updates_the_size")
+@mutant(AREA, WIRE, "test_hpack_table_size_update_is_sent_once_after_the_size_shrinks")
 def ignore_header_table_size(patch: Patch) -> None:
     """A smaller HPACK table size is not confirmed, so a strict peer closes the connection."""
 

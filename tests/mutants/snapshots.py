@@ -20,7 +20,7 @@ AREA = "snapshots"
 TESTS = "tests/node/replica/test_snapshots.py"
 
 
-@mutant(AREA, TESTS, "test_what_producers_have_sent_is_known_afterwards")
+@mutant(AREA, TESTS, "test_snapshot_preserves_idempotent_producer_state")
 def producers_missing_from_the_snapshot(patch: Patch) -> None:
     """A snapshot does not say which batches producers have sent: they are stored again when they come again."""
     rows = Replica.open_state
@@ -30,7 +30,7 @@ def producers_missing_from_the_snapshot(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/core/metadata/test_snapshot_codec.py",
-    "test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log",
+    "test_restored_metadata_equals_the_replayed_log",
 )
 def metadata_index_not_rebuilt(patch: Patch) -> None:
     """A node that reads the metadata from rows does not rebuild the index of how many replicas each node holds."""
@@ -43,28 +43,30 @@ def _row(patch: Patch, other: Any) -> None:
     patch.setattr(IncomingSnapshot, "row", lambda self, old: other(make(self, old), old))
 
 
-@mutant(AREA, TESTS, "test_term_vote_and_suspicion_outlive_an_install")
+@mutant(AREA, TESTS, "test_snapshot_install_keeps_the_term_vote_and_suspect_flag")
 def vote_lost_by_an_install(patch: Patch) -> None:
     """Whoever installs a snapshot forgets for whom it voted in this term."""
     _row(patch, lambda row, old: replace(row, hard_state=HardState(row.hard_state.term)))
 
 
-@mutant(AREA, TESTS, "test_the_configuration_is_that_of_the_last_entry_that_has_one")
+@mutant(AREA, TESTS, "test_snapshot_membership_comes_from_its_last_membership_entry")
 def members_of_before_the_snapshot(patch: Patch) -> None:
     """Whoever installs a snapshot goes on with the members that it knew before."""
     _row(patch, lambda row, old: replace(row, memberships=old.memberships))
 
 
-@mutant(AREA, "tests/core/raft/test_snapshots.py", "test_item_32_a_snapshot_never_goes_back_and_two_in_a_row_work")
+@mutant(
+    AREA, "tests/core/raft/test_snapshots.py", "test_follower_installs_consecutive_snapshots_and_ignores_an_older_one"
+)
 def snapshot_goes_back(patch: Patch) -> None:
     """A snapshot that is older than what a replica has committed takes its place."""
     patch.setattr(Core, "wants_snapshot", lambda self, meta: True)
 
 
-LARGE_STATE = "tests/node/replica/test_large_state.py"
+LARGE_STATE = "tests/node/replica/test_paged_state.py"
 
 
-@mutant(AREA, LARGE_STATE, "test_a_backup_has_the_state_at_its_index_with_the_records_that_are_only_on_disk")
+@mutant(AREA, LARGE_STATE, "test_backup_includes_unflushed_state_and_held_records_on_disk")
 def queued_rows_missing_from_the_snapshot(patch: Patch) -> None:
     """A snapshot has the state that is on disk, without the rows that are still queued."""
     patch.setattr(ReplicaManager, "queued_ops", lambda self: [])
@@ -76,7 +78,7 @@ def state_paged_before_the_upgrade(patch: Patch) -> None:
     patch.setattr(state_upkeep, "PAGED_STATE", 0)
 
 
-@mutant(AREA, TESTS, "test_the_state_of_an_interrupted_stream_is_discarded")
+@mutant(AREA, TESTS, "test_state_from_an_interrupted_snapshot_stream_is_discarded")
 def interrupted_state_kept(patch: Patch) -> None:
     """The rows of an interrupted stream stay on disk beside those of the stream that resumes it."""
     take = IncomingSnapshot.take

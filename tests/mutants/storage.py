@@ -87,13 +87,13 @@ def read_misses_moved_entries(patch: Patch) -> None:
     patch.setattr(SegmentedLogs, "_consistently", lambda self, generation, read: read(self.catalog.get(generation)))
 
 
-@mutant(AREA, SUMMARIES, "test_a_summary_gives_what_reading_the_whole_log_gives")
+@mutant(AREA, SUMMARIES, "test_log_summary_matches_a_full_log_scan")
 def summary_forgets_open_transactions(patch: Patch) -> None:
     """A log's summary lacks its open transactions, so their records stay visible to depth limits after an abort."""
     rewrite(patch, HiddenOffsets, "store", "self._open.items()", "()")
 
 
-@mutant(AREA, SUMMARIES, "test_a_summary_that_does_not_fit_is_ignored")
+@mutant(AREA, SUMMARIES, "test_mismatched_or_corrupt_log_summary_is_ignored")
 def summary_ahead_of_the_state(patch: Patch) -> None:
     """A summary is used although it covers entries that the state machine will apply again."""
     rewrite(patch, log_summary, "_stored", " <= applied", "")

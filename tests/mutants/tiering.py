@@ -13,25 +13,25 @@ TOPIC, QUEUE = "tests/node/tiering/test_tiered_topic.py", "tests/node/tiering/te
 DELETION = "tests/node/tiering/test_deletion.py"
 
 
-@mutant(AREA, TOPIC, "test_nothing_leaves_the_disks_while_uploads_fail")
+@mutant(AREA, TOPIC, "test_tiering_evicts_nothing_while_uploads_fail")
 def upload_is_not_read_back(patch: Patch) -> None:
     """A segment is listed as soon as its PUT is acknowledged, although the store may have lost it."""
     rewrite(patch, Bucket, "put", "await self._store.get(key, 0, len(content))", "content")
 
 
-@mutant(AREA, DELETION, "test_a_sweep_spares_an_upload_that_is_not_listed_yet")
+@mutant(AREA, DELETION, "test_sweeper_keeps_an_upload_that_is_not_in_the_manifest_yet")
 def sweep_deletes_pending_uploads(patch: Patch) -> None:
     """A sweep deletes every unlisted object, even one that the manifest is about to list."""
     rewrite(patch, Manifest, "is_garbage", "first_index < self.end(raft_start) and ", "")
 
 
-@mutant(AREA, QUEUE, "test_messages_are_loaded_from_a_slow_store_before_they_are_leased")
+@mutant(AREA, QUEUE, "test_tiered_messages_are_loaded_from_a_slow_store_before_they_are_leased")
 def queue_leases_before_loading(patch: Patch) -> None:
     """A queue leases records that are only in the object store."""
     patch.setattr(Preloader, "allowed", lambda self, state, granting, count, arriving: count)
 
 
-@mutant(AREA, DELETION, "test_a_backup_has_the_evicted_records_and_its_restore_shares_the_bucket_safely")
+@mutant(AREA, DELETION, "test_backup_has_tiered_records_and_its_restore_shares_the_bucket_safely")
 def restore_keeps_the_manifest(patch: Patch) -> None:
     """A restored partition still lists the objects of the cluster that was backed up."""
     patch.setattr(restore_writer, "reset_manifest", lambda log, machine, raft_start: None)

@@ -22,11 +22,11 @@ from tests.mutants.table import Patch, instead, mutant
 
 AREA = "transactions"
 COORDINATING = "tests/node/coordinator/test_transactions.py"
-LATE = "tests/node/coordinator/test_late_ends.py"
+LATE = "tests/node/coordinator/test_late_transaction_markers.py"
 DECIDING = "tests/core/transactions/test_state_machine.py"
 
 
-@mutant(AREA, COORDINATING, "test_the_next_coordinator_ends_what_was_decided")
+@mutant(AREA, COORDINATING, "test_new_coordinator_completes_a_decided_transaction")
 def end_not_taken_up(patch: Patch) -> None:
     """The next coordinator does not go on with ends that some partitions have yet to hear of"""
 
@@ -40,7 +40,7 @@ def end_not_taken_up(patch: Patch) -> None:
             machine.unsettled = known
 
 
-@mutant(AREA, DECIDING, "test_an_empty_transaction_ends_once_all_parts_know_of_the_end_before")
+@mutant(AREA, DECIDING, "test_empty_transaction_cannot_end_before_the_previous_one_finishes")
 def empty_end_replaces_another(patch: Patch) -> None:
     """A transaction without records ends at once, and what was to be told of the one before it is forgotten"""
 
@@ -77,7 +77,7 @@ def end_decided_twice(patch: Patch) -> None:
         return decided
 
 
-@mutant(AREA, DECIDING, "test_a_former_user_that_ends_once_more_is_not_told_who_the_new_one_is")
+@mutant(AREA, DECIDING, "test_fenced_producer_cannot_learn_the_new_epoch_by_repeating_its_end")
 def former_user_told_the_new_one(patch: Patch) -> None:
     """A fenced producer that repeats its last commit or abort receives its successor's producer id and epoch"""
 
@@ -87,7 +87,7 @@ def former_user_told_the_new_one(patch: Patch) -> None:
         return after if known is None else replace(after, ended=known.ended)
 
 
-@mutant(AREA, COORDINATING, "test_a_coordinator_that_was_deposed_without_knowing_it_fences_nobody")
+@mutant(AREA, COORDINATING, "test_deposed_transaction_coordinator_fences_no_producer")
 def fenced_by_hearsay(patch: Patch) -> None:
     """A coordinator that was deposed without knowing it fences users that it has not heard of"""
 
@@ -109,7 +109,7 @@ def coordinator_not_asked(patch: Patch) -> None:
     patch.setattr(Enlistments, "expect", lambda self, batch, state, enlistment: None)
 
 
-@mutant(AREA, LATE, "test_a_batch_that_its_end_overtakes_is_refused")
+@mutant(AREA, LATE, "test_batch_overtaken_by_its_transactions_end_marker_is_rejected")
 def enlistment_not_voided(patch: Patch) -> None:
     """A batch that waited for the coordinator is appended although its transaction has ended meanwhile"""
     patch.setattr(Enlistments, "void", lambda self, producer_id: None)
@@ -130,7 +130,7 @@ def ends_not_numbered(patch: Patch) -> None:
     patch.setattr(TransactionEnds, "may_be_numbered", lambda self: False)
 
 
-@mutant(AREA, LATE, "test_a_late_commit_commits_nothing_of_the_next_transaction")
+@mutant(AREA, LATE, "test_duplicate_commit_marker_does_not_commit_the_next_transaction")
 def late_end_of_offsets(patch: Patch) -> None:
     """A consumer group takes an end that comes again, late, for that of the offsets which are in doubt by then"""
 
@@ -139,7 +139,7 @@ def late_end_of_offsets(patch: Patch) -> None:
         return knows_end(*given, **{**more, "number": 0})
 
 
-@mutant(AREA, DECIDING, "test_that_all_parts_know_of_an_end_says_nothing_of_the_next_one")
+@mutant(AREA, DECIDING, "test_late_finish_of_a_transaction_does_not_finish_the_next_one")
 def late_finish_counts(patch: Patch) -> None:
     """That all parts know of an end is taken to be said of the next one of the epoch"""
 
@@ -199,7 +199,7 @@ def open_means_aborted_after_a_restart(patch: Patch) -> None:
         return [*aborted_in(self, *rest), *getattr(self, "aborted_in_the_dark", ())]
 
 
-@mutant(AREA, COORDINATING, "test_what_was_aborted_is_not_read_though_the_log_loses_its_beginning_meanwhile")
+@mutant(AREA, COORDINATING, "test_aborted_records_stay_hidden_when_the_log_is_trimmed_during_a_read")
 def aborted_and_forgotten(patch: Patch) -> None:
     """What was aborted is given to a reader if it is removed from the log under the read"""
     patch.setattr(Transactions, "aborted", property(Present))

@@ -18,12 +18,12 @@ from raftmq.node.storage import lost_write_detection, memory_store
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "votes"
-OLD_COPIES = "tests/node/controller/test_old_copies.py"
+OLD_COPIES = "tests/node/controller/test_disk_rollback_detection.py"
 PREVOTE = "tests/core/raft/paper/test_dissertation_9_6_prevote.py"
-RETURNING = "tests/core/raft/test_returning.py"
+RETURNING = "tests/core/raft/test_readded_replica.py"
 
 
-@mutant(AREA, "tests/core/raft/paper/test_5_2_elections.py", "test_5_2_a_vote_survives_a_restart")
+@mutant(AREA, "tests/core/raft/paper/test_5_2_elections.py", "test_vote_survives_a_restart")
 def forget_the_vote(patch: Patch) -> None:
     """A restart remembers the term and not the vote."""
 
@@ -32,7 +32,7 @@ def forget_the_vote(patch: Patch) -> None:
         begin(self, config, me, replace(restored, hard_state=HardState(restored.hard_state.term)), *rest)
 
 
-@mutant(AREA, "tests/core/raft/test_storm.py", "test_safety_in_the_storm_and_liveness_after_it")
+@mutant(AREA, "tests/core/raft/test_storm.py", "test_raft_is_safe_under_random_faults_and_recovers_afterwards")
 def vote_not_written(patch: Patch) -> None:
     """A vote given in a term that was written before does not reach the disk."""
 
@@ -57,7 +57,9 @@ def term_not_written(patch: Patch) -> None:
         return taken
 
 
-@mutant(AREA, "tests/core/raft/paper/test_5_2_elections.py", "test_5_2_at_most_one_vote_a_term_first_come_first_served")
+@mutant(
+    AREA, "tests/core/raft/paper/test_5_2_elections.py", "test_replica_votes_only_for_the_first_candidate_of_a_term"
+)
 def vote_twice(patch: Patch) -> None:
     """Whoever asks gets a vote, whoever got one before."""
 
@@ -75,25 +77,29 @@ def vote_twice(patch: Patch) -> None:
     patch.setattr(voting, "answer", answering)
 
 
-@mutant(AREA, "tests/core/raft/paper/test_5_4_safety.py", "test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date")
+@mutant(
+    AREA, "tests/core/raft/paper/test_5_4_safety.py", "test_vote_is_granted_only_to_a_candidate_with_an_up_to_date_log"
+)
 def vote_for_a_shorter_log(patch: Patch) -> None:
     """Whether the candidate's log is up to date does not matter."""
     patch.setattr(LogTerms, "is_up_to_date", lambda self, index, term: True)
 
 
-@mutant(AREA, "tests/core/raft/paper/test_5_4_safety.py", "test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date")
+@mutant(
+    AREA, "tests/core/raft/paper/test_5_4_safety.py", "test_vote_is_granted_only_to_a_candidate_with_an_up_to_date_log"
+)
 def longer_log_beats_newer_log(patch: Patch) -> None:
     """Logs are compared by length, not by their last term first."""
     patch.setattr(LogTerms, "is_up_to_date", lambda self, index, term: index >= self.last)
 
 
-@mutant(AREA, "tests/core/raft/paper/test_5_1_terms.py", "test_5_1_everyone_with_an_older_term_becomes_a_follower")
+@mutant(AREA, "tests/core/raft/paper/test_5_1_terms.py", "test_leader_or_candidate_becomes_a_follower_on_a_higher_term")
 def no_pre_vote(patch: Patch) -> None:
     """A candidate enters a new term without asking whether it could win."""
     patch.setattr(Transitions, "pre_campaign", lambda self: self.campaign())
 
 
-@mutant(AREA, PREVOTE, "test_4_2_3_votes_are_refused_while_a_leader_is_alive")
+@mutant(AREA, PREVOTE, "test_votes_are_rejected_while_the_leader_is_alive")
 def no_vote_stickiness(patch: Patch) -> None:
     """A replica that hears its leader votes for somebody else all the same."""
     patch.setattr(voting, "knows_live_leader", lambda core: core.role.role is Role.LEADER)
@@ -114,7 +120,7 @@ def loss_not_noticed(patch: Patch) -> None:
     patch.setattr(memory_store, "loss", lambda mark, boot_count, sequence: None)
 
 
-@mutant(AREA, "tests/node/storage/test_suspicion.py", "test_terms_rise_above_everything_that_is_known")
+@mutant(AREA, "tests/node/storage/test_lost_write_detection.py", "test_term_after_lost_writes_exceeds_every_known_term")
 def suspect_keeps_its_term(patch: Patch) -> None:
     """A disk that lost what it synced does not rise above the terms in which it may have voted."""
 
@@ -127,7 +133,7 @@ def suspect_keeps_its_term(patch: Patch) -> None:
     patch.setattr(memory_store, "suspect", judging)
 
 
-@mutant(AREA, "tests/node/replica/test_manager.py", "test_a_new_process_is_in_sync_only_once_it_has_answered")
+@mutant(AREA, "tests/node/replica/test_manager.py", "test_restarted_follower_is_in_sync_only_after_an_append_reply")
 def suspect_counts_as_in_sync(patch: Patch) -> None:
     """A replica whose disk lost something is in sync like any other."""
 
@@ -137,7 +143,7 @@ def suspect_counts_as_in_sync(patch: Patch) -> None:
         self.is_suspect = lambda member: False
 
 
-@mutant(AREA, RETURNING, "test_what_the_one_before_acknowledged_says_nothing_about_the_newcomer")
+@mutant(AREA, RETURNING, "test_stale_append_reply_does_not_advance_a_readded_replica")
 def believe_answers_of_a_removed_replica(patch: Patch) -> None:
     """What a replica acknowledged before it was removed counts for the one that comes back to the same disk."""
 
@@ -148,7 +154,7 @@ def believe_answers_of_a_removed_replica(patch: Patch) -> None:
             progress.admission = 0
 
 
-@mutant(AREA, "tests/core/raft/test_checklist.py", "test_item_10_election_timeouts_are_randomized_each_time")
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_election_timeout_is_randomized_on_every_reset")
 def election_timeouts_alike(patch: Patch) -> None:
     """All replicas wait equally long before they ask for votes, and so split them again and again."""
 
@@ -158,7 +164,7 @@ def election_timeouts_alike(patch: Patch) -> None:
     patch.setattr(Core, "_start_timer", starting)
 
 
-@mutant(AREA, OLD_COPIES, "test_a_machine_set_back_to_a_snapshot_does_not_outvote_what_it_forgot")
+@mutant(AREA, OLD_COPIES, "test_rolled_back_node_does_not_help_elect_a_leader_missing_committed_data")
 def older_copies_unnoticed(patch: Patch) -> None:
     """Nobody tells a disk that was put back from an older copy from the one that it was."""
     patch.setattr(disk_rollback_detection, "_knows", lambda *epochs: True)

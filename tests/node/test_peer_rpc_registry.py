@@ -17,29 +17,29 @@ async def parse(request: bytes, _timeout_ms: int) -> bytes:
     return peer_pb2.InspectGroupRequest.FromString(request).SerializeToString()
 
 
-async def test_a_joined_table_has_the_methods_of_all_parts() -> None:
+async def test_joined_peer_rpc_table_has_the_methods_of_all_parts() -> None:
     table = PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"parse": parse}))
     assert await table.call("echo", b"hello", 7) == b"hello within 7"
     assert await table.call("parse", b"", 7) == b""
 
 
-def test_a_method_cannot_be_registered_twice() -> None:
+def test_peer_rpc_method_cannot_be_registered_twice() -> None:
     with pytest.raises(AssertionError, match="echo"):
         PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"echo": parse}))
 
 
-async def test_an_unknown_method_is_unimplemented() -> None:
+async def test_unknown_peer_rpc_method_raises_unimplemented() -> None:
     with pytest.raises(Unimplemented) as raised:
         await PeerMethods({}).call("x" * 10_000, b"", 7)
     assert len(raised.value.message) < 200
 
 
-async def test_a_malformed_request_is_an_invalid_argument() -> None:
+async def test_malformed_peer_rpc_request_raises_invalid_argument() -> None:
     with pytest.raises(InvalidArgument, match="parse"):
         await PeerMethods({"parse": parse}).call("parse", b"\xff", 7)
 
 
-async def test_a_declared_method_is_called_and_served_with_its_own_types() -> None:
+async def test_declared_peer_rpc_method_uses_its_request_and_response_types() -> None:
     method = PeerMethod("length", StringValue, UInt64Value)
 
     async def length(request: StringValue, timeout_ms: int) -> UInt64Value:
@@ -51,7 +51,7 @@ async def test_a_declared_method_is_called_and_served_with_its_own_types() -> No
         await table.call("length", b"\xff", 7)
 
 
-def test_the_metadata_version_keeps_its_released_format() -> None:
+def test_metadata_version_response_keeps_its_released_wire_format() -> None:
     data = b"\0\0\0\0\0\0\1\2"
     assert IMAGE_VERSION.response.FromString(data) == 258
     assert IMAGE_VERSION.response(258).SerializeToString() == data

@@ -74,7 +74,7 @@ async def test_the_last_error_is_raised_when_there_is_no_time_for_a_retry() -> N
         )
 
 
-async def test_a_grant_covers_only_its_methods_and_is_audited_under_the_name_of_the_client() -> None:
+async def test_privileged_call_is_limited_to_its_methods_and_audited_as_the_client() -> None:
     broker = FakeBroker()
     client = client_of(broker)
     elevated = client.elevated(privileged_calls.AMQP_DECLARE_QUEUE)

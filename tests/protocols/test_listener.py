@@ -27,7 +27,7 @@ async def test_a_new_connection_replaces_the_one_that_has_been_idle_for_longest(
     assert list(registry) == [busy, recent, new]
 
 
-async def test_without_idle_connections_new_ones_are_rejected_and_one_warning_names_the_limit() -> None:
+async def test_connection_limit_without_idle_connections_rejects_and_warns_once() -> None:
     registry, first = ConnectionRegistry[FakeConnection]("amqp", 1), FakeConnection()
     assert registry.admit(first, "10.0.0.1")
     with capture_logs() as logged:

@@ -156,7 +156,7 @@ MESSAGES = st.builds(
 @SEEDED
 @given(MESSAGES)
 @example(Message(None, b"\0", [("a", b"first"), ("a", b"last"), ("type", b"x" * 256), ("b", b"x" * 131_082)]))
-def test_all_sixteen_pairs_deliver_or_name_every_part(message: Message) -> None:
+def test_no_protocol_pair_silently_loses_body_key_or_headers(message: Message) -> None:
     for send in SENDERS:
         try:
             record, sent = send(message)
@@ -177,7 +177,7 @@ def test_all_sixteen_pairs_deliver_or_name_every_part(message: Message) -> None:
 
 @SEEDED
 @given(st.lists(st.tuples(NAMES, SHORT | LONG), max_size=30), st.integers(256, 3_000))
-def test_the_list_of_other_headers_fits_and_counts_all(headers: list[Header], max_bytes: int) -> None:
+def test_overflow_header_list_fits_its_limit_and_counts_all_headers(headers: list[Header], max_bytes: int) -> None:
     written = describe_headers(headers, max_bytes)
     assert len(written) <= max_bytes
     assert sum(one.get("more", 1) for one in json.loads(written)) == len(headers)
@@ -190,7 +190,7 @@ def test_an_sqs_id_is_the_amqp_message_id() -> None:
 
 @pytest.mark.parametrize("seals", [NO_SEALS, Seals(b"secret"), Seals(b"secret", 1)])
 @given(values=st.lists(st.binary(max_size=4), min_size=2, max_size=4, unique=True))
-def test_records_with_copied_headers_have_their_own_ids(seals: Seals, values: list[bytes]) -> None:
+def test_records_with_copied_sqs_headers_get_their_own_message_ids(seals: Seals, values: list[bytes]) -> None:
     original = record_of(Message(values[0], None, [(record_mapping.ID, b"id-7")]))
     seals.add(SQS_SEAL, original)
     copies = [types_pb2.Record(value=value, headers=original.headers) for value in values[1:]]
@@ -205,7 +205,7 @@ def test_records_with_copied_headers_have_their_own_ids(seals: Seals, values: li
     assert not any("message_id" in envelope_of(copy, "queue").properties for copy in copies)
 
 
-def test_a_changed_attribute_loses_a_type_that_it_no_longer_has() -> None:
+def test_edited_number_attribute_becomes_a_string() -> None:
     record = types_pb2.Record()
     record_mapping.add_attributes(record, {"size": ("Number", b"43")})
     assert record_mapping.attributes_in(edited(record, {"size": b"large"}), {}, {}) == {"size": ("String", b"large")}
@@ -232,12 +232,12 @@ TABLE_NAMES = st.sampled_from(["a", "b", "", "type", "amqp", "raftmq-routing-key
 @SEEDED
 @given(st.dictionaries(TABLE_NAMES, WRITTEN, max_size=5), st.sampled_from([{}, {"type": b"t"}]), st.booleans())
 @example({AMQP_SEAL: field_tables.write("own")}, {}, True)
-def test_amqp_consumers_get_the_same_bytes(entries: dict[str, bytes], properties: Any, is_legacy: bool) -> None:
+def test_amqp_properties_round_trip_byte_for_byte(entries: dict[str, bytes], properties: Any, is_legacy: bool) -> None:
     sent = Envelope(route_of("shop", ""), write_properties({"headers": field_tables.joined(entries), **properties}))
     assert envelope_of(published(sent, is_legacy=is_legacy), "queue").whole == sent.whole
 
 
-def test_other_protocols_read_tables_and_arrays_as_json() -> None:
+def test_amqp_table_and_array_headers_are_json_for_other_protocols() -> None:
     death = [{"count": 1, "time": field_tables.Timestamp(9), "routing-keys": ["a"]}]
     headers = dict(headers_of(published(envelope({"x-death": death, "none": None}))))
     assert (json.loads(headers["x-death"]), headers["none"]) == (death, b"")
@@ -245,7 +245,7 @@ def test_other_protocols_read_tables_and_arrays_as_json() -> None:
 
 @SEEDED
 @given(WRITTEN, st.text("SxAFtlfDTV?", max_size=4), st.none() | SHORT | st.sampled_from([b"[" * 5_000, b"1E999999"]))
-def test_any_value_with_any_types_is_delivered_unchanged(written: bytes, types: str, value: bytes | None) -> None:
+def test_header_value_survives_any_amqp_type_hint(written: bytes, types: str, value: bytes | None) -> None:
     own_types, own_value = to_header(written) or ("", b"")
     for pair in ((types, own_value), (own_types, value or b""), (types, value or b"")):
         assert to_header(from_header(*pair))[1] == pair[1]
@@ -261,14 +261,14 @@ LAYOUT_FIELDS = st.sampled_from(["exchange", "headers", "unmapped", "key_positio
 
 @SEEDED
 @given(st.dictionaries(LAYOUT_FIELDS, JSON | st.just([[0, "AWFW"], [9, "AQ=="]]), max_size=2))
-def test_any_layout_gives_a_valid_message(changes: dict[str, Any]) -> None:
+def test_any_layout_header_gives_a_valid_amqp_message(changes: dict[str, Any]) -> None:
     layout = json.dumps({"exchange": "", "headers": {}} | changes).encode()
     got = envelope_of(record_of(Message(b"", b"k", [(LAYOUT, layout), ("b", b"kept")])), "queue")
     assert Envelope.parse(got.whole).headers["b"] == "kept"
 
 
 @pytest.mark.parametrize("is_legacy", [False, True])
-def test_a_consumer_gets_the_headers_that_the_record_has_now(is_legacy: bool) -> None:
+def test_amqp_consumer_sees_headers_edited_by_another_protocol(is_legacy: bool) -> None:
     sent = envelope(
         {"card": "0000 1111", "tries": 1, "size": 2, "items": [1]}, content_type=b"text/xml", priority=b"\3"
     )
@@ -292,7 +292,7 @@ TAMPERING: list[Callable[[types_pb2.Record], object]] = [
 
 
 @pytest.mark.parametrize("tamper", TAMPERING)
-def test_a_sender_is_believed_only_with_its_seal(tamper: Callable[[types_pb2.Record], object]) -> None:
+def test_sender_id_is_trusted_only_with_a_valid_seal(tamper: Callable[[types_pb2.Record], object]) -> None:
     by_sqs = record_of(Message(b"body", None, [(record_mapping.SENDER, b"admin")]))
     SEALS.add(SQS_SEAL, by_sqs)
     by_amqp = published(envelope(user_id=b"admin"), seals=SEALS)
@@ -311,7 +311,7 @@ def test_a_sender_is_believed_only_with_its_seal(tamper: Callable[[types_pb2.Rec
     assert senders(999) == (b"admin", b"admin"), "it was stored before seals were required"
 
 
-def test_neither_another_seal_nor_a_move_makes_a_claim_true() -> None:
+def test_forged_sender_is_not_validated_by_another_seal_or_a_move() -> None:
     record = published(envelope({record_mapping.SENDER: "admin"}, user_id=b"writer"), seals=SEALS)
     record.headers.add(name=SQS_SEAL, value=dict(headers_of(record))[AMQP_SEAL])
     assert (system := record_mapping.system_headers(record, SEALS, 1_000)) == {}

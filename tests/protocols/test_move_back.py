@@ -42,7 +42,7 @@ async def send(client: raftmq.Client, topic: str, headers: dict[str, str]) -> No
         await producer.send(b"forged", headers=[(name, value.encode()) for name, value in headers.items()])
 
 
-def test_a_publisher_cannot_name_an_origin(cluster: FrontEndCluster) -> None:
+def test_move_back_ignores_origin_headers_forged_by_a_publisher(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await reject_one(amqp, "jobs")
@@ -60,7 +60,7 @@ def test_a_publisher_cannot_name_an_origin(cluster: FrontEndCluster) -> None:
     cluster.run(scenario())
 
 
-def test_other_queue_groups_get_duplicates_only_on_request(cluster: FrontEndCluster) -> None:
+def test_move_back_duplicates_to_other_groups_only_if_allowed(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await reject_one(amqp, "mails")
@@ -73,7 +73,7 @@ def test_other_queue_groups_get_duplicates_only_on_request(cluster: FrontEndClus
     cluster.run(scenario())
 
 
-def test_a_fifo_message_returns_to_the_partition_of_its_message_group(cluster: FrontEndCluster) -> None:
+def test_move_back_redelivers_a_fifo_message_with_its_message_group(cluster: FrontEndCluster) -> None:
     group = next(name for name in "abcdefgh" if partition_for_key(name.encode(), 3))
 
     async def scenario() -> None:

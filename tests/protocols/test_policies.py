@@ -25,9 +25,7 @@ def cluster() -> Iterator[FrontEndCluster]:
 
 
 @pytest.mark.parametrize("durable", [True, False])
-def test_a_policy_applies_to_earlier_and_later_amqp_queues_until_it_is_deleted(
-    cluster: FrontEndCluster, durable: bool
-) -> None:
+def test_policy_applies_to_existing_and_new_amqp_queues_until_deleted(cluster: FrontEndCluster, durable: bool) -> None:
     early, late, dead = (f"{name}@{durable}" for name in ("work.early", "work.late", "dead"))
 
     async def scenario() -> None:
@@ -64,7 +62,7 @@ def test_a_policy_applies_to_earlier_and_later_amqp_queues_until_it_is_deleted(
 
 
 @pytest.mark.parametrize("durable", [True, False])
-def test_a_changed_overflow_reaches_a_publisher_on_another_node(cluster: FrontEndCluster, durable: bool) -> None:
+def test_overflow_policy_applies_to_a_publisher_on_another_node(cluster: FrontEndCluster, durable: bool) -> None:
     queue, dead = f"full-{durable}", f"rejected-{durable}"
 
     async def scenario() -> None:
@@ -115,7 +113,7 @@ def test_a_length_of_zero_with_reject_publish_lets_consumers_drain_the_queue(clu
     cluster.run(scenario())
 
 
-def test_a_policy_applies_to_sqs_and_grpc_queues_and_leaves_their_own_settings(cluster: FrontEndCluster) -> None:
+def test_policy_applies_to_sqs_and_grpc_queues_without_changing_settings(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.sqs(2) as sqs:
             await sqs.create("expired")
@@ -144,7 +142,7 @@ def test_a_policy_applies_to_sqs_and_grpc_queues_and_leaves_their_own_settings(c
     cluster.run(scenario())
 
 
-def test_expires_deletes_unused_queues_but_no_other_topics(cluster: FrontEndCluster) -> None:
+def test_expires_policy_deletes_unused_queues_but_no_other_topics(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.amqp(1) as amqp:
             await client.admin.create_topic("idle-log", partitions=1)
@@ -187,7 +185,7 @@ def test_policies_stay_in_their_virtual_host_and_are_deleted_with_it(cluster: Fr
     cluster.run(scenario())
 
 
-def test_a_new_controller_leader_completes_an_interrupted_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_controller_leader_completes_an_interrupted_policy_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policy_rollout, "BATCH_MAX", 1)
     names = [f"q{number}" for number in range(6)]
 

@@ -56,7 +56,7 @@ async def pipeline(cluster: FrontEndCluster, node: int, topic: str) -> list[int 
         return await results(kafka, COUNT)
 
 
-def test_kafka_and_amqp_keep_their_order_behind_a_quota(
+def test_pipelined_kafka_and_amqp_writes_keep_their_order_when_throttled(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -77,7 +77,7 @@ def test_kafka_and_amqp_keep_their_order_behind_a_quota(
     cluster.run(scenario())
 
 
-def test_kafka_keeps_its_order_while_metadata_is_awaited(
+def test_pipelined_kafka_produces_keep_their_order_while_awaiting_metadata(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -119,7 +119,7 @@ def test_merged_batches_keep_their_order_when_one_is_invalid(cluster: FrontEndCl
 
 
 @pytest.mark.parametrize("was_given", [False, True])
-async def test_a_cancelled_batch_passes_its_turn_on(was_given: bool) -> None:
+async def test_cancelled_batch_does_not_block_later_appends(was_given: bool) -> None:
     order = AppendOrder()
 
     async def take() -> None:

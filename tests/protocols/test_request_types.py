@@ -7,7 +7,7 @@ from raftmq.protocols.amqp.methods import METHODS
 from tools.request_types import class_name, generated
 
 
-def test_the_generated_modules_are_current() -> None:
+def test_generated_request_types_are_up_to_date() -> None:
     for path, text in generated().items():
         assert path.read_text(encoding="utf-8") == text, "run: python -m tools.request_types"
 

@@ -11,13 +11,13 @@ from raftmq.protocols.sasl import parse_oauthbearer
 MESSAGE = b"n,a=robot,\x01host=broker\x01auth=Bearer a.b-c_d\x01\x01"
 
 
-def test_the_token_and_the_claimed_user_are_returned():
+def test_oauthbearer_message_yields_token_and_authzid():
     assert parse_oauthbearer(MESSAGE) == ("a.b-c_d", "robot")
     assert parse_oauthbearer(b"n,,\x01auth=bearer t\x01\x01") == ("t", "")
 
 
 @pytest.mark.parametrize(("sent", "user"), [("CN=3Da=2CO=3Db", "CN=a,O=b"), ("=3D2C", "=2C"), ("Zoë", "Zoë")])
-def test_the_claimed_user_is_decoded(sent, user):
+def test_oauthbearer_authzid_is_unescaped(sent, user):
     assert parse_oauthbearer(f"n,a={sent},\x01auth=Bearer t\x01\x01".encode()) == ("t", user)
 
 
@@ -31,12 +31,12 @@ def test_the_claimed_user_is_decoded(sent, user):
         b"n,,\x01auth=Basic t\x01\x01",
     ],
 )
-def test_a_malformed_message_is_rejected(message):
+def test_malformed_oauthbearer_message_is_rejected(message):
     with pytest.raises(Unauthenticated):
         parse_oauthbearer(message)
 
 
-def test_a_damaged_message_gives_an_ascii_token_or_is_rejected():
+def test_fuzzed_oauthbearer_message_gives_an_ascii_token_or_is_rejected():
     rng = Random(1)
     for _ in range(2_000):
         damaged = bytearray(MESSAGE)

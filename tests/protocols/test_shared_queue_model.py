@@ -24,11 +24,11 @@ def events_of(seeds: range) -> set[str]:
     return set(sum((run_seed(seed).events for seed in seeds), Counter()))
 
 
-def test_every_acknowledged_message_is_accounted_for() -> None:
+def test_queue_shared_by_four_protocols_loses_no_acknowledged_message() -> None:
     assert events_of(QUICK_SEEDS) >= EXPECTED_EVENTS
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100, 300, 20))
-def test_more_seeds(first: int) -> None:
+def test_shared_queue_loses_no_message_over_many_seeds(first: int) -> None:
     assert events_of(range(first, first + 20)) >= EXPECTED_EVENTS

@@ -14,8 +14,8 @@ import raftmq
 from raftmq.errors import InvalidArgument, OverflowDropped
 from raftmq.settings import QueueSettings
 from tests.protocols.amqp.client import Client, Message, rejection, until
-from tests.protocols.sqs.speaker import Speaker, arn, redrive, refused
-from tests.support.integration.sqs import bodies, comes_to, status_of
+from tests.protocols.sqs.speaker import SqsJsonClient, arn, redrive, refused
+from tests.support.integration.sqs import bodies, status_of, wait_for_value
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
 
@@ -23,7 +23,7 @@ from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 class Clients:
     cluster: FrontEndCluster
     amqp: Client
-    sqs: Speaker
+    sqs: SqsJsonClient
     grpc: raftmq.Client
 
     async def groups(self, topic: str) -> list[str]:
@@ -67,7 +67,7 @@ def simulated(test: Callable[[Clients], Awaitable[None]]) -> Callable[[FrontEndC
 
 
 @simulated
-async def test_no_protocol_takes_the_name_of_a_transient_queue(c: Clients) -> None:
+async def test_topic_cannot_take_the_name_of_a_transient_queue(c: Clients) -> None:
     await c.amqp.declare("transient", lasts=False)
     await c.amqp.publish("transient", b"confirmed")
     async with c.cluster.kafka(3) as kafka:
@@ -81,7 +81,7 @@ async def test_no_protocol_takes_the_name_of_a_transient_queue(c: Clients) -> No
 
 
 @simulated
-async def test_a_declaration_keeps_messages_that_sqs_deletes(c: Clients) -> None:
+async def test_amqp_queue_keeps_messages_that_sqs_deletes_from_the_same_topic(c: Clients) -> None:
     await c.sqs.create("declared", MessageRetentionPeriod=600)
     await c.amqp.count("declared")
     assert await c.groups("declared") == ["sqs"], "a passive declaration creates nothing"
@@ -95,13 +95,13 @@ async def test_a_declaration_keeps_messages_that_sqs_deletes(c: Clients) -> None
 
 
 @simulated
-async def test_sqs_does_not_join_a_queue_that_expires(c: Clients) -> None:
+async def test_sqs_cannot_share_an_amqp_queue_with_x_expires(c: Clients) -> None:
     await c.amqp.declare("expiring", x_expires=3_600_000)
     assert await refused(c.sqs.create("expiring")) == "QueueNameExists"
 
 
 @simulated
-async def test_a_queue_reports_the_limits_of_its_topic(c: Clients) -> None:
+async def test_sqs_queue_reports_the_limits_of_its_topic(c: Clients) -> None:
     await c.grpc.admin.create_topic("short", partitions=1, retention_ms=90_000, max_batch_bytes=8_192)
     assert await refused(c.sqs.create("short", MessageRetentionPeriod=91)) == "InvalidAttributeValue"
     attributes = await c.sqs.attributes(await c.sqs.create("short"))
@@ -115,7 +115,7 @@ async def test_a_queue_reports_the_limits_of_its_topic(c: Clients) -> None:
 
 
 @simulated
-async def test_a_length_limit_follows_the_protocol_that_consumes(c: Clients) -> None:
+async def test_length_limit_counts_the_backlog_of_the_consuming_protocol(c: Clients) -> None:
     await c.amqp.declare("limited", x_max_length=2, x_overflow="reject-publish")
     await c.sqs.create("limited")
     for number in range(4):
@@ -143,7 +143,7 @@ async def test_a_purge_removes_and_counts_only_the_messages_of_its_protocol(c: C
 
 
 @simulated
-async def test_sqs_counts_parked_messages(c: Clients) -> None:
+async def test_sqs_counts_parked_messages_as_in_flight(c: Clients) -> None:
     await c.sqs.send(await c.sqs.create("parked"), "hard")
     async with c.grpc.queue("parked", "sqs") as worker:
         await (await worker.get(10_000)).park("unreadable")
@@ -154,7 +154,7 @@ async def test_sqs_counts_parked_messages(c: Clients) -> None:
 
 
 @simulated
-async def test_amqp_deletes_only_its_share_of_a_queue(c: Clients) -> None:
+async def test_amqp_queue_delete_keeps_the_sqs_side_of_a_shared_queue(c: Clients) -> None:
     await c.amqp.declare("amqp-first", x_max_length=5)
     await c.sqs.send(await c.sqs.create("amqp-first"), "old")
     assert await c.amqp.drain("amqp-first") == [b"old"]
@@ -175,7 +175,7 @@ async def test_amqp_deletes_only_its_share_of_a_queue(c: Clients) -> None:
 
 
 @simulated
-async def test_a_mandatory_message_for_a_deleted_queue_is_returned_although_its_topic_remains(c: Clients) -> None:
+async def test_mandatory_message_is_returned_if_only_the_queues_topic_remains(c: Clients) -> None:
     for name, arguments in (("gone-queue", {}), ("gone-stream", {"x_queue_type": "stream"})):
         await c.amqp.declare(name, **arguments)
         await c.grpc.queues.set_group(name, "workers", QueueSettings())
@@ -191,7 +191,7 @@ async def test_a_mandatory_message_for_a_deleted_queue_is_returned_although_its_
 
 
 @simulated
-async def test_sqs_deletes_only_its_share_of_a_queue(c: Clients) -> None:
+async def test_sqs_queue_delete_keeps_the_amqp_side_of_a_shared_queue(c: Clients) -> None:
     await c.sqs.send(await c.sqs.create("sqs-first"), "old")
     await c.amqp.declare("sqs-first")
     await c.sqs.ask("DeleteQueue", "sqs-first")
@@ -219,7 +219,7 @@ async def test_a_topic_outlives_its_queues_and_their_messages_stay_deleted(c: Cl
 
 
 @simulated
-async def test_messages_stay_while_their_dead_letter_queue_is_missing(c: Clients) -> None:
+async def test_sqs_messages_stay_while_their_dead_letter_queue_is_missing(c: Clients) -> None:
     policy = redrive(await c.sqs.create("dead"), 1)
     await c.sqs.send(await c.sqs.create("work", RedrivePolicy=policy, VisibilityTimeout=1), "poison")
     await c.sqs.ask("DeleteQueue", "dead")
@@ -232,7 +232,7 @@ async def test_messages_stay_while_their_dead_letter_queue_is_missing(c: Clients
 
 
 @simulated
-async def test_removing_a_redrive_policy_returns_the_messages_that_wait_for_it(c: Clients) -> None:
+async def test_removing_a_redrive_policy_redelivers_pending_dead_letters(c: Clients) -> None:
     await c.sqs.send(await c.sqs.create("full"), "blocker")
     await c.grpc.queues.alter_group("full", "sqs", max_depth_records=1)
     await c.sqs.send(await c.sqs.create("stuck", RedrivePolicy=redrive("full", 1), VisibilityTimeout=1), "poison")
@@ -243,13 +243,13 @@ async def test_removing_a_redrive_policy_returns_the_messages_that_wait_for_it(c
 
 
 @simulated
-async def test_a_move_task_does_not_send_messages_to_other_protocols_again(c: Clients) -> None:
+async def test_sqs_move_task_does_not_duplicate_messages_to_other_protocols(c: Clients) -> None:
     await c.sqs.create("orders", RedrivePolicy=redrive(await c.sqs.create("failed"), 1), VisibilityTimeout=1)
     await c.amqp.declare("orders")
     await c.sqs.send("orders", "once")
     assert [bodies(await c.sqs.receive("orders", wait=3)) for _ in range(2)] == [["once"], []]
     await c.sqs.ask("StartMessageMoveTask", SourceArn=arn("failed"))
-    await comes_to(status_of, c.sqs, "failed", value="FAILED")
+    await wait_for_value(status_of, c.sqs, "failed", value="FAILED")
     assert (await c.amqp.drain("orders"), await c.sqs.counts("failed")) == ([b"once"], (1, 0, 0))
     await c.sqs.ask("StartMessageMoveTask", SourceArn=arn("failed"), DestinationArn=arn("orders"))
     assert bodies(await c.sqs.receive("orders", wait=10)) == ["once"]

@@ -78,7 +78,7 @@ NAMES = ("app.in", "app.out", "app@home", "catalog")
 
 
 @pytest.mark.parametrize("vhost", ["/", "live"])
-def test_permissions_are_never_widened(vhost: str) -> None:
+def test_import_never_widens_rabbitmq_permissions(vhost: str) -> None:
     rng = random.Random(vhost)
     for configure, write, read in [(".*",) * 3, *rng.sample([*product(PATTERNS, repeat=3)], 40)]:
         plan = planned(
@@ -102,7 +102,7 @@ def test_permissions_are_never_widened(vhost: str) -> None:
 @pytest.mark.parametrize("vhost", ["/", "live"])
 @pytest.mark.parametrize("known", ["app_in", "app_xml"])
 @pytest.mark.parametrize("pattern", ["^app_", "^app_x", "^app_x4", "^app_x40_", "^(app_|app@)", "^(app_|app)"])
-def test_a_prefix_does_not_match_the_escaped_form_of_a_later_name(vhost: str, known: str, pattern: str) -> None:
+def test_imported_permission_prefix_does_not_match_escaped_queue_names(vhost: str, known: str, pattern: str) -> None:
     plan = planned(permissions=[permission("ann", vhost, *[pattern] * 3)], queues=[queue(known, vhost=vhost)])
     access, matches = Access(plan), matcher(pattern)
     for name in ("app@host", "app host", known):
@@ -114,13 +114,13 @@ def test_a_prefix_does_not_match_the_escaped_form_of_a_later_name(vhost: str, kn
     )
 
 
-def test_a_prefix_that_ends_in_an_underscore_covers_later_queues() -> None:
+def test_imported_permission_prefix_ending_in_an_underscore_covers_new_queues() -> None:
     access = Access(planned(permissions=[permission("ann", "/", "^app_", "^app_", ".*")]))
     assert access.has(permissions.to_create("app_later", is_durable=True))
     assert access.permissions.may_describe(ANN, Resource.TOPIC, "app_x40_host")
 
 
-def test_a_second_file_does_not_extend_the_permission_to_purge() -> None:
+def test_second_import_does_not_widen_the_purge_permission() -> None:
     def after(first: Any, second: Any) -> AccessPlan:
         plan = planned(permissions=[second])
         limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())
@@ -147,7 +147,7 @@ def test_a_second_file_does_not_extend_the_permission_to_purge() -> None:
         (None, {"orders", "mail"}, None),
     ],
 )
-def test_an_import_continues_in_the_default_virtual_host_only_if_that_merges_nothing(
+def test_import_reuses_the_default_vhost_only_if_no_vhosts_would_merge(
     vhost: str | None, present: set[str], expected: str | None
 ) -> None:
     live = [queue("orders", vhost="live"), queue("mail", vhost="live")]
@@ -156,7 +156,7 @@ def test_an_import_continues_in_the_default_virtual_host_only_if_that_merges_not
     assert earlier_import(Definitions.model_validate({"queues": live}), None, present) == ("live" if present else None)
 
 
-def test_routing_key_limits_deny_the_exchange() -> None:
+def test_topic_permission_limited_by_routing_key_is_imported_as_no_publish_access() -> None:
     limit = {"user": "ann", "vhost": "live", "exchange": "events", "write": "^eu", "read": ".*"}
     plan = planned(
         permissions=[permission("ann", "live")], topic_permissions=[limit], exchanges=[exchange("events", "topic")]
@@ -180,13 +180,13 @@ def test_full_access_in_one_virtual_host_gives_no_control_of_queues_in_another()
     ("rule", "matched"),
     [("*", ["live", "live~a", "lives~a"]), ("~*", ["live"]), ("li*", ["live"]), ("live~*", ["live~a"])],
 )
-def test_only_the_bare_wildcard_crosses_virtual_hosts(rule: str, matched: list[str]) -> None:
+def test_only_the_bare_wildcard_acl_matches_across_virtual_hosts(rule: str, matched: list[str]) -> None:
     rules = with_rules({}, [Rule("ann", Resource.TOPIC, rule, Operation.READ)])
     allowed = Permissions((), lambda: rules)
     assert [name for name in ("live", "live~a", "lives~a") if allowed.rights(ANN, Resource.TOPIC, name)] == matched
 
 
-def test_expansion_agrees_with_regular_expressions() -> None:
+def test_permission_pattern_expansion_agrees_with_regex_matching() -> None:
     rng, complete = random.Random(1), 0
     pieces = ["a", "b", "a", "é", ".", r"\.", "^", "^", "$", "|", "(", "(?:", ")", "?", "*", ".*", ".+", "[a]", "\\"]
     names = ["".join(letters) for length in (1, 2, 3) for letters in product("ab.é", repeat=length)]
@@ -250,7 +250,7 @@ def test_users_that_cannot_be_imported_are_reported_without_their_secrets() -> N
     assert not any(secret in shown for secret in ("secret", exported[-2]["password_hash"]))
 
 
-def test_earlier_cluster_versions_get_none_of_the_new_events() -> None:
+def test_vhost_events_and_binding_acls_require_cluster_version_13() -> None:
     rules = (Rule("ann", Resource.TOPIC, "~*", 1), Rule("ann", Resource.BINDING, "a", 1))
     events = [VirtualHostCreated("live"), *(acls.RulesSet((rule,)) for rule in rules)]
     assert [feature_gates.needed_for(event) for event in events] == [13, 13, 13]

@@ -1,4 +1,4 @@
-"""An export means the same however it was saved, or the message names the cause."""
+"""A RabbitMQ export parses the same however it was saved, and an unreadable one gets an error that names the cause."""
 
 from __future__ import annotations
 
@@ -44,22 +44,22 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("way", SAVED)
-def test_it_is_the_same_however_it_was_saved(way: str, tmp_path: Path) -> None:
+def test_rabbitmq_export_parses_the_same_in_any_encoding_or_compression(way: str, tmp_path: Path) -> None:
     (file := tmp_path / "definitions.json").write_bytes(SAVED[way])
     assert read(file) == Definitions.model_validate(SHOP)
 
 
 @pytest.mark.parametrize("cause", REFUSED)
-def test_the_cause_is_named(cause: str) -> None:
+def test_unreadable_rabbitmq_export_fails_with_its_cause(cause: str) -> None:
     with pytest.raises(RowError) as refused:
         parse(REFUSED[cause])
     assert cause in str(refused.value)
 
 
-def test_a_code_page_has_to_be_named() -> None:
+def test_cp1252_export_parses_with_an_explicit_encoding() -> None:
     assert parse(TEXT.encode("cp1252"), "cp1252").queues[3].name == "rückruf"
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_error_for_a_missing_export_file_names_the_file(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match=r"nothing\.json: No such file"):
         read(tmp_path / "nothing.json")

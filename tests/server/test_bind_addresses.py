@@ -36,7 +36,7 @@ def test_a_node_listens_everywhere_only_if_debian_maps_its_name_to_loopback(keys
     assert {address.host for address in with_bind_address(node(keys)).binds} == {bind}
 
 
-def test_another_name_for_loopback_gets_a_warning() -> None:
+def test_host_name_that_resolves_to_loopback_logs_a_warning() -> None:
     with capture_logs() as lines:
         assert with_bind_address(node("host: local")).peer_bind.host == "local"
     assert [(line["log_level"], line["address"]) for line in lines] == [("warning", "127.0.0.1")]
@@ -45,7 +45,7 @@ def test_another_name_for_loopback_gets_a_warning() -> None:
 @pytest.mark.parametrize(
     ("uptime_s", "has_route", "may_appear"), [(BOOT_S, True, False), (BOOT_S, False, True), (1, True, True)]
 )
-def test_a_foreign_address_is_final_once_the_network_is_up(
+def test_non_local_bind_address_is_a_permanent_error_once_the_network_is_up(
     monkeypatch: pytest.MonkeyPatch, uptime_s: int, has_route: bool, may_appear: bool
 ) -> None:
     monkeypatch.setattr(bind_addresses, "_uptime_s", lambda: uptime_s)

@@ -57,7 +57,7 @@ def test_a_broken_invariant_in_the_queue_leader_stops_the_node(run, tmp_path, mo
     run(with_node(tmp_path, scenario))
 
 
-def test_the_failure_of_one_connection_is_only_logged(run, tmp_path, monkeypatch):
+def test_failure_of_one_connection_does_not_stop_the_node(run, tmp_path, monkeypatch):
     async def fails():
         break_invariant()
 

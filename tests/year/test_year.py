@@ -9,14 +9,14 @@ from tests.year.census import Census
 from tests.year.lifetime import run_seed
 
 
-def test_after_a_year_of_churn_nodes_hold_no_more_than_when_they_were_new() -> None:
+def test_nodes_leak_no_state_over_a_simulated_year_of_churn() -> None:
     outcome = run_seed(1, rounds=4)
     assert outcome.restarts
     assert outcome.leader_changes
     assert not outcome.leaks, "\n".join(outcome.leaks)
 
 
-def test_a_place_may_move_between_nodes_but_may_not_grow_or_pass_its_limit() -> None:
+def test_leak_check_allows_entries_to_move_between_nodes_but_not_to_grow() -> None:
     def nodes(place: str, *counts: int) -> list[Census]:
         return [Census(Counter({place: count})) for count in counts]
 

@@ -1,4 +1,4 @@
-"""Access keys: their secrets, the file of seeds, and who is known by them."""
+"""Access keys: their secrets, the seed file, and authentication with them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.messages import message
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 
 
-class Keyed:
+class NodeWithKeys:
     """A node with a file of seeds, and the metadata that it knows."""
 
     def __init__(self, directory: Path) -> None:
@@ -61,11 +61,11 @@ class Keyed:
 
 
 @pytest.fixture
-def keyed(tmp_path: Path) -> Keyed:
-    return Keyed(tmp_path)
+def keyed(tmp_path: Path) -> NodeWithKeys:
+    return NodeWithKeys(tmp_path)
 
 
-def test_secrets_stay_what_they_are_from_release_to_release() -> None:
+def test_access_key_secret_derivation_is_stable_across_releases() -> None:
     ((name, seed),) = seeds_in(b"# a remark\r\n" + b"0f" * 32 + b" \r\ntoo short\n").items()
     assert (name, secret_of(seed, "RMQK1", "billing")) == (
         "908ed5d837a09d80",
@@ -73,7 +73,7 @@ def test_secrets_stay_what_they_are_from_release_to_release() -> None:
     )
 
 
-async def test_each_key_of_a_user_counts_until_it_is_withdrawn(keyed: Keyed) -> None:
+async def test_access_key_authenticates_until_it_is_withdrawn(keyed: NodeWithKeys) -> None:
     old, new = await keyed.add(), await keyed.add()
     assert re.fullmatch(r"[A-Z2-7]{20} [A-Z2-7]{40}", " ".join(old))
     assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
@@ -88,7 +88,7 @@ async def test_each_key_of_a_user_counts_until_it_is_withdrawn(keyed: Keyed) -> 
     assert keyed.failures == [("billing", HERE), ("", HERE)]
 
 
-async def test_keys_outlast_a_password_and_end_with_their_user(keyed: Keyed) -> None:
+async def test_access_keys_survive_a_password_change_but_not_user_deletion(keyed: NodeWithKeys) -> None:
     key, other = await keyed.add(), await keyed.add("shop")
     assert keyed.image.users.names() == ["billing", "shop"]
     keyed.apply(*set_user(keyed.image, "billing", make_verifiers("password"), b"secret"))
@@ -102,7 +102,7 @@ async def test_keys_outlast_a_password_and_end_with_their_user(keyed: Keyed) -> 
     assert not keyed.image.users.keys
 
 
-async def test_the_metadata_is_of_no_use_without_the_seed(keyed: Keyed) -> None:
+async def test_access_key_secrets_are_not_in_the_metadata_and_need_the_seed(keyed: NodeWithKeys) -> None:
     key = await keyed.add()
     stored, (seed,) = events.encode(keyed.log), seeds_in(keyed.file.read_bytes()).values()
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
@@ -112,7 +112,7 @@ async def test_the_metadata_is_of_no_use_without_the_seed(keyed: Keyed) -> None:
         await keyed.user(*key)
 
 
-async def test_the_seed_is_replaced_while_keys_of_both_count(keyed: Keyed) -> None:
+async def test_access_keys_of_both_seeds_work_during_a_seed_rotation(keyed: NodeWithKeys) -> None:
     old, first, second = await keyed.add(), keyed.file.read_bytes(), new_seed()
     keyed.write(second + first)
     new = await keyed.add()
@@ -123,7 +123,7 @@ async def test_the_seed_is_replaced_while_keys_of_both_count(keyed: Keyed) -> No
         await keyed.user(*old)
 
 
-async def test_no_key_is_made_without_a_seed_or_beyond_the_limit(keyed: Keyed) -> None:
+async def test_access_key_creation_fails_without_a_seed_or_beyond_the_limit(keyed: NodeWithKeys) -> None:
     with pytest.raises(InvalidArgument):
         await keyed.add("*")
     for _ in range(KEYS_OF_USER_MAX):
@@ -135,7 +135,7 @@ async def test_no_key_is_made_without_a_seed_or_beyond_the_limit(keyed: Keyed) -
         await keyed.add("shop")
 
 
-async def test_wrong_signatures_are_slowed_down_and_lock_no_other_key_or_address_out(keyed: Keyed) -> None:
+async def test_wrong_signatures_are_throttled_per_access_key_and_address(keyed: NodeWithKeys) -> None:
     key, neighbour = await keyed.add(), await keyed.add()
     for _ in range(10):
         with pytest.raises(Unauthenticated):

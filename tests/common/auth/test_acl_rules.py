@@ -1,4 +1,4 @@
-"""Rules: what they allow, and that many of them cost no more than a few."""
+"""ACL rules: what they allow, and that the cost of a check does not grow with their number."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def image_of(*rules: Rule) -> MetadataImage:
         ((Rule("billing", TOPIC, "*", READ), Rule("billing", TOPIC, "orders", deny=DESCRIBE)), READ),
     ],
 )
-def test_what_billing_may_do_with_the_topic_orders(rules: tuple[Rule, ...], allowed: int) -> None:
+def test_acl_rights_combine_prefixes_wildcards_and_denials(rules: tuple[Rule, ...], allowed: int) -> None:
     assert rights(rules_of(*rules), "billing", TOPIC, "orders") == allowed
 
 
-def test_rules_are_added_up_and_taken_away_by_operation() -> None:
+def test_acl_rules_are_merged_and_removed_per_operation() -> None:
     image = image_of(Rule("billing", TOPIC, "orders", READ))
     for event in add_rules(image, [Rule("billing", TOPIC, "orders", WRITE), Rule("billing", TOPIC, "orders", CREATE)]):
         image = image.replay(event)
@@ -90,14 +90,14 @@ def test_rules_are_added_up_and_taken_away_by_operation() -> None:
         (Rule("a", TOPIC, "a", 64), "allow"),
     ],
 )
-def test_a_rule_that_makes_no_sense_is_refused(rule: Rule, field: str) -> None:
+def test_invalid_acl_rule_is_rejected_naming_the_field(rule: Rule, field: str) -> None:
     for decide in (add_rules, remove_rules):
         with pytest.raises(InvalidArgument) as refused:
             decide(MetadataImage(), [rule])
         assert refused.value.field == f"rules[0].{field}"
 
 
-def test_there_is_a_limit_which_changes_of_old_rules_do_not_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acl_rule_limit_rejects_new_rules_but_not_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acls, "RULES_MAX", 2)
     image = image_of(Rule("a", TOPIC, "a", READ), Rule("b", TOPIC, "a", READ))
     assert add_rules(image, [Rule("a", TOPIC, "a", WRITE)])
@@ -105,8 +105,8 @@ def test_there_is_a_limit_which_changes_of_old_rules_do_not_reach(monkeypatch: p
         add_rules(image, [Rule("a", TOPIC, "b", WRITE)])
 
 
-def test_replay_agrees_with_a_plain_model() -> None:
-    """Any events in any order are replayed, and the rights are those that a look at every single rule gives."""
+def test_acl_rights_match_a_naive_model() -> None:
+    """Random events are replayed, and the rights must equal those from a scan of all rules."""
     rng, rules, model = Random(7), rules_of(), dict[tuple[str, Resource, str], Rule]()
     patterns = ["*", "a*", "ab*", "a", "ab", "abc", "b"]
     for _ in range(300):
@@ -137,7 +137,7 @@ def test_replay_agrees_with_a_plain_model() -> None:
     assert all_rules(rules) == sorted((rule for rule in model.values() if rule.allow | rule.deny), key=lambda r: r.key)
 
 
-def test_a_decision_looks_at_few_rules_of_many() -> None:
+def test_acl_check_looks_up_few_of_many_rules() -> None:
     rules = rules_of(*(Rule("billing", TOPIC, f"topic-{number:05}*", READ) for number in range(10_000)))
     looked_at = 0
 
@@ -152,7 +152,7 @@ def test_a_decision_looks_at_few_rules_of_many() -> None:
     assert looked_at == 2
 
 
-def test_who_needs_no_rules_and_whom_none_helps() -> None:
+def test_nodes_and_superusers_bypass_acls_and_anonymous_has_no_rights() -> None:
     permissions = Permissions(["admin"], lambda: rules_of(Rule("*", TOPIC, "*", READ)))
     assert permissions.rights(NODE, TOPIC, "__groups") == ALL_OPERATIONS
     assert permissions.rights(Caller.user("admin"), TOPIC, "__groups") == ALL_OPERATIONS
@@ -161,7 +161,7 @@ def test_who_needs_no_rules_and_whom_none_helps() -> None:
     assert permissions.rights(Caller.user("billing"), TOPIC, "__groups") == 0
 
 
-def test_a_decision_holds_until_the_rules_change() -> None:
+def test_acl_decision_cache_is_bounded_and_cleared_when_rules_change() -> None:
     rules = rules_of(Rule("billing", TOPIC, "orders", READ))
     permissions, billing = Permissions([], lambda: rules), Caller.user("billing")
     assert permissions.rights(billing, TOPIC, "orders") == READ | DESCRIBE
@@ -174,12 +174,12 @@ def test_a_decision_holds_until_the_rules_change() -> None:
     assert max(len(name) for *_, name in permissions._decisions) == NAME_CHARACTERS
 
 
-def test_operations_in_words() -> None:
+def test_acl_operation_mask_converts_to_names() -> None:
     assert names(READ | WRITE | DESCRIBE) == ["read", "write", "describe"]
 
 
 @pytest.mark.parametrize("name", ["team/billing", "prices@eu", "daily report", "büro", "shop:*", "*"])
-def test_rules_name_groups_as_kafkas_clients_call_them(name: str) -> None:
+def test_acl_rules_accept_any_kafka_group_name(name: str) -> None:
     assert add_rules(MetadataImage(), [Rule("a", GROUP, name, READ)])
 
 
@@ -195,7 +195,7 @@ def test_rules_name_groups_as_kafkas_clients_call_them(name: str) -> None:
         (Rule("billing", Resource.GROUP, "*", deny=WRITE | CREATE), "deny"),
     ],
 )
-def test_a_rule_that_can_never_match_is_rejected_unless_it_is_stored(rule: Rule, field: str) -> None:
+def test_acl_rule_that_can_never_match_is_rejected_unless_already_stored(rule: Rule, field: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         add_rules(MetadataImage(), [rule])
     assert caught.value.field == f"rules[0].{field}"
@@ -204,12 +204,12 @@ def test_a_rule_that_can_never_match_is_rejected_unless_it_is_stored(rule: Rule,
     assert remove_rules(stored, [rule]) == [RulesSet((Rule(*rule.key),))]
 
 
-def test_a_token_may_name_a_user_like_a_subject() -> None:
+def test_acl_user_may_look_like_a_certificate_subject_if_tokens_are_enabled() -> None:
     rule = Rule("CN=billing,O=x", TOPIC, "orders", deny=READ)
     assert add_rules(MetadataImage(), [rule], has_token_users=True) == [RulesSet((rule,))]
 
 
 @pytest.mark.parametrize("resource", BASIC_RESOURCES)
-def test_the_checked_operations_are_those_that_methods_need(resource: Resource) -> None:
+def test_checked_acl_operations_match_those_that_rpc_methods_need(resource: Resource) -> None:
     needed = {need.operation for method in METHODS.values() for need in method.needs if need.resource is resource}
     assert sum(needed) == CHECKED_OPERATIONS[resource]

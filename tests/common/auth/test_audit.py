@@ -1,4 +1,4 @@
-"""The audit log: a line for each event that nobody can forge, and few for a flood."""
+"""The audit log has one line per event, resists log injection, and limits the rate of denials."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def rejection(caller: str, resource: str = "topic orders") -> AuditEvent:
     return AuditEvent(Caller.user(caller), "Broker.Produce", [resource], "PERMISSION_DENIED")
 
 
-def test_a_line_says_who_did_what_from_where(tmp_path: Path, clock: Clock) -> None:
+def test_audit_line_records_caller_address_method_and_outcome(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     token = client_address.set("ipv4:10.0.0.7:53120")
     log.changed(AuditEvent(Caller.user("ops"), "Admin.CreateTopic", ["topic orders"], "OK"))
@@ -51,8 +51,8 @@ def test_a_line_says_who_did_what_from_where(tmp_path: Path, clock: Clock) -> No
     assert (second["caller"], second["address"]) == ("anonymous", "")
 
 
-def test_a_wrong_password_has_the_address_that_the_login_names(tmp_path: Path, clock: Clock) -> None:
-    """Whether or not the port that it came by has set ``client_address``."""
+def test_failed_login_is_audited_with_its_address(tmp_path: Path, clock: Clock) -> None:
+    """This holds whether or not the listener has set ``client_address``."""
     log = AuditLog(tmp_path, 1, now=clock)
     log.login_failed("billing", "10.0.0.7")
     log.close()
@@ -60,7 +60,7 @@ def test_a_wrong_password_has_the_address_that_the_login_names(tmp_path: Path, c
     assert (line["resources"], line["address"]) == (["user billing"], "10.0.0.7")
 
 
-def test_no_name_forges_a_line(tmp_path: Path, clock: Clock) -> None:
+def test_resource_name_cannot_inject_an_audit_line(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     log.refused(rejection("billing", 'topic a"}\n{"caller": "admin"}\u2028' + "x" * 1_000))
     log.close()
@@ -69,7 +69,7 @@ def test_no_name_forges_a_line(tmp_path: Path, clock: Clock) -> None:
     assert len(line["resources"][0]) == audit.NAME_CHARACTERS
 
 
-def test_a_flood_of_denials_becomes_a_few_lines(tmp_path: Path, clock: Clock) -> None:
+def test_audit_log_rate_limits_denials_per_caller(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     for _ in range(1_000):
         log.refused(rejection("billing"))
@@ -82,7 +82,7 @@ def test_a_flood_of_denials_becomes_a_few_lines(tmp_path: Path, clock: Clock) ->
     assert sum(line.get("refusals_left_out", 0) for line in found) == 1_000 - DENIALS_PER_S
 
 
-def test_old_files_are_replaced(tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_audit_log_rotates_and_deletes_old_files(tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "FILE_BYTES", 1_000)
     monkeypatch.setattr(audit, "FILES", 3)
     log = AuditLog(tmp_path, 1, now=clock)
@@ -94,7 +94,7 @@ def test_old_files_are_replaced(tmp_path: Path, clock: Clock, monkeypatch: pytes
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 3_000
 
 
-def test_a_disk_that_takes_nothing_harms_nobody(
+def test_unwritable_audit_log_neither_raises_nor_prints(
     tmp_path: Path, clock: Clock, capfd: pytest.CaptureFixture[str]
 ) -> None:
     log = AuditLog(tmp_path / "missing", 1, clock)

@@ -1,4 +1,4 @@
-"""Credentials of all kinds, with the metadata's own users."""
+"""Authentication with passwords and sessions, against the users in the metadata."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def basic(text: str) -> str:
     return "Basic " + base64.b64encode(text.encode()).decode()
 
 
-async def test_a_session_holds_at_every_node_until_the_password_changes(cluster: Cluster) -> None:
+async def test_session_is_valid_on_every_node_until_the_password_changes(cluster: Cluster) -> None:
     first, second = cluster.node(), cluster.node()
     session = await sign_in(first)
     assert [await name(node, session) for node in (first, second, cluster.node())] == ["billing"] * 3
@@ -88,7 +88,7 @@ async def test_a_session_from_a_password_ends_when_the_password_changes(cluster:
         await name(node, session)
 
 
-async def test_a_session_ends_with_its_user_and_no_other_user_of_that_name_gets_it(cluster: Cluster) -> None:
+async def test_session_of_a_deleted_user_stays_invalid_if_the_name_is_reused(cluster: Cluster) -> None:
     node = cluster.node()
     session = await sign_in(node)
     cluster.apply(delete_user(cluster.image, "billing"))
@@ -99,7 +99,7 @@ async def test_a_session_ends_with_its_user_and_no_other_user_of_that_name_gets_
         await name(node, session)
 
 
-async def test_a_logout_ends_one_session_at_every_node(cluster: Cluster) -> None:
+async def test_logout_ends_only_that_session_on_every_node(cluster: Cluster) -> None:
     node, other = cluster.node(), cluster.node()
     first = await sign_in(node)
     cluster.now += 1
@@ -113,7 +113,7 @@ async def test_a_logout_ends_one_session_at_every_node(cluster: Cluster) -> None
         assert await name(one, second) == "billing"
 
 
-async def test_who_logs_out_and_in_again_at_once_has_a_session(cluster: Cluster) -> None:
+async def test_login_immediately_after_logout_gets_a_valid_session(cluster: Cluster) -> None:
     node = cluster.node()
     for _ in range(3):
         session = await sign_in(node)
@@ -122,8 +122,7 @@ async def test_who_logs_out_and_in_again_at_once_has_a_session(cluster: Cluster)
         cluster.apply(end_session(cluster.image, known.name, known.expires_s, int(cluster.now)))
 
 
-async def test_only_a_new_session_shows_that_its_user_knows_the_password(cluster: Cluster) -> None:
-    """And none of a browser."""
+async def test_only_a_fresh_non_browser_session_counts_as_proof_of_the_password(cluster: Cluster) -> None:
     node = cluster.node()
 
     async def proven_s(authorization: str) -> float:
@@ -135,7 +134,7 @@ async def test_only_a_new_session_shows_that_its_user_knows_the_password(cluster
     assert await proven_s(basic("billing:right")) == math.inf
 
 
-async def test_a_session_expires(cluster: Cluster) -> None:
+async def test_session_expires_after_its_lifetime(cluster: Cluster) -> None:
     node = cluster.node()
     session = await sign_in(node)
     cluster.now += LIFETIME_S - 1
@@ -146,7 +145,7 @@ async def test_a_session_expires(cluster: Cluster) -> None:
         await name(node, session)
 
 
-async def test_a_node_that_is_behind_believes_a_session_of_a_new_password(cluster: Cluster) -> None:
+async def test_node_with_stale_metadata_accepts_a_session_of_a_newer_password(cluster: Cluster) -> None:
     behind, image = cluster.node(), cluster.image
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     session = await sign_in(cluster.node(), password="other")
@@ -157,14 +156,16 @@ async def test_a_node_that_is_behind_believes_a_session_of_a_new_password(cluste
         await name(cluster.node(), session)
 
 
-async def test_a_session_by_certificate_is_bound_to_no_user(cluster: Cluster) -> None:
+async def test_certificate_session_needs_no_stored_user(cluster: Cluster) -> None:
     node = cluster.node()
     session = f"Bearer {node.sign_in(SessionKind.CERTIFICATE, 'admin').token}"
     cluster.apply(set_user(cluster.image, "other", OTHER, b""))
     assert await name(cluster.node(), session) == "admin"
 
 
-async def test_a_password_with_each_call_is_hashed_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_basic_auth_password_is_hashed_only_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     checks: list[str] = []
     matches = authentication.matches
     monkeypatch.setattr(authentication, "matches", lambda *given: checks.append("") or matches(*given))
@@ -192,7 +193,7 @@ async def test_an_unknown_user_is_refused_like_a_wrong_password(cluster: Cluster
     assert len(told) == 1
 
 
-async def test_guessing_is_slowed_down_whichever_way_it_comes(cluster: Cluster) -> None:
+async def test_failed_scram_and_basic_logins_share_one_throttle(cluster: Cluster) -> None:
     node = cluster.node()
     for number in range(5):
         with pytest.raises(Unauthenticated):
@@ -206,8 +207,8 @@ async def test_guessing_is_slowed_down_whichever_way_it_comes(cluster: Cluster) 
     assert await sign_in(node, address=THERE)
 
 
-async def test_an_old_password_that_is_sent_again_and_again_locks_nobody_out(cluster: Cluster) -> None:
-    """As a browser does, or a job whose password was changed."""
+async def test_repeating_one_wrong_password_does_not_lock_the_user_out(cluster: Cluster) -> None:
+    """A browser does this, and so does a job whose password was changed."""
     node = cluster.node()
     for _ in range(100):
         with pytest.raises(Unauthenticated, match=message("name-or-password-is-wrong")):
@@ -221,12 +222,12 @@ async def test_an_old_password_that_is_sent_again_and_again_locks_nobody_out(clu
     "authorization",
     ["", "Bearer", "Bearer x", "Bearer rmq1.AAAA", "Basic", "Basic %", "Basic Og", "Digest x", "é", "Basic YQ=="],
 )
-async def test_what_is_no_credential(cluster: Cluster, authorization: str) -> None:
+async def test_malformed_authorization_header_is_unauthenticated(cluster: Cluster, authorization: str) -> None:
     with pytest.raises(Unauthenticated):
         await name(cluster.node(), authorization)
 
 
-async def test_a_wrong_password_is_noted_whichever_way_it_comes(cluster: Cluster) -> None:
+async def test_failed_login_is_reported_for_every_mechanism(cluster: Cluster) -> None:
     node, noted = cluster.node(), []
     node.note_failure = lambda *failure: noted.append(failure)
     with pytest.raises(Unauthenticated):
@@ -239,7 +240,7 @@ async def test_a_wrong_password_is_noted_whichever_way_it_comes(cluster: Cluster
 
 
 @pytest.mark.parametrize("is_imported", [False, True])
-async def test_an_empty_password_is_wrong_even_if_it_is_stored(cluster: Cluster, is_imported: bool) -> None:
+async def test_empty_password_is_rejected_even_if_it_is_stored(cluster: Cluster, is_imported: bool) -> None:
     imported = rabbitmq_passwords.make_verifiers("sha256", b"salt" + hashlib.sha256(b"salt").digest())
     cluster.apply(set_user(cluster.image, "machine", imported if is_imported else make_verifiers(""), b""))
     node, noted = cluster.node(), []
@@ -255,7 +256,7 @@ async def test_an_empty_password_is_wrong_even_if_it_is_stored(cluster: Cluster,
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])
-async def test_a_login_does_not_survive_a_deletion_during_it(cluster: Cluster, is_recreated: bool) -> None:
+async def test_session_is_invalid_if_the_user_is_deleted_during_login(cluster: Cluster, is_recreated: bool) -> None:
     node = cluster.node()
     login = asyncio.create_task(node.sign_in_by_password(b"billing:right", HERE, is_encrypted=True))
     await asyncio.sleep(0)  # the password is being hashed

@@ -20,7 +20,7 @@ AUTHORITY = Authority.create("demo")
 PEMS = AUTHORITY.issue("billing", (), Use.CLIENT)
 
 
-def test_the_certificate_names_the_caller() -> None:
+def test_certificate_login_names_the_user_and_checks_ca_and_challenge() -> None:
     made = make_assertion(PEMS, "challenge")
     other = Authority.create("other").certificate
     name, expires_s = check_assertion(made, other + AUTHORITY.certificate, "challenge")
@@ -31,7 +31,7 @@ def test_the_certificate_names_the_caller() -> None:
             check_assertion(made, roots, challenge)
 
 
-def test_certificates_that_do_not_count() -> None:
+def test_certificate_login_rejects_an_expired_certificate_or_wrong_key() -> None:
     expired = AUTHORITY.issue("billing", (), Use.CLIENT, days=-0.01)
     server = AUTHORITY.issue("billing", ("localhost",), Use.NODE)
     thief = replace(PEMS, key=server.key)
@@ -48,7 +48,7 @@ def test_certificates_that_do_not_count() -> None:
         (ec.generate_private_key(ec.SECP256K1()), "EC of 256"),
     ],
 )
-def test_a_key_that_nobody_accepts_is_named(key: Any, told: str) -> None:
+def test_certificate_login_rejects_and_names_an_unsupported_key_type(key: Any, told: str) -> None:
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "billing")])
     now = datetime.now(UTC)
     draft = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + timedelta(days=1))
@@ -61,12 +61,12 @@ def test_a_key_that_nobody_accepts_is_named(key: Any, told: str) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"x", b"a.b.c", b"\xff", b"eyJhbGciOiJFUzI1NiIsIng1YyI6WyIxIl19.e30.AAAA"])
-def test_what_is_no_assertion(data: bytes) -> None:
+def test_certificate_login_rejects_a_malformed_assertion(data: bytes) -> None:
     with pytest.raises(Unauthenticated):
         check_assertion(data, PEMS.roots, "c")
 
 
-def test_a_client_is_no_authority() -> None:
+def test_certificate_signed_by_a_client_certificate_is_rejected() -> None:
     own = x509.load_pem_x509_certificate(PEMS.certificate)
     key = serialization.load_pem_private_key(PEMS.key, None)
     forged = Authority(own, key).issue("admin", (), Use.CLIENT)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Tokens that are made here, with keys in files and behind an https server of the test's own."""
+"""JWT verification, with keys in files and on a local HTTPS server."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ def verifier(tmp_path: Path) -> TokenVerifier:
     return TokenVerifier([Issuer(ISSUER, AUDIENCE, tmp_path / "keys.pem")])
 
 
-async def test_a_token_names_its_user(verifier: TokenVerifier) -> None:
+async def test_valid_jwt_yields_its_user_and_expiry(verifier: TokenVerifier) -> None:
     expires = int(time.time()) + 90
     assert (await verifier.verify(token(exp=expires))).expires_s == expires
     assert (await verifier.verify(token(ED, "EdDSA", aud=["other", AUDIENCE]))).name == "billing"
 
 
-async def test_each_entry_for_an_issuer_has_its_own_audience_keys_and_names(tmp_path: Path) -> None:
+async def test_each_jwt_issuer_entry_has_its_own_audience_keys_and_prefix(tmp_path: Path) -> None:
     (tmp_path / "shop").write_bytes(pem(EC))
     (tmp_path / "billing").write_bytes(pem(ED))
     verifier = TokenVerifier(Issuer(ISSUER, name, tmp_path / name, prefix=f"{name}:") for name in ("shop", "billing"))
@@ -75,8 +75,8 @@ async def test_each_entry_for_an_issuer_has_its_own_audience_keys_and_names(tmp_
         await verifier.verify(token(aud="billing"))
 
 
-async def test_an_issuer_whose_clock_is_ahead(verifier: TokenVerifier) -> None:
-    """RFC 7519 lets a token wait for `nbf` alone, and clocks differ."""
+async def test_jwt_from_an_issuer_with_a_fast_clock_is_accepted(verifier: TokenVerifier) -> None:
+    """RFC 7519 delays a token only by `nbf`, and clocks differ."""
     ahead = int(time.time()) + 30
     assert (await verifier.verify(token(iat=ahead, nbf=ahead))).name == "billing"
     assert (await verifier.verify(token(iat=ahead + 3_600))).name == "billing"
@@ -84,7 +84,7 @@ async def test_an_issuer_whose_clock_is_ahead(verifier: TokenVerifier) -> None:
 
 @pytest.mark.parametrize("named", [None, "EdDSA", "Ed25519"])
 @pytest.mark.parametrize("algorithm", ["EdDSA", "Ed25519"])
-async def test_ed25519_by_its_old_and_its_new_name(algorithm: str, named: str | None, tmp_path: Path) -> None:
+async def test_jwt_algorithm_may_be_named_eddsa_or_ed25519(algorithm: str, named: str | None, tmp_path: Path) -> None:
     keys = json.loads(key_set(a=ED))
     keys["keys"][0].pop("alg", None)
     if named is not None:
@@ -122,18 +122,20 @@ def _text(part: object) -> str:
         ({"key": None, "algorithm": "none"}, message("token-is-not-signed")),
     ],
 )
-async def test_a_token_that_does_not_count(verifier: TokenVerifier, changes: dict[str, Any], reason) -> None:
+async def test_jwt_with_invalid_claims_or_signature_is_rejected(
+    verifier: TokenVerifier, changes: dict[str, Any], reason
+) -> None:
     with pytest.raises(Unauthenticated, match=reason):
         await verifier.verify(token(**changes))
 
 
 @pytest.mark.parametrize("text", ["", "x", "a.b.c", "é", "x" * 40_000, ".".join(["W1tb" * 1000] * 3)])
-async def test_what_is_no_token(verifier: TokenVerifier, text: str) -> None:
+async def test_malformed_jwt_is_rejected(verifier: TokenVerifier, text: str) -> None:
     with pytest.raises(Unauthenticated):
         await verifier.verify(text)
 
 
-def test_keys_that_nobody_should_trust(tmp_path: Path) -> None:
+def test_weak_private_or_symmetric_issuer_keys_are_rejected(tmp_path: Path) -> None:
     weak = rsa.generate_private_key(65537, 1024)
     private = EC.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -146,7 +148,7 @@ def test_keys_that_nobody_should_trust(tmp_path: Path) -> None:
             read_keys(file)
 
 
-async def test_the_last_good_keys_stay_and_new_ones_are_found(tmp_path: Path) -> None:
+async def test_issuer_keys_are_reloaded_and_the_last_good_ones_kept(tmp_path: Path) -> None:
     now, file = [0.0], tmp_path / "keys.json"
     verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, file)], lambda: now[0])
     with pytest.raises(Unavailable, match=r"keys\.json"):
@@ -198,7 +200,7 @@ def issuer(tmp_path: Path) -> Iterator[HTTPServer]:
         serving.join()
 
 
-async def test_keys_behind_an_address(issuer: HTTPServer) -> None:
+async def test_issuer_keys_are_fetched_over_https_without_redirects(issuer: HTTPServer) -> None:
     address = f"https://localhost:{issuer.server_port}"
     verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, f"{address}/keys")])
     assert (await verifier.verify(token(kid="a"))).name == "billing"
@@ -211,7 +213,7 @@ async def test_keys_behind_an_address(issuer: HTTPServer) -> None:
     assert issuer.asked == ["/keys", "/moved", "/closed"]  # type: ignore[attr-defined]
 
 
-async def test_an_unknown_key_is_a_temporary_failure_while_the_issuer_is_down(tmp_path: Path) -> None:
+async def test_unknown_jwt_key_is_a_temporary_failure_while_the_issuer_is_down(tmp_path: Path) -> None:
     now = [0.0]
     (keys := tmp_path / "keys").write_bytes(key_set(old=EC))
     verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, keys)], lambda: now[0])

@@ -1,4 +1,4 @@
-"""Producer ids: of one user each, without a list of who has which."""
+"""Each producer id belongs to one user, without a stored list of owners."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Cluster:
         return ProducerOwners(lambda: self.secret, self.ensure)
 
 
-async def test_ids_in_a_row_are_those_of_one_user_at_every_node() -> None:
+async def test_producer_id_is_usable_only_by_its_owner_on_every_node() -> None:
     cluster = Cluster()
     first = await cluster.owners.own(BILLING, 7)
     assert first + 1 == await cluster.owners.own(BILLING, 8)
@@ -38,13 +38,13 @@ async def test_ids_in_a_row_are_those_of_one_user_at_every_node() -> None:
         assert refused.value.field == "f"
 
 
-async def test_an_id_of_before_and_of_an_old_cluster_has_no_mark() -> None:
+async def test_producer_id_from_an_older_cluster_version_has_no_owner() -> None:
     cluster = Cluster(error=ClusterTooOld("7"))
     assert await cluster.owners.own(BILLING, 7) == 7
     cluster.owners.check(OTHER, 7, "f")
 
 
-async def test_a_node_that_does_not_know_the_secret_yet_cannot_tell() -> None:
+async def test_producer_ownership_check_is_not_ready_without_the_cluster_secret() -> None:
     first = await Cluster().owners.own(BILLING, 7)
     with pytest.raises(NotReady):
         Cluster().owners.check(BILLING, first, "f")

@@ -24,7 +24,7 @@ SALT = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
 CLIENT_NONCE, SERVER_NONCE = "rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
 
 
-def test_the_example_of_rfc_7677() -> None:
+def test_scram_exchange_matches_the_rfc_7677_example() -> None:
     client = ClientExchange("SCRAM-SHA-256", "user", "pencil", CLIENT_NONCE)
     assert client.first() == b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO"
     server = ServerExchange("SCRAM-SHA-256", client.first())
@@ -51,7 +51,7 @@ def sign_in(mechanism: str, name: str, password: str, verifier: Verifier) -> boo
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize("name, password", [("a=b,c", "ªⅨ ü"), ("billing", "p" * 1000)])
-def test_only_the_right_password_signs_in(mechanism: str, name: str, password: str) -> None:
+def test_scram_accepts_only_the_right_password(mechanism: str, name: str, password: str) -> None:
     verifier = make_verifier(mechanism, password, iterations=4096)
     assert sign_in(mechanism, name, password, verifier)
     assert not sign_in(mechanism, name, password + " ", verifier)
@@ -59,14 +59,14 @@ def test_only_the_right_password_signs_in(mechanism: str, name: str, password: s
     assert not matches(verifier, password + " ")
 
 
-def test_each_mechanism_has_a_verifier_with_its_own_salt_that_shows_no_secret() -> None:
+def test_scram_verifiers_have_distinct_salts_and_hide_secrets_in_repr() -> None:
     made = make_verifiers("secret")
     assert [verifier.mechanism for verifier in made] == list(MECHANISMS)
     assert made[0].salt != made[1].salt
     assert repr(made[0]) == f"Verifier(mechanism='SCRAM-SHA-256', iterations={ITERATIONS})"
 
 
-def test_an_unknown_user_looks_like_a_known_one() -> None:
+def test_scram_decoy_for_an_unknown_user_looks_like_a_real_verifier() -> None:
     first, second = (decoy("SCRAM-SHA-512", "nobody", b"of the cluster") for _ in range(2))
     known = make_verifier("SCRAM-SHA-512", "secret")
     assert first.salt == second.salt != decoy("SCRAM-SHA-512", "nobody2", b"of the cluster").salt
@@ -75,7 +75,7 @@ def test_an_unknown_user_looks_like_a_known_one() -> None:
     assert not sign_in("SCRAM-SHA-512", "nobody", "", first)
 
 
-def test_a_false_server_is_found() -> None:
+def test_scram_client_rejects_a_wrong_server_signature() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     impostor = ServerExchange("SCRAM-SHA-256", client.first())
     client.proof(impostor.challenge(make_verifier("SCRAM-SHA-256", "guessed")))
@@ -88,13 +88,12 @@ def test_a_false_server_is_found() -> None:
     [b"", b"p=tls-unique,,n=u,r=n", b"n,a=other,n=user,r=n", b"n,,r=n,n=u", b"n,,m=x,n=u,r=n", b"n,,n=a=b,r=n",
      b"n,,n=\xff,r=n", b"n,,n=,r=n", b"n,,n=" + b"u" * 5000 + b",r=n"],
 )  # fmt: skip
-def test_a_first_message_that_is_none(first: bytes) -> None:
+def test_malformed_scram_client_first_message_is_rejected(first: bytes) -> None:
     with pytest.raises(ScramError):
         ServerExchange("SCRAM-SHA-256", first)
 
 
-def test_librdkafka_before_2_6_1_signs_in() -> None:
-    """It sends its own part of the nonce twice."""
+def test_scram_accepts_the_doubled_nonce_of_librdkafka_before_2_6_1() -> None:
     verifier = make_verifier("SCRAM-SHA-256", "right", iterations=4096)
     server = ServerExchange("SCRAM-SHA-256", b"n,,n=billing,r=half")
     challenge = server.challenge(verifier)
@@ -108,7 +107,7 @@ def test_librdkafka_before_2_6_1_signs_in() -> None:
         server.finish(proof.replace(last, b"c=biws,r=half"))
 
 
-def test_messages_of_another_login() -> None:
+def test_scram_rejects_messages_with_a_wrong_nonce_or_parameters() -> None:
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     server = ServerExchange("SCRAM-SHA-256", client.first())
     challenge = server.challenge(make_verifier("SCRAM-SHA-256", "right", iterations=4096))
@@ -121,8 +120,8 @@ def test_messages_of_another_login() -> None:
             server.finish(changed)
 
 
-def test_damaged_messages_raise_nothing_else() -> None:
-    """A proof with any bit flipped is rejected, and causes neither a login nor a different error."""
+def test_scram_proof_with_any_flipped_bit_is_rejected() -> None:
+    """It causes neither a login nor another kind of error."""
     verifier = make_verifier("SCRAM-SHA-256", "right", iterations=4096)
     client = ClientExchange("SCRAM-SHA-256", "billing", "right")
     server = ServerExchange("SCRAM-SHA-256", client.first())

@@ -7,14 +7,14 @@ from raftmq.common.auth.sessions import PREFIX, Session, SessionKind, SessionSig
 SESSION = Session(SessionKind.PASSWORD, "müller@example", 7, 2_000_000_000)
 
 
-def test_every_node_of_a_cluster_reads_a_session_and_no_other_cluster_does() -> None:
+def test_session_token_is_valid_only_in_its_own_cluster() -> None:
     token = SessionSigner(b"secret", "cluster").sign(SESSION)
     assert SessionSigner(b"secret", "cluster").read(token) == SESSION
     assert SessionSigner(b"secret", "its restored copy").read(token) is None
     assert SessionSigner(b"another", "cluster").read(token) is None
 
 
-def test_a_changed_token_is_none() -> None:
+def test_tampered_session_token_is_rejected() -> None:
     signer = SessionSigner(b"secret", "cluster")
     token = signer.sign(SESSION)
     for at in range(len(PREFIX), len(token) - 1):  # the last character has bits that say nothing
@@ -23,5 +23,5 @@ def test_a_changed_token_is_none() -> None:
 
 
 @pytest.mark.parametrize("token", ["", PREFIX, "rmq1.ü", "rmq1.a", "rmq1.====", PREFIX + "A" * 100])
-def test_what_is_no_token(token: str) -> None:
+def test_malformed_session_token_is_rejected(token: str) -> None:
     assert SessionSigner(b"secret", "cluster").read(token) is None

@@ -57,24 +57,24 @@ def member(*names: str) -> Caller:
         ("https://example.com/groups", {"https://example.com/groups": ["shop"]}, ["shop"]),
     ],
 )
-def test_the_groups_that_a_claim_names(claim: str, claims: dict[str, Any], names: list[str]) -> None:
+def test_token_groups_are_read_from_the_configured_claim(claim: str, claims: dict[str, Any], names: list[str]) -> None:
     issuer = Issuer("issuer", "raftmq", "", groups_claim=claim, groups=GROUPS)
     assert identity_of(claims | {"sub": "ada", "exp": 1}, issuer).caller == member(*names)
 
 
-def nameless(fallback_claim: str, **claims: str) -> Caller:
+def caller_without_name_claim(fallback_claim: str, **claims: str) -> Caller:
     issuer = Issuer("issuer", "raftmq", "", "email", groups=GROUPS, fallback_claim=fallback_claim)
     return identity_of({"groups": ["platform"], "exp": 1, **claims}, issuer).caller
 
 
 @pytest.mark.parametrize("client", [{}, {"client_id": "app"}, {"cid": "app"}, {"azp": "app"}])
-def test_a_person_without_the_name_claim_is_not_named_by_the_subject(client: dict[str, str]) -> None:
+def test_user_token_without_the_name_claim_does_not_fall_back_to_sub(client: dict[str, str]) -> None:
     with pytest.raises(Unauthenticated):
-        nameless("sub", sub="u-1", **client)
+        caller_without_name_claim("sub", sub="u-1", **client)
 
 
-def test_a_person_without_the_name_claim_gets_no_roles_as_their_client() -> None:
-    assert nameless("client_id", sub="u-1", client_id="app") == Caller.user("service:app")
+def test_user_token_that_falls_back_to_its_client_id_gets_no_roles() -> None:
+    assert caller_without_name_claim("client_id", sub="u-1", client_id="app") == Caller.user("service:app")
 
 
 @pytest.mark.parametrize(
@@ -86,8 +86,10 @@ def test_a_person_without_the_name_claim_gets_no_roles_as_their_client() -> None
         ("client_id", {"client_id": "app"}),
     ],
 )
-def test_a_client_that_is_its_own_subject_keeps_its_roles(fallback_claim: str, claims: dict[str, str]) -> None:
-    assert nameless(fallback_claim, **claims) == Caller.user("service:app", groups=frozenset({GROUPS["platform"]}))
+def test_service_token_whose_subject_is_its_client_keeps_its_roles(fallback_claim: str, claims: dict[str, str]) -> None:
+    assert caller_without_name_claim(fallback_claim, **claims) == Caller.user(
+        "service:app", groups=frozenset({GROUPS["platform"]})
+    )
 
 
 @pytest.mark.parametrize(
@@ -99,13 +101,13 @@ def test_a_client_that_is_its_own_subject_keeps_its_roles(fallback_claim: str, c
         ({"_claim_names": 7}, ""),
     ],
 )
-async def test_a_marker_for_too_many_groups_is_logged(nodes: Nodes, claims: dict[str, Any], marker: str) -> None:
+async def test_group_overage_marker_in_a_token_is_logged(nodes: Nodes, claims: dict[str, Any], marker: str) -> None:
     with capture_logs() as logs:
         assert await caller(nodes.accepting(issuer=GROUPS), id_token(aud="raftmq", groups=None, **claims)) == member()
     assert [(line["user"], marker in line["reason"]) for line in logs] == ([("ada", True)] if marker else [])
 
 
-def test_roles_add_up_belong_to_one_credential_and_yield_to_deny_rules() -> None:
+def test_token_roles_add_to_acl_rules_and_yield_to_denials() -> None:
     own = [Rule("ada", Resource.TOPIC, "orders.secret", deny=63), Rule("ada", Resource.TOPIC, "*", Operation.CREATE)]
     rules = with_rules({}, own)
     permissions, always = Permissions((), lambda: rules), Operation.CREATE | Operation.DESCRIBE
@@ -116,7 +118,7 @@ def test_roles_add_up_belong_to_one_credential_and_yield_to_deny_rules() -> None
 
 
 @pytest.mark.parametrize("names", [(), ("platform",)])
-def test_every_kind_of_check_sees_roles(names: tuple[str, ...]) -> None:
+def test_every_permission_check_honors_token_roles(names: tuple[str, ...]) -> None:
     permissions, caller = Permissions((), dict), member(*names)
     assert [
         permissions.may_describe(caller, Resource.GROUP, "billing"),
@@ -162,7 +164,7 @@ async def caller(node: Authenticator, token: str) -> Caller:
     return await node.identify(f"Bearer {token}", "", is_encrypted=True)
 
 
-async def test_a_group_of_another_issuer_is_another_group(nodes: Nodes) -> None:
+async def test_same_named_groups_of_different_issuers_are_distinct(nodes: Nodes) -> None:
     other = token_groups("other", [("platform", rules_of(Role.MONITORING, EVERYONE))])
     node = nodes.accepting(issuer=GROUPS, other=other)
     assert await caller(node, id_token(aud="raftmq")) == member("platform")
@@ -179,14 +181,16 @@ async def test_a_group_of_another_issuer_is_another_group(nodes: Nodes) -> None:
     ],
     ids=str,
 )  # fmt: skip
-async def test_an_id_token_must_answer_this_login(nodes: Nodes, changes: dict[str, Any]) -> None:
+async def test_id_token_with_a_wrong_nonce_audience_issuer_or_expiry_is_rejected(
+    nodes: Nodes, changes: dict[str, Any]
+) -> None:
     with pytest.raises(Unauthenticated):
         await nodes.accepting(issuer=GROUPS, other={}).verify_id_token(
             id_token(**changes), nodes.entry("issuer", GROUPS), "console", "n"
         )
 
 
-async def test_a_session_follows_each_nodes_configuration_until_it_expires(nodes: Nodes) -> None:
+async def test_openid_session_gets_its_roles_from_each_nodes_configuration(nodes: Nodes) -> None:
     first, second = nodes.accepting(issuer=GROUPS), nodes.accepting(issuer=GROUPS)
     entry = nodes.entry("issuer", GROUPS)
     user = identity_of(await first.verify_id_token(id_token(), entry, "console", "n"), entry).caller
@@ -201,7 +205,7 @@ async def test_a_session_follows_each_nodes_configuration_until_it_expires(nodes
         await caller(second, token)
 
 
-def test_a_controller_that_does_not_accept_the_issuer_can_still_read_a_session_to_revoke_it(nodes: Nodes) -> None:
+def test_openid_session_is_readable_for_logout_without_its_issuer(nodes: Nodes) -> None:
     signed_in = nodes.accepting(issuer=GROUPS).sign_in_by_openid(member(), "issuer", 3600)
     session = nodes.accepting().session(signed_in.token)
     assert (session.name, session.expires_s) == ("ada", signed_in.expires_s)

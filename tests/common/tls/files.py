@@ -17,7 +17,7 @@ def node_pems(authority: Authority, node: int, cluster: str = CLUSTER) -> Pems:
 
 
 def write_node(folder: Path, pems: Pems, roots: bytes | None = None) -> NodeFiles:
-    """`roots`: whom the node trusts; None: who has signed its own certificate."""
+    """Write a node's TLS files. `roots` are the CAs that it trusts, by default the one that signed its certificate."""
     files = NodeFiles(folder / "ca.pem", folder / "node.pem", folder / "node.key")
     files.roots.write_bytes(pems.roots if roots is None else roots)
     files.key.write_bytes(pems.key)

@@ -12,7 +12,7 @@ from raftmq.common.tls.certificate_authority import Authority, Use
 from raftmq.common.tls.pem import CertificateError, Pems
 
 
-def test_unusable_files_are_named(tmp_path: Path) -> None:
+def test_client_tls_check_names_the_unusable_file(tmp_path: Path) -> None:
     authority, file = Authority.create("test"), tmp_path / "client.pem"
     own, other = (authority.issue(name, ["localhost"], Use.NODE) for name in ("own", "other"))
     encrypted = serialization.load_pem_private_key(own.key, None).private_bytes(

@@ -1,4 +1,4 @@
-"""What is said of files that cannot be used, and what a certificate stands for."""
+"""Parsing, checking and reloading certificates, and the errors for unusable files."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def authority() -> Authority:
     return Authority.create("tests")
 
 
-def test_a_certificate_tells_for_whom_and_until_when(authority: Authority) -> None:
+def test_parsed_certificate_has_its_subject_usage_and_validity(authority: Authority) -> None:
     found = parse(node_pems(authority, 7).certificate, "node.pem")
     assert (found.subject, found.issuer, found.is_ca, found.can_serve, found.can_dial) == (
         "node 7", "tests", False, True, True,
@@ -42,7 +42,7 @@ def test_a_certificate_tells_for_whom_and_until_when(authority: Authority) -> No
     assert says(found.problem(found.not_before - dt.timedelta(minutes=1)), "not-valid-before")
 
 
-def test_an_authority_is_loaded_by_its_key_whichever_others_are_trusted(authority: Authority, tmp_path: Path) -> None:
+def test_ca_is_picked_from_a_bundle_by_its_private_key(authority: Authority, tmp_path: Path) -> None:
     other = Authority.create("other")
     (tmp_path / "ca.pem").write_bytes(other.certificate + authority.certificate)
     (tmp_path / "ca.key").write_bytes(authority.key)
@@ -59,7 +59,7 @@ def _locked(key: bytes) -> bytes:
     return loaded.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, secret)
 
 
-def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority: Authority) -> None:
+def test_key_and_certificate_errors_name_the_file(authority: Authority) -> None:
     good, other = (authority.issue("a", (), Use.CLIENT) for _ in range(2))
     expired = authority.issue("a", (), Use.CLIENT, days=-0.01)
     cases = {
@@ -75,7 +75,7 @@ def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority
         assert "a.pem" in str(error.value) or "a.key" in str(error.value)
 
 
-def test_a_node_refuses_the_certificate_of_another(authority: Authority, tmp_path: Path) -> None:
+def test_node_rejects_a_certificate_for_another_node_or_cluster(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, node_pems(authority, 2))
     assert NodeTls(files, 2, CLUSTER).version == 1
     with pytest.raises(CertificateError, match=message("not-for-node", node=1)):
@@ -90,7 +90,7 @@ def test_a_node_cannot_use_a_clients_certificate(authority: Authority, tmp_path:
         read_files(files)
 
 
-def test_a_node_refuses_a_key_that_only_some_of_its_ports_could_use(authority: Authority, tmp_path: Path) -> None:
+def test_node_rejects_a_1024_bit_rsa_key(authority: Authority, tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 1024)
     now = datetime.now(UTC)
     draft = x509.CertificateBuilder(*[x509.Name([])] * 2, key.public_key(), 1, now, now + timedelta(days=1))
@@ -102,7 +102,7 @@ def test_a_node_refuses_a_key_that_only_some_of_its_ports_could_use(authority: A
         read_files(write_node(tmp_path, Pems(authority.certificate, certificate, private)))
 
 
-def test_new_files_are_taken_when_they_are_whole(authority: Authority, tmp_path: Path) -> None:
+def test_node_reloads_its_certificate_only_once_the_key_matches(authority: Authority, tmp_path: Path) -> None:
     files = write_node(tmp_path, node_pems(authority, 1))
     tls = NodeTls(files, 1, CLUSTER)
     assert not tls.refresh()
@@ -130,7 +130,7 @@ def test_a_listener_that_starts_after_the_key_file_broke_gets_the_certificate_in
     assert tls.context(allow_anonymous=allow_anonymous) is not context
 
 
-def test_a_running_node_keeps_its_certificate_if_it_gets_that_of_another(authority: Authority, tmp_path: Path) -> None:
+def test_certificate_reload_ignores_another_nodes_certificate(authority: Authority, tmp_path: Path) -> None:
     tls = NodeTls(write_node(tmp_path, node_pems(authority, 1)), 1, CLUSTER)
     write_node(tmp_path, node_pems(authority, 2))
     assert not tls.refresh()
@@ -146,7 +146,7 @@ def test_a_client_sends_its_intermediate_ca_and_no_other(authority: Authority, t
     assert Credentials(tmp_path / "alice.pem").pems == Pems(others, own.certificate + signed.certificate, own.key)
 
 
-def test_a_node_reports_the_newest_lasting_certificate_of_each_client(authority: Authority) -> None:
+def test_certificate_watch_tracks_each_clients_latest_long_lived_certificate(authority: Authority) -> None:
     watch = CertificateWatch()
     for user, days in (("renewed", 2), ("renewed", 300), ("renewed", 3), ("expiring", 5), ("short-lived", 1)):
         watch.saw_pem(user, authority.issue(user, (), Use.CLIENT, days).certificate)
@@ -155,7 +155,7 @@ def test_a_node_reports_the_newest_lasting_certificate_of_each_client(authority:
     assert days_left == {"expiring": 5, "renewed": 300}
 
 
-def test_a_client_takes_one_file_or_several(authority: Authority, tmp_path: Path) -> None:
+def test_client_tls_credentials_load_from_a_bundle_or_separate_files(authority: Authority, tmp_path: Path) -> None:
     bundle = write_client(tmp_path / "alice.pem", authority)
     (tmp_path / "ca.pem").write_bytes(authority.certificate)
     whole = Credentials(bundle).pems
@@ -168,7 +168,7 @@ def test_a_client_takes_one_file_or_several(authority: Authority, tmp_path: Path
         Credentials(Tls(key=bundle))
 
 
-def test_a_renewed_file_can_be_read_by_whom_the_old_one_could(tmp_path: Path) -> None:
+def test_renewed_key_file_keeps_its_owner_and_group_permissions(tmp_path: Path) -> None:
     """A node need not run as the user who renews its key."""
     file, owner = tmp_path / "node-1.key", (os.getuid(), os.getgid())
     write(file, b"old", secret=True)

@@ -1,6 +1,6 @@
 """A client that cannot connect gets an error that explains why.
 
-These tests use real sockets. tests/integration/test_secured.py covers the errors of secured clusters.
+These tests use real sockets. tests/integration/test_mutual_tls.py covers the errors of secured clusters.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _Kafka(_Console):
         self._transport.close()
 
 
-class _Gone(_Console):
+class _ProxyWithoutBackend(_Console):
     """Closes the connection on any input, as a proxy does when its node is down."""
 
     def data_received(self, data: bytes) -> None:
@@ -59,7 +59,7 @@ class _Gone(_Console):
 
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("port", [_Console, _Kafka])
-async def test_a_port_of_other_clients_is_not_blamed_on_certificates_or_the_node(
+async def test_connecting_to_an_http_or_kafka_port_raises_wrong_port(
     tmp_path: Path, port: type[asyncio.Protocol], tls: bool
 ) -> None:
     context, mine = None, None
@@ -75,8 +75,8 @@ async def test_a_port_of_other_clients_is_not_blamed_on_certificates_or_the_node
                 pass
 
 
-async def test_a_port_that_says_nothing_may_be_that_of_a_node() -> None:
-    server = await asyncio.get_running_loop().create_server(_Gone, "127.0.0.1", 0)
+async def test_port_that_closes_silently_is_not_diagnosed_as_the_wrong_port() -> None:
+    server = await asyncio.get_running_loop().create_server(_ProxyWithoutBackend, "127.0.0.1", 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
         assert await asyncio.to_thread(obstacle, "127.0.0.1", port, None) == ""
@@ -91,7 +91,7 @@ async def test_a_port_that_says_nothing_may_be_that_of_a_node() -> None:
     ],
     ids=["plain text", "expired", "another name"],
 )
-async def test_a_client_is_told_why_it_cannot_connect(
+async def test_tls_failure_names_plaintext_expiry_or_a_hostname_mismatch(
     tmp_path: Path, credentials: grpc.ServerCredentials | None, reason
 ) -> None:
     server = aio.server()

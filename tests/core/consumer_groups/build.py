@@ -1,4 +1,4 @@
-"""Logs of consumer groups, without Raft."""
+"""Helpers that apply consumer group commands to a state machine, without Raft."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def joining(member_id: str, *topics: TopicMetadata, instance_id: str = "", assig
 
 
 class Log:
-    """A machine, and what is applied to it."""
+    """A groups state machine and the entries that are applied to it."""
 
     def __init__(self, machine: GroupsMachine | None = None) -> None:
         self.machine = GroupsMachine() if machine is None else machine
@@ -35,13 +35,13 @@ class Log:
         return self.machine.groups[GROUP]
 
     def apply(self, *changes: Change, group: str = GROUP) -> list[Result]:
-        """All in one entry."""
+        """Apply all changes in one entry."""
         self.tick += 10
         command = Changes(tuple((group, change) for change in changes))
         return self.machine.apply(entry(self.machine, encode(command), tick=self.tick, version=version_of(command)))
 
     def do(self, change: Change, group: str = GROUP) -> list[RaftmqError | None]:
-        """One, which is not refused."""
+        """Apply one change, which must be accepted."""
         (result,) = self.apply(change, group=group)
         assert not isinstance(result, RaftmqError), result
         return result or []

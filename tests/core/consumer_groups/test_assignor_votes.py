@@ -26,19 +26,19 @@ def assignors_after(*changes: Join | Leave) -> list[Assignor]:
     return found
 
 
-def test_the_majority_wins_and_the_newest_member_breaks_a_tie() -> None:
+def test_assignor_is_chosen_by_majority_and_the_newest_member_breaks_ties() -> None:
     changes = voting("c", RANGE), voting("b", RANGE), voting("a", UNIFORM), Leave("b"), Leave("a")
     assert assignors_after(*changes) == [RANGE, RANGE, RANGE, UNIFORM, RANGE]
 
 
-def test_the_default_returns_when_the_last_voter_leaves() -> None:
+def test_default_assignor_returns_when_the_last_voting_member_leaves() -> None:
     assert assignors_after(joining("a"), voting("b", RANGE), Leave("b")) == [STICKY, RANGE, STICKY]
 
 
-def test_members_from_before_there_were_votes_keep_their_assignor() -> None:
+def test_members_that_predate_assignor_votes_keep_their_assignor() -> None:
     earlier = joining("a", assignor=RANGE), joining("b", assignor=RANGE)
     assert assignors_after(*earlier, voting("c", STICKY), Leave("c")) == [RANGE] * 4
 
 
-def test_a_vote_needs_its_command_version() -> None:
+def test_assignor_vote_needs_its_own_command_version() -> None:
     assert version_of(Changes(((GROUP, voting("a", STICKY)),))) == VOTE_VERSION

@@ -1,4 +1,4 @@
-"""What every assignor promises, and what sets them apart."""
+"""The guarantees of all assignors, and the differences between them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def topics_of(racks: tuple[tuple[frozenset[str], ...], ...]) -> list[TopicMetada
 
 @settings(max_examples=200, deadline=None)
 @given(st.sampled_from(Assignor), groups, groups, facts)
-def test_every_partition_that_somebody_reads_goes_to_a_reader_and_nobody_has_too_many(
+def test_every_assignor_gives_all_partitions_to_subscribers_evenly(
     assignor: Assignor, first: list[Member], then: list[Member], racks: tuple[tuple[frozenset[str], ...], ...]
 ) -> None:
     topics = topics_of(racks)
@@ -78,7 +78,7 @@ def test_every_partition_that_somebody_reads_goes_to_a_reader_and_nobody_has_too
 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 40), st.integers(1, 8))
-def test_a_newcomer_moves_no_more_than_its_share(partitions: int, members: int) -> None:
+def test_sticky_assignor_moves_only_a_new_members_share(partitions: int, members: int) -> None:
     topics = [topic("apples", partitions)]
     before = assign(Assignor.STICKY, [member(f"m{n}") for n in range(members)], topics, {})
     after = assign(Assignor.STICKY, [member(f"m{n}") for n in range(members + 1)], topics, before)
@@ -87,7 +87,9 @@ def test_a_newcomer_moves_no_more_than_its_share(partitions: int, members: int) 
 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 40), st.integers(2, 8), st.data())
-def test_only_what_a_member_had_moves_when_it_goes(partitions: int, members: int, data: st.DataObject) -> None:
+def test_sticky_assignor_moves_only_a_leaving_members_partitions(
+    partitions: int, members: int, data: st.DataObject
+) -> None:
     topics = [topic("apples", partitions)]
     crowd = [member(f"m{n}") for n in range(members)]
     before = assign(Assignor.STICKY, crowd, topics, {})
@@ -97,35 +99,35 @@ def test_only_what_a_member_had_moves_when_it_goes(partitions: int, members: int
 
 
 @pytest.mark.parametrize("assignor", list(Assignor))
-def test_nothing_moves_when_nothing_changes(assignor: Assignor) -> None:
+def test_assignment_is_stable_when_the_group_is_unchanged(assignor: Assignor) -> None:
     topics = [topic("apples", 7, "a"), topic("bananas", 4, "b")]
     crowd = [member("x", "apples"), member("y", "apples", "bananas", rack="a"), member("z", "bananas", rack="b")]
     before = assign(assignor, crowd, topics, {})
     assert assign(assignor, crowd, topics, before) == before
 
 
-def test_ranges_are_consecutive_and_static_members_come_first() -> None:
+def test_range_assignor_gives_consecutive_ranges_to_static_members_first() -> None:
     static = [replace(member(name, *NAMES), instance_id=instance) for name, instance in (("y", "2"), ("z", "1"))]
     topics = [topic("apples", 5), topic("bananas", 5), topic("cherries", 3)]
     assigned = assign(Assignor.RANGE, [member("a", "apples", "bananas"), *static], topics, {})
     assert ["".join(assigned[key] for key in one.every()) for one in topics] == ["zzyya", "zzyya", "zzy"]
 
 
-def test_the_uniform_assignor_remembers_nothing() -> None:
+def test_uniform_assignor_ignores_the_previous_assignment() -> None:
     topics = [topic("apples", 6)]
     crowd = [member("x"), member("y"), member("z")]
     once = assign(Assignor.UNIFORM, crowd, topics, {})
     assert assign(Assignor.UNIFORM, crowd, topics, assign(Assignor.STICKY, crowd[:1], topics, {})) == once
 
 
-def test_what_moves_anyway_goes_to_a_member_near_it() -> None:
+def test_sticky_assignor_gives_unowned_partitions_to_same_rack_members() -> None:
     racks = (frozenset("a"), frozenset("b")) * 3
     topics = [TopicMetadata("apples", 1, 6, racks)]
     dealt = assign(Assignor.STICKY, [member("x", rack="a"), member("y", rack="b")], topics, {})
     assert dealt == {TopicPartition(1, n): "xy"[n % 2] for n in range(6)}
 
 
-def test_only_the_rack_aware_assignor_moves_a_partition_to_be_near() -> None:
+def test_only_the_rack_aware_assignor_moves_partitions_for_rack_locality() -> None:
     racks = (frozenset("a"), frozenset("b")) * 3
     topics = [TopicMetadata("apples", 1, 6, racks)]
     crowd = [member("x", rack="a"), member("y", rack="b")]
@@ -135,13 +137,13 @@ def test_only_the_rack_aware_assignor_moves_a_partition_to_be_near() -> None:
 
 
 @pytest.mark.parametrize("assignor", [Assignor.STICKY, Assignor.RACK_AWARE])
-def test_a_greater_share_goes_to_whom_it_is_near(assignor: Assignor) -> None:
+def test_leftover_partition_goes_to_the_member_in_its_rack(assignor: Assignor) -> None:
     topics = [TopicMetadata("apples", 1, 1, (frozenset("b"),))]
     assert assign(assignor, [member("x", rack="a"), member("y", rack="b")], topics, {}) == {TopicPartition(1, 0): "y"}
 
 
-def test_a_member_makes_room_for_what_only_it_is_near() -> None:
-    """The first partition is near both, and would go to the first of them."""
+def test_rack_aware_assignor_swaps_partitions_to_keep_all_rack_local() -> None:
+    """The first partition is in both members' racks, and would otherwise go to the first member."""
     topics = [TopicMetadata("apples", 1, 2, (frozenset("ab"), frozenset("a")))]
     dealt = assign(Assignor.RACK_AWARE, [member("x", rack="a"), member("y", rack="b")], topics, {})
     assert dealt == {TopicPartition(1, 0): "y", TopicPartition(1, 1): "x"}
@@ -152,8 +154,10 @@ def test_a_member_makes_room_for_what_only_it_is_near() -> None:
     st.lists(st.sampled_from("abc"), min_size=1, max_size=3),
     st.lists(st.frozensets(st.sampled_from("abc")), max_size=6),
 )
-def test_as_much_is_near_as_equal_shares_allow(racks: list[str], partitions: list[frozenset[str]]) -> None:
-    """Against all assignments that there are."""
+def test_rack_aware_assignor_maximizes_locality_within_equal_shares(
+    racks: list[str], partitions: list[frozenset[str]]
+) -> None:
+    """The result is compared with every possible assignment."""
     crowd = [member(f"m{number}", rack=rack) for number, rack in enumerate(racks)]
     dealt = assign(Assignor.RACK_AWARE, crowd, [TopicMetadata("apples", 1, len(partitions), tuple(partitions))], {})
     near = sum(racks[int(owner[1:])] in partitions[key.partition] for key, owner in dealt.items())

@@ -1,4 +1,4 @@
-"""Members that speak Kafka's protocol, entry by entry: who may commit, and what the group refuses meanwhile."""
+"""Members of Kafka's classic group protocol: which of them may commit, and what the group rejects while it has them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def generation(number: int, *names: str) -> SetClassic:
     return SetClassic(classic_from_proto(groups_pb2.ClassicGroup(generation=number, members=members)))
 
 
-def test_members_of_the_present_generation_commit_and_may_go_back():
+def test_classic_members_of_the_current_generation_can_commit_and_rewind():
     log = Log()
     log.do(generation(3, "a", "b"))
     assert log.do(commit("a", 3, 0, 7)) == [None]
@@ -35,7 +35,7 @@ def test_members_of_the_present_generation_commit_and_may_go_back():
     assert log.group.offsets[key(0)].position.offset == 5
 
 
-def test_a_group_has_members_of_one_protocol():
+def test_group_rejects_a_mix_of_classic_and_native_members():
     log = Log()
     log.do(generation(1, "a"))
     assert isinstance(log.refused(joining("g")), PreconditionFailed)
@@ -49,7 +49,7 @@ def test_a_group_has_members_of_one_protocol():
     log.do(generation(2, "a"))
 
 
-def test_they_outlive_the_coordinator():
+def test_classic_members_survive_a_coordinator_restart():
     log = Log()
     log.do(generation(4, "a"))
     restarted = Log(GroupsMachine())

@@ -1,4 +1,4 @@
-"""What members of Kafka's classic protocol read."""
+"""Parsing the subscriptions of members of Kafka's classic protocol."""
 
 from __future__ import annotations
 
@@ -34,5 +34,5 @@ def reading(*topics: str) -> bytes:
         ([struct.pack(">hih", 0, 1, -1)], True),
     ],
 )
-def test_what_cannot_be_read_is_taken_for_yes(metadata: list[bytes], is_read: bool) -> None:
+def test_unparsable_classic_subscription_counts_as_subscribed(metadata: list[bytes], is_read: bool) -> None:
     assert subscribes(members(*metadata), "orders") is is_read

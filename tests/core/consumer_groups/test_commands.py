@@ -1,4 +1,4 @@
-"""Commands and rows as bytes, which must stay as they are."""
+"""The encodings of consumer group commands and stored rows, which must not change."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ CLASSIC = commands.classic_from_proto(
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
 )
-def test_the_bytes_of_commands_are_frozen(change: commands.Change, body: str) -> None:
+def test_consumer_group_command_encoding_is_unchanged(change: commands.Change, body: str) -> None:
     command = commands.Changes((("g", change),))
     assert commands.encode(command).hex() == body
     assert commands.decode(bytes.fromhex(body), commands.version_of(command)) == command
@@ -89,7 +89,7 @@ def test_the_range_assignor_has_a_version_that_older_nodes_reject() -> None:
     assert commands.decode(commands.encode(command), 8) == command
 
 
-def test_the_bytes_of_rows_are_frozen() -> None:
+def test_consumer_group_row_encoding_is_unchanged() -> None:
     group = ConsumerGroup("g")
     group.epoch, group.resting_since, group.assignor, group.classic = 4, 5, Assignor.RACK_AWARE, CLASSIC
     group.facts = {topic.name: topic for topic in FACTS}

@@ -1,4 +1,4 @@
-"""Offsets that are committed in transactions: they count when these are committed, or never."""
+"""Offsets that are committed in a transaction take effect only when the transaction commits."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ from tests.core.consumer_groups.build import GROUP, ORDERS, Log, joining, key
 
 
 def commit(producer: int, epoch: int, *offsets: tuple[int, int], member: str = "", generation: int = 0) -> Commit:
-    """(partition, offset) each. `producer` 0: in no transaction."""
+    """Build a commit of (partition, offset) pairs. `producer` 0 means outside a transaction."""
     wanted = tuple((key(partition), Position(offset)) for partition, offset in offsets)
     return Commit(member, generation, wanted, producer_id=ProducerId(producer), producer_epoch=epoch)
 
 
 def end(producer: int, epoch: int, *, commit: bool = True, is_new_epoch: bool = True) -> EndTransaction:
-    """`epoch`: of the producer from there on."""
+    """Build the end of a transaction. `epoch` is the producer's epoch afterwards."""
     return EndTransaction(ProducerId(producer), epoch, commit, is_new_epoch)
 
 
@@ -63,7 +63,7 @@ def restarted(log: Log) -> Log:
     return again
 
 
-def test_they_count_once_the_transaction_is_committed_and_not_at_all_if_it_is_aborted() -> None:
+def test_transactional_offsets_apply_on_commit_and_are_dropped_on_abort() -> None:
     log = Log()
     log.do(commit(0, 0, (0, 5)))
     log.do(commit(1, 3, (0, 9), (1, 4)))
@@ -76,7 +76,7 @@ def test_they_count_once_the_transaction_is_committed_and_not_at_all_if_it_is_ab
     assert not log.group.pending
 
 
-def test_what_comes_behind_the_end_is_refused_also_where_nothing_came_before_it() -> None:
+def test_offset_commit_after_the_transaction_ended_is_fenced() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(end(1, 4))
@@ -88,7 +88,7 @@ def test_what_comes_behind_the_end_is_refused_also_where_nothing_came_before_it(
     assert "new" not in log.machine.groups
 
 
-def test_an_end_that_comes_again_changes_nothing() -> None:
+def test_repeated_end_transaction_does_not_affect_the_next_transaction() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(end(1, 4))
@@ -100,7 +100,7 @@ def test_an_end_that_comes_again_changes_nothing() -> None:
     assert committed(log) == {0: 9}, "this one is: its producer stays in its epoch"
 
 
-def test_a_transaction_waits_for_the_end_of_the_one_before_it() -> None:
+def test_transactional_offset_commit_waits_for_the_previous_transaction() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     assert isinstance(log.refused(commit(1, 5, (0, 11))), NotReady)
@@ -108,7 +108,7 @@ def test_a_transaction_waits_for_the_end_of_the_one_before_it() -> None:
     log.do(commit(1, 5, (0, 11)))
 
 
-def test_members_are_checked_when_they_commit_and_the_end_asks_nobody() -> None:
+def test_membership_is_checked_at_offset_commit_not_at_transaction_end() -> None:
     log = Log()
     log.do(joining("a"))
     assert isinstance(log.refused(commit(1, 3, (0, 9), member="b", generation=1)), UnknownMember)
@@ -123,7 +123,7 @@ def test_members_are_checked_when_they_commit_and_the_end_asks_nobody() -> None:
     assert committed(log) == {0: 9}
 
 
-def test_in_a_transaction_offsets_only_grow_unless_the_member_says_so() -> None:
+def test_transactional_offsets_cannot_decrease_without_rewind() -> None:
     log = Log()
     log.do(commit(0, 0, (0, 5)))
     for offset, is_fine in ((4, False), (8, True), (7, False), (8, True)):
@@ -135,7 +135,7 @@ def test_in_a_transaction_offsets_only_grow_unless_the_member_says_so() -> None:
     assert committed(log) == {0: 2}
 
 
-def test_whoever_commits_beside_an_open_transaction_is_not_taken_back() -> None:
+def test_transaction_commit_does_not_lower_a_newer_committed_offset() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 10), (1, 10)))
     log.do(commit(2, 3, (0, 15), (1, 7)))
@@ -146,7 +146,7 @@ def test_whoever_commits_beside_an_open_transaction_is_not_taken_back() -> None:
     assert committed(log) == {0: 15, 1: 10}
 
 
-def test_a_group_is_not_forgotten_while_a_transaction_is_open() -> None:
+def test_group_cannot_be_deleted_or_expired_during_an_open_transaction() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(MarkEmpty())
@@ -160,7 +160,7 @@ def test_a_group_is_not_forgotten_while_a_transaction_is_open() -> None:
 
 
 @pytest.mark.parametrize("change", [SetOffsets(((key(0), Position(3)),)), DeleteOffsets((key(0),))])
-def test_an_operator_has_the_last_word(change: SetOffsets | DeleteOffsets) -> None:
+def test_offset_reset_or_deletion_overrides_pending_transactional_offsets(change: SetOffsets | DeleteOffsets) -> None:
     log = Log()
     log.do(commit(0, 0, (0, 5), (1, 5)))
     log.do(commit(1, 3, (0, 9), (1, 9)))
@@ -170,7 +170,7 @@ def test_an_operator_has_the_last_word(change: SetOffsets | DeleteOffsets) -> No
     assert committed(log) == wanted
 
 
-def test_offsets_of_a_topic_that_was_deleted_go_with_it() -> None:
+def test_deleting_a_topic_drops_its_pending_transactional_offsets() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(TopicsChanged((), (ORDERS.topic_id,)))
@@ -179,7 +179,7 @@ def test_offsets_of_a_topic_that_was_deleted_go_with_it() -> None:
     assert GROUP not in log.machine.groups
 
 
-def test_what_a_transaction_commits_is_before_what_is_given_to_new_partitions() -> None:
+def test_transactional_offset_replaces_the_initial_offset_of_a_new_partition() -> None:
     log = Log()
     log.do(joining("a"))
     grown = TopicMetadata(ORDERS.name, ORDERS.topic_id, 5)
@@ -191,7 +191,7 @@ def test_what_a_transaction_commits_is_before_what_is_given_to_new_partitions() 
     assert committed(log) == {3: 9, 4: 2}
 
 
-def test_they_hold_back_retention_where_committed_ones_would() -> None:
+def test_pending_transactional_offsets_hold_back_retention() -> None:
     log = Log()
     groups = log.machine.groups.values
     log.do(commit(1, 3, (0, 9)))
@@ -203,7 +203,7 @@ def test_they_hold_back_retention_where_committed_ones_would() -> None:
     assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(1, False, GROUP)}
 
 
-def test_the_number_of_offsets_is_limited_whether_they_count_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_offset_limit_includes_pending_transactional_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group, "OFFSETS_MAX", 2)
     log = Log()
     log.do(commit(1, 3, (0, 9)))
@@ -213,7 +213,7 @@ def test_the_number_of_offsets_is_limited_whether_they_count_or_not(monkeypatch:
         assert log.do(commit(producer, 3, (1, 4))) == [None]
 
 
-def test_a_producer_is_forgotten_in_the_end_but_not_with_a_transaction_open() -> None:
+def test_idle_producer_expires_unless_it_has_pending_offsets() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(end(2, 4))
@@ -229,14 +229,14 @@ def test_a_producer_is_forgotten_in_the_end_but_not_with_a_transaction_open() ->
     assert not [row for row in log.machine.all_rows() if row[0] is StateKind.PENDING_OFFSETS]
 
 
-def test_only_what_older_nodes_cannot_read_has_the_new_version() -> None:
+def test_only_transactional_group_commands_need_the_newer_version() -> None:
     assert version_of(Changes((("g", commit(0, 0, (0, 1))),))) == 1
     assert version_of(Changes((("g", commit(0, 0, (0, 1))), ("h", commit(1, 0, (0, 1)))))) == 6
     assert version_of(Changes((("g", end(1, 1)),))) == 6
 
 
 class Model:
-    """Of a partition the highest offset counts that was committed for good since it was set."""
+    """A model in which a partition's offset is the highest one committed since it was last reset."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -282,8 +282,8 @@ class Model:
                 self._store()
 
     def _arrive_again(self, change: Commit | EndTransaction) -> None:
-        """Late. A commit that is of no use any more is refused; one that is still of use changes nothing that it would
-        not have changed the first time."""
+        """Apply a late duplicate. A commit of an ended transaction is fenced, and any other has the same effect as the
+        first time."""
         (result,) = self.log.apply(change)
         if isinstance(change, EndTransaction):
             return
@@ -312,7 +312,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_whatever_comes_late_or_twice_offsets_count_or_do_not(seed: int) -> None:
+def test_transactional_offsets_match_a_model_despite_late_duplicates(seed: int) -> None:
     model = Model(Random(seed))
     for _ in range(60):
         model.step()

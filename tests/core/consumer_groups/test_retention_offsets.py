@@ -1,4 +1,4 @@
-"""How far the slowest group is, partition by partition."""
+"""The offset of the slowest consumer group in each partition, which retention uses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def committed(*positions: tuple[TopicPartition, int]) -> Commit:
     return Commit("", 0, tuple((at, Position(offset)) for at, offset in positions))
 
 
-def test_the_slowest_group_counts_and_one_that_reads_without_committing_is_told_of() -> None:
+def test_retention_sees_the_slowest_group_and_readers_without_commits() -> None:
     log = Log()
     log.do(committed((key(0), 5), (key(1), 9), (key(0, OTHER), 1)), group="fast")
     log.do(committed((key(0), 3)), group="slow")
@@ -35,7 +35,7 @@ def test_the_slowest_group_counts_and_one_that_reads_without_committing_is_told_
     assert consumers_of(groups, set()) == {}
 
 
-def test_a_group_whose_members_read_other_topics_is_not_behind_and_keeps_its_offset() -> None:
+def test_unsubscribed_group_keeps_its_offset_but_does_not_count_as_slowest() -> None:
     log = Log()
     log.do(committed((key(0, OTHER), 3), (key(1, OTHER), 3)), group="left")
     log.do(committed((key(1, OTHER), 7)), group="slow")
@@ -48,7 +48,7 @@ def test_a_group_whose_members_read_other_topics_is_not_behind_and_keeps_its_off
     assert found[key(1, OTHER)] == Consumers(3, False, "slow", Offset(7))
 
 
-def test_a_group_that_is_deleted_does_not_count() -> None:
+def test_deleted_group_does_not_hold_back_retention() -> None:
     log = Log()
     log.do(committed((key(0), 5)), group="fast")
     log.do(committed((key(0), 3)), group="slow")
@@ -56,7 +56,7 @@ def test_a_group_that_is_deleted_does_not_count() -> None:
     assert consumers_of(log.machine.groups.values(), {ORDERS.topic_id}) == {key(0): Consumers(5, False, "fast")}
 
 
-def test_of_two_coordinators_the_lower_one_counts() -> None:
+def test_merging_two_coordinators_reports_keeps_the_lower_offset() -> None:
     assert joined(NOBODY, NOBODY) == NOBODY
     assert joined(Consumers(4, False, "a"), Consumers(None, True)) == Consumers(4, True, "a")
     assert joined(Consumers(4, True, "a"), Consumers(2, False, "b")) == Consumers(2, True, "b")

@@ -25,23 +25,23 @@ def destinations(*weights: tuple[str, int]) -> list[str]:
     return [topic for key in KEYS for topic in route("ring", key, more_keys=["copy"]).topics]
 
 
-def test_keys_are_shared_by_weight() -> None:
+def test_consistent_hash_distributes_keys_by_binding_weight() -> None:
     shares = Counter(destinations(("a", 1), ("b", 1), ("c", 2)))
     assert shares.total() == len(KEYS)
     assert shares == pytest.approx({"a": 500, "b": 500, "c": 1_000}, rel=0.1)
 
 
-def test_the_choice_never_changes_between_releases() -> None:
+def test_consistent_hash_routing_is_stable_across_releases() -> None:
     assert "".join(destinations(("a", 1), ("b", 1), ("c", 2))[:30]) == "bcaaaabcccccbbbbbcababcbacaacb"
 
 
-def test_the_order_of_bindings_a_second_binding_and_the_node_of_a_transient_queue_do_not_matter() -> None:
+def test_consistent_hash_ignores_binding_order_duplicates_and_node_prefixes() -> None:
     expected = destinations(("a", 3), ("b", 1))
     assert destinations(("b", 1), ("a", 2), ("a", 3)) == expected
     assert [topic[-1] for topic in destinations(("2:a", 3), ("b", 1))] == expected
 
 
-def test_a_new_destination_takes_keys_from_the_others_and_moves_none_between_them() -> None:
+def test_new_consistent_hash_binding_moves_keys_only_to_itself() -> None:
     pairs = zip(destinations(("a", 1), ("b", 1)), destinations(("a", 1), ("new", 1), ("b", 1)), strict=True)
     assert {pair for pair in pairs if pair[0] != pair[1]} == {("a", "new"), ("b", "new")}
 
@@ -54,7 +54,7 @@ def test_a_new_destination_takes_keys_from_the_others_and_moves_none_between_the
         ({"hash-property": "correlation_id"}, "amqp:correlation_id"),
     ],
 )
-def test_a_header_or_property_replaces_the_routing_key(arguments: dict[str, str], header: str) -> None:
+def test_consistent_hash_can_hash_a_header_or_property(arguments: dict[str, str], header: str) -> None:
     route = router([("a", 1), ("b", 1)], json.dumps({"arguments": arguments})).route
     found = [route("ring", "same", [(header, key.encode())]).topics[0] for key in KEYS[:50]]
     assert found == destinations(("a", 1), ("b", 1))[:50]
@@ -62,12 +62,12 @@ def test_a_header_or_property_replaces_the_routing_key(arguments: dict[str, str]
 
 
 @pytest.mark.parametrize("label", ["text", "[]", '{"arguments": 1}', '{"arguments": {"hash-property": []}}'])
-def test_any_other_label_means_the_routing_key(label: str) -> None:
+def test_consistent_hash_falls_back_to_the_routing_key_on_invalid_arguments(label: str) -> None:
     route = router([("a", 1), ("b", 1)], label).route
     assert [route("ring", key).topics[0] for key in KEYS[:50]] == destinations(("a", 1), ("b", 1))[:50]
 
 
 @pytest.mark.parametrize("key", ["", "0", "-1", "1.5", "#", "²", "9" * 5_000])
-def test_a_binding_needs_a_weight(key: str) -> None:
+def test_consistent_hash_binding_key_must_be_a_valid_weight(key: str) -> None:
     with pytest.raises(InvalidArgument, check=field("binding.routing_key")):
         check_binding(router([]).exchanges["ring"], Binding("a", routing_key=key))

@@ -1,4 +1,4 @@
-"""Which bindings fit: the rules one by one, and every kind against the plainest matcher that can be written."""
+"""Binding matching: each rule, and each exchange kind compared with a naive matcher."""
 
 from __future__ import annotations
 
@@ -65,20 +65,22 @@ def fitting(kind: ExchangeKind, bindings: Sequence[Binding], key: str, headers: 
         ("grün.*", ["grün.\u200b"], ["gru\u0308n.x"]),
     ],
 )
-def test_patterns(pattern: str, fits: list[str], fits_not: list[str]) -> None:
+def test_topic_exchange_wildcards_match_the_expected_routing_keys(
+    pattern: str, fits: list[str], fits_not: list[str]
+) -> None:
     bindings = [Binding(topic="t", routing_key=pattern)]
     assert [key for key in fits if not fitting(ExchangeKind.TOPIC, bindings, key)] == []
     assert [key for key in fits_not if fitting(ExchangeKind.TOPIC, bindings, key)] == []
 
 
-def test_a_direct_exchange_takes_no_pattern_for_one() -> None:
+def test_direct_exchange_treats_wildcards_literally() -> None:
     bindings = [Binding(topic="a", routing_key="x.*"), Binding(topic="b", routing_key="x.y"), Binding(topic="c")]
     assert fitting(ExchangeKind.DIRECT, bindings, "x.y") == ["b"]
     assert fitting(ExchangeKind.DIRECT, bindings, "x.*") == ["a"]
     assert fitting(ExchangeKind.DIRECT, bindings, "") == ["c"]
 
 
-def test_headers_all_any_and_there_at_all() -> None:
+def test_headers_exchange_matches_on_all_any_and_presence() -> None:
     pair = (("format", b"pdf"), ("urgent", b""))
     bindings = [
         Binding(topic="all", headers=pair),
@@ -93,13 +95,13 @@ def test_headers_all_any_and_there_at_all() -> None:
     assert fitting(ExchangeKind.HEADERS, bindings, "", [("urgent", b"")]) == ["any", "always"]
 
 
-def test_bindings_that_fit_come_in_the_order_in_which_they_were_added() -> None:
+def test_matching_bindings_are_returned_in_insertion_order() -> None:
     patterns = ["#", "a.*", "a.b", "*.b", "a.#", "x"]
     bindings = [Binding(topic=f"t{number}", routing_key=pattern) for number, pattern in enumerate(patterns)]
     assert fitting(ExchangeKind.TOPIC, bindings, "a.b") == ["t0", "t1", "t2", "t3", "t4"]
 
 
-def test_no_key_takes_exponential_time() -> None:
+def test_topic_pattern_matching_does_not_take_exponential_time() -> None:
     """Backtracking would take 2^40 steps and more."""
     bindings = [Binding(topic="t", routing_key=".".join(["#", "a"] * 16 + ["b"]))]
     assert fitting(ExchangeKind.TOPIC, bindings, ".".join(["a"] * 127)) == []
@@ -119,14 +121,14 @@ bindings_of = st.builds(
 
 
 @given(kinds, st.lists(bindings_of, max_size=8, unique_by=lambda b: b.topic), keys, headers)
-def test_every_kind_agrees_with_the_plainest_matcher(
+def test_every_exchange_kind_agrees_with_a_naive_matcher(
     kind: ExchangeKind, bindings: list[Binding], key: str, given_headers: Pairs
 ) -> None:
     expected = [binding.topic for binding in bindings if naive(kind, binding, key, given_headers)]
     assert fitting(kind, bindings, key, given_headers) == expected
 
 
-def test_a_headers_exchange_tests_only_the_bindings_that_name_a_header_of_the_record(
+def test_headers_exchange_checks_only_bindings_that_name_a_present_header(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shared = ("kind", b"order")

@@ -1,4 +1,4 @@
-"""Labels of exchanges and bindings are replaced in one step, and only by who knows the present ones."""
+"""The labels of exchanges and bindings are replaced atomically, by compare-and-set."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def after(image: MetadataImage, events: Iterable[Event]) -> MetadataImage:
 IMAGE = after(MetadataImage(), [ExchangeDeclared("e", ExchangeKind.FANOUT, label="old"), BindingAdded("e", OLD)])
 
 
-def test_of_two_who_relabel_an_exchange_at_once_the_second_is_told() -> None:
+def test_second_of_two_concurrent_exchange_relabels_is_rejected() -> None:
     image = after(IMAGE, relabel_exchange(IMAGE, "e", "old", "new"))
     assert (image.exchanges["e"].label, list(image.exchanges["e"].bindings)) == ("new", [OLD])
     assert relabel_exchange(image, "e", "old", "new") == []
@@ -41,7 +41,7 @@ def test_of_two_who_relabel_an_exchange_at_once_the_second_is_told() -> None:
         relabel_exchange(image, "e", "old", "third")
 
 
-def test_of_two_who_replace_a_binding_at_once_the_second_is_told() -> None:
+def test_second_of_two_concurrent_binding_replacements_is_rejected() -> None:
     image = after(IMAGE, rebind(IMAGE, "e", OLD, NEW))
     assert (list(image.exchanges["e"].bindings), image.binding_count) == ([NEW], 1)
     assert rebind(image, "e", OLD, NEW) == rebind(image, "e", NEW, NEW) == []
@@ -49,7 +49,7 @@ def test_of_two_who_replace_a_binding_at_once_the_second_is_told() -> None:
         rebind(image, "e", OLD, THIRD)
 
 
-def test_labels_of_sns_may_be_longer_and_wait_until_all_nodes_heed_them() -> None:
+def test_sns_labels_may_be_longer_and_need_a_newer_cluster_version() -> None:
     long = "x" * (LABEL_BYTES_MAX + 1)
     with pytest.raises(InvalidArgument):
         relabel_exchange(IMAGE, "e", "old", long)

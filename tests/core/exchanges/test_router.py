@@ -1,4 +1,4 @@
-"""From exchange to exchange to topics: each once, circles and alternates included."""
+"""Routing through exchanges reaches each topic once, also with cycles and alternate exchanges."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def router(*exchanges: ExchangeRecord) -> Router:
     return Router({exchange.name: exchange for exchange in exchanges})
 
 
-def test_a_topic_is_named_once_however_many_ways_lead_to_it() -> None:
+def test_topic_reached_by_several_bindings_is_routed_to_once() -> None:
     routed = router(
         exchange("in", to_exchange("a"), to_topic("x"), to_exchange("b")),
         exchange("a", to_topic("y"), to_topic("x")),
@@ -41,7 +41,7 @@ def test_a_topic_is_named_once_however_many_ways_lead_to_it() -> None:
     assert [step.exchange for step in routed.steps] == ["in", "a", "b"]
 
 
-def test_a_circle_ends() -> None:
+def test_routing_terminates_on_a_cycle_of_exchanges() -> None:
     routed = router(
         exchange("a", to_exchange("b"), to_exchange("a")), exchange("b", to_topic("t"), to_exchange("a"))
     ).route("a", "")
@@ -49,7 +49,7 @@ def test_a_circle_ends() -> None:
     assert [step.exchange for step in routed.steps] == ["a", "b"]
 
 
-def test_the_alternate_takes_over_where_nothing_fits() -> None:
+def test_alternate_exchange_is_used_when_no_binding_matches() -> None:
     lost = to_topic("lost")
     found = router(exchange("in", to_topic("t", "k"), kind=DIRECT, alternate="spare"), exchange("spare", lost))
     assert found.route("in", "k").steps == (Step("in", (to_topic("t", "k"),)),)
@@ -57,7 +57,7 @@ def test_the_alternate_takes_over_where_nothing_fits() -> None:
     assert found.route("in", "other").steps == (Step("in", (), "spare"), Step("spare", (lost,)))
 
 
-def test_a_binding_that_fits_is_not_unroutable_wherever_it_leads() -> None:
+def test_alternate_exchange_is_skipped_when_a_binding_leads_to_a_dead_end() -> None:
     routed = router(
         exchange("in", to_exchange("dead end"), alternate="spare"),
         exchange("dead end", kind=TOPIC),
@@ -66,20 +66,20 @@ def test_a_binding_that_fits_is_not_unroutable_wherever_it_leads() -> None:
     assert (routed.topics, [step.exchange for step in routed.steps]) == ((), ["in", "dead end"])
 
 
-def test_alternates_in_a_circle_end_too() -> None:
+def test_routing_terminates_on_a_cycle_of_alternate_exchanges() -> None:
     routed = router(exchange("a", alternate="b"), exchange("b", alternate="a")).route("a", "k")
     assert routed.topics == ()
     assert [(step.exchange, step.alternate) for step in routed.steps] == [("a", "b"), ("b", "a")]
 
 
-def test_an_unknown_exchange() -> None:
+def test_routing_to_an_unknown_exchange_raises_a_short_error() -> None:
     with pytest.raises(UnknownExchange) as refused:
         router().route("x" * 1000, "")
     assert refused.value.field == "exchange"
     assert len(refused.value.message) < 200
 
 
-def test_what_has_not_changed_is_not_compiled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_router_recompiles_only_changed_exchanges(monkeypatch: pytest.MonkeyPatch) -> None:
     compiled: list[str] = []
     original = Matcher.__init__
 
@@ -107,10 +107,10 @@ graphs = st.dictionaries(
 
 
 @given(graphs, st.sampled_from("klm"))
-def test_it_agrees_with_a_walk_to_the_fixed_point(
+def test_router_agrees_with_a_naive_graph_traversal(
     graph: dict[str, tuple[list[tuple[str, bool, str]], str]], key: str
 ) -> None:
-    """The set of what is reached, by the definition: add what fits until nothing is added."""
+    """The expected set is the fixed point of following every matching binding."""
     records = {
         name: exchange(
             name,
@@ -138,7 +138,7 @@ def test_it_agrees_with_a_walk_to_the_fixed_point(
     assert len(set(routed.topics)) == len(routed.topics)
 
 
-def test_a_filter_or_an_envelope_of_sns_is_not_passed_over_in_silence() -> None:
+def test_routing_to_an_sns_filter_or_envelope_binding_is_rejected() -> None:
     routing = router(
         exchange("in", to_topic("x"), to_exchange("sns", "orders"), kind=DIRECT),
         exchange("sns", to_topic("y"), Binding(topic="z", label=f"{SNS}{{}}")),

@@ -1,4 +1,4 @@
-"""A plan that balances a cluster: it makes shares even, moves little, keeps racks apart, and leaves nothing to plan."""
+"""A balance plan evens out the nodes with few moves, keeps replicas in different racks, and needs no second plan."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def step(image: MetadataImage, move: PlannedMove) -> MetadataImage:
     return image.replay(AssignmentChanged(move.group, after))
 
 
-def carried_out(image: MetadataImage, planned: BalancePlan) -> MetadataImage:
+def apply_plan(image: MetadataImage, planned: BalancePlan) -> MetadataImage:
     for move in planned.moves:
         image = step(image, move)
     for group, preferred in planned.preferences.items():
@@ -56,11 +56,11 @@ def leaders(image: MetadataImage) -> Counter[int]:
     return Counter(int(partition.replicas[0].node) for _, partition in image.partitions())
 
 
-def test_a_new_node_gets_its_share_and_no_replica_moves_between_the_others() -> None:
+def test_balance_moves_replicas_only_to_the_new_node() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3), (2, 3, 1), (3, 1, 2), (1, 2, 3)] * 2)
     planned = plan(image)
     assert {move.target.node for move in planned.moves} == {4}
-    after = carried_out(image, planned)
+    after = apply_plan(image, planned)
     assert counts(after) == {1: 6, 2: 6, 3: 6, 4: 6}
     assert leaders(after) == {1: 2, 2: 2, 3: 2, 4: 2}
     assert plan(after) == BALANCED
@@ -69,7 +69,7 @@ def test_a_new_node_gets_its_share_and_no_replica_moves_between_the_others() -> 
 @pytest.mark.parametrize("busy_size", [0, 1 << 20])
 @pytest.mark.parametrize("others", [{"offsets": 16}, {f"queue-{number}": 1 for number in range(30)}])
 @pytest.mark.parametrize("others_size", [0, 1 << 10])
-def test_a_new_node_gets_a_part_of_every_topic(busy_size, others, others_size) -> None:
+def test_balance_gives_a_new_node_a_share_of_every_topic(busy_size, others, others_size) -> None:
     image = topic(cluster("", ""), "orders", *[(1,)] * 6)
     busy = {partition.group for _, partition in image.partitions()}
     for name, partitions in others.items():
@@ -78,10 +78,10 @@ def test_a_new_node_gets_a_part_of_every_topic(busy_size, others, others_size) -
     planned = plan(image, measured)
     assert sum(move.group in busy for move in planned.moves) == 3
     assert len(planned.moves) == (6 + sum(others.values())) // 2
-    assert plan(carried_out(image, planned), measured) == BALANCED
+    assert plan(apply_plan(image, planned), measured) == BALANCED
 
 
-def test_a_drained_node_and_a_dead_one_get_nothing_and_lose_nothing() -> None:
+def test_balance_skips_drained_and_fenced_nodes() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2)] * 6, (1, 3))
     assert {int(move.target.node) for move in plan(image).moves} == {3, 4}
     without = image.replay(NodeFenced(NodeId(4)))
@@ -91,7 +91,7 @@ def test_a_drained_node_and_a_dead_one_get_nothing_and_lose_nothing() -> None:
     assert not plan(image.replay(NodeFenced(NodeId(1)))).moves, "each of the partitions has a replica there"
 
 
-def test_a_replica_moves_only_while_all_others_are_in_sync() -> None:
+def test_balance_moves_a_replica_only_if_the_others_are_in_sync() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
     late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
     assert {int(move.source.node) for move in plan(image, in_sync=late_on_3).moves} == {3}
@@ -99,17 +99,17 @@ def test_a_replica_moves_only_while_all_others_are_in_sync() -> None:
     assert not plan(image, in_sync={}).moves
 
 
-def test_large_replicas_even_out_the_disks_and_small_ones_the_number_of_replicas() -> None:
+def test_balance_evens_out_both_disk_usage_and_replica_counts() -> None:
     image = topic(cluster("", "", ""), "orders", *[(1,)] * 4, *[(2,)] * 4, *[(3,)] * 4)
     sizes = {group: 100 * GIB if group <= 4 else 0 for group in map(GroupId, range(1, 13))}
     free = {NodeId(1): 100 * GIB, NodeId(2): 500 * GIB, NodeId(3): 500 * GIB}
     planned = plan(image, Measurements(sizes, {}, free))
     large = [move for move in planned.moves if sizes[move.group]]
     assert sorted((int(move.source.node), int(move.target.node)) for move in large) == [(1, 2), (1, 3)]
-    assert counts(carried_out(image, planned)) == {1: 4, 2: 4, 3: 4}
+    assert counts(apply_plan(image, planned)) == {1: 4, 2: 4, 3: 4}
 
 
-def test_a_disk_without_room_gives_away_and_gets_nothing() -> None:
+def test_balance_moves_replicas_off_a_full_disk_and_none_onto_it() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 8)
     late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
     planned = plan(image, Measurements({}, {}, {}, short=[NodeId(3)]), late_on_3)
@@ -118,14 +118,14 @@ def test_a_disk_without_room_gives_away_and_gets_nothing() -> None:
     assert not plan(image, Measurements({}, {}, {}, short=[NodeId(4)])).moves
 
 
-def test_partitions_with_much_traffic_are_led_by_different_nodes() -> None:
+def test_balance_spreads_leaders_of_busy_partitions_across_nodes() -> None:
     image = topic(cluster("", "", ""), "busy", *[(1, 2, 3)] * 3)
     image = topic(image, "quiet", *[(2, 3, 1)] * 3, *[(3, 1, 2)] * 3)
     assert plan(image) == BALANCED, "by number they are even"
     busy = {GroupId(number): 100 << 20 for number in (1, 2, 3)}
     planned = plan(image, Measurements({}, busy, {}))
     assert not planned.moves
-    after = carried_out(image, planned)
+    after = apply_plan(image, planned)
     assert {int(partition.replicas[0].node) for partition in after.topics["busy"].partitions} == {1, 2, 3}
 
 
@@ -167,7 +167,7 @@ def crowding(image: MetadataImage, partition: PartitionRecord) -> int:
 
 @settings(max_examples=300, deadline=None)
 @given(clusters())
-def test_any_cluster_is_balanced_by_one_plan(given_cluster: tuple[MetadataImage, Measurements]) -> None:
+def test_one_balance_plan_balances_any_cluster(given_cluster: tuple[MetadataImage, Measurements]) -> None:
     image, measured = given_cluster
     planned = plan(image, measured)
     assert len({(move.group, move.source) for move in planned.moves}) == len(planned.moves), "a replica moves once"
@@ -178,16 +178,18 @@ def test_any_cluster_is_balanced_by_one_plan(given_cluster: tuple[MetadataImage,
         assert found is not None
         assert was is not None
         assert crowding(now, found[1]) <= crowding(before, was[1]), "no rack gets more of a partition than another"
-    after = carried_out(image, planned)
+    after = apply_plan(image, planned)
     assert plan(after, after_moves(measured, planned.moves)) == BALANCED
 
 
 @settings(max_examples=100, deadline=None)
 @given(clusters())
-def test_without_data_and_racks_nodes_hold_equally_many(given_cluster: tuple[MetadataImage, Measurements]) -> None:
+def test_balance_equalizes_replica_counts_without_sizes_or_racks(
+    given_cluster: tuple[MetadataImage, Measurements],
+) -> None:
     image, _ = given_cluster
     image = replayed(image, [registration(int(number)) for number in image.nodes])
-    after = carried_out(image, plan(image))
+    after = apply_plan(image, plan(image))
     held = counts(after)
     totals = [held[int(number)] for number in image.nodes]
     assert max(totals) - min(totals) <= 1

@@ -1,4 +1,4 @@
-"""Operations that meet: what one of them brings to a node, the others know of."""
+"""Concurrent cluster operations take account of the replicas that the others are moving."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def next_moves(image: MetadataImage) -> list[MoveBegun]:
     return [move for move in moves if isinstance(move, MoveBegun)]
 
 
-def test_a_drain_waits_for_the_replica_that_is_being_moved_to_the_node_and_moves_it_on(moving: MetadataImage) -> None:
+def test_drain_waits_for_an_incoming_replica_and_then_moves_it_away(moving: MetadataImage) -> None:
     image = drained(moving)
     assert cluster_operations.left(image, draining(image)), "it is not over before that one has gone too"
     assert not cluster_operations.next_moves(image, draining(image))
@@ -72,7 +72,7 @@ def in_sync(image: MetadataImage) -> dict[GroupId, list[NodeId]]:
     }
 
 
-def test_a_partition_that_no_live_node_can_take_holds_up_no_other() -> None:
+def test_unmovable_partition_does_not_block_the_rest_of_a_drain() -> None:
     image = cluster(4)
     for name, replicas in (("everywhere", 4), ("orders", 2)):
         image = replayed(image, topics.create_topic(image, CreateTopic(name, 4, replicas), POLICY))
@@ -85,7 +85,7 @@ def test_a_partition_that_no_live_node_can_take_holds_up_no_other() -> None:
 
 
 @pytest.mark.parametrize(("small", "unknown"), [(0, 0), (5, 10), (50, 0)])
-def test_few_large_replicas_move_at_a_time_and_many_small_ones_beside_them(small: int, unknown: int) -> None:
+def test_drain_limits_concurrent_moves_of_large_and_small_replicas_separately(small: int, unknown: int) -> None:
     image = cluster(3)
     image = replayed(image, topics.create_topic(image, CreateTopic("orders", 60, 3), POLICY))
     image = replayed(image, [registration(4)])

@@ -1,4 +1,5 @@
-"""What a deletion by one protocol leaves of a topic. tests/protocols/test_shared_queues.py covers the front ends."""
+"""Deleting a queue through one protocol keeps what other protocols use. tests/protocols/test_shared_queues.py covers
+the front ends."""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ def deleted(image: MetadataImage, protocol: str) -> MetadataImage:
         (TopicSettings(), ["workers"], "kafka", None),
     ],
 )
-def test_a_protocol_deletes_only_its_share(
+def test_queue_deletion_keeps_the_groups_of_other_protocols(
     settings: TopicSettings, groups: list[str], protocol: str, left: list[str] | None
 ) -> None:
     image = deleted(with_topic(settings, **dict.fromkeys(groups, QueueSettings())), protocol)
@@ -50,18 +51,18 @@ def test_a_protocol_deletes_only_its_share(
         assert cross_protocol_queues.delete_topic(image, "orders", protocol) == [], "a retry changes nothing"
 
 
-def test_a_topic_that_keeps_messages_for_consumer_groups_stays() -> None:
+def test_queue_deletion_keeps_a_topic_retained_for_consumer_groups() -> None:
     assert "orders" in deleted(with_topic(OF_SQS, sqs=QueueSettings(retention="all_groups")), "sqs").topics
 
 
 @pytest.mark.parametrize(("protocol", "error"), [("kafka", PreconditionFailed), ("mqtt", InvalidArgument)])
-def test_other_protocols_cannot_delete_a_queue(protocol: str, error: type[Exception]) -> None:
+def test_kafka_and_unknown_protocols_cannot_delete_an_sqs_queue(protocol: str, error: type[Exception]) -> None:
     with pytest.raises(error):
         deleted(with_topic(OF_SQS, sqs=QueueSettings()), protocol)
 
 
 @pytest.mark.parametrize(("groups", "labels"), [(["sqs"], []), (["sqs", "workers"], []), (["sqs", "amqp"], [""])])
-def test_subscriptions_end_with_their_queue(groups: list[str], labels: list[str]) -> None:
+def test_deleting_an_sqs_queue_removes_its_sns_subscriptions(groups: list[str], labels: list[str]) -> None:
     image = with_topic(TopicSettings(), **dict.fromkeys(groups, QueueSettings()))
     image = replayed(image, [ExchangeDeclared("shop", ExchangeKind.FANOUT, label=SNS + "{}")])
     image = replayed(image, [BindingAdded("shop", Binding("orders", label=label)) for label in ("", SNS + "{}")])
@@ -69,14 +70,14 @@ def test_subscriptions_end_with_their_queue(groups: list[str], labels: list[str]
 
 
 @given(st.text(max_size=20) | st.sampled_from(["[1]", "null", '{"is_own":"yes"}', "[" * 5_000]))
-def test_an_unreadable_label_does_not_make_a_topic_deletable(label: str) -> None:
+def test_queue_deletion_keeps_a_topic_with_unreadable_sqs_settings(label: str) -> None:
     assert "orders" in deleted(with_topic(TopicSettings(sqs_settings=label), sqs=QueueSettings()), "sqs").topics
 
 
 @pytest.mark.parametrize(
     ("settings", "left"), [(OF_AMQP, ["sns"]), (OF_STREAM, ["sns"]), (TopicSettings(), ["grpc", "sns"])]
 )
-def test_a_deleted_queue_loses_its_bindings_although_workers_keep_its_topic(
+def test_deleted_amqp_queue_loses_its_bindings_even_if_its_topic_stays(
     settings: TopicSettings, left: list[str]
 ) -> None:
     image = with_topic(settings, workers=QueueSettings())

@@ -26,7 +26,9 @@ POLICY = TopicPolicy(retention_ms=1_000)
         ({"settings": TopicSettings(cleanup_policy="compact_delete")}, 0),
     ],
 )
-def test_only_a_plain_topic_without_a_retention_gets_the_default(fields: dict[str, Any], retention_ms: int) -> None:
+def test_default_retention_applies_only_to_plain_topics_without_their_own(
+    fields: dict[str, Any], retention_ms: int
+) -> None:
     image = cluster(3)
     image = replayed(image, create_topic(image, CreateTopic("orders", **fields), POLICY))
     image = replayed(image, alter_topic(image, AlterTopic("orders", {"max_batch_bytes": 2048}), POLICY))

@@ -1,4 +1,4 @@
-"""Events as bytes; what is not understood is never skipped."""
+"""The encoding of metadata events. An event that cannot be decoded is never skipped."""
 
 from __future__ import annotations
 
@@ -135,19 +135,19 @@ events = st.one_of(
 
 
 @pytest.mark.parametrize("name", [field.name for field in storage_pb2.MetadataEvent.DESCRIPTOR.fields])
-def test_an_event_has_the_fields_of_its_message(name: str) -> None:
-    """What only one of them had would be lost on the way."""
+def test_metadata_event_has_the_same_fields_as_its_protobuf_message(name: str) -> None:
+    """A field that only one of them has would be lost in encoding."""
     known = {field.name for field in dataclasses.fields(_CLASSES[name])}
     stored = set(storage_pb2.MetadataEvent.DESCRIPTOR.fields_by_name[name].message_type.fields_by_name)
     assert known == stored or ("settings" in known and known - {"settings"} < stored)
 
 
 @given(st.lists(events, max_size=4))
-def test_round_trip(happened: list[Event]) -> None:
+def test_metadata_events_round_trip(happened: list[Event]) -> None:
     assert decode(encode(happened), VERSION) == happened
 
 
-def test_a_balance_is_written_as_releases_that_know_none_read_it() -> None:
+def test_balance_operation_is_encoded_so_that_older_releases_can_read_it() -> None:
     no_node, no_group = NodeId(0), GroupId(0)
     started = OperationStarted(7, OperationKind.BALANCE, no_node, None, no_group, no_node, "", 0, 12, 1)
     body = encode([started])
@@ -222,13 +222,13 @@ ONE, TWO = ReplicaId(NodeId(1), StoreId(7)), ReplicaId(NodeId(2), StoreId(8))
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
 )
-def test_the_bytes_are_frozen(event: Event, body: str) -> None:
+def test_metadata_event_encoding_is_unchanged(event: Event, body: str) -> None:
     assert encode([event]).hex() == body
     assert decode(bytes.fromhex(body), 1) == [event]
 
 
 @pytest.mark.parametrize("version", [0, VERSION + 1])
-def test_another_version_is_poison(version: int) -> None:
+def test_unknown_metadata_event_version_is_a_poison_entry(version: int) -> None:
     with pytest.raises(PoisonEntry, match=message("metadata-events-have-version", version=version)):
         decode(encode([TopicDeleted(1)]), version)
 
@@ -244,6 +244,6 @@ def test_another_version_is_poison(version: int) -> None:
         b"\x0a\x08\xa2\x01\x05\x0a\x01x\x10\x7f",  # an exchange of a later kind
     ],
 )
-def test_what_is_not_understood_is_poison(body: bytes) -> None:
+def test_undecodable_metadata_event_is_a_poison_entry(body: bytes) -> None:
     with pytest.raises(PoisonEntry):
         decode(body, VERSION)

@@ -71,11 +71,11 @@ def nodes(*versions: int) -> MetadataImage:
         (PartitionsAdded(1, (), 5), 8),
     ],
 )
-def test_what_came_when(event: Any, version: int) -> None:
+def test_each_metadata_event_needs_its_cluster_version(event: Any, version: int) -> None:
     assert feature_gates.needed_for(event) == version
 
 
-def test_what_everybody_understands_is_proposed_and_raises_the_version_first_where_it_must() -> None:
+def test_supported_feature_raises_the_cluster_version_before_its_event() -> None:
     image = nodes(2, 2)
     assert feature_gates.allowed(image, MEMBERS, [CREATED]) == [CREATED]
     decided: list[Event] = [CREATED, EXCHANGE]
@@ -83,7 +83,7 @@ def test_what_everybody_understands_is_proposed_and_raises_the_version_first_whe
     assert feature_gates.allowed(image.replay(ClusterVersionRaised(2)), MEMBERS, decided) == decided
 
 
-def test_the_nodes_that_are_too_old_are_named() -> None:
+def test_cluster_too_old_error_names_the_outdated_nodes() -> None:
     with pytest.raises(ClusterTooOld, match=message("node-does-not-support-upgrade-first", nodes="2, 3")) as refused:
         feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [EXCHANGE])
     assert refused.value.metadata == {"nodes": "2, 3", "needed_version": "2", "cluster_version": "1"}
@@ -91,13 +91,13 @@ def test_the_nodes_that_are_too_old_are_named() -> None:
     assert feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [CREATED]) == [CREATED]
 
 
-def test_a_member_that_has_not_registered_yet_is_waited_for() -> None:
+def test_new_feature_waits_for_an_unregistered_member() -> None:
     with pytest.raises(NotReady, match=message("node-has-yet-to-register", nodes=2)):
         feature_gates.allowed(nodes(2), MEMBERS, [EXCHANGE])
     assert not feature_gates.common(nodes(2), MEMBERS)
 
 
-def test_the_version_rises_to_what_all_understand_and_never_falls() -> None:
+def test_cluster_version_rises_to_the_common_version_and_never_falls() -> None:
     assert not feature_gates.common(MetadataImage(), [])
     assert not feature_gates.common(nodes(2, 1), MEMBERS)
     assert feature_gates.common(nodes(2, 2), MEMBERS) == 2
@@ -112,13 +112,13 @@ WEEK, DAY = 7 * 86_400_000, 86_400_000
 WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
 
 
-def test_a_new_cluster_uses_at_once_what_its_nodes_understand() -> None:
+def test_new_cluster_uses_its_highest_common_version_immediately() -> None:
     image = nodes(6, 6)
     assert feature_gates.hold(image, MEMBERS, WINDOWS, 0) is None
     assert feature_gates.allowed(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
 
 
-def test_after_an_upgrade_the_version_stays_for_the_longest_window_of_all_nodes() -> None:
+def test_upgrade_holds_the_cluster_version_for_the_longest_downgrade_window() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, 0) == Hold(6, WEEK)
     assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == Hold(6, 1)
@@ -127,7 +127,7 @@ def test_after_an_upgrade_the_version_stays_for_the_longest_window_of_all_nodes(
     assert feature_gates.hold(half, MEMBERS, WINDOWS, 0) is None
 
 
-def test_it_does_not_rise_by_itself_where_a_node_leaves_it_to_an_operator_or_is_away() -> None:
+def test_cluster_version_is_held_by_a_manual_setting_or_an_offline_node() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(
         6, None, held_by=(NodeId(1),)
@@ -136,7 +136,7 @@ def test_it_does_not_rise_by_itself_where_a_node_leaves_it_to_an_operator_or_is_
     assert feature_gates.hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
 
 
-def test_nobody_ends_the_way_back_by_using_something_new() -> None:
+def test_new_feature_is_rejected_during_the_downgrade_window() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
     limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
     with pytest.raises(ClusterTooOld, match=message("stays-at-for-now-raftmq-cluster", cluster_version=4)):
@@ -144,7 +144,7 @@ def test_nobody_ends_the_way_back_by_using_something_new() -> None:
     assert feature_gates.allowed(upgraded, MEMBERS, [EXCHANGE]) == [EXCHANGE]
 
 
-def test_an_operator_raises_it_to_what_all_understand_and_no_further() -> None:
+def test_operator_cannot_raise_the_cluster_version_beyond_node_support() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.raised_to(6, upgraded, MEMBERS) == [ClusterVersionRaised(6)]
     assert feature_gates.raised_to(5, upgraded, MEMBERS) == []
@@ -155,7 +155,7 @@ def test_an_operator_raises_it_to_what_all_understand_and_no_further() -> None:
 # -- who holds it back -------------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_is_away_counts_as_it_has_said() -> None:
+def test_offline_node_still_limits_the_cluster_version() -> None:
     image = nodes(3, 2, 3).replay(NodeFenced(NodeId(2)))
     assert feature_gates.common(image, MEMBERS) == 2
     raised = image.replay(ClusterVersionRaised(2))
@@ -163,7 +163,7 @@ def test_a_node_that_is_away_counts_as_it_has_said() -> None:
     assert feature_gates.standing(raised, MEMBERS) == VersionStatus(2, 3, (NodeId(2),), ())
 
 
-def test_a_node_that_was_removed_does_not_hold_it_back_though_it_votes_on() -> None:
+def test_removed_node_does_not_limit_the_cluster_version() -> None:
     members = [replica(1), replica(2), replica(3)]
     image = nodes(3, 3, 1)
     assert not feature_gates.common(image, members)
@@ -172,15 +172,15 @@ def test_a_node_that_was_removed_does_not_hold_it_back_though_it_votes_on() -> N
     assert feature_gates.standing(removed, members) == VersionStatus(1, 3, (), ())
 
 
-def test_a_node_under_the_number_of_a_removed_one_counts_once_it_has_registered() -> None:
+def test_node_reusing_a_removed_id_limits_the_cluster_version() -> None:
     removed = nodes(3, 3, 1).replay(started(OperationKind.REMOVE_NODE, 3))
     again = removed.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
     assert feature_gates.common(again, [*MEMBERS, NEW_DISK]) == 2
     assert feature_gates.standing(again, [*MEMBERS, NEW_DISK]) == VersionStatus(1, 3, (NodeId(3),), ())
 
 
-def test_a_replaced_disk_is_queried_again() -> None:
-    """What its node understood before says nothing of the process that runs there now."""
+def test_cluster_version_waits_for_a_repaired_node_to_register_again() -> None:
+    """The node's earlier version says nothing about the process that runs there now."""
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
     assert not feature_gates.common(image, MEMBERS)
     assert feature_gates.standing(image, MEMBERS) == VersionStatus(1, 3, (), (NodeId(3),))
@@ -190,7 +190,7 @@ def test_a_replaced_disk_is_queried_again() -> None:
     assert feature_gates.common(image, MEMBERS) == 2
 
 
-def test_a_first_member_that_has_not_registered_is_told_of() -> None:
+def test_version_status_lists_an_unregistered_initial_member() -> None:
     assert feature_gates.standing(nodes(2), MEMBERS) == VersionStatus(1, 2, (), (NodeId(2),))
 
 

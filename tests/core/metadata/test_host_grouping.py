@@ -85,7 +85,7 @@ def loads(image: MetadataImage) -> set[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_random_decisions_keep_replicas_on_different_hosts(seed: int) -> None:
+def test_random_cluster_operations_keep_replicas_on_different_hosts(seed: int) -> None:
     rng = Random(seed)
     hosts = rng.randint(3, 6)
     racks = rng.choice(("", "a" * hosts, "".join(rng.choices("abc", k=hosts))))
@@ -120,13 +120,13 @@ def test_replicas_and_leaders_spread_evenly_over_the_processes(racks: str) -> No
 
 
 @pytest.mark.parametrize("racks", ["", "abc"])
-def test_a_balance_gives_new_processes_their_share(racks: str) -> None:
+def test_balance_gives_new_processes_their_share_of_replicas(racks: str) -> None:
     image = create(cluster(1, 1, 1, racks=racks), CreateTopic("t", 24))
     image = replayed(image, [process(node, one.rack) for node, one in cluster(4, 4, 4, racks=racks).nodes.items()])
     assert loads(balanced(image, Random(0))) == {(6, 2)}
 
 
-def test_a_host_that_is_down_gets_its_replica_of_a_new_topic() -> None:
+def test_offline_host_still_gets_its_replica_of_a_new_topic() -> None:
     image = create(fence(cluster(2, 2, 2), [3, 1003]), CreateTopic("t", 4))
     assert {replicas for replicas, _ in loads(image)} == {2}
     with pytest.raises(NotEnoughReplicas):
@@ -138,7 +138,7 @@ def test_processes_do_not_count_towards_the_replication_factor() -> None:
         create(cluster(4, 4), CreateTopic("t", 1, 3))
 
 
-def test_topics_that_ask_for_a_host_as_leader_spread_over_its_processes() -> None:
+def test_topics_with_the_same_leader_host_spread_over_its_processes() -> None:
     image = cluster(3, 3, 3)
     for name in "abc":
         image = create(image, CreateTopic(name, 1, leader=2))
@@ -154,7 +154,7 @@ def test_explicit_assignments_and_moves_must_use_different_hosts() -> None:
     assert cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(1001), healthy(image), 0)
 
 
-def test_a_host_is_drained_returned_and_removed_as_a_unit() -> None:
+def test_host_is_drained_readded_and_removed_with_all_its_processes() -> None:
     image = drained(create(cluster(2, 2, 2, 2), CreateTopic("t", 8)), 4).replay(process(2004))
     assert {node for node, known in image.nodes.items() if known.leaving} == {4, 1004, 2004}
     assert not image.loads.keys() & {4, 1004}
@@ -175,7 +175,7 @@ def test_one_of_three_hosts_cannot_be_drained_but_one_of_its_processes_can() -> 
     assert drained(image, 1001).loads[NodeId(1)].replicas == 4
 
 
-def test_a_partition_that_restarts_empty_after_a_recovery_keeps_its_hosts_apart() -> None:
+def test_partition_recreated_after_data_loss_uses_distinct_hosts() -> None:
     image = topic(cluster(2, 2, 2), "t", (1, 2, 3))
     events = cluster_operations.give_up(image, [replica(1), replica(2), replica(3)], {GroupId(1): [replica(1002)]}, 0)
     expect_apart(replayed(image, events))

@@ -1,4 +1,4 @@
-"""The image: what each event makes of it, that nothing in it changes, and events that do not fit."""
+"""The metadata image: the effect of each event, immutability, and inconsistent events."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, image_of, registered, replica
 
 
-def test_the_first_image_is_empty() -> None:
+def test_initial_metadata_image_is_empty() -> None:
     image = MetadataImage()
     assert (image.version, image.nodes, image.topics, image.groups) == (0, {}, {}, {})
     assert (image.next_group_id, image.next_topic_id, image.next_producer_id, image.cluster_version) == (1, 1, 1, 1)
 
 
-def test_a_node_registers() -> None:
+def test_registered_node_appears_in_the_metadata_image() -> None:
     image = image_of(registered(4, rack="r1"))
     assert image.nodes == {
         4: NodeRecord(replica(4), BootCount(1), "host", 9401, "peer", 9501, 9601, "r1", 1, False),
@@ -47,7 +47,7 @@ def test_a_node_that_registers_again_stays_fenced() -> None:
     assert not image.replay(NodeUnfenced(NodeId(4))).nodes[NodeId(4)].fenced
 
 
-def test_a_topic_is_found_by_name_and_by_group() -> None:
+def test_topic_is_found_by_name_and_by_raft_group() -> None:
     image = image_of(created(1, "a", 1), created(2, "b", 3, partitions=3))
     assert sorted(image.topics) == ["a", "b"]
     assert (image.next_group_id, image.next_topic_id) == (6, 3)
@@ -59,7 +59,7 @@ def test_a_topic_is_found_by_name_and_by_group() -> None:
     assert image.partition(GroupId(6)) is None
 
 
-def test_a_deleted_topic_is_gone_and_its_numbers_are_not_used_again() -> None:
+def test_deleted_topics_ids_are_not_reused() -> None:
     image = image_of(created(1, "a", 1), created(2, "b", 3), TopicDeleted(1))
     assert sorted(image.topics) == ["b"]
     assert sorted(image.groups) == [3, 4]
@@ -69,7 +69,7 @@ def test_a_deleted_topic_is_gone_and_its_numbers_are_not_used_again() -> None:
     assert sorted(again.groups) == [3, 4, 5, 6]
 
 
-def test_an_assignment_changes() -> None:
+def test_assignment_change_replaces_one_partitions_replicas() -> None:
     image = image_of(created(1, "a", 1), AssignmentChanged(GroupId(2), (replica(3),)))
     assert [partition.replicas for partition in image.topics["a"].partitions] == [
         (replica(1), replica(2)),
@@ -77,12 +77,12 @@ def test_an_assignment_changes() -> None:
     ]
 
 
-def test_counters_grow() -> None:
+def test_image_tracks_the_next_producer_id_and_the_cluster_version() -> None:
     image = image_of(ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000), ClusterVersionRaised(3))
     assert (image.next_producer_id, image.cluster_version) == (1001, 3)
 
 
-def test_a_topic_grows_and_its_partitions_stay() -> None:
+def test_adding_partitions_keeps_the_existing_ones() -> None:
     before = image_of(registered(1), created(1, "a", 1), created(2, "b", 3))
     image = before.replay(added(1, 5, 2))
     topic = image.topics["a"]
@@ -95,7 +95,7 @@ def test_a_topic_grows_and_its_partitions_stay() -> None:
     assert image.replay(TopicDeleted(1)).groups == before.replay(TopicDeleted(1)).groups
 
 
-def test_an_image_never_changes() -> None:
+def test_metadata_image_is_immutable() -> None:
     before = image_of(registered(1), created(1, "a", 1))
     copy = (dict(before.nodes), dict(before.topics), dict(before.groups), before.digest())
     for event in (registered(2), NodeFenced(NodeId(1)), created(2, "b", 3), TopicDeleted(1)):
@@ -133,13 +133,13 @@ def test_an_image_never_changes() -> None:
         AssignmentChanged(GroupId(1), ()),
     ],
 )
-def test_an_event_that_does_not_fit_is_poison(event: Event) -> None:
+def test_inconsistent_metadata_event_is_a_poison_entry(event: Event) -> None:
     image = image_of(registered(1), created(1, "a", 1))
     with pytest.raises(PoisonEntry):
         image.replay(event)
 
 
-def test_the_digest_tells_images_apart_and_not_the_way_they_came_about() -> None:
+def test_metadata_digest_depends_on_content_not_on_event_order() -> None:
     one = image_of(registered(1), registered(2), created(1, "a", 1))
     other = image_of(registered(2), created(1, "a", 1), registered(1))
     assert one.digest() == other.digest()

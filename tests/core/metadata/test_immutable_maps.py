@@ -1,4 +1,4 @@
-"""Mappings that share their entries behave as dictionaries do, and a change costs what it brings."""
+"""``SharedMap`` behaves like a dict, and the cost of a change depends only on its size."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Key(int):
     __eq__ = int.__eq__
 
 
-def test_changes_and_their_differences_look_at_no_other_key() -> None:
+def test_shared_map_changes_and_diffs_touch_only_the_changed_keys() -> None:
     known = SharedMap({Key(number): str(number) for number in range(1_000)})
     Key.hashed = 0
     fewer = without(with_changes(known, {Key(1_000): "new"}), [Key(0), Key(7_777)])
@@ -32,7 +32,7 @@ def test_changes_and_their_differences_look_at_no_other_key() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_version_stays_what_a_dictionary_would_be(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_version_of_a_shared_map_matches_a_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(immutable_maps, "REMEMBERED", 30)
     rng = Random(seed)
     versions: list[tuple[Mapping[int, str], dict[int, str]]] = [(SharedMap(), {})]
@@ -53,7 +53,7 @@ def test_every_version_stays_what_a_dictionary_would_be(seed: int, monkeypatch: 
     assert all(list(shared.items()) == list(plain.items()) for shared, plain in versions)
 
 
-def test_keys_are_told_in_the_order_of_their_last_change_if_the_way_is_known() -> None:
+def test_shared_map_lists_touched_keys_in_order_of_last_change() -> None:
     first = SharedMap({"a": 1})
     last = with_changes(without(with_changes(first, {"b": 2, "c": 3}), ["a", "b"]), {"b": 4})
     assert touched(first, last) == ["c", "a", "b"]

@@ -1,4 +1,4 @@
-"""Placement: the properties it promises, and a few cases to read."""
+"""Replica placement: its properties, and a few examples."""
 
 from __future__ import annotations
 
@@ -44,35 +44,35 @@ def test_three_nodes_lead_one_partition_each() -> None:
     assert numbers(place([node(1), node(2), node(3)], 3, 3, {})) == [[1, 2, 3], [2, 1, 3], [3, 1, 2]]
 
 
-def test_two_racks_of_unequal_size_share_every_partition() -> None:
+def test_every_partition_spans_both_racks_of_unequal_size() -> None:
     assignments = place([node(1, "a"), node(2, "a"), node(3, "b")], 4, 2, {})
     assert all(3 in number for number in numbers(assignments))
     assert replica_counts(assignments) == {node(1).id: 2, node(2).id: 2, node(3).id: 4}
     assert spread(leader_counts(assignments), [node(1), node(2), node(3)]) == 1
 
 
-def test_a_large_rack_carries_more_than_a_small_one() -> None:
+def test_large_rack_gets_more_replicas_than_a_small_one() -> None:
     nodes = [node(1, "a"), node(2, "a"), node(3, "a"), node(4, "b"), node(5, "c")]
     assert set(replica_counts(place(nodes, 10, 1, {})).values()) == {2}
 
 
-def test_what_nodes_carry_already_counts() -> None:
+def test_placement_accounts_for_existing_replicas() -> None:
     already = {NodeId(1): Load(replicas=4, leaders=2), NodeId(2): Load(replicas=4, leaders=2)}
     assert numbers(place([node(1), node(2), node(3)], 2, 1, already)) == [[3], [3]]
 
 
-def test_present_leaders_count() -> None:
+def test_placement_accounts_for_existing_leaders() -> None:
     already = {NodeId(1): Load(3, 3), NodeId(2): Load(3, 0), NodeId(3): Load(3, 0)}
     leaders = [replicas[0] for replicas in numbers(place([node(1), node(2), node(3)], 4, 3, already))]
     assert sorted(leaders) == [2, 2, 3, 3]
 
 
-def test_fenced_nodes_get_nothing() -> None:
+def test_placement_skips_fenced_nodes() -> None:
     nodes = [node(1), node(2, fenced=True), node(3), node(4)]
     assert 2 not in {replica for replicas in numbers(place(nodes, 8, 3, {})) for replica in replicas}
 
 
-def test_too_few_live_nodes_are_refused_and_the_fenced_ones_named() -> None:
+def test_placement_with_too_few_live_nodes_fails_naming_the_fenced_ones() -> None:
     with pytest.raises(
         NotEnoughReplicas,
         match=message("factor-of-there-are-only", replication_factor=3, live="2 (nodes [2, 3] are down)"),
@@ -93,7 +93,7 @@ def rack_of(candidate: Candidate) -> str:
 
 
 @given(clusters, st.integers(1, 20), st.integers(1, 5), loads)
-def test_replicas_lie_on_distinct_nodes_in_as_many_racks_as_there_are(
+def test_replicas_are_placed_on_distinct_nodes_in_as_many_racks_as_possible(
     nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, Load]
 ) -> None:
     factor = min(factor, len(nodes))
@@ -106,7 +106,7 @@ def test_replicas_lie_on_distinct_nodes_in_as_many_racks_as_there_are(
 
 
 @given(st.integers(1, 4), st.integers(1, 3), st.integers(1, 30), st.integers(1, 6))
-def test_equal_nodes_in_equal_racks_carry_and_lead_alike(racks: int, size: int, partitions: int, factor: int) -> None:
+def test_placement_is_even_across_equal_racks(racks: int, size: int, partitions: int, factor: int) -> None:
     nodes = [node(rack * size + number + 1, f"rack {rack}") for rack in range(racks) for number in range(size)]
     assignments = place(nodes, partitions, min(factor, len(nodes)), {})
     assert spread(replica_counts(assignments), nodes) <= 1
@@ -114,7 +114,7 @@ def test_equal_nodes_in_equal_racks_carry_and_lead_alike(racks: int, size: int, 
 
 
 @given(st.integers(1, 9), st.integers(1, 30), st.integers(1, 5))
-def test_equal_nodes_without_racks_carry_and_lead_alike(count: int, partitions: int, factor: int) -> None:
+def test_placement_is_even_across_nodes_without_racks(count: int, partitions: int, factor: int) -> None:
     nodes = [node(number) for number in range(1, count + 1)]
     assignments = place(nodes, partitions, min(factor, count), {})
     assert spread(replica_counts(assignments), nodes) <= 1
@@ -123,10 +123,10 @@ def test_equal_nodes_without_racks_carry_and_lead_alike(count: int, partitions: 
 
 @settings(max_examples=60)
 @given(clusters, st.integers(1, 5), st.integers(1, 3), loads)
-def test_leaders_are_as_even_as_the_replicas_allow(
+def test_leader_placement_is_as_even_as_the_replicas_allow(
     nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, Load]
 ) -> None:
-    """Whatever the shape of the cluster: compared with every possible choice of leaders for the same replicas."""
+    """The result is compared with every possible choice of leaders for the same replicas, in clusters of any shape."""
 
     def unevenness(leaders: tuple[ReplicaId, ...]) -> int:
         counts = Counter(leaders)
@@ -139,7 +139,7 @@ def test_leaders_are_as_even_as_the_replicas_allow(
 
 
 @given(clusters, st.integers(1, 12), st.integers(1, 3), loads, st.randoms(use_true_random=False))
-def test_the_order_of_the_nodes_does_not_matter(
+def test_placement_does_not_depend_on_node_order(
     nodes: list[Candidate], partitions: int, factor: int, already: dict[NodeId, Load], random: object
 ) -> None:
     factor = min(factor, len(nodes))
@@ -148,7 +148,7 @@ def test_the_order_of_the_nodes_does_not_matter(
     assert place(shuffled, partitions, factor, already) == place(nodes, partitions, factor, already)
 
 
-def test_the_order_of_hashes_does_not_matter() -> None:
+def test_placement_does_not_depend_on_the_hash_seed() -> None:
     script = (
         "from raftmq.common.ids import ReplicaId\n"
         "from raftmq.core.metadata.placement import Candidate, place\n"
@@ -166,6 +166,6 @@ def test_the_order_of_hashes_does_not_matter() -> None:
 @pytest.mark.parametrize(
     ("wanted", "expected"), [(2, [2, 1, 3]), (4, [4, 2, 3]), (5, [5, 1, 2]), (6, [1, 2, 3]), (0, [1, 2, 3])]
 )
-def test_a_live_node_leads_if_it_is_asked_to_and_no_rack_is_lost(wanted: int, expected: list[int]) -> None:
+def test_requested_live_node_becomes_leader_without_losing_rack_spread(wanted: int, expected: list[int]) -> None:
     nodes = [node(1, "a"), node(2, "b"), node(3, "c"), node(4, "a"), node(5, "d"), node(6, "a", fenced=True)]
     assert numbers(led_by(wanted, nodes, [tuple(one.id for one in nodes[:3])])) == [expected]

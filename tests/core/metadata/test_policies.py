@@ -35,7 +35,7 @@ def policy(name: str, pattern: str, definition: dict[str, Any], **more: Any) -> 
     return PolicySet("/", name, pattern, json.dumps(definition), **more)
 
 
-def test_the_highest_applicable_priority_wins_and_an_operator_policy_adds_to_it() -> None:
+def test_highest_priority_policy_wins_and_merges_with_the_operator_policy() -> None:
     image = image_of(
         policy("low", "", {"max-length": 9, "message-ttl": 5}),
         policy("exempt", "^audit", {}, priority=9),
@@ -68,11 +68,13 @@ def test_the_highest_applicable_priority_wins_and_an_operator_policy_adds_to_it(
         ({"x-overflow": "drop-head", **QUORUM}, {"overflow": "reject-publish"}, "reject-publish"),
     ],
 )
-def test_precedence_is_that_of_rabbitmq(own: dict[str, Any], given: dict[str, Any], expected: object) -> None:
+def test_policy_and_queue_argument_precedence_matches_rabbitmq(
+    own: dict[str, Any], given: dict[str, Any], expected: object
+) -> None:
     assert effective_arguments(own, given)[f"x-{next(iter(given))}"] == expected
 
 
-def test_a_queue_under_a_policy_has_the_settings_of_one_declared_with_the_merged_arguments() -> None:
+def test_policy_gives_the_same_settings_as_the_merged_queue_arguments() -> None:
     def definitions(*choices: list[dict[str, Any]]) -> list[dict[str, Any]]:
         return [{key: value for part in parts for key, value in part.items()} for parts in product(*choices)]
 
@@ -100,7 +102,7 @@ def test_a_queue_under_a_policy_has_the_settings_of_one_declared_with_the_merged
 @pytest.mark.parametrize(
     "own, given", [({}, {"overflow": "reject-publish"}), ({"x-overflow": "reject-publish-dlx"}, {})]
 )
-def test_closing_a_queue_to_publishers_keeps_its_messages(own: dict[str, Any], given: dict[str, Any]) -> None:
+def test_zero_max_length_policy_with_reject_publish_keeps_messages(own: dict[str, Any], given: dict[str, Any]) -> None:
     before = group_settings(Declaration("q", arguments=own))
     settings = effective_settings("q", before, {"max-length": 0, **given}, own)
     assert (settings.message_ttl_ms, settings.depth.holds_back) == (0, True)
@@ -118,7 +120,7 @@ def test_transient_queues_get_the_default_exchange_under_its_amqp_name() -> None
     assert effective_arguments({}, given)["x-dead-letter-exchange"] == ""
 
 
-def test_expires_spares_a_queue_that_keeps_messages_for_consumer_groups() -> None:
+def test_expires_policy_spares_a_queue_retained_for_consumer_groups() -> None:
     image = queue_under(policy("idle", "", {"expires": 5}))
     assert image.topics["q"].unused_ms == 5
     image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
@@ -144,12 +146,12 @@ def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> Metad
     return replayed(image, updates(image, ["q"]))
 
 
-def test_a_forged_name_in_the_label_does_not_choose_the_policy() -> None:
+def test_policy_matches_the_topic_name_not_a_forged_amqp_name() -> None:
     image = queue_under(policy("other", "^other$", {"message-ttl": 1}), label=Declaration("other").label)
     assert image.topics["q"].policy is None
 
 
-def test_a_policy_lets_nobody_remove_messages_without_the_delete_permission() -> None:
+def test_policy_cannot_be_used_to_bypass_the_delete_permission() -> None:
     image = queue_under(
         policy("ttl", "", {"message-ttl": 5}), policy("quorum", "", {"expires": 1}, apply_to="quorum_queues")
     )
@@ -172,13 +174,13 @@ def test_a_policy_lets_nobody_remove_messages_without_the_delete_permission() ->
         ({"federation-upstream-set": "all"}, message("not-supported-key-must")),
     ],
 )
-def test_invalid_definitions_are_rejected(definition: dict[str, Any], cause) -> None:
+def test_invalid_policy_definitions_are_rejected(definition: dict[str, Any], cause) -> None:
     with pytest.raises(InvalidArgument, match=cause):
         set_policy(MetadataImage(), policy("p", "", definition))
 
 
 @pytest.mark.parametrize("limit, value", [("VHOST_POLICIES_MAX", 1), ("STEPS_TOTAL_MAX", 400)])
-def test_limits_reject_another_policy_but_not_a_replacement(
+def test_policy_limits_reject_a_new_policy_but_not_a_replacement(
     monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(policies, limit, value)
@@ -188,7 +190,7 @@ def test_limits_reject_another_policy_but_not_a_replacement(
         set_policy(image, policy("two", r"^jobs\.", {}))
 
 
-def test_policy_events_wait_for_their_cluster_version() -> None:
+def test_policy_events_need_their_cluster_version() -> None:
     given = policy("ttl", "", {"message-ttl": 5})
     events = [given, *updates(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
     assert [feature_gates.needed_for(event) for event in events] == [feature_gates.POLICIES] * 4

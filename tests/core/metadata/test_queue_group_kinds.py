@@ -95,7 +95,7 @@ def may_hold_back_producers(group: QueueSettings) -> bool:
         may_hold_back_producers,
     ],
 )  # fmt: skip
-def test_a_queue_has_each_power_and_a_share_group_has_none(power: Callable[[QueueSettings], bool]) -> None:
+def test_queue_group_can_affect_its_topic_but_a_share_group_cannot(power: Callable[[QueueSettings], bool]) -> None:
     assert (power(QueueSettings(kind="queue")), power(QueueSettings(kind="share"))) == (True, False)
 
 
@@ -124,7 +124,7 @@ def test_stored_groups_get_their_kind_when_the_cluster_version_rises(
     assert bool(group.settings.max_depth_records) == bool(raised.topics["orders"].policy) == (kind == "queue")
 
 
-def test_kinds_expiry_and_colons_need_their_cluster_version() -> None:
+def test_group_kinds_idle_expiry_and_colon_names_need_a_cluster_version() -> None:
     events = QueueGroupSet(1, 1, "billing", QueueSettings(kind="share")), ShareGroupSet("billing", True, idle_ms=1)
     assert [needed_for(event) for event in events] == [GROUP_KINDS] * 2
     assert needed_for(QueueGroupSet(1, 1, "orders:prod", PLAIN)) == GROUP_COLONS

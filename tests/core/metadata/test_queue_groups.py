@@ -1,4 +1,4 @@
-"""Queue groups as the metadata has them: who may have which rules, and their bytes."""
+"""Queue groups in the metadata: valid names and settings, and their encoding."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ WISH = SetQueueGroup("orders", "workers")
 
 
 class Groups:
-    """What events lead to, where there are three topics."""
+    """A metadata image with three topics, to which queue group events are applied."""
 
     def __init__(self) -> None:
         topics = {"orders": TOPIC, "failed": 8, "hopeless": 9}
@@ -53,7 +53,7 @@ class Groups:
         return decided
 
 
-def test_a_group_is_made_altered_and_deleted_and_its_number_never_comes_again() -> None:
+def test_queue_group_is_created_altered_and_deleted_without_reusing_its_id() -> None:
     groups = Groups()
     assert groups.set(WISH) == [QueueGroupSet(1, TOPIC, "workers", SETTINGS)]
     assert groups.set(WISH) == []
@@ -68,13 +68,13 @@ def test_a_group_is_made_altered_and_deleted_and_its_number_never_comes_again() 
     assert groups.set(replace(WISH, topic="failed"))[0].id == 3, "another topic's group of the same name is another one"
 
 
-def test_one_that_is_only_wanted_new_stays_as_it_is() -> None:
+def test_only_new_leaves_an_existing_queue_group_unchanged() -> None:
     groups = Groups()
     groups.set(replace(WISH, settings=replace(SETTINGS, drain_per_s=5)))
     assert groups.set(replace(WISH, only_new=True)) == []
 
 
-def test_a_change_may_be_made_of_one_version_only() -> None:
+def test_queue_group_change_rejects_an_unexpected_version() -> None:
     groups = Groups()
     with pytest.raises(UnexpectedVersion):
         groups.set(replace(WISH, expected_version=1))
@@ -86,7 +86,7 @@ def test_a_change_may_be_made_of_one_version_only() -> None:
     assert refused.value.metadata == {"version": "2"}
 
 
-def test_what_there_is_not_is_told() -> None:
+def test_queue_group_changes_reject_an_unknown_topic_or_group() -> None:
     groups = Groups()
     with pytest.raises(UnknownTopic):
         groups.set(replace(WISH, topic="lost"))
@@ -96,7 +96,7 @@ def test_what_there_is_not_is_told() -> None:
         delete_group(groups.image, "orders", "workers")
 
 
-def test_a_topic_has_so_many_groups_at_most() -> None:
+def test_queue_groups_per_topic_are_limited() -> None:
     groups = Groups()
     for number in range(GROUPS_OF_TOPIC_MAX):
         groups.set(replace(WISH, name=f"g{number}"))
@@ -107,7 +107,7 @@ def test_a_topic_has_so_many_groups_at_most() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "a b", "x" * 250, "__mine", "ä", "a\n"])
-def test_names(name: str) -> None:
+def test_invalid_queue_group_names_are_rejected(name: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         Groups().set(replace(WISH, name=name))
     assert refused.value.field == "group"
@@ -132,13 +132,13 @@ def test_names(name: str) -> None:
         ("fair_by", "keys", "fair_by"),
     ],
 )
-def test_settings_out_of_range_name_their_field(field: str, value: Any, blamed: str) -> None:
+def test_out_of_range_queue_group_settings_are_rejected_naming_the_field(field: str, value: Any, blamed: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         Groups().set(replace(WISH, settings=replace(SETTINGS, **{field: value})))
     assert refused.value.field == f"settings.{blamed}"
 
 
-def test_dead_letters_do_not_go_round() -> None:
+def test_cycle_of_dead_letter_topics_is_rejected() -> None:
     groups = Groups()
 
     def route(topic: str, to: str) -> None:
@@ -155,7 +155,7 @@ def test_dead_letters_do_not_go_round() -> None:
 
 
 @pytest.mark.parametrize("change", [{"ordered_by_key": True}, {"fair_by": "key"}])
-def test_what_decides_how_state_is_kept_cannot_be_altered(change: Any) -> None:
+def test_key_ordering_and_fair_by_cannot_be_altered(change: Any) -> None:
     groups = Groups()
     groups.set(WISH)
     with pytest.raises(InvalidArgument):
@@ -171,7 +171,7 @@ def test_what_decides_how_state_is_kept_cannot_be_altered(change: Any) -> None:
         QueueGroupDeleted(2),
     ],
 )
-def test_an_event_that_does_not_fit_is_poison(event: QueueGroupEvent) -> None:
+def test_inconsistent_queue_group_event_is_a_poison_entry(event: QueueGroupEvent) -> None:
     groups = Groups()
     groups.set(WISH)
     with pytest.raises(PoisonEntry):
@@ -195,14 +195,14 @@ def test_an_event_that_does_not_fit_is_poison(event: QueueGroupEvent) -> None:
         overflow=st.sampled_from(["reject", "sample"]),
     )
 )
-def test_bytes_and_back(settings: QueueSettings) -> None:
+def test_queue_group_settings_round_trip(settings: QueueSettings) -> None:
     event = QueueGroupSet(1, TOPIC, "workers", settings)
     assert decode(encode([event]), VERSION) == [event]
     queue_groups.check_settings(settings)
 
 
 @pytest.mark.parametrize("field", ["start", "ordering", "at_end", "retention"])
-def test_a_setting_of_a_later_version_is_poison(field: str) -> None:
+def test_unknown_queue_group_setting_value_is_a_poison_entry(field: str) -> None:
     record = storage_pb2.MetadataRecord.FromString(encode([QueueGroupSet(1, TOPIC, "workers", SETTINGS)]))
     setattr(record.events[0].queue_group_set, field, 99)
     with pytest.raises(PoisonEntry, match=message("has-setting-that-this-release-does", owner="a queue group")):

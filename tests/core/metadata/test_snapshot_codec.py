@@ -107,9 +107,7 @@ def state_of(machine: MetadataMachine) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_restored_metadata_equals_the_replayed_log(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 0 restarts after every event. Odd seeds make mappings forget which of their keys have changed."""
     if seed % 2:
         monkeypatch.setattr(immutable_maps, "REMEMBERED", 1)
@@ -136,7 +134,7 @@ def records_in(value: Any) -> Iterator[Any]:
             yield from records_in(item)
 
 
-def test_the_history_sets_every_field_of_the_image() -> None:
+def test_sample_history_sets_every_field_of_the_metadata_image() -> None:
     """A new field fails here until `HISTORY` sets it, and then fails the test above until the rows store it. Settings
     are stored as in events, which ``tests/test_settings.py`` checks for each setting."""
     assert {type(event) for event in (*HISTORY, *LATER_EVENTS)} == set(events._CLASSES.values())
@@ -153,7 +151,7 @@ def test_the_history_sets_every_field_of_the_image() -> None:
     assert [name for name, found in is_set.items() if not found] == []
 
 
-def test_the_format_of_the_rows_is_frozen() -> None:
+def test_metadata_row_encoding_is_unchanged() -> None:
     """If this fails, rows that a release wrote may have another meaning now. New fields need a cluster version."""
     node, digest = Node(), blake2b(digest_size=8)
     share_groups = [event for event in HISTORY if isinstance(event, ShareGroupSet)]  # since cluster version 15
@@ -170,13 +168,13 @@ def test_the_format_of_the_rows_is_frozen() -> None:
         assert digest.hexdigest() == expected
 
 
-def test_restored_rules_match_by_prefix() -> None:
+def test_restored_acl_rules_match_by_prefix() -> None:
     node = after(HISTORY)
     node.restart()
     assert rights(node.machine.image.rules, "ada", Resource.TOPIC, "orders") & 3 == 3
 
 
-def test_a_change_writes_only_its_own_rows() -> None:
+def test_metadata_change_writes_only_its_own_rows() -> None:
     node = after([RAISED, created(1, "orders", 1, partitions=50), ExchangeDeclared("events", ExchangeKind.TOPIC)])
     node.apply(*(BindingAdded("events", Binding("orders", routing_key=str(number))) for number in range(50)))
     node.flush()
@@ -187,7 +185,7 @@ def test_a_change_writes_only_its_own_rows() -> None:
         assert node.flush() == 3, "the header, the exchange or topic, and the binding or partition"
 
 
-def test_deleted_records_leave_no_rows() -> None:
+def test_deleted_topic_leaves_no_metadata_rows() -> None:
     node = after([RAISED, created(1, "orders", 1), ExchangeDeclared("events", ExchangeKind.TOPIC)])
     keys = set(node.disk)
     for event in (
@@ -201,7 +199,7 @@ def test_deleted_records_leave_no_rows() -> None:
     assert set(node.disk) == keys
 
 
-def test_nothing_is_stored_or_truncated_before_the_cluster_version_allows_it() -> None:
+def test_metadata_snapshots_and_truncation_need_their_cluster_version() -> None:
     node = after([events.ClusterVersionRaised(METADATA_SNAPSHOTS - 1), registered(1), created(1, "orders", 1)])
     assert node.disk == {}
     with pytest.raises(PoisonEntry, match=message("truncates-metadata-log-which-cluster-version", cluster_version=12)):
@@ -211,7 +209,7 @@ def test_nothing_is_stored_or_truncated_before_the_cluster_version_allows_it() -
     assert node.rows == node.machine.all_rows()
 
 
-def test_a_truncation_moves_the_start_of_the_log_forward_and_leaves_the_image_alone() -> None:
+def test_metadata_truncation_advances_the_log_start_and_keeps_the_image() -> None:
     node = after(HISTORY)
     image = node.machine.image
     node.truncate(9)
@@ -236,7 +234,7 @@ def test_a_truncation_moves_the_start_of_the_log_forward_and_leaves_the_image_al
         (b"\xee", b""),
     ],
 )
-def test_missing_and_unknown_rows_are_refused(key: bytes, value: bytes | None) -> None:
+def test_metadata_restore_rejects_missing_and_unknown_rows(key: bytes, value: bytes | None) -> None:
     node = after(HISTORY[:-2])
     if value is None:
         del node.disk[key]
@@ -246,7 +244,7 @@ def test_missing_and_unknown_rows_are_refused(key: bytes, value: bytes | None) -
         node.restart()
 
 
-def test_an_incarnation_lasts_until_the_deletion() -> None:
+def test_recreated_exchange_or_virtual_host_gets_a_new_incarnation() -> None:
     node = after([*HISTORY, *LATER_EVENTS[:3]])
     first = node.machine.image
     assert first.exchanges["events"].incarnation == 0, "it was created before the cluster version allowed one"

@@ -34,24 +34,24 @@ def with_policy(settings: TopicSettings) -> MetadataImage:
     return replayed(image, updates(image, ["log"]))
 
 
-def test_both_features_need_cluster_version_15() -> None:
+def test_streams_and_consistent_hash_exchanges_need_cluster_version_15() -> None:
     events = (TopicAltered(1, SETTINGS), ExchangeDeclared("ring", ExchangeKind.CONSISTENT_HASH, label="amqp"))
     assert {*map(feature_gates.needed_for, (*events, replace(created(1, "log", 1), settings=SETTINGS)))} == {15}
 
 
 @pytest.mark.parametrize("label", ["", "stream", '["stream"]', '{"arguments": "stream"}', Declaration("stream").label])
-def test_other_labels_are_not_streams(label: str) -> None:
+def test_topic_without_the_stream_queue_type_is_not_a_stream(label: str) -> None:
     assert not streams.is_stream(TopicSettings(amqp_settings=label))
 
 
-def test_a_policy_sets_the_retention_also_on_a_standby_and_leaves_queue_groups_alone() -> None:
+def test_stream_policy_sets_retention_on_a_mirror_and_skips_queue_groups() -> None:
     group = QueueGroupSet(1, 1, "workers", QueueSettings())
     image = replayed(with_policy(SETTINGS), [group, MirrorSourceSet(1, "east/log")])
     assert updates(image, ["log"]) == []
     assert streams.retention_of(image.topics["log"]) == (3_600_000, 7)
 
 
-def test_a_policy_reaches_an_adopted_topic_only_by_a_change_that_needs_the_permission_to_delete() -> None:
+def test_stream_policy_applies_to_an_adopted_topic_only_with_delete_permission() -> None:
     image = with_policy(replace(SETTINGS, amqp_settings=replace(OWN, is_adopted=True).label))
     assert streams.retention_of(image.topics["log"]) == (5_000, 100)
     request = admin_pb2.AlterTopicRequest(name="log", amqp_settings=OWN.label)
@@ -59,6 +59,6 @@ def test_a_policy_reaches_an_adopted_topic_only_by_a_change_that_needs_the_permi
 
 
 @pytest.mark.parametrize("age", [7, "7", "7d", "0s", "1h "])
-def test_the_maximum_age_of_a_policy_must_be_an_interval(age: object) -> None:
+def test_policy_max_age_must_be_a_valid_interval(age: object) -> None:
     with pytest.raises(InvalidArgument, check=field("policy.definition")):
         validated(replace(POLICY, definition=json.dumps({"max-age": age})))

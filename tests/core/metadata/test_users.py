@@ -37,7 +37,7 @@ def image() -> MetadataImage:
     return after(MetadataImage(), *set_user(MetadataImage(), "billing", FIRST, SECRET))
 
 
-def test_the_first_user_brings_the_secret_and_it_stays(image: MetadataImage) -> None:
+def test_cluster_secret_is_set_with_the_first_user_and_never_changes(image: MetadataImage) -> None:
     assert image.users.secret == SECRET
     changed = after(image, *set_user(image, "other", SECOND, b"another"), ClusterSecretSet(b"another"))
     assert changed.users.secret == SECRET
@@ -45,7 +45,7 @@ def test_the_first_user_brings_the_secret_and_it_stays(image: MetadataImage) -> 
     assert changed.users.verifier("nobody", "SCRAM-SHA-512") is None
 
 
-def test_every_change_gives_a_version_that_was_never_used(image: MetadataImage) -> None:
+def test_user_versions_are_never_reused(image: MetadataImage) -> None:
     assert image.users.version("billing") == 1
     changed = after(image, *set_user(image, "billing", SECOND, b"", is_known=True))
     assert changed.users.version("billing") == 2
@@ -54,20 +54,20 @@ def test_every_change_gives_a_version_that_was_never_used(image: MetadataImage) 
     assert after(gone, *set_user(gone, "billing", FIRST, b"")).users.version("billing") == 3
 
 
-def test_a_request_that_comes_twice_changes_nothing(image: MetadataImage) -> None:
+def test_repeating_a_user_creation_is_idempotent(image: MetadataImage) -> None:
     assert set_user(image, "billing", FIRST, b"") == []
     with pytest.raises(AlreadyExists):
         set_user(image, "billing", SECOND, b"")
 
 
-def test_who_is_not_there(image: MetadataImage) -> None:
+def test_updating_or_deleting_an_unknown_user_is_rejected(image: MetadataImage) -> None:
     with pytest.raises(NotFound):
         set_user(image, "other", FIRST, b"", is_known=True)
     with pytest.raises(NotFound):
         delete_user(image, "other")
 
 
-def test_an_ended_session_is_known_until_it_would_have_expired(image: MetadataImage) -> None:
+def test_logged_out_session_is_remembered_until_its_expiry(image: MetadataImage) -> None:
     ended = after(image, *end_session(image, "billing", 50_000, 7_000))
     assert ended.users.has_ended("billing", 50_000)
     assert not ended.users.has_ended("billing", 50_001)
@@ -78,8 +78,8 @@ def test_an_ended_session_is_known_until_it_would_have_expired(image: MetadataIm
     assert ended.digest() != image.digest()
 
 
-def test_who_logs_out_all_the_time_takes_no_more_room(image: MetadataImage) -> None:
-    """The oldest sessions of this user end, of which some may have been in use."""
+def test_logged_out_sessions_per_user_are_bounded(image: MetadataImage) -> None:
+    """At the limit, the user's oldest sessions end, although some of them may be in use."""
     for expires_s in range(50_000, 50_000 + 2 * ENDED_MAX, 2):
         assert not image.users.has_ended("billing", expires_s)
         image = after(image, *end_session(image, "billing", expires_s, 7_000))
@@ -94,8 +94,8 @@ def test_who_logs_out_all_the_time_takes_no_more_room(image: MetadataImage) -> N
     ]
 
 
-def test_replay_never_fails(image: MetadataImage) -> None:
-    """Whatever comes in whatever order: a leader with another image must not stop the controller."""
+def test_replaying_user_events_in_any_order_does_not_raise(image: MetadataImage) -> None:
+    """Events from a leader with another image must not stop the controller."""
     changed = after(image, UserDeleted("other"), UserSet("billing", 0, ()), UserDeleted("billing"))
     assert changed.users.newest_version == 1
 
@@ -114,13 +114,13 @@ def test_replay_never_fails(image: MetadataImage) -> None:
         ("u", (FIRST[0], replace(FIRST[1], server_key=bytes(32))), "verifiers[1].server_key"),
     ],
 )
-def test_requests_that_are_wrong(name: str, verifiers: tuple[Verifier, ...], field: str) -> None:
+def test_invalid_user_name_or_verifiers_are_rejected(name: str, verifiers: tuple[Verifier, ...], field: str) -> None:
     with pytest.raises(InvalidArgument) as error:
         set_user(MetadataImage(), name, verifiers, SECRET)
     assert error.value.field == field
 
 
-def test_secrets_are_in_no_text_and_yet_in_the_digest(image: MetadataImage) -> None:
+def test_user_secrets_are_hidden_from_repr_but_covered_by_the_digest(image: MetadataImage) -> None:
     text = repr(image) + repr(list(set_user(MetadataImage(), "billing", FIRST, SECRET)))
     secrets = [SECRET, *(getattr(one, name) for one in FIRST for name in ("salt", "stored_key", "server_key"))]
     assert [secret for secret in secrets if repr(secret)[2:-1] in text or secret.hex() in text] == []
@@ -128,7 +128,7 @@ def test_secrets_are_in_no_text_and_yet_in_the_digest(image: MetadataImage) -> N
     assert after(image, UserSet("billing", 1, (spoilt, FIRST[1]))).digest() != image.digest()
 
 
-def test_one_mechanism_is_altered_and_the_other_is_kept() -> None:
+def test_altering_one_scram_mechanism_keeps_the_other() -> None:
     sha_256, sha_512 = make_verifiers("old password")
     new = make_verifier("SCRAM-SHA-512", "new password")
     image = MetadataImage(users=Users({"clerk": UserSet("clerk", 1, (sha_256, sha_512))}, 1, b"secret"))

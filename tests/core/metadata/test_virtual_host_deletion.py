@@ -25,7 +25,7 @@ def rules_after_deletion(rules: set[Rule], version: int = VIRTUAL_HOST_ACLS) -> 
     return set(all_rules(replayed(image, delete_virtual_host(image, "live", force=False)).rules))
 
 
-def test_only_the_rules_of_the_virtual_host_are_deleted() -> None:
+def test_deleting_a_virtual_host_deletes_only_its_acl_rules() -> None:
     others = {
         *(Rule("ann", Resource.TOPIC, name, READ) for name in ("live", "live*", "live2~*", "~*")),
         Rule("ann", Resource.GROUP, "live~billing", READ),
@@ -34,7 +34,7 @@ def test_only_the_rules_of_the_virtual_host_are_deleted() -> None:
     assert rules_after_deletion(OF_TENANT | others) == others
 
 
-def test_a_denial_stays_if_it_restricts_a_permission_for_all_virtual_hosts() -> None:
+def test_virtual_host_deletion_keeps_denials_that_restrict_a_wildcard_rule() -> None:
     kept = {
         Rule("ann", Resource.TOPIC, "*", READ),
         Rule(EVERYONE, Resource.TOPIC, "live~cards", deny=READ),
@@ -45,5 +45,5 @@ def test_a_denial_stays_if_it_restricts_a_permission_for_all_virtual_hosts() -> 
     assert rules_after_deletion({*kept, mixed}) == {*kept, Rule(*mixed.key, deny=READ)}
 
 
-def test_an_earlier_cluster_version_keeps_the_rules() -> None:
+def test_virtual_host_deletion_keeps_acl_rules_at_an_older_cluster_version() -> None:
     assert rules_after_deletion(OF_TENANT, VIRTUAL_HOST_ACLS - 1) == OF_TENANT

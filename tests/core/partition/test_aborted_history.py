@@ -24,7 +24,7 @@ def batch_of(producer: int) -> types_pb2.BatchHeader:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_overlapping_transactions_are_found_as_by_a_scan(seed: int) -> None:
+def test_overlapping_aborted_transactions_match_a_linear_scan(seed: int) -> None:
     rng, began, aborted, writers = Random(seed), {}, [], {}
     for offset in range(300):
         [producer] = rng.choices([1, 2, 3, 4], [20, 10, 3, 1])
@@ -48,7 +48,7 @@ def test_overlapping_transactions_are_found_as_by_a_scan(seed: int) -> None:
             assert BatchFilter(found).passes(batch_of(writers[offset]), offset) is not is_aborted
 
 
-def test_a_read_of_the_oldest_records_does_not_visit_later_transactions() -> None:
+def test_aborted_transaction_lookup_does_not_scan_later_transactions() -> None:
     def lines(count: int) -> tuple[int, int]:
         history = history_of(Aborted(1, 2 * number, 2 * number + 1) for number in range(count))
         with longest_step() as finding:

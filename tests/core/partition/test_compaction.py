@@ -1,4 +1,4 @@
-"""How far a partition is to be compacted: what a fold may ask for, and which deletions it may take."""
+"""The compaction target of a partition: valid compact commands, and when tombstones may be removed."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ def target(before: int, index: int, deletions_before: int = 0) -> CompactCommand
     return CompactCommand(Offset(before), LogIndex(index), Offset(deletions_before))
 
 
-def ask(log: Partition | QueuePartition, command: commands.PartitionCommand) -> CompactCommand | None:
-    """Apply it, and return the target of then."""
+def apply_command(log: Partition | QueuePartition, command: commands.PartitionCommand) -> CompactCommand | None:
+    """Apply the command, and return the compaction target afterwards."""
     builder = log.log if isinstance(log, QueuePartition) else log
     body, version = commands.encode(command), commands.version_of(command)
     log.machine.apply(builder.entry(EntryKind.COMMAND, inline=body, version=version))
     return log.machine.compaction_target
 
 
-def test_a_fold_has_a_version_of_its_own_and_comes_back() -> None:
+def test_compact_command_round_trips_and_needs_its_own_version() -> None:
     asked = CompactCommand(
         Offset(300), LogIndex(7), Offset(2), (CompactionPoint(Offset(5), 1_000), CompactionPoint(Offset(300), 2_000))
     )
@@ -56,46 +56,46 @@ def test_a_fold_has_a_version_of_its_own_and_comes_back() -> None:
         CompactCommand(Offset(5), LogIndex(2), Offset(4), (CompactionPoint(Offset(4), 1),)),
     ],
 )
-def test_a_fold_that_contradicts_itself_is_poison(asked: CompactCommand) -> None:
+def test_inconsistent_compact_command_is_a_poison_entry(asked: CompactCommand) -> None:
     with pytest.raises(PoisonEntry):
         commands.decode(commands.encode(asked), COMPACT_COMMAND_VERSION)
 
 
-def test_the_target_never_falls_and_never_passes_what_is_undecided() -> None:
+def test_compaction_target_never_falls_or_passes_the_last_stable_offset() -> None:
     log = Partition()
     for _ in range(4):
         log.plain()
-    assert ask(log, target(3, 4)) == target(3, 4)
-    assert ask(log, target(2, 3)) == target(3, 4), "a leader of old"
-    assert ask(log, target(4, 9)) == target(3, 4), "entries that are not there yet"
-    assert ask(log, target(5, 5)) == target(3, 4), "records that are not there yet"
+    assert apply_command(log, target(3, 4)) == target(3, 4)
+    assert apply_command(log, target(2, 3)) == target(3, 4), "a leader of old"
+    assert apply_command(log, target(4, 9)) == target(3, 4), "entries that are not there yet"
+    assert apply_command(log, target(5, 5)) == target(3, 4), "records that are not there yet"
     log.put(record_of(SHOP, 0))
     log.plain()
-    assert ask(log, target(5, 9)) == target(3, 4), "a transaction is open"
-    assert ask(log, target(4, 9)) == target(4, 9)
+    assert apply_command(log, target(5, 9)) == target(3, 4), "a transaction is open"
+    assert apply_command(log, target(4, 9)) == target(4, 9)
     log.end(SHOP, 1, commit=False)
-    assert ask(log, target(6, 11, 2)) == target(6, 11, 2)
-    assert ask(log, target(6, 11, 1)) == target(6, 11, 2)
+    assert apply_command(log, target(6, 11, 2)) == target(6, 11, 2)
+    assert apply_command(log, target(6, 11, 1)) == target(6, 11, 2)
 
 
-def test_the_target_is_there_again_after_a_restart() -> None:
+def test_compaction_target_survives_a_restart() -> None:
     log = Partition()
     log.plain()
     asked = following(None, Offset(1), LogIndex(2), Offset(0), log.wall)
-    assert ask(log, asked) == asked
+    assert apply_command(log, asked) == asked
     again = PartitionMachine()
     again.restore([(kind, key, value) for kind, key, value in log.machine.take_rows() if value is not None])
     assert again.compaction_target == asked
     assert state_of(again) == state_of(log.machine)
 
 
-def test_aborted_transactions_are_known_for_as_long_as_the_log_has_them() -> None:
-    """Also behind the target: a replica that has yet to fold them must leave them out."""
+def test_aborted_transactions_are_remembered_while_the_log_has_them() -> None:
+    """This also holds below the compaction target, because a replica that has not compacted yet must leave them out."""
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=False)
     log.plain()
-    ask(log, target(2, 3))
+    apply_command(log, target(2, 3))
     assert [one.marker for one in log.machine.transactions] == [1]
     log.machine.take_rows()
     log.machine.log_begins(Offset(1))
@@ -106,22 +106,22 @@ def test_aborted_transactions_are_known_for_as_long_as_the_log_has_them() -> Non
     assert any(kind is StateKind.ABORTED and value is None for kind, _, value in log.machine.take_rows())
 
 
-def test_queue_groups_hold_the_target_back_and_begin_behind_it() -> None:
+def test_queue_groups_hold_back_compaction_and_start_after_its_target() -> None:
     log = QueuePartition(QueueSettings(), records=4)
-    assert ask(log, target(1, 2)) is None, "its records are ready"
+    assert apply_command(log, target(1, 2)) is None, "its records are ready"
     lease = log.grant(2)
     log.ack(lease.lease, 0)
-    assert ask(log, target(2, 2)) is None, "one is with a worker"
-    assert ask(log, target(1, 2)) == target(1, 2)
+    assert apply_command(log, target(2, 2)) is None, "one is with a worker"
+    assert apply_command(log, target(1, 2)) == target(1, 2)
     log.ack(lease.lease, 1)
-    assert ask(log, target(2, 2)) == target(2, 2)
+    assert apply_command(log, target(2, 2)) == target(2, 2)
     assert log.ask(Seek(QUEUE, Offset(0))) == Sought(Offset(2))
     other = QueueId(QUEUE + 1)
     log.ask_all(*QueueCommand((Configure(other, QueueSettings(), Offset(0)),)).ops)
     assert log.machine.queues.groups[other].start == 2
 
 
-def test_points_stay_few_and_only_ever_keep_deletions_longer() -> None:
+def test_compaction_points_stay_bounded_and_never_expire_tombstones_early() -> None:
     rng = Random(5)
     for _ in range(50):
         present, asked, wall_ms = None, list[CompactionPoint](), 0

@@ -1,4 +1,4 @@
-"""Message ids: one test per rule, and a model that remembers everything beside the table and the overlay."""
+"""Deduplication by message id: one test per rule, and the table and overlay compared with a naive model."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def table_of(*ids: str, window: Window = DEFAULT_WINDOW) -> MessageIdTable:
     return table
 
 
-def test_a_known_id_leads_to_its_original() -> None:
+def test_duplicate_message_id_finds_the_original_batch() -> None:
     table = table_of("a", "b")
     original = table.find(Batch("a"), 2)
     assert original is not None
@@ -43,20 +43,20 @@ def test_a_known_id_leads_to_its_original() -> None:
 
 
 @pytest.mark.parametrize("batch", [Batch("a", count=2), Batch("a", crc=1)])
-def test_other_records_under_a_known_id_are_refused(batch: Batch) -> None:
+def test_reused_message_id_with_different_records_is_rejected(batch: Batch) -> None:
     with pytest.raises(InvalidArgument) as caught:
         table_of("a").find(batch, 1)
     assert caught.value.field == "message_id"
 
 
-def test_ids_are_forgotten_by_count() -> None:
+def test_oldest_message_ids_are_evicted_beyond_the_window_count() -> None:
     table = table_of("a", "b", "c", window=Window(count=2, age_ms=100))
     assert [batch.message_id for batch in table] == ["b", "c"]
     assert table.find(Batch("a"), 3) is None
     assert table.total == 3
 
 
-def test_ids_are_forgotten_by_log_time_to_the_tick() -> None:
+def test_message_ids_expire_exactly_at_the_window_age() -> None:
     table = table_of("a", window=Window(count=2, age_ms=100))
     assert table.find(Batch("a"), 100) is not None
     assert table.find(Batch("a"), 101) is None
@@ -64,12 +64,12 @@ def test_ids_are_forgotten_by_log_time_to_the_tick() -> None:
     assert [batch.message_id for batch in table.forget(101)] == ["a"]
 
 
-def test_a_row_reads_back() -> None:
+def test_message_id_row_round_trips() -> None:
     [batch] = table_of("über")
     assert NamedBatch.decode(batch.number, batch.encode()) == batch
 
 
-def test_an_uncommitted_batch_already_counts() -> None:
+def test_message_id_of_an_uncommitted_batch_is_deduplicated() -> None:
     overlay = MessageIdOverlay(MessageIdTable())
     overlay.note(Batch("a"), at(5))
     original = overlay.find(Batch("a"), 0)
@@ -77,14 +77,14 @@ def test_an_uncommitted_batch_already_counts() -> None:
     assert original.log_index == 5
 
 
-def test_uncommitted_batches_push_applied_ones_out() -> None:
+def test_uncommitted_message_ids_evict_applied_ones_from_the_window() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", window=Window(count=2, age_ms=100)))
     overlay.note(Batch("c"), at(3, log_tick=3))
     assert overlay.find(Batch("a"), 3) is None
     assert overlay.find(Batch("b"), 3) is not None
 
 
-def test_an_uncommitted_window_already_counts_and_brings_nothing_back() -> None:
+def test_uncommitted_window_change_applies_but_restores_no_evicted_ids() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", "c"))
     overlay.note_window(Window(count=1, age_ms=100), LogIndex(4), 3)
     assert overlay.window == Window(1, 100)
@@ -182,7 +182,7 @@ steps = st.one_of(
 
 @settings(max_examples=300)
 @given(st.lists(steps, max_size=60))
-def test_overlay_and_table_decide_as_one_that_remembers_everything(script: list[tuple[object, ...]]) -> None:
+def test_message_id_overlay_and_table_match_a_naive_model(script: list[tuple[object, ...]]) -> None:
     leader = Leader()
     for name, *arguments in script:
         getattr(leader, str(name))(*arguments)

@@ -17,7 +17,7 @@ from tests.support.partition.transactions import SHOP, Partition, numbered
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_packing_changes_no_state_and_no_row(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packing_idle_producers_changes_neither_state_nor_rows(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producer_state, "EXPIRED_MAX", 2)
     monkeypatch.setattr(producer_state, "_AT_ONCE", 3)
     rng, log, packing, plain = Random(seed), LogBuilder(), PartitionMachine(), PartitionMachine()
@@ -52,7 +52,7 @@ def test_a_producer_with_an_open_transaction_is_not_packed_and_does_not_expire()
     assert len(log.machine.producers) == 0
 
 
-def test_idle_producers_take_little_memory_and_it_is_counted() -> None:
+def test_idle_producers_use_little_memory_and_report_it() -> None:
     count, log, machine = 3_000, LogBuilder(), PartitionMachine()
     entries = [log.data(producer=(2**40 + number, 0, 0), elapsed=1) for number in range(count)]
     tracemalloc.start()
@@ -70,7 +70,7 @@ def test_idle_producers_take_little_memory_and_it_is_counted() -> None:
     assert machine.memory_bytes == pytest.approx(size, rel=0.35)
 
 
-def test_a_listing_sorts_the_producers_once_and_sees_those_that_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_producer_listing_sorts_once_and_sees_new_and_expired_producers(monkeypatch: pytest.MonkeyPatch) -> None:
     log, machine, sorts = LogBuilder(), PartitionMachine(), []
     for producer in range(2, 42, 2):
         machine.apply(log.data(producer=(producer, 0, 0)))

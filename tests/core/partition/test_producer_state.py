@@ -1,4 +1,4 @@
-"""Decisions on sequences: one test per rule, and the table that forgets by log time."""
+"""Sequence checks for idempotent producers: one test per rule, and the table that expires producers by log tick."""
 
 from __future__ import annotations
 
@@ -54,25 +54,25 @@ def state_of(*batches: Batch, log_tick: int = 0) -> ProducerState:
 THREE = state_of(Batch(0, 10), Batch(10, 15), Batch(25, 15))
 
 
-def test_a_producer_without_id_is_always_appended() -> None:
+def test_batch_without_a_producer_id_is_always_appended() -> None:
     assert decide(None, Batch(0, producer_id=ProducerId(0))) == APPEND
     assert decide(THREE, Batch(12345, producer_id=ProducerId(0))) == APPEND
 
 
-def test_an_unknown_producer_begins_at_zero() -> None:
+def test_unknown_producer_must_start_at_sequence_zero() -> None:
     assert decide(None, Batch(0)) == APPEND
     with pytest.raises(UnknownProducer):
         decide(None, Batch(1))
 
 
-def test_an_unknown_producer_resumes_only_if_the_batch_says_so() -> None:
+def test_unknown_producer_may_start_mid_sequence_only_when_resuming() -> None:
     assert decide(None, Batch(5, sequencing=Sequencing.RESUMING)) == APPEND
     with pytest.raises(UnknownProducer):
         decide(None, Batch(5, sequencing=Sequencing.WRAPPING))
 
 
 @pytest.mark.parametrize("sequencing", [Sequencing.WRAPPING, Sequencing.RESUMING])
-def test_kafka_sequences_wrap_around(sequencing: Sequencing) -> None:
+def test_kafka_producer_sequences_wrap_around(sequencing: Sequencing) -> None:
     last, following = Batch(SEQUENCES - 2, 5, sequencing=sequencing), Batch(3, sequencing=sequencing)
     assert decide(state_of(last), following) == APPEND
     state = state_of(last, following)
@@ -84,19 +84,19 @@ def test_kafka_sequences_wrap_around(sequencing: Sequencing) -> None:
         decide(state, Batch(3, producer_epoch=2, sequencing=sequencing))
 
 
-def test_the_next_sequence_is_appended() -> None:
+def test_batch_with_the_next_sequence_is_appended() -> None:
     assert decide(THREE, Batch(40, 3)) == APPEND
 
 
 @pytest.mark.parametrize("sequence", [41, 1000, 2**62])
-def test_a_gap_is_out_of_order(sequence: int) -> None:
+def test_sequence_gap_is_rejected_as_out_of_order(sequence: int) -> None:
     with pytest.raises(OutOfOrderSequence) as caught:
         decide(THREE, Batch(sequence))
     assert caught.value.metadata == {"expected_sequence": "40"}
 
 
 @pytest.mark.parametrize(("position", "batch"), [(0, Batch(0, 10)), (1, Batch(10, 15)), (2, Batch(25, 15))])
-def test_a_batch_in_the_window_is_a_duplicate_with_its_original(position: int, batch: Batch) -> None:
+def test_retried_batch_is_a_duplicate_with_its_original_offset(position: int, batch: Batch) -> None:
     decision = decide(THREE, batch)
     assert isinstance(decision, Duplicate)
     original = decision.original
@@ -106,7 +106,7 @@ def test_a_batch_in_the_window_is_a_duplicate_with_its_original(position: int, b
     assert (original.term, original.wall_ms) == (3, index * 1000)
 
 
-def test_a_batch_below_the_window_is_a_duplicate_that_lies_before_the_oldest_one() -> None:
+def test_retried_batch_older_than_the_window_is_still_a_duplicate() -> None:
     state = state_of(*(Batch(sequence) for sequence in range(WINDOW + 5)))
     assert len(state.batches) == WINDOW
     assert decide(state, Batch(4)) == Duplicate(state.batches[0], is_forgotten=True)
@@ -126,25 +126,25 @@ def test_a_batch_below_the_window_is_a_duplicate_that_lies_before_the_oldest_one
         Batch(39, 1),
     ],
 )
-def test_a_used_sequence_with_another_batch_is_the_clients_error(batch: Batch) -> None:
+def test_reused_sequence_with_a_different_batch_is_rejected(batch: Batch) -> None:
     with pytest.raises(InvalidArgument) as caught:
         decide(THREE, batch)
     assert caught.value.field == "batch.header.first_sequence"
 
 
-def test_a_batch_that_begins_below_the_window_and_reaches_into_it_is_the_clients_error() -> None:
+def test_batch_straddling_the_start_of_the_sequence_window_is_rejected() -> None:
     state = state_of(*(Batch(sequence) for sequence in range(WINDOW + 5)))
     with pytest.raises(InvalidArgument):
         decide(state, Batch(3, 3))
 
 
 @pytest.mark.parametrize("sequence", [0, 25, 40, 41])
-def test_an_older_epoch_is_fenced_whatever_its_sequence(sequence: int) -> None:
+def test_older_producer_epoch_is_fenced_at_any_sequence(sequence: int) -> None:
     with pytest.raises(FencedProducer):
         decide(THREE, Batch(sequence, 15, producer_epoch=0))
 
 
-def test_a_newer_epoch_begins_at_zero_and_takes_the_old_window_away() -> None:
+def test_newer_producer_epoch_restarts_at_sequence_zero() -> None:
     with pytest.raises(OutOfOrderSequence):
         decide(THREE, Batch(40, producer_epoch=2))
     first = Batch(0, 10, producer_epoch=2)
@@ -167,7 +167,7 @@ batches_strategy = st.builds(
 
 
 @given(st.lists(batches_strategy, min_size=1, max_size=5), st.integers(0, 2**63))
-def test_a_row_is_the_plain_protobuf_message_and_reads_back(batches: list[Batch], log_tick: int) -> None:
+def test_producer_row_matches_protobuf_and_round_trips(batches: list[Batch], log_tick: int) -> None:
     state = state_of(*batches, log_tick=log_tick)
     assert ProducerState.decode(state.encode()) == state
     message = storage_pb2.ProducerRow(
@@ -189,13 +189,13 @@ def test_a_row_is_the_plain_protobuf_message_and_reads_back(batches: list[Batch]
     assert state.encode() == message.SerializeToString()
 
 
-def test_the_row_is_frozen() -> None:
+def test_producer_row_encoding_is_unchanged() -> None:
     state = state_of(Batch(300, 2, crc=0x01020304, producer_epoch=9), log_tick=1000)
     assert state.encode().hex() == "080910e8071a1308ac0210021d040302012064280130e8073803"
 
 
 class TestTable:
-    def test_a_producer_counts_until_its_time_is_over(self) -> None:
+    def test_producer_is_known_until_it_expires(self) -> None:
         table = ProducerTable(expiry_ms=1000)
         table.put(PRODUCER, state_of(Batch(0, 10), log_tick=500))
         assert table.decide(Batch(10), 1499) == APPEND
@@ -203,7 +203,7 @@ class TestTable:
             table.decide(Batch(10), 1500)
         assert table.decide(Batch(0, 10), 1500) == APPEND
 
-    def test_expiry_forgets_exactly_those_whose_time_is_over(self) -> None:
+    def test_expiry_removes_exactly_the_expired_producers(self) -> None:
         table = ProducerTable(expiry_ms=1000)
         for producer, log_tick in ((3, 10), (1, 20), (2, 20)):
             table.put(ProducerId(producer), state_of(Batch(0), log_tick=log_tick))
@@ -214,13 +214,13 @@ class TestTable:
         assert table.expire(1030) == [3]
         assert len(table) == 0
 
-    def test_rows_may_come_in_any_order(self) -> None:
+    def test_producer_table_loads_rows_in_any_order(self) -> None:
         rows = [(ProducerId(number), state_of(Batch(0), log_tick=100 - number)) for number in range(1, 5)]
         table = ProducerTable(1000, rows)
         assert [producer for producer, _ in table] == [4, 3, 2, 1]
         assert table.expire(1097) == [4, 3]
 
-    def test_expiry_must_take_some_time(self) -> None:
+    def test_producer_expiry_must_be_positive(self) -> None:
         with pytest.raises(AssertionError):
             ProducerTable(expiry_ms=0)
 

@@ -1,4 +1,4 @@
-"""Transactions in one partition: what readers see at each moment, who is refused, and that restarts change nothing."""
+"""Transactions in one partition: what readers see, which batches are rejected, and restarts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.states import restarted
 from tests.support.partition.transactions import SHOP, TILL, Partition, numbered, record_of
 
 
-def test_readers_end_before_an_open_transaction_and_never_see_an_aborted_one() -> None:
+def test_readers_stop_at_open_transactions_and_skip_aborted_ones() -> None:
     log = Partition()
     log.plain()
     log.put(record_of(SHOP, 0))
@@ -37,7 +37,7 @@ def test_readers_end_before_an_open_transaction_and_never_see_an_aborted_one() -
     assert log.seen() == [0, 1, 2, 5, 7], "what was aborted before hides nothing of a later transaction"
 
 
-def test_the_end_fences_what_comes_late() -> None:
+def test_batch_arriving_after_its_transaction_ended_is_fenced() -> None:
     log = Partition()
     log.put(numbered(SHOP, 0, 0))
     log.put(numbered(SHOP, 0, 1))
@@ -48,7 +48,7 @@ def test_the_end_fences_what_comes_late() -> None:
     assert log.machine.producers.decide(numbered(SHOP, 1, 0), log.tick)
 
 
-def test_a_producer_that_keeps_its_epoch_goes_on_counting() -> None:
+def test_sequences_continue_after_a_commit_that_keeps_the_epoch() -> None:
     log = Partition()
     log.put(numbered(SHOP, 0, 0))
     log.end(SHOP, 0, commit=True)
@@ -69,7 +69,7 @@ def test_an_open_transaction_refuses_other_batches_of_its_producer() -> None:
         log.machine.producers.decide(numbered(SHOP, 1, 0), log.tick)
 
 
-def test_an_end_is_in_the_log_once() -> None:
+def test_duplicate_transaction_marker_is_a_poison_entry() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=True)
@@ -78,8 +78,7 @@ def test_an_end_is_in_the_log_once() -> None:
         log.end(SHOP, 1, commit=True)
 
 
-def test_a_message_id_counts_in_its_transaction_alone() -> None:
-    """What was sent in a transaction that was aborted is new in the next one."""
+def test_message_id_of_an_aborted_transaction_can_be_reused() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0, "4711"))
     overlay = Overlay(log.machine.producers, log.machine.message_ids)
@@ -88,7 +87,7 @@ def test_a_message_id_counts_in_its_transaction_alone() -> None:
     assert not isinstance(overlay.decide(record_of(SHOP, 1, "4711"), log.tick), Duplicate)
 
 
-def test_a_transaction_is_not_forgotten_while_it_is_open() -> None:
+def test_open_transaction_does_not_expire_with_its_producer() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.machine.apply(log.entry(EntryKind.NOOP, elapsed=2 * EXPIRY_MS))
@@ -98,7 +97,7 @@ def test_a_transaction_is_not_forgotten_while_it_is_open() -> None:
     assert log.seen() == [0]
 
 
-def test_a_trim_ends_before_an_open_transaction_and_takes_the_memory_of_aborted_ones() -> None:
+def test_trim_stops_at_an_open_transaction_and_forgets_aborted_ones() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=False)
@@ -112,7 +111,7 @@ def test_a_trim_ends_before_an_open_transaction_and_takes_the_memory_of_aborted_
     assert log.machine.log_start_offset == 3
 
 
-def test_a_leader_decides_as_if_all_it_proposed_were_applied() -> None:
+def test_overlay_sees_uncommitted_transaction_batches_and_markers() -> None:
     log = Partition()
     overlay = Overlay(log.machine.producers, log.machine.message_ids)
     batch = record_of(SHOP, 0)
@@ -131,9 +130,9 @@ def test_a_leader_decides_as_if_all_it_proposed_were_applied() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_restart_anywhere_changes_nothing(seed: int) -> None:
-    """Random transactions of three producers beside plain records: a machine that is restored from its rows at any
-    moment goes on as the one that never stopped, and readers see what was committed, in order."""
+def test_random_transactions_read_correctly_across_restarts(seed: int) -> None:
+    """Three producers write transactions between plain records. A machine that is restored from its rows at any point
+    behaves like one that never stopped, and readers see the committed records in order."""
     rng, log = Random(seed), Partition()
     epochs, opened = dict.fromkeys((SHOP, TILL, ProducerId(9)), 0), dict[ProducerId, list[int]]()
     committed: list[int] = []
@@ -161,7 +160,7 @@ def test_a_restart_anywhere_changes_nothing(seed: int) -> None:
     assert stable == min([log.offset, *(offsets[0] for offsets in opened.values())])
 
 
-def test_batches_of_a_transaction_need_its_word() -> None:
+def test_transactional_flag_and_producer_must_match_the_transaction() -> None:
     batch = make_batch([types_pb2.Record()], producer_id=SHOP)
     batch.header.flags = 1
     other = types_pb2.Transaction(producer_id=TILL)
@@ -173,7 +172,7 @@ def test_batches_of_a_transaction_need_its_word() -> None:
         check_batch(plain, max_batch_bytes=2**20, transaction=other)
 
 
-def test_rows_say_what_is_open() -> None:
+def test_producer_row_with_an_open_transaction_round_trips() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     state = log.machine.producers.get(SHOP, 0)

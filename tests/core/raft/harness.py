@@ -43,7 +43,7 @@ def members(*voters: int, outgoing: Iterable[int] = (), learners: Iterable[int] 
 
 @dataclass
 class Disk:
-    """What a replica has written. The log, hard state and configurations; and how far it has applied."""
+    """The persistent state of a replica: its log, hard state, configurations and applied index."""
 
     memberships: list[tuple[LogIndex, Membership]]
     hard_state: HardState = field(default_factory=HardState)
@@ -70,7 +70,7 @@ class Disk:
         return replace(self, memberships=list(self.memberships), entries=list(self.entries))
 
     def write(self, ready: Ready) -> None:
-        """One atomic batch."""
+        """Write a Ready as one atomic batch."""
         if ready.hard_state is not None:
             assert ready.hard_state.term >= self.hard_state.term, "the term falls"
             if ready.hard_state.term == self.hard_state.term:
@@ -128,7 +128,7 @@ class Batch:
 
 
 class Host:
-    """One replica's host: its disk (synced, and as written), and what it is asked to send."""
+    """The caller of one replica. It holds the synced and the written state of its disk, and sends its messages."""
 
     def __init__(
         self,
@@ -341,7 +341,7 @@ class Cluster:
     # -- shorthands ----------------------------------------------------------------------------------------------
 
     def elect(self, number: int) -> RaftNode:
-        """Make `number` the leader, by forcing an election when nobody stands in the way."""
+        """Make `number` the leader by forcing an election, after all replicas have lost their leader."""
         node = self[number]
         self.now = Tick(self.now + 2 * ELECTION)
         for other in self.hosts.values():
@@ -353,8 +353,8 @@ class Cluster:
         return node
 
     def elect_by(self, number: int, *voters: int) -> None:
-        """Make `number` the leader by the votes of `voters`, which alone are reached; what it says first as the
-        leader is still in flight."""
+        """Make `number` the leader with the votes of `voters`, which are the only replicas it reaches. Its first
+        messages as leader are still in flight."""
         self.drop()
         self.now = Tick(self.now + 2 * ELECTION)
         for member in (number, *voters):
@@ -476,7 +476,7 @@ class Solo:
         return self.step(VoteReply(replica(source), self.me, Term(term), granted, pre_vote))
 
     def acked(self, source: int, match: int, term: int | None = None) -> list[Message]:
-        """A follower's good answer."""
+        """Deliver a successful append reply from a follower."""
         at = Term(term if term is not None else self.node.term)
         return self.step(AppendReply(replica(source), self.me, at, LogIndex(match)))
 

@@ -1,7 +1,7 @@
-"""A random storm over a small cluster, and what must hold at every step of it.
+"""Randomized fault injection on a small cluster, with invariants that are checked after every step.
 
-One seed decides everything: which message comes next (or twice, or never), whose disk syncs, who crashes and
-loses what was not synced, which links are cut, what is proposed, who is to lead, who is to be a member.
+One seed decides everything: the order, duplication and loss of messages, disk syncs, crashes that lose unsynced data,
+cut links, proposals, leadership transfers and membership changes.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Invariants:
         self.newest_commit = max(self.newest_commit, entry.index)
 
     def on_send(self, host: Host, message: Message) -> None:
-        """Nothing is promised that a power cut could take back."""
+        """Check that no vote or acknowledgement is sent before it is durable."""
         disk = host.synced
         if isinstance(message, VoteReply) and message.granted and not message.pre_vote:
             assert disk.hard_state.term >= message.term, "vote sent before it was synced"
@@ -117,8 +117,8 @@ class Invariants:
         assert index >= self.reads[request_id], f"read {request_id} misses acknowledged entries"
 
 
-class Storm:
-    """``run`` is the storm, ``calm`` what must come after it."""
+class RandomFaultRun:
+    """``run`` injects random faults, and ``calm`` heals them and checks that the cluster recovers."""
 
     def __init__(
         self, seed: int, voters: int, spares: int = 0, group_heartbeats: bool = True, small: bool = False
@@ -308,7 +308,8 @@ class Storm:
     # -- afterwards ----------------------------------------------------------------------------------------------
 
     def calm(self, timeouts: int = 12) -> int:
-        """Everything works again: one leader, a fresh write everywhere, equal logs. Returns the leader."""
+        """Heal all faults, and check that there is one leader, that a new write reaches every replica, and that the
+        logs are equal. Return the leader."""
         self.cut.clear()
         while self.down:
             self.wake()

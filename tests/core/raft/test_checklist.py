@@ -1,7 +1,7 @@
-"""The checklist of ``raftmq/core/raft/README.md``, item by item: what implementations of Raft have got wrong.
+"""Mistakes that Raft implementations have made, from the checklist in ``raftmq/core/raft/README.md``.
 
-Items that a rule of the paper covers as well are tested in ``paper/`` more broadly; here each has one test under
-its number, so that nothing on the list is without one.
+Each test's docstring gives its item's number. ``paper/`` tests the items that the paper also covers more broadly; each
+still has a test here, so that no item is without one.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from tests.support.messages import message
 from .harness import ELECTION, HEARTBEAT, Cluster, Solo, append_reply, members, rejection, replica, vote_reply
 
 
-def test_item_1_term_and_vote_are_durable_before_a_vote_leaves() -> None:
+def test_term_and_vote_are_persisted_before_the_vote_is_sent() -> None:
+    """Checklist item 1."""
     solo = Solo([1], term=1)
     solo.node.step(RequestVote(replica(2), replica(1), Term(2), LogIndex(1), Term(1)), solo.now)
     ready = solo.node.ready()
@@ -42,7 +43,8 @@ def test_item_1_term_and_vote_are_durable_before_a_vote_leaves() -> None:
     assert (ready.hard_state.term, ready.hard_state.vote) == (2, replica(2))
 
 
-def test_item_2_entries_are_durable_before_they_are_acknowledged() -> None:
+def test_follower_persists_entries_before_acknowledging_them() -> None:
+    """Checklist item 2."""
     solo = Solo(term=1)
     entry = Entry(LogIndex(1), Term(1), EntryKind.DATA)
     solo.node.step(
@@ -53,8 +55,8 @@ def test_item_2_entries_are_durable_before_they_are_acknowledged() -> None:
     assert ready.send_after_persist == (append_reply(1, 2, 1, match=1),)
 
 
-def test_item_2_an_answer_of_an_older_term_does_not_outlive_what_it_claims() -> None:
-    """Acknowledged and overwritten within one pass: the old leader gets no answer about what is gone."""
+def test_acknowledgement_of_overwritten_entries_is_not_sent() -> None:
+    """Checklist item 2. The entry is acknowledged and overwritten within one Ready, so the old leader gets no reply."""
     solo = Solo(term=1)
     for source, term in ((2, 1), (3, 2)):
         entry = Entry(LogIndex(1), Term(term), EntryKind.DATA)
@@ -67,7 +69,8 @@ def test_item_2_an_answer_of_an_older_term_does_not_outlive_what_it_claims() -> 
     assert ([entry.term for entry in ready.entries], ready.truncate_from) == ([2], None)
 
 
-def test_item_3_a_leader_counts_itself_only_when_its_disk_has_it() -> None:
+def test_leader_counts_its_own_entry_only_after_fsync() -> None:
+    """Checklist item 3."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -81,7 +84,8 @@ def test_item_3_a_leader_counts_itself_only_when_its_disk_has_it() -> None:
     assert (solo.node.match_index(replica(1)), solo.node.commit_index) == (2, 2)
 
 
-def test_item_3_a_single_voter_commits_only_what_is_durable() -> None:
+def test_single_voter_commits_only_after_fsync() -> None:
+    """Checklist item 3."""
     cluster = Cluster(1)
     node = cluster.elect(1)
     cluster.settle()
@@ -92,7 +96,8 @@ def test_item_3_a_single_voter_commits_only_what_is_durable() -> None:
     assert node.commit_index == 2
 
 
-def test_item_3_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> None:
+def test_candidate_counts_its_own_vote_only_after_fsync() -> None:
+    """Checklist item 3."""
     solo = Solo(term=1)
     solo.tick(2 * ELECTION)
     solo.node.step(vote_reply(2, 1, 2, True, True), solo.now)
@@ -103,7 +108,8 @@ def test_item_3_a_candidate_counts_its_own_vote_only_when_it_is_durable() -> Non
     assert solo.node.role.value == "leader"
 
 
-def test_item_3_a_mark_of_an_older_term_does_not_vouch_for_the_vote() -> None:
+def test_fsync_from_an_older_term_does_not_make_the_candidates_vote_durable() -> None:
+    """Checklist item 3."""
     solo = Solo(term=1)
     entry = Entry(LogIndex(1), Term(1), EntryKind.DATA)
     solo.node.step(
@@ -123,7 +129,8 @@ def test_item_3_a_mark_of_an_older_term_does_not_vouch_for_the_vote() -> None:
     assert solo.node.role.value == "leader"
 
 
-def test_item_6_a_suspect_replica_neither_votes_nor_campaigns() -> None:
+def test_replica_with_a_suspect_disk_neither_votes_nor_campaigns() -> None:
+    """Checklist item 6."""
     solo = Solo([1, 1], term=5, suspect=True)
     assert solo.node.deadline() is None
     assert solo.tick(100 * ELECTION) == []
@@ -134,7 +141,8 @@ def test_item_6_a_suspect_replica_neither_votes_nor_campaigns() -> None:
     assert solo.node.role is Role.FOLLOWER
 
 
-def test_item_6_a_suspect_is_cleared_by_a_leader_elected_without_it_and_committed_in_its_term() -> None:
+def test_suspect_replica_is_cleared_by_a_commit_in_the_leaders_term() -> None:
+    """Checklist item 6."""
     solo = Solo([1], term=5, suspect=True)
     suspect = replace(append_reply(1, 2, 5, match=2, commit=1), suspect=True)
     assert solo.append(2, 5, (1, 1), [1], commit=1) == [suspect]
@@ -147,7 +155,8 @@ def test_item_6_a_suspect_is_cleared_by_a_leader_elected_without_it_and_committe
     assert not solo.host.synced.suspect
 
 
-def test_item_6_a_leader_knows_its_suspects_and_does_not_hand_over_to_them() -> None:
+def test_leadership_transfer_to_a_suspect_replica_is_rejected() -> None:
+    """Checklist item 6."""
     solo = Solo(term=1)
     solo.lead(2)
     term = solo.node.term
@@ -160,7 +169,8 @@ def test_item_6_a_leader_knows_its_suspects_and_does_not_hand_over_to_them() -> 
     assert not solo.node.member_suspect(replica(3))
 
 
-def test_item_8_hard_state_truncation_and_entries_come_in_one_ready() -> None:
+def test_hard_state_truncation_and_entries_come_in_one_ready() -> None:
+    """Checklist item 8."""
     solo = Solo([1, 1, 1], term=1)
     entry = Entry(LogIndex(2), Term(3), EntryKind.DATA)
     solo.node.step(
@@ -173,7 +183,8 @@ def test_item_8_hard_state_truncation_and_entries_come_in_one_ready() -> None:
     assert not solo.node.has_ready()
 
 
-def test_item_10_election_timeouts_are_randomized_each_time() -> None:
+def test_election_timeout_is_randomized_on_every_reset() -> None:
+    """Checklist item 10."""
     drawn = set()
     solo = Solo(term=1)
     for _ in range(30):
@@ -187,7 +198,8 @@ def test_item_10_election_timeouts_are_randomized_each_time() -> None:
         RaftConfig(election_timeout=999, heartbeat_interval=100)
 
 
-def test_item_10_ties_of_five_are_broken() -> None:
+def test_five_simultaneous_candidates_eventually_elect_a_leader() -> None:
+    """Checklist item 10."""
     for seed in range(30):
         cluster = Cluster(5, seed=seed)
         cluster.now = Tick(2 * ELECTION)
@@ -198,7 +210,8 @@ def test_item_10_ties_of_five_are_broken() -> None:
         assert cluster.leader is not None
 
 
-def test_item_11_a_pre_vote_does_not_raise_the_term() -> None:
+def test_pre_vote_does_not_raise_the_term() -> None:
+    """Checklist item 11."""
     solo = Solo(term=1)
     for _ in range(10):
         solo.tick(2 * ELECTION)
@@ -206,7 +219,8 @@ def test_item_11_a_pre_vote_does_not_raise_the_term() -> None:
     assert solo.host.synced.hard_state.vote is None
 
 
-def test_item_12_no_vote_while_a_live_leader_is_known() -> None:
+def test_follower_with_a_live_leader_rejects_a_vote_and_keeps_its_term() -> None:
+    """Checklist item 12."""
     solo = Solo([1], term=1)
     solo.append(2, term=1)
     solo.tick(ELECTION - 1)
@@ -214,7 +228,8 @@ def test_item_12_no_vote_while_a_live_leader_is_known() -> None:
     assert (solo.node.term, solo.node.leader) == (1, replica(2))
 
 
-def test_item_13_a_leader_without_a_quorum_goes_within_one_election_timeout() -> None:
+def test_leader_without_a_quorum_steps_down_after_one_election_timeout() -> None:
+    """Checklist item 13."""
     for heartbeats in (True, False):
         solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, heartbeats))
         solo.lead(2)
@@ -226,7 +241,8 @@ def test_item_13_a_leader_without_a_quorum_goes_within_one_election_timeout() ->
         assert solo.now - since == ELECTION
 
 
-def test_item_13_what_the_host_heard_keeps_a_silent_leader() -> None:
+def test_node_heartbeats_keep_an_idle_leader_from_stepping_down() -> None:
+    """Checklist item 13."""
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False))
     solo.host.contact = lambda member: solo.now if member == replica(3) else LONG_AGO
     solo.host.start(solo.now)
@@ -236,7 +252,8 @@ def test_item_13_what_the_host_heard_keeps_a_silent_leader() -> None:
     assert solo.node.role is Role.LEADER
 
 
-def test_item_15_a_leader_that_sees_a_higher_term_fails_what_waits() -> None:
+def test_leader_that_sees_a_higher_term_fails_pending_reads() -> None:
+    """Checklist item 15."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -245,14 +262,16 @@ def test_item_15_a_leader_that_sees_a_higher_term_fails_what_waits() -> None:
     assert (solo.node.role, solo.node.term, solo.host.reads_failed) == (Role.FOLLOWER, 9, [1])
 
 
-def test_item_16_logs_are_compared_by_last_term_then_last_index() -> None:
+def test_voter_compares_logs_by_last_term_then_last_index() -> None:
+    """Checklist item 16."""
     solo = Solo([1, 3, 3], term=3)
     table = {(3, 3): True, (2, 3): False, (9, 2): False, (1, 4): True, (4, 3): True}
     for term, (last, granted) in enumerate(table.items(), 5):
         assert solo.ask(2, term, last) == [vote_reply(1, 2, term, granted)]
 
 
-def test_item_17_only_entries_of_the_own_term_commit_by_counting() -> None:
+def test_only_current_term_entries_commit_by_counting_replicas() -> None:
+    """Checklist item 17."""
     solo = Solo([1, 1], term=1)
     solo.lead(2)
     solo.acked(2, 2)
@@ -263,20 +282,22 @@ def test_item_17_only_entries_of_the_own_term_commit_by_counting() -> None:
 
 
 @pytest.mark.parametrize("terms", [[], [1], [1, 1], [1, 1, 2]])
-def test_item_18_truncate_only_on_a_real_conflict(terms: list[int]) -> None:
-    """A message that is short or late says nothing about what comes after its last entry."""
+def test_short_or_late_append_does_not_truncate_the_log(terms: list[int]) -> None:
+    """Checklist item 18. Such an append says nothing about the entries after its last one."""
     solo = Solo([1, 1, 2, 2], term=2)
     assert solo.append(2, 2, (0, 0), terms) == [append_reply(1, 2, 2, match=len(terms))]
     assert solo.log() == [1, 1, 2, 2]
 
 
-def test_item_19_never_truncate_what_is_committed() -> None:
+def test_truncating_a_committed_entry_fails_an_assertion() -> None:
+    """Checklist item 19."""
     solo = Solo([1, 1, 2], term=2, commit=3)
     with pytest.raises(AssertionError, match=message("leader-log-conflicts-with-this")):
         solo.append(2, 3, (1, 1), [3])
 
 
-def test_item_20_stale_answers_are_ignored_and_match_never_falls() -> None:
+def test_stale_append_replies_do_not_lower_the_match_index() -> None:
+    """Checklist item 20."""
     solo = Solo([1, 1, 1], term=1)
     solo.lead(2)
     solo.acked(2, 4)
@@ -288,7 +309,8 @@ def test_item_20_stale_answers_are_ignored_and_match_never_falls() -> None:
     assert solo.node.status() == before
 
 
-def test_item_20_after_a_new_boot_progress_is_probed_again_and_match_stays() -> None:
+def test_restarted_follower_is_probed_again_and_keeps_its_match_index() -> None:
+    """Checklist item 20."""
     solo = Solo([1, 1, 1], term=1)
     solo.lead(2)
     solo.acked(2, 4)
@@ -302,9 +324,9 @@ def test_item_20_after_a_new_boot_progress_is_probed_again_and_match_stays() -> 
     assert (status.state, status.match_index, status.next_index) == ("probe", 4, 5)
 
 
-def test_item_20_a_new_process_is_not_in_sync_before_it_has_answered() -> None:
-    """Its disk may have lost what the one before had synced; it alone knows. A new stream to the same process is no
-    reason for doubt."""
+def test_restarted_follower_is_suspect_until_it_replies() -> None:
+    """Checklist item 20. Only the new process knows whether its disk has lost synced writes. A new stream to the same
+    process is no reason for doubt."""
     solo = Solo([1, 1, 1], term=1)
     solo.lead(2)
     solo.acked(2, 4)
@@ -316,14 +338,15 @@ def test_item_20_a_new_process_is_not_in_sync_before_it_has_answered() -> None:
     assert not solo.node.member_suspect(replica(2))
 
 
-def test_item_21_a_follower_commits_no_further_than_the_message_verified() -> None:
-    """What it holds beyond may be another leader's."""
+def test_follower_commits_only_up_to_the_last_entry_of_the_append() -> None:
+    """Checklist item 21. Its later entries may be from another leader."""
     solo = Solo([1, 1, 1, 1], term=2)
     assert solo.append(2, 2, (1, 1), [1], commit=4) == [append_reply(1, 2, 2, match=2, commit=2)]
     assert solo.node.commit_index == 2
 
 
-def test_item_22_back_up_takes_one_probe_per_term_not_per_entry() -> None:
+def test_log_backtracking_takes_one_probe_per_term_not_per_entry() -> None:
+    """Checklist item 22."""
     cluster = Cluster(3)
     long = Solo([1] * 10 + [2] * 3000, term=3).host.synced
     short = Solo([1] * 10 + [3] * 5, term=3).host.synced
@@ -339,7 +362,8 @@ def test_item_22_back_up_takes_one_probe_per_term_not_per_entry() -> None:
     assert probes <= 4
 
 
-def test_item_23_a_leader_without_a_quorum_stops_taking_proposals() -> None:
+def test_proposals_are_rejected_above_max_uncommitted_bytes() -> None:
+    """Checklist item 23."""
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, max_uncommitted_bytes=100))
     solo.lead(2)
     solo.node.propose(EntryKind.DATA, "x", 60)
@@ -353,14 +377,16 @@ def test_item_23_a_leader_without_a_quorum_stops_taking_proposals() -> None:
     assert solo.node.propose(EntryKind.DATA, "x", 60) == 4
 
 
-def test_item_23_one_entry_is_taken_however_large_when_nothing_waits() -> None:
+def test_oversized_proposal_is_accepted_when_nothing_is_uncommitted() -> None:
+    """Checklist item 23."""
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, max_uncommitted_bytes=100))
     solo.lead(2)
     assert solo.node.propose(EntryKind.DATA, "x", 1000) == 2
 
 
-def test_item_23_the_timeout_starts_when_an_append_is_sent_however_long_the_group_was_idle() -> None:
-    """An append to an idle group was taken for overdue as soon as it had left, and sent twice."""
+def test_first_append_after_an_idle_period_is_not_resent_early() -> None:
+    """Checklist item 23. The timeout starts when the append is sent. Otherwise it would be overdue at once, and be sent
+    twice."""
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False))
     solo.lead(2)
     for follower in (2, 3):
@@ -374,7 +400,8 @@ def test_item_23_the_timeout_starts_when_an_append_is_sent_however_long_the_grou
     assert [len(appends) for appends in sent] == [2, 0]
 
 
-def test_item_24_proposals_elsewhere_are_refused_at_once_and_change_nothing() -> None:
+def test_follower_rejects_a_proposal_without_changing_state() -> None:
+    """Checklist item 24."""
     solo = Solo(term=1)
     solo.append(2, term=1)
     before = solo.node.status()
@@ -384,7 +411,8 @@ def test_item_24_proposals_elsewhere_are_refused_at_once_and_change_nothing() ->
     assert solo.node.leader == replica(2)
 
 
-def test_item_25_a_read_waits_for_a_round_begun_after_it_and_for_the_terms_first_commit() -> None:
+def test_read_waits_for_the_terms_first_commit_and_a_new_heartbeat_round() -> None:
+    """Checklist item 25."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.node.read_index(1, solo.now)
@@ -397,8 +425,8 @@ def test_item_25_a_read_waits_for_a_round_begun_after_it_and_for_the_terms_first
     assert [(grant.request_id, grant.index) for grant in solo.host.reads] == [(1, 1)]
 
 
-def test_item_26_there_are_no_lease_reads() -> None:
-    """However recently a quorum was heard, a read asks again."""
+def test_read_is_not_served_from_a_leader_lease() -> None:
+    """Checklist item 26. Every read needs a new heartbeat round, however recently a quorum has replied."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -408,14 +436,16 @@ def test_item_26_there_are_no_lease_reads() -> None:
     assert solo.host.reads == []
 
 
-def test_item_27_nothing_beyond_the_commit_index_is_handed_out_to_apply() -> None:
+def test_entries_beyond_the_commit_index_are_not_applied() -> None:
+    """Checklist item 27."""
     solo = Solo(term=1)
     solo.append(2, 1, (0, 0), [1, 1, 1], commit=1)
     assert solo.host.readies[-1].committed_to == 1
     assert solo.host.written.applied == 1
 
 
-def test_item_35_a_change_waits_for_an_entry_of_the_own_term() -> None:
+def test_membership_change_needs_a_commit_in_the_leaders_term() -> None:
+    """Checklist item 35."""
     solo = Solo(term=1)
     solo.lead(2)
     with pytest.raises(MembershipRefused, match=message("until-leader-has-committed-entry")):
@@ -426,7 +456,8 @@ def test_item_35_a_change_waits_for_an_entry_of_the_own_term() -> None:
         solo.node.change_membership(members(1, 2, 3))
 
 
-def test_item_36_a_learner_does_not_count_until_it_is_a_voter() -> None:
+def test_learner_counts_towards_the_quorum_only_after_promotion() -> None:
+    """Checklist item 36."""
     cluster = Cluster(members(1, 2, learners=[3]))
     node = cluster.elect(1)
     cluster.propose("x")
@@ -441,22 +472,23 @@ def test_item_36_a_learner_does_not_count_until_it_is_a_voter() -> None:
 
 
 def removed(commit: int) -> Solo:
-    """Replica 1, which has taken the entry that removes it, as far as `commit`."""
+    """Return replica 1 after it has appended the entry that removes it, with commit index `commit`."""
     solo = Solo([1], term=1, commit=1)
     entry = Entry(LogIndex(2), Term(1), EntryKind.MEMBERSHIP, membership=members(2, 3))
     solo.step(AppendEntries(replica(2), replica(1), Term(1), LogIndex(1), Term(1), (entry,), LogIndex(commit)))
     return solo
 
 
-def test_item_37_a_removed_replica_stops_campaigning_once_the_removal_is_committed() -> None:
+def test_removed_replica_stops_campaigning_once_the_removal_is_committed() -> None:
+    """Checklist item 37."""
     solo = removed(commit=2)
     assert solo.node.deadline() is None
     assert solo.tick(100 * ELECTION) == []
     assert (solo.node.role, solo.node.term) == (Role.FOLLOWER, 1)
 
 
-def test_item_37_until_then_it_may_be_needed_and_campaigns_without_counting_itself() -> None:
-    """It may be the only one with the newest entry; then nobody else can win (found by a storm)."""
+def test_replica_with_an_uncommitted_removal_campaigns_without_its_own_vote() -> None:
+    """Checklist item 37. It may be the only replica with the newest entry, and then no other can win."""
     solo = removed(commit=1)
     sent = solo.tick(2 * ELECTION)
     assert [m.target for m in sent if isinstance(m, RequestVote)] == [replica(2), replica(3)]
@@ -474,7 +506,8 @@ def test_item_37_until_then_it_may_be_needed_and_campaigns_without_counting_itse
     assert (solo.node.status().role.value, solo.node.commit_index) == ("follower", 3)
 
 
-def test_item_38_a_group_is_never_left_without_voters() -> None:
+def test_membership_without_voters_is_rejected() -> None:
+    """Checklist item 38."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -482,7 +515,8 @@ def test_item_38_a_group_is_never_left_without_voters() -> None:
         solo.node.change_membership(members(learners=[1, 2, 3]))
 
 
-def test_item_39_a_transfer_stops_proposals_catches_up_and_gives_up_in_time() -> None:
+def test_leadership_transfer_blocks_proposals_until_it_times_out() -> None:
+    """Checklist item 39."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -499,7 +533,8 @@ def test_item_39_a_transfer_stops_proposals_catches_up_and_gives_up_in_time() ->
     assert solo.node.propose(EntryKind.DATA, "x", 1) == 2
 
 
-def test_item_40_a_lagging_target_is_not_told_to_campaign() -> None:
+def test_timeout_now_is_not_sent_to_a_lagging_transfer_target() -> None:
+    """Checklist item 40."""
     solo = Solo([1] * 5, term=1)
     solo.lead(2)
     solo.acked(2, 6)
@@ -510,8 +545,8 @@ def test_item_40_a_lagging_target_is_not_told_to_campaign() -> None:
     assert [m for m in solo.out if isinstance(m, TimeoutNow)] == []
 
 
-def test_item_50_a_leader_that_was_stopped_does_not_serve_before_it_has_asked_again() -> None:
-    """Paused past the timeout: the first tick deposes it, and a read that was asked for fails."""
+def test_leader_paused_past_the_election_timeout_steps_down_and_fails_reads() -> None:
+    """Checklist item 50."""
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -521,7 +556,8 @@ def test_item_50_a_leader_that_was_stopped_does_not_serve_before_it_has_asked_ag
     assert (solo.node.role, solo.host.reads, solo.host.reads_failed) == (Role.FOLLOWER, [], [1])
 
 
-def test_item_50_time_that_goes_back_changes_nothing() -> None:
+def test_clock_going_backwards_does_not_shorten_the_election_timeout() -> None:
+    """Checklist item 50."""
     solo = Solo(term=1)
     solo.append(2, term=1)
     solo.tick(500)
@@ -532,7 +568,7 @@ def test_item_50_time_that_goes_back_changes_nothing() -> None:
     assert solo.node.deadline() == deadline + 500
 
 
-def forged(rng: Random) -> Message:
+def malformed_message(rng: Random) -> Message:
     """A message that no correct replica would send, or would send to somebody else."""
     number = [-(2**63), -1, 0, 1, 2, 3, 5, 2**62, 2**64]
 
@@ -563,7 +599,7 @@ def forged(rng: Random) -> Message:
 
 
 @pytest.mark.parametrize("role", ["follower", "pre_candidate", "leader"])
-def test_whatever_a_peer_sends_nothing_is_raised_and_nothing_committed_is_lost(role: str) -> None:
+def test_malformed_peer_messages_neither_raise_nor_lose_committed_entries(role: str) -> None:
     for seed in range(150):
         rng = Random(seed)
         solo = Solo([1, 1, 1], term=1, commit=2)
@@ -572,8 +608,8 @@ def test_whatever_a_peer_sends_nothing_is_raised_and_nothing_committed_is_lost(r
         elif role == "pre_candidate":
             solo.tick(2 * ELECTION)
         for _ in range(40):
-            message = forged(rng)
-            if isinstance(message, AppendEntries) and contradicts(message):
+            message = malformed_message(rng)
+            if isinstance(message, AppendEntries) and overwrites_committed(message):
                 continue
             solo.step(message)
         assert solo.node.commit_index >= 2
@@ -581,6 +617,6 @@ def test_whatever_a_peer_sends_nothing_is_raised_and_nothing_committed_is_lost(r
         assert solo.node.term < 2**62
 
 
-def contradicts(message: AppendEntries) -> bool:
+def overwrites_committed(message: AppendEntries) -> bool:
     """Whether it overwrites the committed entries 1 and 2 of the log under test: that is a crash (item 19)."""
     return any(entry.index in (1, 2, 3) and entry.term != 1 for entry in message.entries)

@@ -1,4 +1,5 @@
-"""Marks that come back late claim what is still true, and no more."""
+"""``Durability`` tracks which entries are on disk. A persist mark that is confirmed late covers only
+unchanged entries."""
 
 from __future__ import annotations
 
@@ -9,8 +10,9 @@ from raftmq.common.ids import LogIndex, Term
 from raftmq.core.raft.log_terms import Durability
 
 
-def test_a_late_mark_does_not_cover_rewritten_entries() -> None:
-    """Cut and brought back with the very same index and term (A, B, A): in the log, not yet on disk again."""
+def test_late_persist_mark_does_not_cover_rewritten_entries() -> None:
+    """The entries are truncated and appended again with the same index and term (ABA), so they are in the log but not
+    yet on disk."""
     marks = Durability(Term(1), LogIndex(5))
     marks.issue(Term(3), LogIndex(10))
     marks.truncated(LogIndex(8))
@@ -21,7 +23,7 @@ def test_a_late_mark_does_not_cover_rewritten_entries() -> None:
     assert marks.index == 10
 
 
-def test_two_marks_that_look_alike_are_two_marks() -> None:
+def test_identical_persist_marks_are_confirmed_separately() -> None:
     """An empty Ready between two others must not let the first one's mark stand for the third."""
     marks = Durability(Term(3), LogIndex(0))
     marks.issue(Term(3), LogIndex(10))
@@ -33,7 +35,7 @@ def test_two_marks_that_look_alike_are_two_marks() -> None:
     assert marks.index == 7
 
 
-def test_an_idle_group_gathers_no_marks_and_a_host_may_leave_out_the_empty_ones() -> None:
+def test_idle_group_does_not_accumulate_persist_marks() -> None:
     marks = Durability(Term(3), LogIndex(0))
     for _ in range(1000):
         marks.issue(Term(3), LogIndex(10))
@@ -43,7 +45,7 @@ def test_an_idle_group_gathers_no_marks_and_a_host_may_leave_out_the_empty_ones(
     assert (marks.index, marks.in_flight) == (11, 0)
 
 
-def test_unknown_marks_are_ignored() -> None:
+def test_unknown_persist_marks_are_ignored() -> None:
     marks = Durability(Term(1), LogIndex(5))
     marks.issue(Term(2), LogIndex(6))
     assert not marks.persisted(Term(1), LogIndex(6))
@@ -56,7 +58,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["append", "truncate", "issue", "sync
 
 @settings(max_examples=300, deadline=None)
 @given(STEPS)
-def test_nothing_is_called_durable_that_the_disk_does_not_hold(steps: list[tuple[str, int]]) -> None:
+def test_durable_index_never_covers_entries_missing_from_the_disk(steps: list[tuple[str, int]]) -> None:
     marks = Durability(Term(1), LogIndex(0))
     log: list[int] = []
     disk: list[int] = []
@@ -85,7 +87,7 @@ def test_nothing_is_called_durable_that_the_disk_does_not_hold(steps: list[tuple
     assert marks.index == len(log), "and in the end everything is"
 
 
-def test_a_mark_that_does_not_come_back_is_not_taken_for_the_one_that_looks_like_it() -> None:
+def test_withdrawn_persist_mark_is_not_confused_with_an_identical_one() -> None:
     marks = Durability(Term(2), LogIndex(15))
     marks.issue(Term(2), LogIndex(16))  # of a Ready that has nothing to write
     marks.withdraw()
@@ -95,7 +97,7 @@ def test_a_mark_that_does_not_come_back_is_not_taken_for_the_one_that_looks_like
     assert (marks.index, marks.in_flight) == (16, 0)
 
 
-def test_of_marks_that_look_alike_only_the_last_one_is_withdrawn() -> None:
+def test_withdraw_removes_only_the_last_of_identical_persist_marks() -> None:
     marks = Durability(Term(3), LogIndex(9))
     for _ in range(2):
         marks.issue(Term(3), LogIndex(10))

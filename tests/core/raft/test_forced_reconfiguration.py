@@ -1,4 +1,5 @@
-"""Going on without a majority: nothing that is left and was committed is lost, and one history goes on."""
+"""Forced reconfiguration after the loss of a majority keeps every surviving committed entry, and only one log
+continues."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ LOST = (3, 4, 5)
 
 
 def two_of_five() -> Cluster:
-    """1 has all that was committed, and one entry more; 2 lacks the end, and holds what was never committed instead."""
+    """Return a cluster in which replica 1 has all committed entries and one more. Replica 2 lacks the last ones, and
+    has an uncommitted entry instead."""
     cluster = Cluster(5)
     cluster.elect(2)
     cluster.exchange()
@@ -41,7 +43,7 @@ def stand_back(cluster: Cluster, left: Iterable[int], best: int) -> Term:
     return term
 
 
-def test_the_most_complete_replica_leads_and_the_other_one_takes_over_what_it_has() -> None:
+def test_forced_reconfiguration_makes_the_most_complete_replica_leader() -> None:
     cluster = two_of_five()
     held = cluster.log(1)
     term = stand_back(cluster, (1, 2), best=1)
@@ -60,7 +62,7 @@ def test_the_most_complete_replica_leads_and_the_other_one_takes_over_what_it_ha
     assert cluster[1].commit_index == cluster[1].last_index
 
 
-def test_it_goes_on_after_a_restart_with_the_same_configuration() -> None:
+def test_forced_configuration_survives_a_restart() -> None:
     cluster = two_of_five()
     term = stand_back(cluster, (1, 2), best=1)
     cluster[1].lead_alone(term, frozenset({replica(2)}), cluster.now)
@@ -72,8 +74,8 @@ def test_it_goes_on_after_a_restart_with_the_same_configuration() -> None:
 
 
 @pytest.mark.parametrize("has_led", [False, True])
-def test_lost_replicas_that_come_back_get_no_vote_from_those_that_were_left(has_led: bool) -> None:
-    """4 and 5 stay lost, so 3 needs both others; whether they have heard of the new leader or not."""
+def test_lost_replica_gets_no_votes_after_a_forced_reconfiguration(has_led: bool) -> None:
+    """Replicas 4 and 5 stay lost, so 3 needs both survivors. They refuse whether or not they know the new leader."""
     cluster = two_of_five()
     term = stand_back(cluster, (1, 2), best=1)
     if has_led:
@@ -85,7 +87,7 @@ def test_lost_replicas_that_come_back_get_no_vote_from_those_that_were_left(has_
     assert cluster[2].status().vote != replica(3)
 
 
-def test_a_replica_leads_alone_once_and_only_where_it_stood_back() -> None:
+def test_forced_leadership_is_allowed_once_and_only_in_the_prepared_term() -> None:
     cluster = two_of_five()
     with pytest.raises(MembershipRefused):
         cluster[1].lead_alone(cluster[1].term, frozenset(), cluster.now)
@@ -103,7 +105,7 @@ def test_a_replica_leads_alone_once_and_only_where_it_stood_back() -> None:
         cluster[1].lead_alone(term, frozenset(), cluster.now)
 
 
-def test_no_two_nodes_are_given_the_same_term() -> None:
+def test_forced_reconfiguration_gives_each_node_a_distinct_term() -> None:
     newest = Term(7)
     terms = {next_era(newest, replica(number)) for number in range(1, 100)}
     assert len(terms) == 99

@@ -13,7 +13,7 @@ from raftmq.core.raft.log_terms import LogTerms
 
 
 class Model:
-    """What ``LogTerms`` says, said the long way: a dict of index to term."""
+    """A naive model of ``LogTerms``: a dict from index to term."""
 
     def __init__(self) -> None:
         self.terms: dict[int, int] = {}
@@ -65,7 +65,7 @@ def play(steps: list[tuple[str, int]]) -> tuple[LogTerms, Model]:
 
 @settings(max_examples=150, deadline=None)
 @given(STEPS)
-def test_it_says_what_a_plain_list_says(steps: list[tuple[str, int]]) -> None:
+def test_log_terms_match_a_naive_model(steps: list[tuple[str, int]]) -> None:
     log, model = play(steps)
     assert (log.start, log.start_term, log.last) == (model.start, model.start_term, model.last)
     assert log.last_term == model.term_at(model.last)
@@ -75,7 +75,7 @@ def test_it_says_what_a_plain_list_says(steps: list[tuple[str, int]]) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(STEPS)
-def test_a_log_that_is_rebuilt_from_its_runs_has_the_same_terms(steps: list[tuple[str, int]]) -> None:
+def test_log_terms_rebuilt_from_their_runs_are_equal(steps: list[tuple[str, int]]) -> None:
     log, model = play(steps)
     firsts = {model.terms[index]: index for index in range(model.last, model.start - 1, -1)}
     runs = [(Term(term), LogIndex(first)) for term, first in sorted(firsts.items())]
@@ -88,7 +88,9 @@ def test_a_log_that_is_rebuilt_from_its_runs_has_the_same_terms(steps: list[tupl
 
 @settings(max_examples=100, deadline=None)
 @given(STEPS, st.integers(0, 40), st.integers(0, 12))
-def test_the_conflict_hint_skips_exactly_what_cannot_agree(steps: list[tuple[str, int]], index: int, term: int) -> None:
+def test_conflict_hint_skips_exactly_the_entries_with_a_higher_term(
+    steps: list[tuple[str, int]], index: int, term: int
+) -> None:
     log, model = play(steps)
     at, found = log.conflict_hint(LogIndex(index), Term(term))
     assert (at, found) == (model.hint(index, term), model.term_at(model.hint(index, term)))
@@ -99,7 +101,7 @@ TERMS = st.lists(st.integers(0, 2), min_size=1, max_size=20).map(lambda steps: [
 
 @settings(max_examples=100, deadline=None)
 @given(TERMS, TERMS, st.integers(0, 20))
-def test_two_logs_find_their_last_agreement_within_one_probe_a_term(
+def test_conflict_hints_find_the_common_prefix_in_one_probe_per_term(
     mine: list[int], theirs: list[int], common: int
 ) -> None:
     """Leader and follower exchange hints; the number of exchanges is bounded by the terms, not the entries."""
@@ -118,7 +120,7 @@ def test_two_logs_find_their_last_agreement_within_one_probe_a_term(
     assert probes <= len({*mine}) + len({*theirs}) + 1
 
 
-def test_up_to_date_compares_the_last_term_first() -> None:
+def test_log_up_to_date_check_compares_the_last_term_first() -> None:
     log = LogTerms(runs=[(Term(2), LogIndex(1))], last=LogIndex(3))
     assert log.is_up_to_date(LogIndex(3), Term(2))
     assert log.is_up_to_date(LogIndex(1), Term(3))
@@ -136,7 +138,7 @@ def test_up_to_date_compares_the_last_term_first() -> None:
     ],
     ids=["a hole", "a falling term", "truncate beyond the end", "compact beyond the end"],
 )
-def test_broken_invariants_crash(break_it: object) -> None:
+def test_invalid_log_append_truncate_or_compact_fails_an_assertion(break_it: object) -> None:
     log = LogTerms(runs=[(Term(2), LogIndex(1))], last=LogIndex(3))
     with pytest.raises(AssertionError):
         break_it(log)  # type: ignore[operator]

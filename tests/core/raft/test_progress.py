@@ -1,4 +1,4 @@
-"""``Progress``: its transitions one by one, and its invariants under anything that may come."""
+"""The leader's ``Progress`` of a follower: each transition, and its invariants under random events."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def replicating(match: int = 10) -> Progress:
     return progress
 
 
-def test_the_window_is_full_at_a_number_of_entries_however_small_they_are() -> None:
+def test_replication_window_is_full_at_max_inflight_entries() -> None:
     progress, last = replicating(), LogIndex(10_000)
     progress.sent(LogIndex(10 + CONFIG.max_inflight_entries), 1, COMMIT, Tick(0))
     assert not progress.may_send(last, COMMIT, Tick(0))
@@ -35,7 +35,7 @@ def test_the_window_is_full_at_a_number_of_entries_however_small_they_are() -> N
     assert progress.may_send(last, COMMIT, Tick(0))
 
 
-def test_a_probe_waits_for_its_answer_or_for_its_time() -> None:
+def test_replication_probe_is_not_repeated_before_its_retry_time() -> None:
     progress = probing()
     assert progress.may_send(LAST, COMMIT, Tick(0))
     progress.sent(LogIndex(12), 5, COMMIT, Tick(7))
@@ -47,7 +47,7 @@ def test_a_probe_waits_for_its_answer_or_for_its_time() -> None:
     assert not progress.wants_entries
 
 
-def test_who_does_not_answer_is_asked_ever_more_seldom_until_it_does() -> None:
+def test_probes_of_a_silent_follower_back_off_exponentially() -> None:
     progress = probing()
     now, waits = 0, []
     for _ in range(6):
@@ -63,7 +63,7 @@ def test_who_does_not_answer_is_asked_ever_more_seldom_until_it_does() -> None:
     assert progress.retry_at(COMMIT) == now + 100
 
 
-def test_an_accepted_probe_opens_the_window() -> None:
+def test_accepted_probe_opens_the_replication_window() -> None:
     progress = replicating()
     assert (progress.match_index, progress.next_index) == (10, 11)
     for last in (11, 12, 13):
@@ -76,7 +76,7 @@ def test_an_accepted_probe_opens_the_window() -> None:
     assert progress.may_send(LAST, COMMIT, Tick(0))
 
 
-def test_a_rejection_goes_back_to_where_the_logs_may_agree_but_not_below_match() -> None:
+def test_rejected_append_lowers_next_index_but_not_below_match_index() -> None:
     progress = replicating()
     progress.sent(LogIndex(15), 1, COMMIT, Tick(0))
     assert progress.rejected(LogIndex(15), LogIndex(2))
@@ -94,7 +94,7 @@ def stalled() -> Progress:
     return progress
 
 
-def test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again() -> None:
+def test_stalled_replication_window_is_probed_with_an_empty_append() -> None:
     progress, checks = stalled(), []
     for _ in range(3):
         at = progress.retry_at(COMMIT)
@@ -110,7 +110,7 @@ def test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again() -
     assert (progress.next_index, progress.wants_entries, progress.retry_at(COMMIT)) == (14, True, 3100)
 
 
-def test_entries_are_sent_again_when_the_loss_check_is_rejected() -> None:
+def test_entries_are_resent_when_the_empty_append_is_rejected() -> None:
     progress = stalled()
     progress.retry(COMMIT, Tick(500))
     progress.sent(LogIndex(13), 0, COMMIT, Tick(500))
@@ -119,7 +119,7 @@ def test_entries_are_sent_again_when_the_loss_check_is_rejected() -> None:
     assert progress.may_send(LAST, COMMIT, Tick(500))
 
 
-def test_a_snapshot_holds_everything_back_until_it_is_there() -> None:
+def test_appends_pause_until_the_follower_installs_its_snapshot() -> None:
     progress = probing(5)
     progress.snapshot_ordered(LogIndex(12), Tick(0))
     assert not progress.may_send(LAST, COMMIT, Tick(0))
@@ -130,7 +130,7 @@ def test_a_snapshot_holds_everything_back_until_it_is_there() -> None:
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 13)
 
 
-def test_a_restart_keeps_what_was_acknowledged_and_a_probes_place() -> None:
+def test_follower_restart_keeps_the_match_index_and_probe_position() -> None:
     progress = replicating()
     progress.sent(LogIndex(15), 1, COMMIT, Tick(0))
     progress.restart()
@@ -151,7 +151,7 @@ EVENTS = st.lists(
 
 @settings(max_examples=200, deadline=None)
 @given(EVENTS)
-def test_invariants_hold_whatever_comes(events: list[tuple[str, int]]) -> None:
+def test_follower_progress_invariants_hold_under_random_events(events: list[tuple[str, int]]) -> None:
     progress, now, match = probing(), 0, 0
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):
@@ -182,8 +182,7 @@ def test_invariants_hold_whatever_comes(events: list[tuple[str, int]]) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(EVENTS)
-def test_nothing_is_ever_stuck(events: list[tuple[str, int]]) -> None:
-    """Behind, and nothing may be sent: then there is a moment at which it is tried again."""
+def test_blocked_lagging_follower_always_has_a_retry_time(events: list[tuple[str, int]]) -> None:
     progress, now = probing(), 0
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):

@@ -1,4 +1,4 @@
-"""The items of the checklist about snapshots and logs that do not begin at their beginning, 32 and 33."""
+"""Snapshot installation and compacted logs (items 32 and 33 of the checklist)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from raftmq.core.raft.types import HardState, Role, SnapshotMeta
 from .harness import ELECTION, HEARTBEAT, Cluster, Solo, append_reply, members, rejection, replica
 
 
-def test_item_32_a_snapshot_never_goes_back_and_two_in_a_row_work() -> None:
+def test_follower_installs_consecutive_snapshots_and_ignores_an_older_one() -> None:
+    """Checklist item 32."""
     solo = Solo([1, 1], term=2, commit=2)
     first = SnapshotMeta(LogIndex(5), Term(2), members(1, 2, 3))
     second = SnapshotMeta(LogIndex(9), Term(2), members(1, 2))
@@ -31,7 +32,8 @@ def test_item_32_a_snapshot_never_goes_back_and_two_in_a_row_work() -> None:
     assert solo.node.status() == before
 
 
-def test_item_32_entries_that_came_with_a_snapshot_are_part_of_the_log() -> None:
+def test_entries_shipped_with_a_snapshot_become_part_of_the_log() -> None:
+    """Checklist item 32."""
     solo = Solo([1, 1], term=3, commit=2)
     meta = SnapshotMeta(LogIndex(9), Term(3), members(1, 2, 3))
     solo.step(InstallSnapshot(replica(2), replica(1), Term(3), meta))
@@ -43,8 +45,9 @@ def test_item_32_entries_that_came_with_a_snapshot_are_part_of_the_log() -> None
     assert (solo.node.term_at(LogIndex(6)), solo.node.term_at(LogIndex(7))) == (None, 2)
 
 
-def test_item_33_a_leader_whose_log_reaches_the_member_after_all_goes_on_with_appends() -> None:
-    """The news that a snapshot is installed may get lost; the answer to the next order says it again."""
+def test_leader_resumes_appends_once_the_follower_reaches_its_log_start() -> None:
+    """Checklist item 33. The reply that reports an installed snapshot may be lost. The reply to the next
+    ``InstallSnapshot`` repeats it."""
     solo = Solo([1, 1, 1, 1], term=1, commit=4)
     solo.host.compact(4)
     solo.lead(2)
@@ -58,7 +61,8 @@ def test_item_33_a_leader_whose_log_reaches_the_member_after_all_goes_on_with_ap
     assert states == ["snapshot", "snapshot", "probe"], "entry 4 is the first that the leader still has"
 
 
-def test_item_32_a_log_that_has_the_snapshots_end_is_kept() -> None:
+def test_follower_keeps_a_log_that_contains_the_snapshots_last_entry() -> None:
+    """Checklist item 32."""
     solo = Solo([1, 1, 2, 2], term=2, commit=1)
     meta = SnapshotMeta(LogIndex(3), Term(2), members(1, 2, 3))
     assert not solo.node.wants_snapshot(meta)
@@ -67,7 +71,8 @@ def test_item_32_a_log_that_has_the_snapshots_end_is_kept() -> None:
     assert (solo.host.ordered, solo.log()) == (None, [1, 1, 2, 2])
 
 
-def test_item_32_a_log_that_conflicts_is_replaced() -> None:
+def test_snapshot_replaces_a_conflicting_follower_log() -> None:
+    """Checklist item 32."""
     solo = Solo([1, 1, 1, 1], term=2, commit=1)
     meta = SnapshotMeta(LogIndex(3), Term(2), members(1, 2, 3))
     solo.step(InstallSnapshot(replica(2), replica(1), Term(2), meta))
@@ -77,8 +82,8 @@ def test_item_32_a_log_that_conflicts_is_replaced() -> None:
 
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.PRE_CANDIDATE, Role.LEADER])
-def test_item_32_an_install_enters_the_term_of_its_snapshot(role: Role) -> None:
-    """Its bytes may come from somebody who has heard of a leader that this replica has not heard of."""
+def test_installing_a_snapshot_adopts_its_term(role: Role) -> None:
+    """Checklist item 32. The snapshot may come from a replica that knows a newer leader."""
     solo = Solo([1, 1], term=1, commit=2)
     if role is Role.LEADER:
         solo.lead(2)
@@ -94,7 +99,8 @@ def test_item_32_an_install_enters_the_term_of_its_snapshot(role: Role) -> None:
     assert (solo.node.role, solo.node.term, solo.node.commit_index) == (Role.FOLLOWER, term, 9)
 
 
-def test_item_33_a_follower_behind_the_log_start_is_sent_to_a_snapshot_and_resumed() -> None:
+def test_follower_behind_the_log_start_catches_up_by_snapshot() -> None:
+    """Checklist item 33."""
     cluster = Cluster(3)
     cluster.elect(1)
     for n in range(5):
@@ -113,8 +119,9 @@ def test_item_33_a_follower_behind_the_log_start_is_sent_to_a_snapshot_and_resum
     assert cluster[1].status().peers[replica(3)].state == "replicate"
 
 
-def test_item_32_a_snapshot_from_a_newcomer_that_does_not_know_the_first_configuration() -> None:
-    """Found by a storm: such a leader's order was dropped as malformed, and its newcomer never caught up."""
+def test_snapshot_without_a_membership_is_accepted() -> None:
+    """Checklist item 32. A leader that joined later may not know the first configuration. If its snapshot were dropped
+    as malformed, the follower would never catch up."""
     meta = SnapshotMeta(LogIndex(3), Term(2), members())
     for known in (members(1, 2, 3), members()):
         solo = Solo(term=2, voters=known)
@@ -124,7 +131,8 @@ def test_item_32_a_snapshot_from_a_newcomer_that_does_not_know_the_first_configu
         assert (solo.node.membership, solo.node.commit_index) == (known, 3)
 
 
-def test_item_33_a_lost_order_for_a_snapshot_is_repeated() -> None:
+def test_lost_install_snapshot_message_is_resent() -> None:
+    """Checklist item 33."""
     solo = Solo([1, 1, 1, 1], term=1, commit=4)
     solo.host.compact(4)
     solo.lead(2)

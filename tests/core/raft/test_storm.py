@@ -1,7 +1,7 @@
-"""Safety at every step of a random storm, liveness after it. ``storm.py`` says what is checked.
+"""Safety at every step of a run with random faults, and liveness after it. ``storm.py`` lists the invariants.
 
-A checker is only worth what it catches: the last tests put known bugs back. (Committing an older term's entry by
-counting needs a schedule that chance does not find; ``paper/test_5_4_safety.py`` scripts it.)
+The last tests insert known bugs to show that the checks catch them. Committing an older term's entry by counting
+replicas needs a schedule that random runs do not find, so ``paper/test_5_4_safety.py`` scripts it.
 """
 
 from __future__ import annotations
@@ -19,42 +19,41 @@ from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.log_terms import Durability
 from raftmq.core.raft.messages import AppendEntries
 
-from .storm import Storm
+from .storm import RandomFaultRun
 
 STEPS = 3000
 
 
-def weather(seed: int, steps: int = STEPS) -> Storm:
+def weather(seed: int, steps: int = STEPS) -> RandomFaultRun:
     """Three or five voters, with and without spares, with and without the group's own heartbeats, tight windows."""
     voters, spares = ((3, 0), (5, 0), (3, 2), (3, 0))[seed % 4]
-    storm = Storm(seed, voters, spares, group_heartbeats=seed % 3 != 0, small=seed % 5 == 0)
+    storm = RandomFaultRun(seed, voters, spares, group_heartbeats=seed % 3 != 0, small=seed % 5 == 0)
     storm.run(steps, changes=spares > 0)
     return storm
 
 
 @pytest.mark.parametrize("first", range(0, 160, 20))
-def test_safety_in_the_storm_and_liveness_after_it(first: int) -> None:
+def test_raft_is_safe_under_random_faults_and_recovers_afterwards(first: int) -> None:
     for seed in range(first, first + 20):
         weather(seed).calm()
 
 
-def test_the_storm_in_which_only_a_replica_that_removed_itself_could_win() -> None:
+def test_cluster_recovers_when_only_a_removed_replica_can_win_the_election() -> None:
     weather(32386).calm()
 
 
-def test_the_storm_in_which_a_newcomer_led_another_one_by_snapshot() -> None:
+def test_cluster_recovers_when_a_new_member_leads_and_sends_a_snapshot() -> None:
     weather(20506).calm()
 
 
-def test_a_seed_says_everything() -> None:
-    """Twice the same storm: the same messages in flight, the same states."""
+def test_random_fault_run_is_deterministic_for_a_seed() -> None:
     one, other = weather(7), weather(7)
     assert one.cluster.network == other.cluster.network
     assert [node.status() for node in one.cluster] == [node.status() for node in other.cluster]
 
 
-def test_the_hash_seed_of_the_process_says_nothing() -> None:
-    """The same storm in two processes whose sets and dicts of strings are ordered differently."""
+def test_random_fault_run_does_not_depend_on_the_hash_seed() -> None:
+    """Two processes that order their sets of strings differently produce the same run."""
     program = (
         "from tests.core.raft.test_storm import weather\n"
         "for seed in range(8):\n"
@@ -73,8 +72,7 @@ def test_the_hash_seed_of_the_process_says_nothing() -> None:
     assert len(outputs) == 1
 
 
-def test_the_storms_are_not_in_vain() -> None:
-    """They commit, elect again and again, confirm reads, change the membership and install snapshots."""
+def test_random_fault_runs_cover_elections_reads_membership_and_snapshots() -> None:
     storms = [weather(seed) for seed in range(40)]
     assert sum(storm.truth.newest_commit for storm in storms) > 400
     assert sum(len(storm.truth.leaders) for storm in storms) > 100
@@ -84,8 +82,8 @@ def test_the_storms_are_not_in_vain() -> None:
     assert sum(storm.installed for storm in storms) > 10
 
 
-def caught(seeds: range) -> str:
-    """The first violation that a range of storms finds."""
+def first_violation(seeds: range) -> str:
+    """Return the first invariant violation in the runs with these seeds."""
     for seed in seeds:
         try:
             weather(seed)
@@ -94,7 +92,7 @@ def caught(seeds: range) -> str:
     return ""
 
 
-def test_a_known_bug_is_caught_a_leader_that_counts_itself_before_its_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_runs_catch_a_leader_that_counts_itself_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     advance_commit = Leader._advance_commit
 
     def count_itself(leader: Leader, index: LogIndex) -> None:
@@ -107,10 +105,10 @@ def test_a_known_bug_is_caught_a_leader_that_counts_itself_before_its_disk(monke
         count_itself(leader, leader.core.durability.index)  # or the harness would notice before any harm is done
 
     monkeypatch.setattr(Leader, "_advance_commit", advance)
-    assert "without a quorum" in caught(range(100))
+    assert "without a quorum" in first_violation(range(100))
 
 
-def test_a_known_bug_is_caught_a_follower_that_truncates_what_a_short_message_leaves_out(
+def test_fault_runs_catch_a_follower_that_truncates_on_a_short_append(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     original = Follower.on_append_entries
@@ -122,9 +120,9 @@ def test_a_known_bug_is_caught_a_follower_that_truncates_what_a_short_message_le
             core.truncate(LogIndex(end + 1))
 
     monkeypatch.setitem(Follower.handlers, AppendEntries, eager)
-    assert caught(range(100))
+    assert first_violation(range(100))
 
 
-def test_a_known_bug_is_caught_a_late_mark_taken_at_its_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_runs_catch_a_persist_mark_that_ignores_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Durability, "truncated", lambda self, index: None)
-    assert "not durable" in caught(range(100))
+    assert "not durable" in first_violation(range(100))

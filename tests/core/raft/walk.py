@@ -1,6 +1,7 @@
-"""Every way in which a change of members can interleave with an election, up to a bound: breadth first over bare
-``RaftNode``s. A step delivers what is in flight on one link, loses it, or delivers its newest message before the rest;
-or a replica asks for votes; or a leader changes the members. States that were seen before are not entered again.
+"""A bounded model checker that interleaves membership changes with elections, breadth first over bare ``RaftNode``s.
+
+A step delivers the messages in flight on one link, loses them, or delivers the newest one first; or a replica
+campaigns; or a leader changes the membership. No state is visited twice.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from .storm import Invariants
 Action = tuple[str, int, int]
 
 
-class Fixed:
-    """In place of the random numbers of election timers, which play no part: no time passes."""
+class FixedRandom:
+    """Replaces the random numbers of election timers, which do not matter because no time passes."""
 
     def randrange(self, bound: int) -> int:
         return 0
@@ -156,7 +157,7 @@ def start(first: Membership, *targets: Membership, budget: Budget) -> World:
     cluster = Cluster(first)
     truth = Invariants(cluster)
     for host in cluster.hosts.values():
-        host.rng = Fixed()  # type: ignore[assignment]
+        host.rng = FixedRandom()  # type: ignore[assignment]
         host.send, host.on_commit = Sender(cluster, truth, host), truth.on_commit
         host.start(cluster.now)
     cluster.elect(1)
@@ -172,9 +173,9 @@ def start(first: Membership, *targets: Membership, budget: Budget) -> World:
 
 
 @dataclass
-class Walked:
-    """What a walk came by. ``elected``: states with another leader than the first; ``left_joint``: with a leader whose
-    configuration is a new one, and joint no more."""
+class WalkResult:
+    """Counts of the visited states. ``elected`` counts those with another leader than the first, and ``left_joint``
+    those whose leader has a new configuration that is no longer joint."""
 
     states: int = 0
     depth: int = 0
@@ -182,12 +183,12 @@ class Walked:
     left_joint: int = 0
 
 
-def walk(world: World, states_max: float = inf, depth: float = inf) -> Walked:
+def walk(world: World, states_max: float = inf, depth: float = inf) -> WalkResult:
     """Visit states in the order of their distance from `world`: up to `states_max` of them, and all that are no more
     than `depth` steps away. Raises AssertionError with the way to a state that must not be."""
     seen = {world.fingerprint()}
     level: list[tuple[bytes, tuple[Action, ...]]] = [(pickle.dumps(world), ())]
-    walked = Walked()
+    walked = WalkResult()
     while level and walked.states < states_max and walked.depth < depth:
         following: list[tuple[bytes, tuple[Action, ...]]] = []
         walked.depth += 1

@@ -1,4 +1,4 @@
-"""Records read field by field are those read one by one, whatever a producer has written."""
+"""Decoding by column gives the same records as decoding one by one, for any producer's encoding."""
 
 from itertools import islice
 from typing import Any
@@ -27,8 +27,8 @@ RECORDS = st.builds(
 )
 
 
-def expect_the_same(payloads: list[bytes]) -> None:
-    """`payloads`: a serialised ``Record`` each."""
+def assert_decoders_agree(payloads: list[bytes]) -> None:
+    """Each of `payloads` is a serialized ``Record``."""
     raw = b"".join(b"\x0a" + varint(len(payload)) + payload for payload in payloads)
     batch = seal_batch(types_pb2.BatchHeader(count=len(payloads)), raw)
     columns = decode_columns(batch.header, batch.records, 7)
@@ -50,26 +50,26 @@ def expect_the_same(payloads: list[bytes]) -> None:
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6))
-def test_fields_belong_to_their_records(records: list[types_pb2.Record]) -> None:
-    expect_the_same([record.SerializeToString() for record in records])
+def test_column_decoder_matches_the_record_decoder(records: list[types_pb2.Record]) -> None:
+    assert_decoders_agree([record.SerializeToString() for record in records])
 
 
 @given(st.lists(st.lists(RECORDS, max_size=2), min_size=1, max_size=4))
 @example([[types_pb2.Record(value=b"a"), types_pb2.Record(value=b"b")], []])
-def test_a_field_that_occurs_twice_is_not_taken_for_that_of_another_record(parts: list[list[types_pb2.Record]]) -> None:
+def test_column_decoder_keeps_a_repeated_field_within_its_record(parts: list[list[types_pb2.Record]]) -> None:
     """Messages joined byte by byte are one message, in which the last value of each field counts."""
-    expect_the_same([b"".join(part.SerializeToString() for part in parts_of_one) for parts_of_one in parts])
+    assert_decoders_agree([b"".join(part.SerializeToString() for part in parts_of_one) for parts_of_one in parts])
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.sampled_from([0, types_pb2.CODEC_LZ4]))
-def test_the_first_record_without_a_key_is_found(records: list[types_pb2.Record], codec: Any) -> None:
+def test_first_record_without_a_key_is_found_in_a_batch(records: list[types_pb2.Record], codec: Any) -> None:
     raw = types_pb2.RecordSet(records=records).SerializeToString()
     batch = seal_batch(types_pb2.BatchHeader(count=len(records)), raw, codec)
     without = [position for position, record in enumerate(records) if not record.HasField("key")]
     assert first_without_key(batch.header, batch.records) == (without[0] if without else None)
 
 
-def test_a_batch_with_another_number_of_records_is_refused() -> None:
+def test_column_decoder_rejects_a_wrong_record_count() -> None:
     raw = types_pb2.RecordSet(records=[types_pb2.Record(value=b"a")]).SerializeToString()
     with pytest.raises(CorruptBatch):
         decode_columns(types_pb2.BatchHeader(count=2), raw)

@@ -1,4 +1,4 @@
-"""Compressed batches: read back as they were, and nothing inflates beyond what was declared."""
+"""Compressed batches round-trip, and never decompress beyond their declared size."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ZSTD, LZ4 = types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4
 CODECS = pytest.mark.parametrize("codec", [ZSTD, LZ4])
 
 
-def silent_frame(codec: types_pb2.Codec.ValueType, raw: bytes) -> bytes:
+def frame_without_size(codec: types_pb2.Codec.ValueType, raw: bytes) -> bytes:
     """A frame that does not say how large its content is, as streaming compressors write it."""
     if codec == ZSTD:
         stream = zstandard.ZstdCompressor().compressobj()
@@ -37,7 +37,7 @@ def many_records(count: int = 500) -> list[types_pb2.Record]:
 
 
 @CODECS
-def test_a_compressed_batch_passes_the_check_and_reads_back(codec: types_pb2.Codec.ValueType) -> None:
+def test_compressed_batch_passes_validation_and_round_trips(codec: types_pb2.Codec.ValueType) -> None:
     records = many_records()
     plain, batch = make_batch(records), make_batch(records, codec=codec)
     assert len(batch.records) < len(plain.records) / 3
@@ -48,33 +48,35 @@ def test_a_compressed_batch_passes_the_check_and_reads_back(codec: types_pb2.Cod
 
 
 @CODECS
-def test_what_does_not_compress_goes_as_it_is(codec: types_pb2.Codec.ValueType) -> None:
+def test_incompressible_batch_is_stored_uncompressed(codec: types_pb2.Codec.ValueType) -> None:
     records = [types_pb2.Record(value=b"x")]
     assert make_batch(records, codec=codec) == make_batch(records)
 
 
 @CODECS
 @given(raw=st.binary(min_size=1, max_size=5000) | st.integers(1, 300_000).map(bytes), silent=st.booleans())
-def test_inflating_undoes_compressing(codec: types_pb2.Codec.ValueType, raw: bytes, silent: bool) -> None:
-    payload = silent_frame(codec, raw) if silent else compress(codec, raw)
+def test_compression_round_trips(codec: types_pb2.Codec.ValueType, raw: bytes, silent: bool) -> None:
+    payload = frame_without_size(codec, raw) if silent else compress(codec, raw)
     assert inflate(codec, payload, len(raw)) == raw
 
 
 @CODECS
 @pytest.mark.parametrize("silent", [False, True])
 @pytest.mark.parametrize("wrong", [-1, 1])
-def test_another_size_than_declared_is_an_error(codec: types_pb2.Codec.ValueType, silent: bool, wrong: int) -> None:
+def test_decompressed_size_must_match_the_declared_size(
+    codec: types_pb2.Codec.ValueType, silent: bool, wrong: int
+) -> None:
     raw = b"some text, some text, some text" * 50
-    payload = silent_frame(codec, raw) if silent else compress(codec, raw)
+    payload = frame_without_size(codec, raw) if silent else compress(codec, raw)
     with pytest.raises(CorruptBatch):
         inflate(codec, payload, len(raw) + wrong)
 
 
 @CODECS
 @pytest.mark.parametrize("silent", [False, True])
-def test_a_frame_must_be_whole_and_alone(codec: types_pb2.Codec.ValueType, silent: bool) -> None:
+def test_truncated_or_padded_compressed_frame_is_corrupt(codec: types_pb2.Codec.ValueType, silent: bool) -> None:
     raw = bytes(range(256)) * 40
-    payload = silent_frame(codec, raw) if silent else compress(codec, raw)
+    payload = frame_without_size(codec, raw) if silent else compress(codec, raw)
     damaged = [payload[:cut] for cut in (0, 1, 5, 12, len(payload) // 2, len(payload) - 1)]
     damaged += [payload + b"x", payload + payload, b"x" + payload, b"\x50\x2a\x4d\x18\x01\x00\x00\x00x" + payload]
     for bad in damaged:
@@ -105,7 +107,7 @@ def frames(draw: st.DrawFn) -> tuple[types_pb2.Codec.ValueType, bytes, bytes]:
 
 
 @given(frame=frames(), behind=st.binary(min_size=1, max_size=50), data=st.data())
-def test_the_broker_takes_any_whole_frame_and_nothing_that_readers_refuse(
+def test_broker_accepts_exactly_one_complete_compressed_frame(
     frame: tuple[types_pb2.Codec.ValueType, bytes, bytes], behind: bytes, data: st.DataObject
 ) -> None:
     codec, raw, payload = frame
@@ -119,7 +121,7 @@ def test_the_broker_takes_any_whole_frame_and_nothing_that_readers_refuse(
         assert caught.value.field == "batch.records"
 
 
-def test_a_frame_of_more_blocks_than_any_writer_makes_is_not_walked_to_its_end() -> None:
+def test_compressed_frame_with_too_many_blocks_is_rejected() -> None:
     header, empty_block = compress(ZSTD, b"x")[:6], bytes(3)
     with pytest.raises(CorruptBatch, match=message("are-not-whole-frame", blocks_max="65536")):
         check_frame(ZSTD, header + empty_block * (BLOCKS_MAX + 1), 1, "batch")
@@ -127,7 +129,9 @@ def test_a_frame_of_more_blocks_than_any_writer_makes_is_not_walked_to_its_end()
 
 @CODECS
 @given(data=st.data())
-def test_damaged_frames_raise_nothing_but_corrupt_batch(codec: types_pb2.Codec.ValueType, data: st.DataObject) -> None:
+def test_damaged_compressed_frame_raises_only_corrupt_batch(
+    codec: types_pb2.Codec.ValueType, data: st.DataObject
+) -> None:
     raw = b"the same and the same and something else" * 20
     payload = bytearray(compress(codec, raw))
     for _ in range(data.draw(st.integers(1, 4))):
@@ -149,7 +153,7 @@ def refused(codec: int, payload: bytes, raw_size: int) -> RaftmqError:
 
 
 @CODECS
-def test_the_broker_refuses_what_the_frame_itself_gives_away(codec: types_pb2.Codec.ValueType) -> None:
+def test_broker_rejects_a_frame_that_contradicts_its_batch_header(codec: types_pb2.Codec.ValueType) -> None:
     frame = compress(codec, bytes(1000))
     other = compress(LZ4 if codec == ZSTD else ZSTD, bytes(1000))
     for payload, raw_size, kind, field in [
@@ -166,7 +170,7 @@ def test_the_broker_refuses_what_the_frame_itself_gives_away(codec: types_pb2.Co
         assert (type(error), error.field) == (kind, field)
 
 
-def test_the_broker_refuses_frames_that_readers_could_not_afford_to_begin() -> None:
+def test_broker_rejects_a_zstd_frame_with_an_oversized_window() -> None:
     parameters = zstandard.ZstdCompressionParameters.from_level(3, window_log=27)
     stream = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
     error = refused(ZSTD, stream.compress(bytes(1000)) + stream.flush(), 1000)
@@ -182,7 +186,7 @@ def test_the_broker_refuses_frames_that_need_a_dictionary() -> None:
 
 
 @CODECS
-def test_more_records_than_fit_are_refused(codec: types_pb2.Codec.ValueType) -> None:
+def test_record_count_too_large_for_the_raw_size_is_rejected(codec: types_pb2.Codec.ValueType) -> None:
     batch = make_batch([types_pb2.Record()] * 500, codec=codec)
     assert batch.header.codec == codec
     assert check_batch(batch, max_batch_bytes=MIB).count == 500
@@ -192,7 +196,7 @@ def test_more_records_than_fit_are_refused(codec: types_pb2.Codec.ValueType) -> 
     assert caught.value.field == "batch.header.count"
 
 
-def test_an_unknown_codec_is_refused_by_the_broker_and_told_by_the_reader() -> None:
+def test_unknown_codec_is_rejected_by_broker_and_reader() -> None:
     with pytest.raises(InvalidArgument, match="codec 77"):
         check_frame(77, b"x", 1, "batch")
     with pytest.raises(Unimplemented, match="codec 77"):
@@ -237,10 +241,10 @@ except CorruptBatch as error:
         ("silent", RAW_SIZE_MAX, RAW_SIZE_MAX // MIB * 2 + 32),
     ],
 )
-def test_a_gigabyte_of_zeros_is_never_inflated(
+def test_decompression_bomb_is_rejected_with_bounded_memory(
     codec: types_pb2.Codec.ValueType, silent: str, raw_size: int, most: int
 ) -> None:
-    """In a process of its own, whose peak of memory is its own."""
+    """It runs in its own process, so that the peak memory is its own."""
     ended = subprocess.run(
         [sys.executable, "-c", BOMB, str(codec), silent, str(raw_size)], capture_output=True, text=True, check=True
     )

@@ -1,4 +1,5 @@
-"""What a few compressed bytes may hold is known before it is made: parsed, nothing takes fifty times its two bytes."""
+"""Records and headers are counted before they are parsed, because an element of two bytes can take fifty times that in
+memory."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def read(raw: bytes, count: int) -> list[Record]:
-    """As a reader gets what a client has sent, who says that these are `count` records."""
+    """Compress, validate and decode `raw` as a batch that claims to have `count` records."""
     header = types_pb2.BatchHeader(count=count, codec=types_pb2.CODEC_ZSTD, raw_size=len(raw))
     batch = types_pb2.RecordBatch(header=header, records=compress(types_pb2.CODEC_ZSTD, raw))
     checked = check_batch(batch, max_batch_bytes=1 << 20)
@@ -42,7 +43,7 @@ def read(raw: bytes, count: int) -> list[Record]:
         (b"\n\x7f" + b"\x1a\0" * MOST, 1),
     ],
 )
-def test_too_many_parts_are_refused_before_they_are_made(
+def test_too_many_records_or_headers_are_rejected_before_parsing(
     raw: bytes, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(types_pb2, "RecordSet", None)
@@ -58,6 +59,6 @@ def test_too_many_parts_are_refused_before_they_are_made(
         [Record(offset_delta=10, expires_at_ms=26)] * MOST,
     ],
 )
-def test_bytes_that_only_look_like_parts_are_none(records: list[Record]) -> None:
+def test_value_bytes_that_resemble_protobuf_tags_are_not_counted_as_elements(records: list[Record]) -> None:
     raw = types_pb2.RecordSet(records=records).SerializeToString()
     assert read(raw, len(records)) == records

@@ -1,4 +1,4 @@
-"""Records written by hand are, byte for byte, what protobuf writes."""
+"""The custom record encoder writes the same bytes as protobuf."""
 
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -17,20 +17,20 @@ BYTES = st.none() | st.binary(max_size=300)
 @example(None, bytes(127), 0)
 @example(None, bytes(128), 0)
 @example(b"k" * 128, bytes(20_000), 1)
-def test_an_encoded_record_is_a_set_of_one(key: bytes | None, value: bytes | None, timestamp_ms: int) -> None:
+def test_record_encoder_matches_protobuf(key: bytes | None, value: bytes | None, timestamp_ms: int) -> None:
     record = types_pb2.Record(key=key, value=value, timestamp_ms=timestamp_ms)
     expected = types_pb2.RecordSet(records=[record]).SerializeToString()
     assert encode_record(key, value, timestamp_ms) == expected
 
 
 @given(st.integers(0, 2**63))
-def test_varints(number: int) -> None:
+def test_varint_encoder_matches_protobuf(number: int) -> None:
     parsed = types_pb2.BatchHeader.FromString(b"\x28" + varint(number))
     assert parsed.producer_id == number
 
 
 @given(st.lists(st.tuples(st.binary(max_size=200), st.binary(max_size=200)), max_size=5))
-def test_records_encoded_together(pairs: list[tuple[bytes, bytes]]) -> None:
+def test_bulk_record_encoding_matches_encoding_one_by_one(pairs: list[tuple[bytes, bytes]]) -> None:
     keys, values = [key for key, _ in pairs], [value for _, value in pairs]
     for key, value in pairs:
         assert encoded_size(len(key), len(value)) == len(encode_record(key, value))

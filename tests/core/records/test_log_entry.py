@@ -1,4 +1,4 @@
-"""An entry on disk and on the wire: the frozen layout, and that nothing damaged is taken for an entry."""
+"""The fixed layout of a log entry on disk and on the wire, and the detection of corrupt entries."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def sealed(previous_chain: bytes = CHAIN_START, inline: bytes = b"header", paylo
     )
 
 
-def test_the_checksum_is_castagnolis() -> None:
+def test_checksum_is_crc32c() -> None:
     assert crc32c(b"123456789") == 0xE3069283
 
 
-def test_the_layout_is_frozen() -> None:
+def test_log_entry_layout_is_unchanged() -> None:
     entry = sealed()
     fixed = struct.pack(
         ">BBHQQQIQQIII", 1, 2, 1, 3, 2, 40, 5, 600, 1_700_000_000_000, 6, 7, crc32c(b"records")
@@ -67,18 +67,18 @@ entries = st.builds(
 
 
 @given(entries)
-def test_round_trip(entry: LogEntry) -> None:
+def test_log_entry_round_trips(entry: LogEntry) -> None:
     assert decode(entry.row, entry.payload) == entry
 
 
-def test_a_scan_of_headers_needs_no_payload() -> None:
+def test_log_entry_header_decodes_without_its_payload() -> None:
     entry = sealed()
     bare = decode(entry.row, None)
     assert (bare.payload, bare.payload_crc, bare.row) == (b"", crc32c(b"records"), entry.row)
 
 
 @given(entries, st.data())
-def test_no_damaged_row_is_taken_for_an_entry(entry: LogEntry, data: st.DataObject) -> None:
+def test_bit_flipped_or_truncated_log_entry_is_corrupt(entry: LogEntry, data: st.DataObject) -> None:
     row = bytearray(entry.row)
     bit = data.draw(st.integers(0, 8 * len(row) - 1))
     row[bit // 8] ^= 1 << bit % 8
@@ -89,7 +89,7 @@ def test_no_damaged_row_is_taken_for_an_entry(entry: LogEntry, data: st.DataObje
 
 
 @pytest.mark.parametrize("payload", [b"", b"record", b"Records", b"records "])
-def test_no_other_payload_is_taken_for_the_entrys(payload: bytes) -> None:
+def test_log_entry_with_a_wrong_payload_is_corrupt(payload: bytes) -> None:
     with pytest.raises(CorruptEntry, match="payload"):
         decode(sealed().row, payload)
 
@@ -110,12 +110,12 @@ def resealed(position: int, value: int) -> bytes:
         (51, 5, message("inline-length", inline_length=5)),
     ],
 )
-def test_a_row_of_a_later_version_is_refused_with_the_reason(position: int, value: int, reason) -> None:
+def test_log_entry_of_an_unknown_format_is_rejected_with_the_reason(position: int, value: int, reason) -> None:
     with pytest.raises(CorruptEntry, match=reason):
         decode(resealed(position, value), None)
 
 
-def test_the_chain_covers_all_that_came_before() -> None:
+def test_chain_hash_covers_all_earlier_entries() -> None:
     first = sealed()
     assert chain_follows(CHAIN_START, first)
     second = sealed(first.chain)

@@ -24,16 +24,16 @@ CASES = [(run, named) for run in RUNS for named in (NOTHING, range(100, 104), ra
 REPLACED = [(run, named) for run, named in CASES if permission_to_replace(run, named)]
 
 
-def test_every_prospect_and_permission_occurs():
+def test_lost_entry_cases_cover_every_prospect_and_permission():
     assert set(map(prospect_of, RUNS)) == set(Prospect)
     assert {permission_to_replace(*case) for case in REPLACED} == set(Permission)
 
 
-def test_entries_are_replaced_only_after_all_of_them_were_applied():
+def test_lost_entries_are_replaced_only_after_all_were_applied():
     assert {run.applied_index for run, _ in REPLACED} == {11}
 
 
-def test_the_first_replica_replaces_readable_records_only_if_all_are_named_and_no_copy_can_exist():
+def test_lost_records_are_replaced_only_if_all_are_named_and_no_copy_exists():
     first = [(run, named) for run, named in REPLACED if run.readable and run.placeholders_elsewhere != set(INDEXES)]
     found = {
         (named, run.has_unreached_sources, run.has_unproved_copies, run.is_trimmed_elsewhere) for run, named in first
@@ -41,6 +41,6 @@ def test_the_first_replica_replaces_readable_records_only_if_all_are_named_and_n
     assert found == {(OFFSETS, False, False, False)}
 
 
-def test_entries_without_records_that_raft_still_needs_wait_for_every_source():
+def test_lost_entries_that_raft_needs_are_replaced_only_if_no_copy_exists():
     needed = [run for run, _ in REPLACED if not run.readable and run.raft_start < INDEXES.stop]
     assert {(run.has_unreached_sources, run.has_unproved_copies) for run in needed} == {(False, False)}

@@ -12,7 +12,7 @@ CODECS = (zstd_stdlib, zstd_zstandard)
 
 
 @pytest.mark.parametrize("size", [1, 300, 70_000, 3_000_000])
-def test_each_reads_the_frames_of_the_other(size: int) -> None:
+def test_both_zstd_implementations_read_each_others_frames(size: int) -> None:
     raw = (b"order 7, " * size)[:size]
     stream = zstandard.ZstdCompressor(write_checksum=True).compressobj()
     for frame in (*(codec.compress(raw, 3) for codec in CODECS), stream.compress(raw) + stream.flush()):
@@ -24,7 +24,7 @@ def test_each_reads_the_frames_of_the_other(size: int) -> None:
     assert zstd_zstandard.declared(zstd_stdlib.compress(raw, 3))[2] == size
 
 
-def test_what_is_not_one_frame_within_the_limits_is_rejected() -> None:
+def test_stdlib_zstd_rejects_malformed_or_oversized_frames() -> None:
     frame = zstd_zstandard.compress(b"x" * 1000, 3)
     wide = zstandard.ZstdCompressionParameters.from_level(3, window_log=27)
     stream = zstandard.ZstdCompressor(compression_params=wide).compressobj()

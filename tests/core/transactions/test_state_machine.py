@@ -1,5 +1,4 @@
-"""The state machine of transactions against a plain record of what was answered: whatever order requests come in, and
-wherever a replica starts again."""
+"""The transaction coordinator's state machine, with requests in any order and restarts at any point."""
 
 from __future__ import annotations
 
@@ -48,7 +47,7 @@ class Log:
         )
 
     def one(self, change: Change, name: str = "billing") -> Transaction:
-        """What became of a change that is not refused."""
+        """Apply one change and return the transaction, or raise the rejection."""
         (result,) = self.put((name, change))
         if isinstance(result, RaftmqError):
             raise result
@@ -70,8 +69,8 @@ class Log:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_a_former_user_that_ends_once_more_is_not_told_who_the_new_one_is(commit: bool) -> None:
-    """It would go on under the same producer and epoch, and nobody could tell the two apart."""
+def test_fenced_producer_cannot_learn_the_new_epoch_by_repeating_its_end(commit: bool) -> None:
+    """It would continue with the same producer id and epoch as its successor, and the two could not be told apart."""
     log = Log()
     former = log.enlist(log.begin())
     log.finish(log.end(former, commit=commit))
@@ -80,7 +79,7 @@ def test_a_former_user_that_ends_once_more_is_not_told_who_the_new_one_is(commit
         log.end(former, commit=commit)
 
 
-def test_who_goes_on_may_repeat_that_and_who_was_taken_over_may_not() -> None:
+def test_epoch_bump_is_idempotent_until_another_producer_takes_over() -> None:
     log = Log()
     first = log.begin()
     go_on = commands.TakeOver(60_000, ProducerId(0), first.producer_id, first.epoch)
@@ -93,8 +92,9 @@ def test_who_goes_on_may_repeat_that_and_who_was_taken_over_may_not() -> None:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_who_was_not_told_how_its_transaction_ended_goes_on(commit: bool) -> None:
-    """Nobody else has the id, so it is not fenced, however often it asks; and what was decided stays so."""
+def test_producer_that_missed_its_end_response_can_bump_its_epoch(commit: bool) -> None:
+    """No other producer has the transactional id, so it is not fenced however often it asks, and the outcome stays the
+    same."""
     log = Log()
     first = log.enlist(log.begin())
     log.finish(log.end(first, commit=commit))
@@ -107,7 +107,7 @@ def test_who_was_not_told_how_its_transaction_ended_goes_on(commit: bool) -> Non
         log.end(first, commit=not commit)
 
 
-def test_one_entry_decides_and_everybody_hears_of_it_before_the_next_begins() -> None:
+def test_next_transaction_waits_until_all_participants_have_the_outcome() -> None:
     log = Log()
     first = log.enlist(log.begin())
     ended = log.end(first, commit=True)
@@ -119,7 +119,7 @@ def test_one_entry_decides_and_everybody_hears_of_it_before_the_next_begins() ->
     assert log.enlist(after).state is State.OPEN
 
 
-def test_a_repeated_end_gets_the_same_answer_and_the_other_one_is_refused() -> None:
+def test_repeated_commit_is_idempotent_and_a_later_abort_is_rejected() -> None:
     log = Log()
     first = log.enlist(log.begin())
     ended = log.end(first, commit=True)
@@ -131,7 +131,7 @@ def test_a_repeated_end_gets_the_same_answer_and_the_other_one_is_refused() -> N
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_an_empty_transaction_ends_once_all_parts_know_of_the_end_before(commit: bool) -> None:
+def test_empty_transaction_cannot_end_before_the_previous_one_finishes(commit: bool) -> None:
     """Otherwise a restarted coordinator would not notify the participants that are still waiting."""
     log = Log()
     ended = log.end(log.enlist(log.begin()), commit=True)
@@ -141,7 +141,7 @@ def test_an_empty_transaction_ends_once_all_parts_know_of_the_end_before(commit:
     assert log.end(log.finish(ended), commit=commit).epoch == ended.epoch + 1
 
 
-def test_who_takes_over_fences_the_user_before() -> None:
+def test_taking_over_a_transactional_id_fences_the_previous_producer() -> None:
     log = Log()
     first = log.enlist(log.begin())
     with pytest.raises(NotReady):
@@ -155,7 +155,7 @@ def test_who_takes_over_fences_the_user_before() -> None:
         log.end(first, commit=True)
 
 
-def test_epochs_run_out_into_another_producer_id() -> None:
+def test_exhausted_epoch_rolls_over_to_a_new_producer_id() -> None:
     log = Log()
     known = log.begin()
     log.machine.transactions["billing"] = known = Transaction(known.producer_id, EPOCH_MAX - 1, 60_000)
@@ -164,7 +164,7 @@ def test_epochs_run_out_into_another_producer_id() -> None:
     assert (ended.ended.epoch_after, ended.producer_id, ended.epoch) == (EPOCH_MAX, 99, 0)
 
 
-def test_ends_that_keep_their_epoch_are_counted_from_the_first_that_may_be() -> None:
+def test_transaction_ends_within_one_epoch_are_numbered_consecutively() -> None:
     """This holds in each epoch, and for a coordinator that has restarted or does not know the cluster's version yet."""
     log, numbers = Log(), []
     known = log.begin()
@@ -178,8 +178,8 @@ def test_ends_that_keep_their_epoch_are_counted_from_the_first_that_may_be() -> 
 
 
 @pytest.mark.parametrize("keep", [True, False])
-def test_that_all_parts_know_of_an_end_says_nothing_of_the_next_one(keep: bool) -> None:
-    """A coordinator that has led before may say so late. The parts would not be told by the next one."""
+def test_late_finish_of_a_transaction_does_not_finish_the_next_one(keep: bool) -> None:
+    """An earlier coordinator may send it late. The next coordinator would then not notify the participants."""
     log = Log()
     first = log.end(log.enlist(log.begin()), commit=True, keep=True, numbered=True)
     second = log.end(log.enlist(log.finish(first)), commit=True, keep=keep, numbered=keep)
@@ -196,12 +196,12 @@ def test_that_all_parts_know_of_an_end_says_nothing_of_the_next_one(keep: bool) 
         (commands.End(5, 0, True, ProducerId(0), keep_epoch=True, numbered=True), commands.VERSION),
     ],
 )
-def test_a_command_of_another_version_than_it_says_stops_the_group(change: Change, version: int) -> None:
+def test_transaction_command_with_a_wrong_version_is_a_poison_entry(change: Change, version: int) -> None:
     with pytest.raises(PoisonEntry):
         Log().put(("billing", change), version=version)
 
 
-def test_forgotten_is_what_nobody_uses() -> None:
+def test_only_an_idle_transactional_id_is_forgotten() -> None:
     log = Log()
     log.enlist(log.begin())
     log.put(("billing", commands.Forget(log.tick)))
@@ -214,8 +214,8 @@ def test_forgotten_is_what_nobody_uses() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_each_transaction_has_one_fate_whatever_comes_in_whatever_order(seed: int) -> None:
-    """Two users of one id, who repeat and mix up everything that they ever said, and replicas that start again."""
+def test_each_transaction_has_one_outcome_under_reordered_requests(seed: int) -> None:
+    """Two producers share a transactional id and repeat their requests in any order, while replicas restart."""
     rng, log = Random(seed), Log()
     seen = [log.begin()]
     fates: dict[tuple[int, int], bool] = {}

@@ -56,7 +56,7 @@ def _addresses(node: int, *, is_inside: bool) -> dict[str, str]:
     return {protocol: f"127.0.0.1:{port + node - 1}" for protocol, port in ports.items()}
 
 
-def test_clients_work_inside_and_outside_while_a_node_is_killed(tmp_path: Path) -> None:
+def test_compose_cluster_serves_internal_and_external_clients_with_a_node_down(tmp_path: Path) -> None:
     if reason := why_missing():
         pytest.skip(reason)
     with hosts((*NODE_ADDRESSES, "10.0.0.20", "10.0.0.1"), tmp_path / "hosts") as (*node_hosts, inside, outside):

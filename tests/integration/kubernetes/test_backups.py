@@ -37,7 +37,9 @@ def bucket(plane: ControlPlane) -> tuple[str, ...]:
     return "bucket.existingSecret=bucket", "bucket.keySecret=bucket-key"
 
 
-def test_a_backup_is_restored_to_a_time_and_only_once(plane: ControlPlane, bucket: tuple[str, ...]) -> None:
+def test_helm_install_restores_a_backup_to_a_point_in_time_only_once(
+    plane: ControlPlane, bucket: tuple[str, ...]
+) -> None:
     original = Release(plane, "raftmq-original")
     original.install("replicas=1", *bucket, f"backup.url={URL}", "backup.every=2s")
     original.write_orders()
@@ -72,7 +74,7 @@ def test_a_backup_is_restored_to_a_time_and_only_once(plane: ControlPlane, bucke
     assert "data-raftmq-restored-* exist" in restored.install(*values, check=False).stderr
 
 
-def test_a_node_does_not_start_empty_if_its_restore_was_not_planned(plane: ControlPlane) -> None:
+def test_pod_stays_pending_if_its_restore_has_no_plan(plane: ControlPlane) -> None:
     release, log = Release(plane, "raftmq-unplanned"), plane.folder / "raftmq-unplanned-0.log"
     release.install("replicas=1", f"restore.url={URL}", options=("--no-hooks",))
     release.wait_until(lambda: log.exists() and "has no plan" in log.read_text())

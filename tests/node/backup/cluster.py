@@ -1,4 +1,4 @@
-"""A cluster to back up: one partition on three nodes under virtual time, and a log of metadata made by hand."""
+"""A cluster to back up: one partition on three nodes in virtual time, with a metadata log that the test writes."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ RESTORED_MS = 1_801_440_000_000
 
 
 def disk(number: int) -> ReplicaId:
-    """Of the old cluster."""
+    """Return the replica id of a node of the original cluster."""
     return ReplicaId(NodeId(number), StoreId(100 + number))
 
 
@@ -83,7 +83,7 @@ class MetadataWriter:
 
 
 class Running:
-    """``job.Source``: the old cluster as its nodes tell of it. ``before_log``: called before each part of a log."""
+    """A ``job.Source`` for the original cluster. It calls ``before_log`` before reading each part of a log."""
 
     def __init__(self, world: World, metadata: MetadataWriter) -> None:
         self.world, self.metadata = world, metadata
@@ -129,8 +129,8 @@ class Running:
         await asyncio.sleep(0)
 
 
-class Lacking(Running):
-    """Group 2 has what group 1 has; the disks of further groups are lost."""
+class ClusterWithLostDisks(Running):
+    """Group 2 has the same data as group 1, and the disks of all further groups are lost."""
 
     async def log_end(self, group_id: int) -> int:
         if group_id > 2:
@@ -156,8 +156,8 @@ def running() -> Running:
     return Running(world, metadata)
 
 
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup tries once to read a partition."""
+def disable_backup_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a backup try only once to read a partition."""
     monkeypatch.setattr("raftmq.node.backup.job.TIMEOUT_S", 0)
 
 
@@ -181,7 +181,7 @@ def config(*numbers: int, name: str = "new") -> ClusterConfig:
 
 
 def restored(directory: Path, cluster: ClusterConfig, restore_id: str = RESTORE_ID) -> dict[NodeId, MemoryStore]:
-    """The new disk of each node."""
+    """Restore a backup, and return each node's new store."""
     backup = open_backup(directory)
     plan = plan_restore(backup, cluster, restore_id)
     stores = {node: MemoryStore(node=node, store_id=disk.store) for node, disk in plan.disks.items()}
@@ -191,7 +191,7 @@ def restored(directory: Path, cluster: ClusterConfig, restore_id: str = RESTORE_
 
 
 def started(stores: dict[NodeId, MemoryStore]) -> World:
-    """The new cluster, running."""
+    """Start the restored cluster from its stores."""
     world = World(len(stores), seed=2)
     for node in world.nodes.values():
         stores[node.number].close()

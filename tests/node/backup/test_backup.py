@@ -1,4 +1,4 @@
-"""From a running cluster to a new one: what was acknowledged is there, and goes on where it was."""
+"""Backup and restore: a restored cluster has every acknowledged record and continues from there."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.node.backup.cluster import (
     RESTORE_ID,
     RESTORED_MS,
     TOPIC,
-    Lacking,
+    ClusterWithLostDisks,
     Running,
     back_up,
     config,
     created,
+    disable_backup_retries,
     disk,
-    impatient,
     restored,
     running,
     started,
@@ -39,7 +39,7 @@ from tests.node.replica.world import GROUP
 from tests.support.backup.backup import produce
 
 
-async def test_a_new_cluster_has_the_records_and_knows_who_sent_them(tmp_path: Path) -> None:
+async def test_restored_cluster_has_the_records_and_their_deduplication_state(tmp_path: Path) -> None:
     source = running()
     for number in range(5):
         produce(source, b"%d" % number, sequence=number)
@@ -59,7 +59,7 @@ async def test_a_new_cluster_has_the_records_and_knows_who_sent_them(tmp_path: P
     assert world.run(5_000, world.equal)
 
 
-async def test_what_is_acknowledged_while_it_is_made_may_be_missing_and_harms_nothing(tmp_path: Path) -> None:
+async def test_backup_is_valid_without_the_records_produced_while_it_runs(tmp_path: Path) -> None:
     source = running()
     produce(source, b"before")
     source.before_log = lambda: produce(source, b"meanwhile")
@@ -90,7 +90,7 @@ async def test_a_log_that_is_trimmed_during_the_backup_is_copied_again(tmp_path:
     assert len(source.states) == 2
 
 
-async def test_topics_that_are_made_or_deleted_meanwhile_are_left_out_as_a_whole(tmp_path: Path) -> None:
+async def test_backup_omits_topics_created_or_deleted_while_it_runs(tmp_path: Path) -> None:
     source = running()
     produce(source, b"kept")
     source.metadata.add(created(2, "deleted", 2))
@@ -148,14 +148,14 @@ async def test_a_backup_follows_a_partition_whose_replicas_have_all_moved(tmp_pa
     assert check(tmp_path / "b").is_sound
 
 
-class Headless(Running):
-    """Nobody knows the metadata."""
+class ClusterWithoutController(Running):
+    """A cluster whose metadata cannot be read."""
 
     async def log_end(self, _group_id: int) -> int:
         raise NotReady("no controller")
 
 
-async def test_a_topic_that_gets_partitions_meanwhile_is_there_with_all_of_them(tmp_path: Path) -> None:
+async def test_backup_includes_partitions_added_while_it_runs(tmp_path: Path) -> None:
     old = running()
     source = Growing(old.world, old.metadata)
     produce(source, b"one")
@@ -166,7 +166,7 @@ async def test_a_topic_that_gets_partitions_meanwhile_is_there_with_all_of_them(
     assert [(held.topic.name, held.partition.partition) for held in backup.partitions] == [(TOPIC, 0), (TOPIC, 1)]
 
 
-async def test_users_are_in_a_backup_which_only_its_owner_may_read(tmp_path: Path) -> None:
+async def test_backup_includes_users_and_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     source = running()
     produce(source, b"one")
     user = UserSet("billing", 1, (Verifier("SCRAM-SHA-256", b"salt", 4096, b"stored", b"server"),))
@@ -181,13 +181,14 @@ async def test_users_are_in_a_backup_which_only_its_owner_may_read(tmp_path: Pat
     assert {path.stat().st_mode & 0o777 for path in written if path.is_file()} == {0o600}
 
 
-async def test_partitions_that_nobody_can_read_are_named_and_the_others_are_whole(
+async def test_backup_lists_unreadable_partitions_and_restores_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The restored cluster has them without records, can use them, and no group is ahead of them."""
-    impatient(monkeypatch)
+    """The restored cluster has the unreadable partitions empty but usable, and no consumer group's offset is beyond
+    their end."""
+    disable_backup_retries(monkeypatch)
     old = running()
-    source = Lacking(old.world, old.metadata)
+    source = ClusterWithLostDisks(old.world, old.metadata)
     source.metadata.add(created(2, "clicks", 2, 3), created(3, "views", 4))
     produce(source, b"value")
     manifest = await back_up(source, tmp_path / "b")
@@ -212,7 +213,7 @@ async def test_partitions_that_nobody_can_read_are_named_and_the_others_are_whol
 
 
 async def test_a_backup_without_the_controller_fails(tmp_path: Path) -> None:
-    source = Headless((old := running()).world, old.metadata)
+    source = ClusterWithoutController((old := running()).world, old.metadata)
     with pytest.raises(NotReady):
         await back_up(source, tmp_path / "b")
     with pytest.raises(NoBackup, match="interrupted"):
@@ -221,8 +222,8 @@ async def test_a_backup_without_the_controller_fails(tmp_path: Path) -> None:
         await back_up(source, tmp_path / "b")
 
 
-async def test_what_is_restored_is_as_young_as_the_restore(tmp_path: Path) -> None:
-    """Else retention removes what an old backup has, before anybody can decide on it."""
+async def test_restore_plan_records_the_time_of_the_restore(tmp_path: Path) -> None:
+    """Otherwise retention would remove the records of an old backup before anybody could act on them."""
     source = running()
     produce(source, b"value")
     await back_up(source, tmp_path / "b")
@@ -231,7 +232,7 @@ async def test_what_is_restored_is_as_young_as_the_restore(tmp_path: Path) -> No
     assert Formation.decode(formation.encode()).restored_ms == RESTORED_MS
 
 
-async def test_damage_anywhere_is_found(tmp_path: Path) -> None:
+async def test_backup_check_detects_damage_in_any_file(tmp_path: Path) -> None:
     source = running()
     produce(source, b"value")
     await back_up(source, tmp_path / "b")
@@ -251,7 +252,7 @@ def _flipped(data: bytes, at: int) -> bytes:
     return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
 
-async def test_all_replicas_of_a_new_cluster_begin_with_one_log(tmp_path: Path) -> None:
+async def test_restored_replicas_start_with_identical_logs_on_new_store_ids(tmp_path: Path) -> None:
     source = running()
     produce(source, b"value")
     await back_up(source, tmp_path / "b")
@@ -267,7 +268,7 @@ async def test_all_replicas_of_a_new_cluster_begin_with_one_log(tmp_path: Path) 
     assert not {NodeId(store.identity.store_id) for store in stores.values()} & {101, 102, 103}, "new disks"
 
 
-async def test_producer_ids_that_were_allocated_after_the_backup_are_not_allocated_again(tmp_path: Path) -> None:
+async def test_restore_skips_producer_ids_that_may_have_been_used_after_the_backup(tmp_path: Path) -> None:
     await back_up(running(), tmp_path)
     backup = open_backup(tmp_path)
     skipped = (

@@ -23,7 +23,7 @@ def scrape(backup: ContinuousBackup) -> dict[str, float]:
     return {one.name: one.value for family in BackupMetrics(backup, MINUTE_MS).collect() for one in family.samples}
 
 
-async def test_the_age_grows_during_an_outage_and_the_backup_recovers(bucket: Bucket) -> None:
+async def test_restore_point_age_grows_during_an_outage_and_resets_afterwards(bucket: Bucket) -> None:
     backup, events = bucket.process(running()), asyncio.Queue[object]()
     assert scrape(backup)[AGE] == math.inf
     await bucket.take(backup)
@@ -41,7 +41,7 @@ async def test_the_age_grows_during_an_outage_and_the_backup_recovers(bucket: Bu
     assert scrape(backup)[AGE] == 0
 
 
-def test_the_alerts_use_metrics_that_exist(bucket: Bucket) -> None:
+def test_backup_alerts_use_metrics_that_exist(bucket: Bucket) -> None:
     rules = [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
     used = {name for rule in rules for name in re.findall(r"raftmq_backup_\w+", rule["expr"])}
     assert AGE in used

@@ -22,7 +22,7 @@ KEY = Key(bytes(32))
 
 
 @given(st.sampled_from(KEYS), st.integers(0, 100), st.text("0123456789./TZ-a\n", max_size=3))
-def test_a_mutated_key_is_ignored_or_round_trips(valid: str, at: int, text: str) -> None:
+def test_mutated_backup_object_key_is_ignored_or_round_trips(valid: str, at: int, text: str) -> None:
     key = valid[:at] + text + valid[at + len(text) :]
     for point in layout.points_in([key]):
         assert point.key == key
@@ -31,7 +31,7 @@ def test_a_mutated_key_is_ignored_or_round_trips(valid: str, at: int, text: str)
 
 
 @given(st.binary(max_size=60), st.booleans(), st.sampled_from([None, KEY]))
-def test_any_content_with_a_valid_checksum_decodes_or_is_damaged(data: bytes, framed: bool, key: Key | None) -> None:
+def test_arbitrary_backup_object_decodes_or_raises_damaged_backup(data: bytes, framed: bool, key: Key | None) -> None:
     data = zstandard.compress(data) if framed else data
     body = b"RMQP\0\1" + (key.id if key else bytes(8)) + data
     with suppress(DamagedBackup):
@@ -40,14 +40,14 @@ def test_any_content_with_a_valid_checksum_decodes_or_is_damaged(data: bytes, fr
         part_of(data)
 
 
-def test_a_later_format_is_not_taken_for_damage() -> None:
+def test_newer_backup_format_is_not_reported_as_damage() -> None:
     body = b"RMQP\0\2" + bytes(8)
     with pytest.raises(NoBackup):
         ChainCodec("chain", None).decode_manifest(body + digest_of(body), "name")
 
 
 @pytest.mark.parametrize("content", [b"", b"password", b"00" * 31, b"00" * 33, b"\xff" * 32, None])
-def test_an_invalid_key_file_is_rejected(tmp_path: Path, content: bytes | None) -> None:
+def test_invalid_backup_key_file_is_rejected(tmp_path: Path, content: bytes | None) -> None:
     if content is not None:
         (tmp_path / "key").write_bytes(content)
     with pytest.raises(NoBackup):

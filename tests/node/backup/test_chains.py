@@ -40,7 +40,7 @@ class KillingStore(SimObjectStore):
         await super()._request(method, key)
 
 
-async def test_a_backup_that_is_killed_at_any_step_leaves_only_usable_points(bucket: Bucket) -> None:
+async def test_backup_killed_at_any_step_leaves_only_usable_restore_points(bucket: Bucket) -> None:
     options = {"keep_ms": MINUTE_MS, "full_every_ms": 3 * MINUTE_MS, "pack_bytes": 400}
     for step in count():
         source, store = running(), KillingStore(Random(1))
@@ -68,7 +68,7 @@ async def test_a_backup_that_is_killed_at_any_step_leaves_only_usable_points(buc
             break
 
 
-async def test_a_faulty_store_never_lists_an_unusable_point(bucket: Bucket) -> None:
+async def test_object_store_faults_never_leave_an_unusable_restore_point(bucket: Bucket) -> None:
     source = running()
     backup, written = bucket.process(source, pack_bytes=400), dict[str, bytes]()
     bucket.store.faults = StoreFaults(throttled=0.1, late_puts=0.2, lost_puts=0.3, short_reads=0.1, stale_listings=0.3)
@@ -84,7 +84,7 @@ async def test_a_faulty_store_never_lists_an_unusable_point(bucket: Bucket) -> N
         assert written.get(point.id, b"") in await bucket.payloads(point)
 
 
-async def test_a_manifest_that_appears_after_its_timeout_is_usable(bucket: Bucket, monkeypatch) -> None:
+async def test_backup_manifest_that_appears_after_its_put_timed_out_is_usable(bucket: Bucket, monkeypatch) -> None:
     source, store, late = running(), bucket.store, dict[str, bytes]()
     backup, put = bucket.process(source), store.put
 
@@ -105,7 +105,7 @@ async def test_a_manifest_that_appears_after_its_timeout_is_usable(bucket: Bucke
     assert [b"value" in await bucket.payloads(point) for point in await bucket.points()] == [False, True, True]
 
 
-async def test_a_cluster_deletes_only_its_own_chains(bucket: Bucket) -> None:
+async def test_cluster_expires_only_its_own_backup_chains(bucket: Bucket) -> None:
     source = running()
     await bucket.take(bucket.process(source, "original"))
     bucket.store.objects[f"chains/{CLUSTER_ID}/notes.txt"] = b"not a part of any chain"
@@ -118,7 +118,7 @@ async def test_a_cluster_deletes_only_its_own_chains(bucket: Bucket) -> None:
     await bucket.payloads(last)
 
 
-async def test_points_continue_while_a_new_chain_is_written(bucket: Bucket, monkeypatch) -> None:
+async def test_incremental_backups_continue_while_a_new_full_backup_is_written(bucket: Bucket, monkeypatch) -> None:
     backup, put = bucket.process(running(), keep_ms=1), bucket.store.put
     first, taken, may_finish = await bucket.take(backup), asyncio.Queue[Point](), asyncio.Event()
 
@@ -166,7 +166,7 @@ class ManyPartitions(Running):
             self.reading -= 1
 
 
-async def test_a_new_chain_and_the_points_beside_it_share_the_reads_that_a_node_allows(bucket: Bucket) -> None:
+async def test_concurrent_full_and_incremental_backups_share_the_read_limit(bucket: Bucket) -> None:
     one = running()
     source, taken = ManyPartitions(one.world, one.metadata), asyncio.Queue[Point]()
     source.metadata.add(created(2, "more", *range(2, 2 + 2 * AT_ONCE)))
@@ -183,7 +183,7 @@ async def test_a_new_chain_and_the_points_beside_it_share_the_reads_that_a_node_
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-async def test_a_point_is_not_listed_if_another_process_has_expired_its_objects(
+async def test_restore_point_is_not_listed_if_another_process_expired_its_objects(
     bucket: Bucket, monkeypatch, is_full: bool
 ) -> None:
     source, put, hooks = running(), bucket.store.put, []
@@ -214,7 +214,7 @@ async def test_a_point_is_not_listed_if_another_process_has_expired_its_objects(
         assert b"value" in await bucket.payloads(point)
 
 
-async def test_a_clock_that_is_set_back_hides_neither_the_age_nor_the_newest_point(bucket: Bucket) -> None:
+async def test_backup_starts_a_new_chain_when_the_clock_is_set_back(bucket: Bucket) -> None:
     backup = bucket.process(running())
     stale = await bucket.take(backup)
     bucket.now_ms -= 60 * MINUTE_MS
@@ -231,14 +231,14 @@ def point(minute: int, chain_minute: int = 0, cluster: str = "a", *, minutes: in
     return Point(f"chains/{cluster}/{chain}", name, minutes * MINUTE_MS, complete)
 
 
-def test_a_chain_expires_only_if_a_complete_later_point_is_old_enough() -> None:
+def test_backup_chain_expires_only_once_a_later_complete_point_is_old_enough() -> None:
     points = [point(0), point(1), point(2, 2, complete=False), point(3, 2, minutes=1)]
     keys = [one.key for one in points]
     assert [len(expired_chains(keys, NOW_MS + minute * MINUTE_MS)) for minute in range(6)] == [0, 0, 0, 0, 1, 1]
     assert expired_chains(keys, 2 * NOW_MS) == {points[0].chain}
 
 
-def test_a_time_chooses_the_newest_point_that_has_nothing_later() -> None:
+def test_restore_by_time_picks_the_newest_point_that_ended_by_then() -> None:
     points = [point(0), point(1, 1, minutes=5), point(2, minutes=1)]
     assert [choose(points, NOW_MS + minute * MINUTE_MS) for minute in (0, 2, 3, 9)] == [points[n] for n in (0, 0, 2, 2)]
     for at_ms, point_id in ((NOW_MS - 1, None), (None, "unknown")):
@@ -247,7 +247,7 @@ def test_a_time_chooses_the_newest_point_that_has_nothing_later() -> None:
 
 
 @pytest.mark.parametrize("newest", [point(1, complete=False), point(1, 1, "b")], ids=["incomplete", "other cluster"])
-def test_a_choice_that_could_lose_data_is_left_to_the_user(newest: Point) -> None:
+def test_incomplete_or_foreign_newest_restore_point_must_be_chosen_explicitly(newest: Point) -> None:
     with pytest.raises(AmbiguousPoint) as caught:
         choose([point(0), newest])
     assert caught.value.choices == (point(0), newest)

@@ -1,4 +1,4 @@
-"""Compacted partitions come back whole: what was left of each key, at its offset, and what came after."""
+"""A restored compacted partition has each key's latest record at its original offset, and the uncompacted tail."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def compacted() -> tuple[Running, Table]:
     return source, table
 
 
-async def test_the_base_and_the_offsets_are_those_of_the_old_cluster(
+async def test_restore_preserves_the_compacted_segment_and_its_offsets(
     compacted: tuple[Running, Table], tmp_path: Path
 ) -> None:
     source, table = compacted
@@ -56,12 +56,15 @@ async def test_the_base_and_the_offsets_are_those_of_the_old_cluster(
     world.compact(COMPACTION)
     fill(new, world.elect(), Random(2), 30, keys=50)
     assert world.run(
-        8 * TRIM_INTERVAL, lambda: settled(world) and _base(world.group(1).compaction_state.segment).before > old.before
+        8 * TRIM_INTERVAL,
+        lambda: settled(world) and _segment(world.group(1).compaction_state.segment).before > old.before,
     )
     assert len({new.check(number) for number in world.nodes}) == 1
 
 
-async def test_compaction_waits_while_a_partition_is_copied(compacted: tuple[Running, Table], tmp_path: Path) -> None:
+async def test_compaction_pauses_while_a_partition_is_backed_up(
+    compacted: tuple[Running, Table], tmp_path: Path
+) -> None:
     source, table = compacted
     world, states = source.world, source.read_state
 
@@ -83,7 +86,7 @@ async def test_compaction_waits_while_a_partition_is_copied(compacted: tuple[Run
     assert len({table.check(number) for number in world.nodes}) == 1
 
 
-async def test_the_disk_of_a_stopped_node_can_be_backed_up_too(
+async def test_offline_backup_of_a_stopped_node_includes_its_compacted_segment(
     compacted: tuple[Running, Table], tmp_path: Path
 ) -> None:
     source, table = compacted
@@ -98,6 +101,6 @@ async def test_the_disk_of_a_stopped_node_can_be_backed_up_too(
     assert {new.check(number) for number in new.world.nodes} == {table.check(1)}
 
 
-def _base(found: SegmentRow | None) -> SegmentRow:
+def _segment(found: SegmentRow | None) -> SegmentRow:
     assert found is not None
     return found

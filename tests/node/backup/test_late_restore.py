@@ -47,7 +47,9 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TieredC
 
 
 @pytest.mark.parametrize(("wait_s", "left"), [(10, 3), (180, 0)])
-def test_time_limits_continue_from_the_restore(original: tuple[TieredCluster, Path], wait_s: int, left: int) -> None:
+def test_ttls_and_retention_of_an_old_backup_continue_from_the_restore(
+    original: tuple[TieredCluster, Path], wait_s: int, left: int
+) -> None:
     old, directory = original
     new = TieredCluster(restored_cluster(old.cluster, directory, 1, YEAR_MS))
     try:
@@ -91,7 +93,7 @@ def test_retention_and_ttls_count_from_the_first_start_after_a_slow_restore(
         cluster.close()
 
 
-def test_a_node_that_starts_late_takes_the_first_start_from_the_others(original: tuple[TieredCluster, Path]) -> None:
+def test_late_restored_node_adopts_the_first_start_time_of_its_peers(original: tuple[TieredCluster, Path]) -> None:
     old, directory = original
     cluster = restored_cluster(old.cluster, directory, 3, YEAR_MS)
     try:

@@ -1,4 +1,4 @@
-"""Who holds what in a restored cluster, and which restores are of one cluster."""
+"""A restore plan places the replicas and determines the restored cluster's identity."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.node.backup.cluster import config, created, disk, registered
 
 
 def image(*happened: events.Event) -> MetadataImage:
-    """Three nodes, and what happened then."""
+    """Return the image of three registered nodes after these events."""
     return replay_all(MetadataImage(), (*(registered(number) for number in (1, 2, 3)), *happened))
 
 
@@ -44,7 +44,7 @@ def nodes_of(plan: RestorePlan, topic: str) -> list[list[int]]:
 ORDERS = created(1, "orders", 1, 2, 3)
 
 
-def test_partitions_stay_where_they_were_on_other_disks() -> None:
+def test_restore_keeps_replicas_on_their_nodes_with_new_store_ids() -> None:
     new = planned(image(ORDERS), config(1, 2, 3, 4))
     assert nodes_of(new, "orders") == [[1, 2, 3]] * 3
     assert set(new.members(GroupId(1)).voters) == {new.disks[NodeId(n)] for n in (1, 2, 3)}
@@ -53,7 +53,9 @@ def test_partitions_stay_where_they_were_on_other_disks() -> None:
 
 
 @pytest.mark.parametrize(("numbers", "replicas", "least"), [((1,), 1, 1), ((2, 3), 2, 2), ((7, 8, 9, 10), 3, 2)])
-def test_other_nodes_share_what_there_is(numbers: tuple[int, ...], replicas: int, least: int) -> None:
+def test_restore_onto_other_nodes_adapts_placement_and_replication_factor(
+    numbers: tuple[int, ...], replicas: int, least: int
+) -> None:
     new = planned(image(ORDERS), config(*numbers))
     held = nodes_of(new, "orders")
     assert all(len(set(nodes)) == replicas and set(nodes) <= set(numbers) for nodes in held)
@@ -64,13 +66,13 @@ def test_other_nodes_share_what_there_is(numbers: tuple[int, ...], replicas: int
     assert len(altered.topics["orders"].partitions[3].replicas) == replicas
 
 
-def test_the_nodes_beyond_the_fifth_learn() -> None:
+def test_restore_makes_nodes_beyond_the_fifth_metadata_learners() -> None:
     new = planned(image(), config(*range(1, 8)))
     assert [member.node for member in sorted(new.controller.voters)] == [1, 2, 3, 4, 5]
     assert [member.node for member in sorted(new.controller.learners)] == [6, 7]
 
 
-def test_hosts_agree_and_no_other_restore_is_taken_for_theirs() -> None:
+def test_restore_plan_is_deterministic_and_its_cluster_id_is_unique() -> None:
     known, cluster = image(ORDERS), config(1, 2, 3)
     mine = planned(known, cluster)
     assert planned(known, cluster) == mine
@@ -88,11 +90,11 @@ def test_hosts_agree_and_no_other_restore_is_taken_for_theirs() -> None:
 
 
 def _moved(cluster: ClusterConfig) -> object:
-    """A node whose clients find it elsewhere: the metadata names the address."""
+    """Return the third node with another client port, which the metadata records."""
     return cluster.nodes[2].model_copy(update={"client_port": 9999})
 
 
-def test_what_was_under_way_is_over_and_every_node_serves() -> None:
+def test_restore_ends_running_operations_and_unfences_all_nodes() -> None:
     target = ReplicaId(NodeId(4), StoreId(104))
     drain = events.OperationStarted(1, OperationKind.DRAIN_NODE, NodeId(3), disk(3), GroupId(0), NodeId(0), "", 0, 1, 5)
     new = planned(
@@ -106,13 +108,13 @@ def test_what_was_under_way_is_over_and_every_node_serves() -> None:
     assert not any(node.leaving or node.fenced for node in new.image.nodes.values())
 
 
-def test_numbers_are_not_given_twice() -> None:
+def test_restore_does_not_reuse_producer_topic_or_group_ids() -> None:
     known = image(ORDERS, events.ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000), events.TopicDeleted(1))
     new = planned(known, config(1)).image
     assert (new.next_producer_id, new.next_topic_id, new.next_group_id) == (1001, 2, 4)
 
 
-def test_offsets_go_before_records_and_dead_letters_after_what_they_come_from() -> None:
+def test_backup_reads_offsets_first_and_dead_letter_topics_after_their_sources() -> None:
     groups = replace(created(1, "__groups", 1), kind=TopicKind.CONSUMER_GROUPS)
     letters = [
         QueueGroupSet(number, topic, "packers", QueueSettings(dead_letter_topic=target))
@@ -122,7 +124,7 @@ def test_offsets_go_before_records_and_dead_letters_after_what_they_come_from() 
     assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [["__groups"], ["b"], ["z"], ["a"]]
 
 
-def test_dead_letters_come_later_also_by_exchanges_and_circles_end() -> None:
+def test_backup_order_follows_dead_letter_exchanges_and_handles_cycles() -> None:
     settings = QueueSettings(dead_letter_exchange="dead")
     known = image(
         created(1, "z", 1), created(2, "a", 2), created(3, "b", 3), QueueGroupSet(1, 1, "packers", settings),

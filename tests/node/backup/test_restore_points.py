@@ -13,7 +13,7 @@ from raftmq.node.backup.bucket.encoding import Key, WrongKey
 from raftmq.node.backup.file_format import DamagedBackup
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.testing.sim.world.object_store import StoreFaults
-from tests.node.backup.cluster import config, impatient, restored, running, started
+from tests.node.backup.cluster import config, disable_backup_retries, restored, running, started
 from tests.node.backup.transacting import RestoredCluster, TransactingCluster
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import Bucket
@@ -24,7 +24,7 @@ KEY, OTHER_KEY = Key(bytes(32)), Key(bytes(31) + b"\1")
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_each_point_has_its_own_records_and_stores_them_once(bucket: Bucket, restarts: bool) -> None:
+async def test_each_restore_point_has_its_records_and_stores_them_only_once(bucket: Bucket, restarts: bool) -> None:
     source, values = running(), [Random(seed).randbytes(20_000) for seed in range(4)]
     backup, points = bucket.process(source), []
     for value in values:
@@ -40,7 +40,7 @@ async def test_each_point_has_its_own_records_and_stores_them_once(bucket: Bucke
     assert [value for _, value in Table(world).read(world.elect()).values()] == values
 
 
-async def test_an_unchanged_partition_is_not_read(bucket: Bucket) -> None:
+async def test_incremental_backup_does_not_read_an_unchanged_partition(bucket: Bucket) -> None:
     source = running()
     produce(source, b"old")
     await bucket.take(bucket.process(source))
@@ -51,7 +51,7 @@ async def test_an_unchanged_partition_is_not_read(bucket: Bucket) -> None:
 
 
 @pytest.mark.parametrize("later", [[], [b"second"], [b"second", b"third"]], ids=["shorter", "as long", "longer"])
-async def test_a_log_that_has_diverged_is_stored_again(bucket: Bucket, later: list[bytes]) -> None:
+async def test_incremental_backup_stores_a_diverged_log_again(bucket: Bucket, later: list[bytes]) -> None:
     """After a recovery from a lost quorum, the cluster has the same id but other entries."""
     lost, recovered = running(), running()
     for value in (b"lost", b"lost too"):
@@ -64,7 +64,7 @@ async def test_a_log_that_has_diverged_is_stored_again(bucket: Bucket, later: li
     assert b"lost" in await bucket.payloads(before)
 
 
-async def test_a_compacted_segment_is_stored_again_only_after_a_compaction(bucket: Bucket, tmp_path: Path) -> None:
+async def test_compacted_segment_is_backed_up_again_only_after_a_compaction(bucket: Bucket, tmp_path: Path) -> None:
     source = running()
     world, backup = source.world, bucket.process(source)
     for node in world.nodes.values():
@@ -85,7 +85,7 @@ async def test_a_compacted_segment_is_stored_again_only_after_a_compaction(bucke
 
 
 @pytest.mark.parametrize("truncates", [False, True])
-async def test_transactions_are_whole_or_absent_in_every_point(bucket: Bucket, truncates: bool) -> None:
+async def test_transactions_are_atomic_in_every_restore_point(bucket: Bucket, truncates: bool) -> None:
     tails = 0
     for seed in range(3):
         cluster = TransactingCluster(seed, steps_max=(1, 5, 15)[seed])
@@ -104,7 +104,7 @@ async def test_transactions_are_whole_or_absent_in_every_point(bucket: Bucket, t
     assert tails
 
 
-async def test_a_deleted_topic_is_only_in_earlier_points(bucket: Bucket) -> None:
+async def test_deleted_topic_is_only_in_earlier_restore_points(bucket: Bucket) -> None:
     source = running()
     backup = bucket.process(source)
     produce(source, b"old")
@@ -114,8 +114,10 @@ async def test_a_deleted_topic_is_only_in_earlier_points(bucket: Bucket) -> None
     assert b"old" in await bucket.payloads(before)
 
 
-async def test_an_unreadable_partition_marks_the_point_and_continues_later(bucket: Bucket, monkeypatch) -> None:
-    impatient(monkeypatch)
+async def test_unreadable_partition_makes_a_restore_point_incomplete_until_the_next(
+    bucket: Bucket, monkeypatch
+) -> None:
+    disable_backup_retries(monkeypatch)
     source, old = running(), Random(1).randbytes(20_000)
     backup = bucket.process(source)
     produce(source, old)
@@ -132,7 +134,7 @@ async def test_an_unreadable_partition_marks_the_point_and_continues_later(bucke
 
 
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
-async def test_damage_to_any_object_is_found(bucket: Bucket, key: Key | None) -> None:
+async def test_restore_detects_damage_to_any_backup_object(bucket: Bucket, key: Key | None) -> None:
     source = running()
     produce(source, b"value")
     point = await bucket.take(bucket.process(source, key=key))
@@ -147,7 +149,9 @@ async def test_damage_to_any_object_is_found(bucket: Bucket, key: Key | None) ->
 
 @pytest.mark.parametrize("removed", range(4))
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_removed_object_starts_a_new_chain(bucket: Bucket, removed: int, restarts: bool) -> None:
+async def test_backup_is_restorable_again_after_an_object_of_its_chain_is_removed(
+    bucket: Bucket, removed: int, restarts: bool
+) -> None:
     source = running()
     backup = bucket.process(source)
     for value in (b"one", b"two"):
@@ -158,14 +162,14 @@ async def test_a_removed_object_starts_a_new_chain(bucket: Bucket, removed: int,
     assert (b"one" in found, b"two" in found) == (True, True)
 
 
-async def test_a_stale_listing_does_not_start_a_new_chain(bucket: Bucket) -> None:
+async def test_stale_bucket_listing_does_not_start_a_new_backup_chain(bucket: Bucket) -> None:
     backup = bucket.process(running())
     await bucket.take(backup)
     bucket.store.faults = StoreFaults(stale_listings=1)
     assert not (await bucket.take(backup)).is_full
 
 
-async def test_an_encrypted_point_needs_its_key(bucket: Bucket) -> None:
+async def test_encrypted_restore_point_needs_its_key(bucket: Bucket) -> None:
     source, secret = running(), Random(1).randbytes(500)
     produce(source, secret)
     point = await bucket.take(bucket.process(source, key=KEY))
@@ -179,6 +183,6 @@ async def test_an_encrypted_point_needs_its_key(bucket: Bucket) -> None:
     assert (await bucket.take(bucket.process(source, key=OTHER_KEY))).is_full
 
 
-async def test_a_key_rejects_a_point_that_is_not_encrypted(bucket: Bucket) -> None:
+async def test_restore_with_a_key_rejects_an_unencrypted_restore_point(bucket: Bucket) -> None:
     with pytest.raises(WrongKey):
         await bucket.download(await bucket.take(bucket.process(running())), KEY)

@@ -1,4 +1,4 @@
-"""Data directories: filled or refused, and never half a one that is taken for whole."""
+"""A restore fills a data directory or refuses to, and a partly restored directory is never taken for a complete one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ async def backup(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("is_there", [False, True])
-def test_a_restored_directory_is_whole_and_of_a_cluster(backup: Path, tmp_path: Path, is_there: bool) -> None:
+def test_restored_data_directory_passes_verify_and_belongs_to_a_cluster(
+    backup: Path, tmp_path: Path, is_there: bool
+) -> None:
     directory = tmp_path / "data" / "n1"
     if is_there:
         directory.mkdir(parents=True, mode=0o755)
@@ -48,7 +50,7 @@ def test_a_restored_directory_is_whole_and_of_a_cluster(backup: Path, tmp_path: 
         store.close()
 
 
-def test_nothing_is_overwritten(backup: Path, tmp_path: Path) -> None:
+def test_restore_never_overwrites_existing_data(backup: Path, tmp_path: Path) -> None:
     directory = tmp_path / "n1"
     restore(backup, directory)
     with pytest.raises(StorageRefused, match="is never overwritten"):
@@ -58,7 +60,7 @@ def test_nothing_is_overwritten(backup: Path, tmp_path: Path) -> None:
         restore(backup, tmp_path / "file")
 
 
-def test_a_node_refuses_a_restore_that_was_broken_off(
+def test_node_rejects_the_data_directory_of_an_interrupted_restore(
     backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "n1"
@@ -75,8 +77,8 @@ def test_a_node_refuses_a_restore_that_was_broken_off(
         restore(backup, directory)
 
 
-async def test_the_disk_of_a_node_that_does_not_run_can_be_backed_up(backup: Path, tmp_path: Path) -> None:
-    """What was written since the state was is in it, too: here the entry that names the new replicas."""
+async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, tmp_path: Path) -> None:
+    """The backup also has the entries after the stored state: here, the entry that lists the new replicas."""
     restore(backup, tmp_path / "n1")
     with opened(tmp_path / "n1") as disk:
         await BackupJob(disk, tmp_path / "again", lambda: 1).run("n1", disk.cluster_id)
@@ -94,8 +96,8 @@ async def test_the_disk_of_a_node_that_does_not_run_can_be_backed_up(backup: Pat
             pass
 
 
-def test_the_id_of_a_restore_is_good_for_a_day() -> None:
-    """A disk that is lost later must not come back as it was at the restore, under the same name."""
+def test_restore_id_is_valid_for_one_day() -> None:
+    """A disk that is lost later must not return under the same id with its state from the time of the restore."""
     made, now = new_restore_id(), datetime.now(UTC)
     assert made != new_restore_id()
     check_restore_id(made, now)

@@ -50,7 +50,7 @@ async def back_up(cluster: TransactingCluster, directory: Path) -> Manifest:
 
 @pytest.mark.parametrize("keeps_epoch", [False, True], ids=["new epochs", "numbered ends"])
 @pytest.mark.parametrize("disturbance", ["none", "truncated logs", "new producer ids"])
-async def test_transactions_that_run_during_a_backup_are_whole_or_absent(
+async def test_transactions_running_during_a_backup_are_restored_atomically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keeps_epoch: bool, disturbance: str
 ) -> None:
     if disturbance == "new producer ids":
@@ -91,7 +91,7 @@ def write_everywhere(cluster: TransactingCluster, name: str, row: Transaction, e
 
 
 def commit(cluster: TransactingCluster, name: str, row: Transaction, *groups: int) -> Transaction:
-    """Commit, and let all participants know: the partitions `groups`."""
+    """Commit the transaction, and write its marker to each partition in `groups`."""
     row = cluster.decide(name, row)
     for group in groups:
         cluster.mark(row, group)
@@ -101,7 +101,7 @@ def commit(cluster: TransactingCluster, name: str, row: Transaction, *groups: in
 BOOKINGS = {f"booking {group}" for group in LEDGER}
 
 
-async def test_a_decision_counts_before_any_participant_has_its_marker(tmp_path: Path) -> None:
+async def test_restore_commits_a_decided_transaction_that_has_no_markers_yet(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)
@@ -115,7 +115,7 @@ async def test_a_decision_counts_before_any_participant_has_its_marker(tmp_path:
     assert f'"format": {CUT_FORMAT}' in (tmp_path / MANIFEST).read_text()
 
 
-async def test_a_transaction_brings_along_the_one_whose_records_it_consumed(tmp_path: Path) -> None:
+async def test_backup_includes_the_transaction_whose_records_a_later_one_consumed(tmp_path: Path) -> None:
     cluster = Interrupted()
     first, second = cluster.take_over("b"), cluster.take_over("a")
 
@@ -134,7 +134,7 @@ async def test_a_transaction_brings_along_the_one_whose_records_it_consumed(tmp_
     assert RestoredCluster(tmp_path, cluster).effects == {"input", "output", "offset of readers"}
 
 
-async def test_a_dead_letter_that_the_cut_removes_has_its_copy(tmp_path: Path) -> None:
+async def test_backup_has_the_copy_of_a_dead_letter_that_was_routed_while_it_ran(tmp_path: Path) -> None:
     cluster = Interrupted()
     cluster.metadata.add(QueueGroupSet(QUEUE, 2, "work", QueueSettings(dead_letter_topic="ledger")))
     row = cluster.take_over("a")
@@ -153,7 +153,7 @@ async def test_a_dead_letter_that_the_cut_removes_has_its_copy(tmp_path: Path) -
     assert RestoredCluster(tmp_path, cluster).effects == {"job 0", "copy", "next job"}
 
 
-async def test_a_topic_that_is_created_for_a_transaction_meanwhile_is_included(tmp_path: Path) -> None:
+async def test_backup_includes_a_topic_created_and_written_by_a_concurrent_transaction(tmp_path: Path) -> None:
     cluster = Interrupted()
     row = cluster.take_over("a")
 
@@ -170,7 +170,7 @@ async def test_a_topic_that_is_created_for_a_transaction_meanwhile_is_included(t
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
-async def test_a_producer_that_keeps_its_epoch_is_fenced(tmp_path: Path, is_finished: bool) -> None:
+async def test_restore_fences_a_transactional_producer_that_keeps_its_epoch(tmp_path: Path, is_finished: bool) -> None:
     cluster = TransactingCluster()
     old = cluster.take_over("a")
     write_everywhere(cluster, "a", old)
@@ -185,7 +185,7 @@ async def test_a_producer_that_keeps_its_epoch_is_fenced(tmp_path: Path, is_fini
     assert not new.transactions["a"].is_of(old.producer_id, old.epoch)
 
 
-async def test_a_damaged_tail_is_found(tmp_path: Path) -> None:
+async def test_backup_check_detects_a_damaged_tail_file(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     cluster.clients = [cluster.client("a", keeps_epoch=False)]
     tail, *_ = (await back_up(cluster, tmp_path)).tails
@@ -216,7 +216,9 @@ def lagging(cluster: TransactingCluster, group: int) -> Iterator[None]:
 
 @pytest.mark.usefixtures("without_cut")
 @pytest.mark.parametrize("keeps_epoch", [False, True], ids=["new epochs", "numbered ends"])
-async def test_a_disk_that_is_in_sync_has_all_committed_transactions(tmp_path: Path, keeps_epoch: bool) -> None:
+async def test_offline_backup_of_an_in_sync_disk_has_all_committed_transactions(
+    tmp_path: Path, keeps_epoch: bool
+) -> None:
     for seed in range(SEEDS):
         cluster = TransactingCluster(seed, steps_max=0)
         cluster.clients = [*(cluster.client(name, keeps_epoch=keeps_epoch) for name in "abc"), cluster.truncator()]
@@ -228,7 +230,7 @@ async def test_a_disk_that_is_in_sync_has_all_committed_transactions(tmp_path: P
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_a_decision_is_found_after_its_coordinator_has_moved_on(tmp_path: Path) -> None:
+async def test_restore_finds_a_commit_after_the_producers_next_transaction_aborted(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)
@@ -244,7 +246,7 @@ async def test_a_decision_is_found_after_its_coordinator_has_moved_on(tmp_path: 
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_a_marker_counts_if_the_coordinator_lags(tmp_path: Path) -> None:
+async def test_restore_commits_by_a_partition_marker_if_the_coordinator_lags(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)
@@ -258,7 +260,7 @@ async def test_a_marker_counts_if_the_coordinator_lags(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("without_cut")
 @pytest.mark.parametrize("is_marked", [False, True])
-async def test_a_transaction_that_a_replica_lacks_is_aborted_or_else_reported(tmp_path: Path, is_marked: bool) -> None:
+async def test_restore_aborts_or_reports_a_transaction_that_a_replica_lacks(tmp_path: Path, is_marked: bool) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     with lagging(cluster, LEDGER[0]):
@@ -272,7 +274,9 @@ async def test_a_transaction_that_a_replica_lacks_is_aborted_or_else_reported(tm
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_verify_fails_for_a_partial_transaction(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_backup_verify_fails_for_a_partial_transaction(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     with lagging(cluster, LEDGER[0]):
@@ -286,7 +290,7 @@ async def test_verify_fails_for_a_partial_transaction(tmp_path: Path, capsys: py
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_an_older_backup_drops_what_was_decided_after_its_partitions_were_read(tmp_path: Path) -> None:
+async def test_backup_without_a_cut_drops_commits_made_after_its_partitions_were_read(tmp_path: Path) -> None:
     cluster = Interrupted()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)

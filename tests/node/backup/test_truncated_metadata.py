@@ -80,7 +80,9 @@ class Truncating(Running):
 @pytest.mark.parametrize(
     ("before", "during"), [("truncate", "change"), ("change", "truncate"), ("truncate", "truncate")]
 )
-async def test_a_restored_cluster_has_the_newest_metadata(tmp_path: Path, before: str, during: str) -> None:
+async def test_restore_has_the_newest_metadata_despite_metadata_log_truncation(
+    tmp_path: Path, before: str, during: str
+) -> None:
     source = Truncating()
     getattr(source, before)()
     source.before_log = getattr(source, during)
@@ -99,7 +101,7 @@ async def test_a_restored_cluster_has_the_newest_metadata(tmp_path: Path, before
         assert group.machine.image.at(planned.version) == planned
 
 
-async def test_a_snapshot_that_ends_early_fails_the_backup(tmp_path: Path) -> None:
+async def test_incomplete_metadata_snapshot_fails_the_backup(tmp_path: Path) -> None:
     source = Truncating()
     source.truncate()
     source.parts_max = -1
@@ -108,7 +110,7 @@ async def test_a_snapshot_that_ends_early_fails_the_backup(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("lost", [0, 1, -3, -1], ids=["head", "state", "end", "last entry"])
-async def test_a_metadata_file_that_lacks_a_part_is_damaged(tmp_path: Path, lost: int) -> None:
+async def test_backup_whose_metadata_file_lacks_a_part_is_damaged(tmp_path: Path, lost: int) -> None:
     source = Truncating()
     source.truncate()
     manifest = await back_up(source, tmp_path)

@@ -1,4 +1,4 @@
-"""Real listeners on loopback around fake hosts: one node, or several that forward to each other in this process."""
+"""Starts nodes with real loopback listeners and fake hosts. Several nodes forward to each other in this process."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ Response = TypeVar("Response")
 
 @dataclass
 class Node:
-    """One node with its surroundings, and stubs that talk to its client port."""
+    """A node with its fakes, and the stubs that call its client port."""
 
     host: FakeHost
     cluster: FakeCluster
@@ -97,8 +97,10 @@ class Node:
 async def running(
     *numbers: int, leaders: dict[int, int] | None = None, authorities: bytes = b""
 ) -> AsyncIterator[list[Node]]:
-    """Nodes with these numbers. A hop to another number fails like one to a node that is down. `authorities`: whose
-    client certificates count, as PEM."""
+    """Start the nodes with these numbers. Forwarding to any other number fails as if that node were down.
+
+    `authorities` holds the trusted certificate authorities for client certificates, as PEM.
+    """
     nodes: dict[int, Node] = {}
     try:
         for number in numbers:
@@ -111,7 +113,7 @@ async def running(
 
 
 def no_copies() -> LogCopies:
-    """For hosts that have no logs to copy."""
+    """Return a stand-in for hosts that have no logs to copy."""
     return LogCopies(cast(ReplicaManager, FakeReplicas()), cast(LogReader, None), 1)
 
 
@@ -191,7 +193,7 @@ async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], a
 
 
 async def rejection(call: Awaitable[Response]) -> RaftmqError:
-    """The error that `call` ends in. Fails where it does not."""
+    """Return the error that `call` raises. Fail if it succeeds."""
     try:
         answer = await call
     except aio.AioRpcError as error:
@@ -200,6 +202,6 @@ async def rejection(call: Awaitable[Response]) -> RaftmqError:
 
 
 async def open_streams(node: Node, count: int) -> None:
-    """Wait until the node serves so many streams."""
+    """Wait until the node has `count` open streams."""
     while node.calls.open_streams != count:
         await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())

@@ -1,4 +1,4 @@
-"""A node's surroundings, tiny and precise: a host that remembers what it was asked, and a cluster that says yes."""
+"""Fakes for a node's dependencies: a host that records its calls, and a cluster that accepts every change."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class FakeMachine:
 
 @dataclass
 class FakeGroup:
-    """What the broker looks at when it answers a produce."""
+    """The parts of a replica that the broker reads when it responds to a produce request."""
 
     machine: FakeMachine = field(default_factory=FakeMachine)
     row: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(suspect=False))
@@ -121,7 +121,7 @@ class FakeReplicas:
 
 
 @dataclass(frozen=True)
-class Produced:
+class RecordedProduce:
     group: GroupId
     batch: CheckedBatch
     acks: Acks
@@ -130,8 +130,8 @@ class Produced:
 
 
 @dataclass(frozen=True)
-class Asked:
-    """A fetch as the host got it."""
+class RecordedFetch:
+    """The arguments of a fetch that the host received."""
 
     group: GroupId
     offset: Offset
@@ -141,7 +141,10 @@ class Asked:
 
 
 class FakeHost:
-    """Leads what `leaders` says; answers at once, or with the next of `errors`, or never (`stuck`)."""
+    """A host whose leaders are given by `leaders`.
+
+    It responds immediately, raises the next of `errors`, or hangs if `stuck` is set.
+    """
 
     def __init__(self, me: int, leaders: dict[int, int]) -> None:
         self.me = NodeId(me)
@@ -152,12 +155,12 @@ class FakeHost:
         self.logs: dict[GroupId, list[BatchRow]] = {}
         self.group_start = Offset(0)
         """The offset at which new groups start, if there are that many records."""
-        self.produced: list[Produced] = []
+        self.produced: list[RecordedProduce] = []
         self.expected: list[Offset | None] = []
         """What each produce expected."""
         self.least: list[tuple[GroupId, Offset, int]] = []
         """Watermarks that had to be reached, and how long they were to be waited for."""
-        self.asked: list[Asked] = []
+        self.asked: list[RecordedFetch] = []
         self.transfers: list[tuple[GroupId, NodeId | None]] = []
         self.errors: list[Exception] = []
         self.stuck = False
@@ -204,7 +207,7 @@ class FakeHost:
         return (NodeId(1), NodeId(2)) if group_id in self.leaders else ()
 
     async def barrier(self, group: GroupId, timeout_ms: int) -> None:
-        """Whoever leads here is confirmed."""
+        """Always confirm this node's leadership."""
 
     async def append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int) -> Ack:
         await self._pass(group_id)
@@ -212,7 +215,7 @@ class FakeHost:
         assert records.size <= limits.max_batch_bytes
         batch = merge_records([records]) if isinstance(records, PlainRecords) else records
         self.expected.append(request.expected_offset)
-        self.produced.append(Produced(group_id, batch, request.acks, limits.min_in_sync, timeout_ms))
+        self.produced.append(RecordedProduce(group_id, batch, request.acks, limits.min_in_sync, timeout_ms))
         log = self.logs.setdefault(group_id, [])
         offset = log[-1].next_offset if log else Offset(0)
         index = LogIndex(len(log) + 2)
@@ -240,7 +243,7 @@ class FakeHost:
         memory: object = None,
     ) -> Fetched:
         await self._pass(group_id)
-        self.asked.append(Asked(group_id, offset, max_bytes, min_bytes, max_wait_ms))
+        self.asked.append(RecordedFetch(group_id, offset, max_bytes, min_bytes, max_wait_ms))
         while True:
             log = () if group_id in self.unseen else self.logs.get(group_id, [])
             rows = [row for row in log if row.next_offset > offset]
@@ -319,7 +322,7 @@ class FakeHost:
 
 
 class FakeUpgrade:
-    """Whatever is `held`, until `finish`."""
+    """Reports `held` as the hold on the cluster version until `finish` is called."""
 
     def __init__(self) -> None:
         self.held: feature_gates.Hold | None = None
@@ -420,7 +423,7 @@ class FakeCluster:
 
 
 class FakeOperations:
-    """Decides on the image of `cluster` as the real one does, and drives nothing."""
+    """Applies operations to the image of `cluster` like the real class, but does not carry them out."""
 
     IN_SYNC: ClassVar[dict[GroupId, tuple[NodeId, ...]]] = {
         GroupId(group): (NodeId(1), NodeId(2), NodeId(3)) for group in range(1, 10)
@@ -496,8 +499,10 @@ class FakeOperations:
 
 
 class FakeQueues:
-    """Queues of partitions that have no leader, unless a test gives them one: ``leaders(partition, record)``, with the
-    methods of ``GroupCalls`` that it needs."""
+    """Queue partitions that have no leader, unless a test sets ``leaders(partition, record)``.
+
+    That function returns an object with the methods of ``GroupCalls`` that the test needs.
+    """
 
     leaders: Callable[[GroupId, QueueGroupRecord], Any] | None = None
 
@@ -508,7 +513,7 @@ class FakeQueues:
 
 
 class FakeTransactions:
-    """Coordinators of transactions that agree, unless there is one of `errors`."""
+    """Transaction coordinators that accept every request, or raise the next of `errors`."""
 
     def __init__(self) -> None:
         self.enlisted: list[tuple[str, list[TopicPartition], list[str]]] = []
@@ -535,7 +540,7 @@ class FakeTransactions:
 
 
 class FakeProducerIds:
-    """From 1001 on."""
+    """Allocates producer ids, starting at 1001."""
 
     def __init__(self) -> None:
         self._last = 1000
@@ -546,7 +551,7 @@ class FakeProducerIds:
 
 
 class FakeQueueGroups:
-    """Knows what the image of `cluster` has, and makes nothing."""
+    """Looks up queue groups in the image of `cluster`, and never creates any."""
 
     def __init__(self, cluster: FakeCluster) -> None:
         self._cluster = cluster
@@ -569,7 +574,7 @@ class FakeQueueGroups:
 
 
 def transactions_of(host: Any, groups: Coordinator, cluster: Any, clock: Any) -> TransactionCoordinator:
-    """Of a node that leads none."""
+    """Build the transaction coordinator of a node that leads no transaction partition."""
 
     async def new_id() -> ProducerId:
         return ProducerId(await cluster.producer_ids.allocate(1, 1_000))

@@ -1,4 +1,4 @@
-"""A queue on simulated nodes, used by its gRPC methods."""
+"""A queue on simulated nodes, accessed through its gRPC methods."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ Messages = Sequence[queue_pb2.QueueMessage]
 
 
 class Queues(Nodes):
-    """Topics have one partition, and the group "workers"; the first is "orders", whose leader takes all calls."""
+    """A cluster whose topics have one partition and the queue group "workers".
+
+    The first topic is "orders", and its leader receives all calls.
+    """
 
     @property
     def lead(self) -> int:
@@ -51,7 +54,7 @@ class Queues(Nodes):
         return self.do(self.lead, self.calling(method, request))
 
     def ask(self, method: str, topic: str = "orders", **fields: Any) -> Any:
-        """A method of the service Queue."""
+        """Call a method of the Queue service."""
         request = getattr(queue_pb2, f"{method}Request")(topic=topic, group="workers", **fields)
         return self.call(f"Queue/{method}", request)
 
@@ -65,7 +68,7 @@ class Queues(Nodes):
         self.call("Broker/Produce", broker_pb2.ProduceRequest(topic=topic, records=records))
 
     def take(self, most: int = 100, topic: str = "orders", **fields: Any) -> Messages:
-        """Without waiting."""
+        """Receive messages without waiting."""
         return list(self.ask("Receive", topic, max_messages=most, **fields).messages)
 
     def wait(self, most: int = 100, **fields: Any) -> asyncio.Task[queue_pb2.ReceiveResponse]:
@@ -89,7 +92,7 @@ class Queues(Nodes):
         return counts
 
     def parked(self) -> dict[int, str]:
-        """Reasons by offset, of "orders"; no call is made for it."""
+        """Return the dead-letter reasons of "orders" by offset, without making a call."""
         (group,) = self.machine.queues.groups.values()
         return {offset: found.reason for offset in group.parked.offsets if (found := group.parked.get(offset))}
 

@@ -1,4 +1,4 @@
-"""The API level grows with the API: a new method belongs into LEVELS, and into the comment of `api_level`."""
+"""Every new gRPC method must be listed in LEVELS and in the comment of `api_level`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ LEVELS = {
 """What each level brought. Rows of levels that were released stay as they are."""
 
 
-def test_every_method_came_with_a_level() -> None:
+def test_every_grpc_method_belongs_to_exactly_one_api_level() -> None:
     brought = [
         f"{service}.{method}"
         for row in LEVELS.values()
@@ -53,7 +53,7 @@ def test_every_method_came_with_a_level() -> None:
     assert set(brought) == {f"{service.name}.{method.name}" for service in services() for method in service.methods}
 
 
-def test_the_level_is_that_of_the_newest_and_the_proto_tells_of_each() -> None:
+def test_api_level_is_the_newest_and_the_proto_documents_every_level() -> None:
     assert max(LEVELS) == API_LEVEL
     comment = re.search(r"((?: *//.*\n)+) *uint32 api_level", (ROOT / "proto/raftmq/v1/broker.proto").read_text())
     assert comment is not None

@@ -1,4 +1,4 @@
-"""Logins over the wire: the real client against real listeners, whose users are in a fake cluster."""
+"""Authentication over gRPC, with the real client and real listeners. The users are stored in a fake cluster."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def client(node: Node, **who: Any) -> raftmq.Client:
     return raftmq.connect(f"127.0.0.1:{node.port}", address_map=lambda *_: ("127.0.0.1", node.port), **who)
 
 
-async def test_a_user_signs_in_once_for_all_calls(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_logs_in_once_for_concurrent_calls(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     logins: list[str] = []
     talk = login.by_password
     monkeypatch.setattr(login, "by_password", lambda *given: logins.append("") or talk(*given))
@@ -69,7 +69,7 @@ async def test_a_user_signs_in_once_for_all_calls(node: Node, monkeypatch: pytes
         assert len(logins) == 2
 
 
-async def test_the_blocking_client_signs_in_as_well(node: Node) -> None:
+async def test_blocking_client_logs_in_with_a_password(node: Node) -> None:
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
 
@@ -84,7 +84,7 @@ async def test_the_blocking_client_signs_in_as_well(node: Node) -> None:
     assert await asyncio.to_thread(ask) == "billing"
 
 
-async def test_who_cannot_sign_in(node: Node) -> None:
+async def test_login_fails_for_a_wrong_password_or_an_unknown_user(node: Node) -> None:
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
         with pytest.raises(NotFound):
@@ -97,7 +97,9 @@ async def test_who_cannot_sign_in(node: Node) -> None:
                 pass
 
 
-async def test_a_password_may_change_if_a_function_gets_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_picks_up_a_changed_password_from_its_callback(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(login, "NEW_PASSWORD_S", (0.0,) * 5)
     # In this order: to sign in; the old one, no file for a moment, and the new one, after the old one was refused.
     found = iter([PASSWORD, PASSWORD, None, "another password"])
@@ -115,7 +117,7 @@ async def test_a_password_may_change_if_a_function_gets_it(node: Node, monkeypat
     assert next(found, "all were asked for") == "all were asked for"
 
 
-async def test_a_wrong_password_of_a_function_is_told_at_once(node: Node) -> None:
+async def test_bad_password_from_a_callback_fails_without_a_retry(node: Node) -> None:
     given = iter(["wrong", None])
     for told in (Unauthenticated, InvalidArgument):
         with pytest.raises(told, match=r"wrong|returned NoneType"):
@@ -139,7 +141,7 @@ async def test_a_session_is_renewed_before_it_expires(node: Node, monkeypatch: p
         assert await billing.users.who_am_i() == "billing"
 
 
-async def test_whoever_has_a_token_ends_its_session(node: Node) -> None:
+async def test_logout_with_a_session_token_ends_that_session(node: Node) -> None:
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
         async with client(node, user="billing", password=PASSWORD) as billing:
@@ -154,7 +156,7 @@ async def test_whoever_has_a_token_ends_its_session(node: Node) -> None:
             assert session.metadata != shown, "the session has logged in again"
 
 
-async def test_a_quota_is_that_of_the_user_whatever_the_client_id(node: Node) -> None:
+async def test_user_quota_applies_regardless_of_the_client_id(node: Node) -> None:
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
     node.cluster.image = node.cluster.image.replay(ClientQuotaSet("billing", requests_per_s=1))
@@ -172,7 +174,7 @@ async def test_a_quota_is_that_of_the_user_whatever_the_client_id(node: Node) ->
             assert any(isinstance(answer, QuotaExceeded) for answer in answers) == bool(refused)
 
 
-async def test_a_long_poll_answers_no_user_who_was_deleted_meanwhile(
+async def test_long_poll_fails_if_its_user_is_deleted_while_it_waits(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with client(node) as anybody:
@@ -195,7 +197,7 @@ async def test_a_long_poll_answers_no_user_who_was_deleted_meanwhile(
     assert error.value.code().name == "UNAUTHENTICATED"
 
 
-async def test_a_stream_ends_with_its_user(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_ends_when_its_user_is_deleted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "CALLERS_CHECKED_EVERY_S", 0.01)
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
@@ -212,8 +214,8 @@ async def test_a_stream_ends_with_its_user(node: Node, monkeypatch: pytest.Monke
     assert end.value.code().name == "UNAUTHENTICATED"
 
 
-async def test_a_program_without_our_client(node: Node) -> None:
-    """A password over a plain connection is ignored where there are no permissions, as before there were users."""
+async def test_basic_auth_is_ignored_on_a_plaintext_cluster_without_acls(node: Node) -> None:
+    """Such a cluster behaves as it did before users existed. An invalid token is still rejected."""
     stub = access_pb2_grpc.AccessStub(node.channel)
     basic = "Basic " + base64.b64encode(b"billing:" + PASSWORD.encode()).decode()
     answer = await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", basic),))
@@ -222,8 +224,8 @@ async def test_a_program_without_our_client(node: Node) -> None:
         await stub.WhoAmI(access_pb2.WhoAmIRequest(), metadata=(("authorization", "Bearer rmq1.AAAA"),))
 
 
-async def test_a_login_with_nothing_but_grpc(node: Node) -> None:
-    """What docs/grpc.md describes: SCRAM-SHA-256 by hand."""
+async def test_scram_login_works_with_plain_grpc_stubs(node: Node) -> None:
+    """This performs SCRAM-SHA-256 step by step, as docs/grpc.md describes it."""
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
 
@@ -249,8 +251,8 @@ async def test_a_login_with_nothing_but_grpc(node: Node) -> None:
 
 
 @asynccontextmanager
-async def without_certificates(authority: Authority) -> AsyncIterator[int]:
-    """The port of a node with permissions that asks for no certificate in the TLS handshake."""
+async def tls_listener_without_client_certificates(authority: Authority) -> AsyncIterator[int]:
+    """Yield the port of a node that enforces ACLs and requests no client certificate in the TLS handshake."""
     own = authority.issue("node 1", ["localhost"], Use.NODE)
     async with running(1, authorities=authority.certificate) as (node,):
         node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
@@ -265,13 +267,13 @@ async def without_certificates(authority: Authority) -> AsyncIterator[int]:
             await server.stop(0)
 
 
-async def test_a_certificate_signs_in_where_the_handshake_asks_for_none(
+async def test_certificate_login_works_without_a_tls_client_certificate_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority = Authority.create("test")
     admin = write_client(tmp_path / "admin.pem", authority, "admin")
     (tmp_path / "ca.pem").write_bytes(authority.certificate)
-    async with without_certificates(authority) as port:
+    async with tls_listener_without_client_certificates(authority) as port:
 
         def connect(tls: Path, **who: str) -> raftmq.Client:
             return raftmq.connect(f"localhost:{port}", address_map=lambda *_: ("localhost", port), tls=tls, **who)
@@ -309,7 +311,7 @@ async def test_a_certificate_signs_in_where_the_handshake_asks_for_none(
         ({"token": "t", "user": "billing"}, "token"),
     ],
 )
-def test_parameters_that_do_not_fit(given: dict[str, str], field: str) -> None:
+def test_connect_rejects_invalid_credential_combinations(given: dict[str, str], field: str) -> None:
     with pytest.raises(InvalidArgument) as error:
         raftmq.connect("127.0.0.1:1", **given)  # type: ignore[arg-type]
     assert error.value.field == field

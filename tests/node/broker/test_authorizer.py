@@ -1,4 +1,4 @@
-"""Who may call what: every method has a row, and only the names in a request decide."""
+"""Authorization of gRPC calls. Every method declares its permissions, and only the names in a request decide."""
 
 from __future__ import annotations
 
@@ -77,8 +77,9 @@ async def test_a_method_that_declares_no_permission_is_refused(guarded: Node) ->
 # -- what is answered --------------------------------------------------------------------------------------------------
 
 
-async def test_a_forbidden_topic_is_answered_as_a_missing_one(guarded: Node) -> None:
-    """At once: a node waits half a second for news of a topic that somebody may see."""
+async def test_forbidden_topic_is_reported_as_unknown(guarded: Node) -> None:
+    """The response is immediate, whereas a node waits half a second for the metadata of a topic that the caller may
+    see."""
     started = asyncio.get_running_loop().time()
     there = await refused(guarded, "Broker.Produce", broker_pb2.ProduceRequest(topic="orders"), BILLING)
     missing = await refused(guarded, "Broker.Produce", broker_pb2.ProduceRequest(topic="nothing"), BILLING)
@@ -88,7 +89,7 @@ async def test_a_forbidden_topic_is_answered_as_a_missing_one(guarded: Node) -> 
     assert asyncio.get_running_loop().time() - started < 0.5
 
 
-async def test_who_may_see_a_topic_is_told_what_is_missing(guarded: Node) -> None:
+async def test_permission_denied_error_names_the_missing_permission(guarded: Node) -> None:
     allow(guarded, Rule("billing", TOPIC, "ord*", READ))
     error = await refused(guarded, "Broker.Produce", broker_pb2.ProduceRequest(topic="orders"), BILLING)
     assert isinstance(error, PermissionDenied)
@@ -100,7 +101,7 @@ async def test_who_may_see_a_topic_is_told_what_is_missing(guarded: Node) -> Non
     assert error.message == "billing may not describe the cluster"
 
 
-async def test_each_of_several_topics_takes_the_rights_for_what_it_comes_with(guarded: Node) -> None:
+async def test_create_topics_authorizes_each_topic_and_its_queue_groups(guarded: Node) -> None:
     guarded.cluster.image = guarded.cluster.image.replay(ClusterVersionRaised(AMQP))
     create, alter = int(Operation.CREATE), int(Operation.ALTER)
     allow(guarded, Rule("billing", TOPIC, "b*", create), Rule("billing", TOPIC, "bq*", READ))
@@ -122,19 +123,19 @@ async def test_each_of_several_topics_takes_the_rights_for_what_it_comes_with(gu
     assert [spec.name for spec, *_ in guarded.cluster.created] == ["b1", "bq1"]
 
 
-async def test_nobody_has_to_sign_in_first(guarded: Node) -> None:
+async def test_anonymous_caller_is_rejected_despite_a_wildcard_acl(guarded: Node) -> None:
     allow(guarded, Rule("*", TOPIC, "*", ALL_OPERATIONS))
     for method in ("Broker.GetServerInfo", "Broker.GetMetadata", "Broker.Produce"):
         assert isinstance(await refused(guarded, method, broker_pb2.GetMetadataRequest(), ANONYMOUS), Unauthenticated)
 
 
-async def test_this_cluster_itself_and_administrators_need_no_rule(guarded: Node) -> None:
+async def test_nodes_and_administrators_need_no_acl(guarded: Node) -> None:
     for caller in (NODE, ADMIN):
         answer = await called(guarded, "Admin.ListTopics", admin_pb2.ListTopicsRequest(), caller)
         assert [topic.name for topic in admin_pb2.ListTopicsResponse.FromString(answer).topics] == ["orders", "single"]
 
 
-async def test_a_copied_session_changes_no_password(guarded: Node) -> None:
+async def test_password_change_requires_a_recent_login(guarded: Node) -> None:
     """Clients that get this error log in again with the old password, and retry the call."""
     guarded.cluster.image = guarded.cluster.image.replay(UserSet("billing", 1, ()))
     change = access_pb2.SetUserRequest(name="billing", replace=True)
@@ -151,7 +152,7 @@ async def test_a_copied_session_changes_no_password(guarded: Node) -> None:
     await called(guarded, "Access.SetUser", change, Caller.user("admin", 0))
 
 
-async def test_lists_leave_out_what_may_not_be_described(guarded: Node) -> None:
+async def test_topic_lists_omit_topics_without_describe_permission(guarded: Node) -> None:
     allow(guarded, Rule("billing", TOPIC, "single", READ))
     answer = await called(guarded, "Admin.ListTopics", admin_pb2.ListTopicsRequest(), BILLING)
     assert [topic.name for topic in admin_pb2.ListTopicsResponse.FromString(answer).topics] == ["single"]
@@ -160,7 +161,7 @@ async def test_lists_leave_out_what_may_not_be_described(guarded: Node) -> None:
         assert [topic.name for topic in broker_pb2.GetMetadataResponse.FromString(answer).topics] == ["single"]
 
 
-async def test_each_name_in_a_request_counts(guarded: Node) -> None:
+async def test_every_topic_in_a_request_is_authorized(guarded: Node) -> None:
     allow(guarded, Rule("billing", TOPIC, "single", READ), Rule("billing", GROUP, "g", READ))
     commit = groups_pb2.CommitOffsetsRequest(group="g")
     commit.offsets.add(topic="single")
@@ -172,14 +173,14 @@ async def test_each_name_in_a_request_counts(guarded: Node) -> None:
     assert (error.reason, error.field) == ("UNKNOWN_TOPIC", "topics[1]")
 
 
-async def test_nobody_has_a_hundred_thousand_names_looked_at(guarded: Node) -> None:
+async def test_request_with_too_many_names_to_authorize_is_rejected(guarded: Node) -> None:
     allow(guarded, Rule("billing", TOPIC, "*", READ), Rule("billing", GROUP, "g", READ))
     beat = groups_pb2.HeartbeatRequest(group="g", member_id="m", topics=map(str, range(99_000)))
     error = await refused(guarded, "Groups.Heartbeat", beat, BILLING)
     assert (error.reason, error.field) == ("INVALID_ARGUMENT", "topics")
 
 
-async def test_an_operator_looks_after_queues_without_reading_them(guarded: Node) -> None:
+async def test_operator_role_may_redrive_but_not_peek(guarded: Node) -> None:
     allow(guarded, *rules_of(Role.OPERATOR, "billing"))
     redrive = queue_pb2.RedriveRequest(topic="single", group="g")
     assert (await refused(guarded, "Queue.Redrive", redrive, BILLING)).message == "topic single has no queue group 'g'"
@@ -187,8 +188,7 @@ async def test_an_operator_looks_after_queues_without_reading_them(guarded: Node
     assert (await refused(guarded, "Queue.Peek", peek, BILLING)).reason == "PERMISSION_DENIED"
 
 
-async def test_whoever_bound_a_topic_was_allowed_to(guarded: Node) -> None:
-    """So a publisher needs the exchange alone."""
+async def test_bind_needs_topic_permission_but_publish_needs_only_the_exchange(guarded: Node) -> None:
     declare = exchanges_pb2.DeclareExchangeRequest(name="events", kind=exchanges_pb2.EXCHANGE_KIND_FANOUT)
     await called(guarded, "Exchanges.DeclareExchange", declare, ADMIN)
     bind = exchanges_pb2.BindRequest(exchange="events", binding=exchanges_pb2.Binding(topic="single"))
@@ -200,7 +200,7 @@ async def test_whoever_bound_a_topic_was_allowed_to(guarded: Node) -> None:
     assert [(result.topic, result.HasField("error")) for result in answer.results] == [("single", False)]
 
 
-async def test_an_exchange_is_deleted_by_force_by_who_may_alter_all_others(guarded: Node) -> None:
+async def test_forced_exchange_delete_needs_permission_on_all_exchanges(guarded: Node) -> None:
     allow(guarded, Rule("billing", EXCHANGE, "events", ALL_OPERATIONS))
     for force, reason in ((False, "UNKNOWN_EXCHANGE"), (True, "PERMISSION_DENIED")):
         request = exchanges_pb2.DeleteExchangeRequest(name="events", force=force)
@@ -212,7 +212,7 @@ async def test_an_exchange_is_deleted_by_force_by_who_may_alter_all_others(guard
 # -- while a call lasts ------------------------------------------------------------------------------------------------
 
 
-async def test_a_call_that_waits_ends_when_its_right_is_taken_away(guarded: Node) -> None:
+async def test_waiting_fetch_fails_when_its_permission_is_revoked(guarded: Node) -> None:
     guarded.host.polls = True
     allow(guarded, Rule("billing", TOPIC, "*", READ), Rule("other", TOPIC, "*", READ))
     fetch = broker_pb2.FetchRequest(topic="single", partition=0, offset=0)
@@ -232,7 +232,7 @@ async def test_a_call_that_waits_ends_when_its_right_is_taken_away(guarded: Node
     assert guarded.calls.authorizer._waiting == {}
 
 
-async def test_a_producer_id_is_good_for_its_user_alone(guarded: Node) -> None:
+async def test_producer_id_cannot_be_used_by_another_user(guarded: Node) -> None:
     assert guarded.calls.authorizer is not None
     owners = ProducerOwners(lambda: guarded.cluster.image.users.secret, guarded.cluster.ensure_secret)
     guarded.calls.admit_by(Admission(Authorizer(guarded.calls.authorizer.permissions, owners)))
@@ -266,8 +266,8 @@ def _requests(method: str) -> Iterator[Message]:
         yield request
 
 
-async def _said(node: Node, clock: LoopClock, method: str, caller: Caller) -> list[Any]:
-    """The answers to those requests that get one."""
+async def _responses(node: Node, clock: LoopClock, method: str, caller: Caller) -> list[Any]:
+    """Return the responses to those of the method's requests that succeed."""
     answers = []
     for request in _requests(method):
         with suppress(RaftmqError), clock.hurried():  # some wait for what no fake has
@@ -277,9 +277,9 @@ async def _said(node: Node, clock: LoopClock, method: str, caller: Caller) -> li
     return answers
 
 
-async def test_no_answer_tells_of_what_is_hidden(guarded: Node, clock: LoopClock) -> None:
-    """All methods that read, by a user who may do everything with one topic, group and exchange: others have the name
-    of the topic 'orders' in theirs."""
+async def test_no_response_leaks_the_name_of_a_forbidden_resource(guarded: Node, clock: LoopClock) -> None:
+    """Every read method is called by a user with all permissions on one topic, group and exchange. The names of the
+    other resources contain 'orders'."""
     lead(guarded)
     allow(guarded, *(Rule("billing", resource, "single", ALL_OPERATIONS) for resource in (TOPIC, GROUP, EXCHANGE)))
     for number, (group, topic) in enumerate(product(("single", "orders-group"), ("single", "orders")), 1):
@@ -297,9 +297,9 @@ async def test_no_answer_tells_of_what_is_hidden(guarded: Node, clock: LoopClock
     told = set()
     lists = {name: method.filters for name, method in METHODS.items() if method.filters}
     for name in [name for name, method in METHODS.items() if method.reads]:
-        if any(b"orders" in answer.SerializeToString() for answer in await _said(guarded, clock, name, ADMIN)):
+        if any(b"orders" in answer.SerializeToString() for answer in await _responses(guarded, clock, name, ADMIN)):
             told.add(name)
-        for answer in await _said(guarded, clock, name, BILLING):
+        for answer in await _responses(guarded, clock, name, BILLING):
             assert b"orders" not in answer.SerializeToString(), f"{name}: {answer}"
             if name in lists and hasattr(answer, "total"):
                 (rows,) = {path for path in lists[name] if "[]" not in path}
@@ -307,7 +307,7 @@ async def test_no_answer_tells_of_what_is_hidden(guarded: Node, clock: LoopClock
     assert lists.keys() - told == {"Monitoring.TraceRecord"}, "it needs a log"
 
 
-async def test_the_slowest_group_is_one_that_may_be_seen(guarded: Node) -> None:
+async def test_slowest_group_is_chosen_among_groups_visible_to_the_caller(guarded: Node) -> None:
     lags = [
         ("hidden", "single", 0, Lag(9, 9, 9_000)),
         ("seen", "single", 0, Lag(9, 1, 10)),

@@ -1,4 +1,4 @@
-"""What operators see. Replica states are those of real replicas: three nodes under virtual time."""
+"""The Cluster service for operators. Replica states come from three real replicas that run in virtual time."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def world() -> World:
     return world
 
 
-def calls_of(world: World, number: int) -> CallDispatcher:
+def dispatcher_of(world: World, number: int) -> CallDispatcher:
     """The services of one node of `world`, whose only partition is "things"/0."""
     host = FakeHost(number, {1: 1})
     host.replicas = world.nodes[NodeId(number)].replicas  # type: ignore[assignment]
@@ -78,11 +78,11 @@ def calls_of(world: World, number: int) -> CallDispatcher:
 
 async def states(world: World, number: int, *topics: str, at: int = 0) -> list[cluster_pb2.ReplicaState]:
     request = cluster_pb2.ListReplicasRequest(topics=topics, at_log_index=at)
-    data = await calls_of(world, number).serve(LIST_REPLICAS, request.SerializeToString(), None, ANONYMOUS)
+    data = await dispatcher_of(world, number).serve(LIST_REPLICAS, request.SerializeToString(), None, ANONYMOUS)
     return list(cluster_pb2.ListReplicasResponse.FromString(data).replicas)
 
 
-async def test_a_leader_tells_of_its_replica_and_its_followers(world: World) -> None:
+async def test_leader_reports_its_replica_state_and_follower_lag(world: World) -> None:
     [state] = await states(world, 1)
     last = world.group(1).node.last_index
     assert state.chain_hash == world.group(1).end_chain
@@ -109,7 +109,7 @@ async def test_a_leader_tells_of_its_replica_and_its_followers(world: World) -> 
     )
 
 
-async def test_followers_tell_the_same_chain_and_nothing_of_others(world: World) -> None:
+async def test_follower_reports_the_leaders_chain_hash_and_no_peer_lag(world: World) -> None:
     [leader], [follower] = await states(world, 1), await states(world, 2)
     assert (follower.chain_hash, follower.chain_index) == (leader.chain_hash, leader.chain_index)
     assert (follower.role, follower.leader_node_id, list(follower.in_sync), dict(follower.lag)) == (
@@ -117,7 +117,7 @@ async def test_followers_tell_the_same_chain_and_nothing_of_others(world: World)
     )  # fmt: skip
 
 
-async def test_the_chain_at_an_index_comes_from_memory_or_from_disk_alike(world: World) -> None:
+async def test_chain_hash_at_an_index_is_the_same_from_memory_and_disk(world: World) -> None:
     group = world.group(1)
     last = group.node.last_index
     held = [(await states(world, 1, at=index))[0] for index in range(1, last + 1)]
@@ -129,19 +129,19 @@ async def test_the_chain_at_an_index_comes_from_memory_or_from_disk_alike(world:
     assert [state.chain_hash for state in read] == [state.chain_hash for state in held]
 
 
-async def test_an_index_beyond_the_log_gets_the_chain_at_the_commit_index(world: World) -> None:
+async def test_index_beyond_the_log_returns_the_chain_hash_at_the_commit_index(world: World) -> None:
     [state] = await states(world, 2, at=2**63)
     assert state.chain_index == state.commit_index
     assert state.chain_hash == world.group(2).end_chain
 
 
-async def test_an_empty_log_has_the_chain_of_its_beginning() -> None:
+async def test_empty_log_has_a_zero_chain_hash() -> None:
     world = World().create_group()
     [state] = await states(world, 3)
     assert (state.chain_index, state.chain_hash) == (0, bytes(8))
 
 
-async def test_a_lagging_follower_is_seen_by_its_leader(world: World) -> None:
+async def test_leader_reports_a_lagging_follower(world: World) -> None:
     world.cut_off(3)
     world.produce(1, b"d", min_in_sync=2)
     world.run(500)
@@ -152,11 +152,11 @@ async def test_a_lagging_follower_is_seen_by_its_leader(world: World) -> None:
 @pytest.mark.parametrize(
     ("topics", "count"), [((), 1), (("things",), 1), (("nope",), 0), (("",), 0), (("nope", "things"), 1)]
 )
-async def test_topics_choose_what_is_told(world: World, topics: tuple[str, ...], count: int) -> None:
+async def test_list_replicas_filters_by_topic(world: World, topics: tuple[str, ...], count: int) -> None:
     assert len(await states(world, 1, *topics)) == count
 
 
-async def test_the_cluster_is_described_without_a_leader_too(node: Node) -> None:
+async def test_describe_cluster_works_without_any_leader(node: Node) -> None:
     node.cluster.controller_node = None
     node.host.leaders.clear()
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
@@ -166,7 +166,7 @@ async def test_the_cluster_is_described_without_a_leader_too(node: Node) -> None
     assert {p.leader_node_id for topic in answer.topics for p in topic.partitions} == {0}
 
 
-async def test_the_cluster_is_described(node: Node) -> None:
+async def test_describe_cluster_reports_nodes_topics_and_leaders(node: Node) -> None:
     node.host.replicas.held[CONTROLLER_GROUP] = cast(Replica, FakeGroup())
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
     assert (answer.header.cluster_id, answer.cluster_name) == (CLUSTER_ID, "test")
@@ -196,7 +196,7 @@ async def test_the_cluster_is_described(node: Node) -> None:
     assert single.max_batch_bytes == 4096
 
 
-async def test_each_node_tells_what_only_it_can_know() -> None:
+async def test_describe_cluster_returns_the_view_of_the_requested_node() -> None:
     async with running(1, 2) as nodes:
         gone = ReplicaId(NodeId(3), StoreId(9))
         for method, request, kind in (
@@ -221,7 +221,7 @@ async def test_each_node_tells_what_only_it_can_know() -> None:
         assert list(answer.removed_node_ids) == [3]
 
 
-async def test_a_view_is_forwarded_once_and_not_to_unknown_nodes() -> None:
+async def test_describe_cluster_is_forwarded_once_and_only_to_known_nodes() -> None:
     async with running(1, 2) as nodes:
         request = cluster_pb2.DescribeClusterRequest(node_id=9)
         error = await rejection(nodes[0].operators.DescribeCluster(request))
@@ -233,7 +233,7 @@ async def test_a_view_is_forwarded_once_and_not_to_unknown_nodes() -> None:
             )
 
 
-async def test_the_leader_of_what_raftmq_keeps_for_itself_is_moved_like_any_other(node: Node) -> None:
+async def test_leadership_of_an_internal_topic_can_be_transferred(node: Node) -> None:
     await node.cluster.ensure_groups_topic(1_000)
     node.host.leaders[GroupId(102)] = node.host.me
     request = cluster_pb2.TransferLeaderRequest(topic=GROUPS_TOPIC, partition=1, to_node_id=2)
@@ -241,7 +241,7 @@ async def test_the_leader_of_what_raftmq_keeps_for_itself_is_moved_like_any_othe
     assert node.host.transfers == [(102, 2)]
 
 
-async def test_the_cluster_version_is_told_with_who_holds_it_back(node: Node) -> None:
+async def test_cluster_version_lists_the_nodes_that_block_an_upgrade(node: Node) -> None:
     known = dict(node.cluster.image.nodes)
     known[NodeId(1)] = replace(known[NodeId(1)], max_cluster_version=3)
     known[NodeId(2)] = replace(known[NodeId(2)], max_cluster_version=2, fenced=True)
@@ -258,7 +258,7 @@ async def test_the_cluster_version_is_told_with_who_holds_it_back(node: Node) ->
     assert protobuf_conversion.cluster(answer).version is None
 
 
-async def test_the_version_that_is_held_back_is_raised_on_demand(node: Node) -> None:
+async def test_held_cluster_version_can_be_raised_on_request(node: Node) -> None:
     node.cluster.upgrade.held = Hold(7, 90_000)
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
     version = protobuf_conversion.cluster(answer).version

@@ -1,4 +1,4 @@
-"""A topic that keeps the newest record of each key takes none without a key, whichever way records come."""
+"""A compacted topic rejects records without a key, however they are produced."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ KEYED, KEYLESS = types_pb2.Record(key=b"k", value=b"v"), types_pb2.Record(value=
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     async with running(1) as (node,):
-        give(node, "compact")
+        set_cleanup_policy(node, "compact")
         yield node
 
 
-def give(node: Node, policy: CleanupPolicy) -> None:
+def set_cleanup_policy(node: Node, policy: CleanupPolicy) -> None:
     node.cluster.image = image_of(replace(ORDERS, settings=replace(ORDERS.settings, cleanup_policy=policy)))
 
 
 def produce(records: Sequence[types_pb2.Record], codec: types_pb2.Codec.ValueType | None) -> broker_pb2.ProduceRequest:
-    """`codec` None: plain records."""
+    """Build a request with a batch, or with plain records if `codec` is None."""
     request = broker_pb2.ProduceRequest(topic="orders", partition=0)
     if codec is None:
         request.records.extend(records)
@@ -46,7 +46,7 @@ def produce(records: Sequence[types_pb2.Record], codec: types_pb2.Codec.ValueTyp
 
 
 @pytest.mark.parametrize("codec", [None, types_pb2.CODEC_UNSPECIFIED, types_pb2.CODEC_ZSTD])
-async def test_a_record_without_a_key_is_refused_by_its_position(
+async def test_compacted_topic_rejects_a_keyless_record_and_names_its_position(
     node: Node, codec: types_pb2.Codec.ValueType | None
 ) -> None:
     field = "records" if codec is None else "batch.records"
@@ -57,22 +57,22 @@ async def test_a_record_without_a_key_is_refused_by_its_position(
     assert len(node.host.produced) == 1
 
 
-async def test_nothing_is_appended_beside_one_that_is_refused(node: Node) -> None:
-    """Its keys belong to several partitions."""
+async def test_one_keyless_record_fails_the_whole_produce_to_a_compacted_topic(node: Node) -> None:
+    """The keys of the request belong to several partitions."""
     records = [*(types_pb2.Record(key=b"%d" % n, value=b"") for n in range(9)), KEYLESS]
     refused = await rejection(node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", records=records)))
     assert (refused.field, node.host.produced) == ("records[9].key", [])
 
 
 @pytest.mark.parametrize("policy", ["delete", "compact_delete"])
-async def test_other_topics_take_it(node: Node, policy: CleanupPolicy) -> None:
-    give(node, policy)
+async def test_delete_and_compact_delete_topics_accept_keyless_records(node: Node, policy: CleanupPolicy) -> None:
+    set_cleanup_policy(node, policy)
     assert (await node.broker.Produce(produce([KEYLESS], None))).receipt.count == 1
 
 
 @pytest.mark.parametrize("count", [2, 100])
-async def test_kafka_clients_hear_which_record_it_was(node: Node, count: int) -> None:
-    """Few records are taken out of their batch, many stay in it."""
+async def test_kafka_produce_error_gives_the_index_of_the_keyless_record(node: Node, count: int) -> None:
+    """A small batch is unpacked into records, and a large one stays a batch."""
     handlers = ProduceHandler(MetadataView(node.host, node.cluster, FakeQueues()))
     records = [*((b"k", b"v", []) for _ in range(count - 1)), (None, b"v", [])]
     partition = SimpleNamespace(index=0, records=batch_of(records=records))

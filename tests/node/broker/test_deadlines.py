@@ -26,7 +26,7 @@ from raftmq.v1.broker_pb2 import ProduceRequest
         (float("inf"), CALL_MAX_MS - CALL_MAX_MS // 10),
     ],
 )
-def test_the_answer_leaves_before_the_deadline(remaining_ms: float | None, work_ms: int) -> None:
+def test_time_budget_leaves_a_margin_before_the_client_deadline(remaining_ms: float | None, work_ms: int) -> None:
     assert answer_within_ms(remaining_ms) == work_ms
 
 
@@ -39,18 +39,18 @@ def test_the_answer_leaves_before_the_deadline(remaining_ms: float | None, work_
         (Duration(seconds=59, nanos=999_999_999), 59_999),
     ],
 )
-def test_durations_are_clamped(duration: Duration, milliseconds: int) -> None:
+def test_request_durations_are_clamped_to_the_maximum(duration: Duration, milliseconds: int) -> None:
     assert duration_ms(ProduceRequest(timeout=duration), "timeout", 5, low=1, high=60_000) == milliseconds
 
 
 @pytest.mark.parametrize("duration", [Duration(), Duration(seconds=-1), Duration(nanos=999_999), Duration(nanos=-1)])
-def test_durations_below_the_least_are_refused(duration: Duration) -> None:
+def test_request_durations_below_the_minimum_are_rejected(duration: Duration) -> None:
     with pytest.raises(InvalidArgument) as caught:
         duration_ms(ProduceRequest(timeout=duration), "timeout", 5, low=1, high=60_000)
     assert caught.value.field == "timeout"
 
 
-async def test_a_context_narrows_and_never_widens() -> None:
+async def test_call_deadline_can_be_shortened_but_not_extended() -> None:
     context = CallContext.starting(60_000, ANONYMOUS)
     assert 1 <= context.within(10) <= 10
     assert context.within(10**9) <= 60_000
@@ -60,7 +60,7 @@ async def test_a_context_narrows_and_never_widens() -> None:
     assert narrow.deadline < context.deadline
 
 
-async def test_a_context_without_time_says_so_but_grants_a_moment() -> None:
+async def test_expired_call_context_still_grants_one_millisecond() -> None:
     context = CallContext.starting(0, ANONYMOUS, forwarded=True)
     assert context.remaining_ms == 0
     assert context.within(500) == 1

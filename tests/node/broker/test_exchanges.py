@@ -1,4 +1,4 @@
-"""Exchanges, declared and published to over gRPC; records end in fake hosts, by topic and partition."""
+"""Declaring exchanges and publishing to them over gRPC. Fake hosts store the records by topic and partition."""
 
 from __future__ import annotations
 
@@ -36,9 +36,11 @@ TOPIC, FANOUT = exchanges_pb2.EXCHANGE_KIND_TOPIC, exchanges_pb2.EXCHANGE_KIND_F
 RECORD = types_pb2.Record(value=b"v")
 
 
-def routes(*nodes: Node) -> None:
-    """What these nodes know: "events" leads to "single" by ``a.#`` and to "orders" by ``#.b``; "dead" leads nowhere.
-    One that is alone leads all partitions."""
+def set_up_exchanges(*nodes: Node) -> None:
+    """Declare "events", bound to "single" by ``a.#`` and to "orders" by ``#.b``, and "dead", which has no bindings.
+
+    If only one node is given, it leads all partitions.
+    """
     for node in nodes:
         if len(nodes) == 1:
             node.host.leaders = dict.fromkeys(map(GroupId, range(5)), node.host.me)
@@ -56,7 +58,7 @@ async def declare(node: Node, name: str, kind: Any = FANOUT, **values: Any) -> e
     return (await node.exchanges.DeclareExchange(request)).exchange
 
 
-async def test_declared_bound_listed_and_deleted(node: Node) -> None:
+async def test_exchange_can_be_declared_bound_listed_and_deleted(node: Node) -> None:
     assert (await declare(node, "spare")).kind == FANOUT
     declared = await declare(node, "events", TOPIC, alternate_exchange="spare")
     assert declared == exchanges_pb2.ExchangeInfo(name="events", kind=TOPIC, alternate_exchange="spare")
@@ -79,7 +81,7 @@ async def test_declared_bound_listed_and_deleted(node: Node) -> None:
     assert unbound.exchange == exchanges_pb2.ExchangeInfo(name="events", kind=TOPIC)
 
 
-async def test_headers_of_a_binding_are_the_same_in_any_order(node: Node) -> None:
+async def test_header_order_does_not_distinguish_bindings(node: Node) -> None:
     await declare(node, "h", exchanges_pb2.EXCHANGE_KIND_HEADERS)
     headers = [types_pb2.Header(name=name, value=name.encode()) for name in ("b", "a")]
     for ordered in (headers, headers[::-1]):
@@ -89,7 +91,7 @@ async def test_headers_of_a_binding_are_the_same_in_any_order(node: Node) -> Non
         assert (len(bound.exchange.bindings), bound.exchange.bindings[0].match) == (1, exchanges_pb2.HEADER_MATCH_ANY)
 
 
-async def test_what_is_only_validated_changes_nothing(node: Node) -> None:
+async def test_declare_exchange_with_validate_only_changes_nothing(node: Node) -> None:
     before = node.cluster.image
     assert (await declare(node, "events", TOPIC, validate_only=True)).name == "events"
     assert node.cluster.image is before
@@ -101,7 +103,7 @@ async def test_what_is_only_validated_changes_nothing(node: Node) -> None:
     assert isinstance(await rejection(node.exchanges.DeclareExchange(other)), AlreadyExists)
 
 
-async def test_the_controllers_leader_decides_whoever_is_asked(pair: tuple[Node, Node]) -> None:
+async def test_declare_exchange_is_forwarded_to_the_controller_leader(pair: tuple[Node, Node]) -> None:
     first, second = pair
     await declare(second, "events", TOPIC)
     assert sorted(first.cluster.image.exchanges) == ["events"]
@@ -114,7 +116,7 @@ def key_of(partition: int) -> bytes:
 
 
 def values_in(node: Node, group: int) -> list[bytes]:
-    """Of all records that the node's host was given for a group."""
+    """Return the values of all records that the node's host received for a Raft group."""
     found = []
     for produced in node.host.produced:
         if produced.group == group:
@@ -123,8 +125,8 @@ def values_in(node: Node, group: int) -> list[bytes]:
     return found
 
 
-async def test_one_publish_reaches_every_topic_that_fits_and_tells_of_each(node: Node) -> None:
-    routes(node)
+async def test_publish_returns_a_result_for_every_matching_topic(node: Node) -> None:
+    set_up_exchanges(node)
     answer = await node.exchanges.Publish(
         Publish(exchange="events", routing_key="a.b", records=[types_pb2.Record(key=key_of(0), value=b"v")])
     )
@@ -138,9 +140,9 @@ async def test_one_publish_reaches_every_topic_that_fits_and_tells_of_each(node:
     assert [result.topic for result in only.results] == ["single"]
 
 
-async def test_a_topic_is_written_to_wherever_its_leader_is(pair: tuple[Node, Node]) -> None:
+async def test_publish_forwards_records_to_each_partition_leader(pair: tuple[Node, Node]) -> None:
     first, second = pair
-    routes(first, second)
+    set_up_exchanges(first, second)
     request = Publish(exchange="events", routing_key="a.b", records=[types_pb2.Record(key=key_of(1), value=b"v")])
     answer = await second.exchanges.Publish(request)
     assert [result.HasField("error") for result in answer.results] == [False, False]
@@ -148,8 +150,8 @@ async def test_a_topic_is_written_to_wherever_its_leader_is(pair: tuple[Node, No
     assert [(to, method) for to, method, _ in second.hops] == [(1, "/raftmq.v1.Broker/Produce")]
 
 
-async def test_what_one_topic_refuses_changes_nothing_about_the_others(node: Node) -> None:
-    routes(node)
+async def test_publish_failure_in_one_topic_does_not_affect_the_others(node: Node) -> None:
+    set_up_exchanges(node)
     node.host.errors.append(NotEnoughReplicas("one of two"))
     answer = await node.exchanges.Publish(Publish(exchange="events", routing_key="a.b", records=[RECORD]))
     refused, taken = answer.results
@@ -158,26 +160,24 @@ async def test_what_one_topic_refuses_changes_nothing_about_the_others(node: Nod
     assert (taken.topic, taken.HasField("error"), len(taken.partitions)) == ("orders", False, 1)
 
 
-async def test_all_topics_may_refuse_and_each_says_why(node: Node) -> None:
-    routes(node)
+async def test_publish_reports_an_error_per_topic_when_all_fail(node: Node) -> None:
+    set_up_exchanges(node)
     node.host.errors += [NotEnoughReplicas("one of two"), NotEnoughReplicas("one of two")]
     answer = await node.exchanges.Publish(Publish(exchange="events", routing_key="a.b", records=[RECORD]))
     assert [result.error.reason for result in answer.results] == ["NOT_ENOUGH_REPLICAS"] * 2
 
 
-def late(node: Node, clock: LoopClock, group: int, seconds: float) -> None:
-    """Let so much time pass when somebody looks for the group's leader for the fifth time."""
+def advance_clock_on_leader_lookup(node: Node, clock: LoopClock, group: int, seconds: float) -> None:
+    """Advance the clock by `seconds` at the fifth lookup of the group's leader."""
     passes = clock.at_call(5, seconds)
     node.host.on_leader_asked = lambda asked: passes() if asked == group else None
 
 
-async def test_where_only_some_partitions_took_their_part_the_topics_outcome_is_unknown(
-    node: Node, clock: LoopClock
-) -> None:
+async def test_publish_outcome_is_unknown_if_only_some_partitions_succeed(node: Node, clock: LoopClock) -> None:
     """Node 2, which leads partition 1, is not there."""
-    routes(node)
+    set_up_exchanges(node)
     node.host.leaders[GroupId(2)] = NodeId(2)
-    late(node, clock, 2, 10)
+    advance_clock_on_leader_lookup(node, clock, 2, 10)
     keys = [key_of(0), key_of(1)]
     answer = await node.exchanges.Publish(
         Publish(
@@ -193,10 +193,10 @@ async def test_where_only_some_partitions_took_their_part_the_topics_outcome_is_
     assert result.partitions[1].error.detail.outcome == types_pb2.OUTCOME_NOT_APPLIED
 
 
-async def test_what_a_topic_waited_for_in_vain_is_told_beside_the_others_receipts(node: Node, clock: LoopClock) -> None:
-    routes(node)
+async def test_publish_reports_a_leaderless_topic_beside_the_other_receipts(node: Node, clock: LoopClock) -> None:
+    set_up_exchanges(node)
     del node.host.leaders[GroupId(4)]
-    late(node, clock, 4, 10)
+    advance_clock_on_leader_lookup(node, clock, 4, 10)
     request = Publish(exchange="events", routing_key="a.b", records=[RECORD], timeout=Duration(seconds=60))
     answer = await node.exchanges.Publish(request)
     without_leader, taken = answer.results
@@ -205,8 +205,8 @@ async def test_what_a_topic_waited_for_in_vain_is_told_beside_the_others_receipt
 
 
 @pytest.mark.parametrize("mandatory", [True, False])
-async def test_the_unroutable(node: Node, mandatory: bool) -> None:
-    routes(node)
+async def test_unroutable_publish_fails_only_if_mandatory(node: Node, mandatory: bool) -> None:
+    set_up_exchanges(node)
     request = Publish(exchange="events", routing_key="x", records=[RECORD], mandatory=mandatory)
     if mandatory:
         error = await rejection(node.exchanges.Publish(request))
@@ -216,8 +216,8 @@ async def test_the_unroutable(node: Node, mandatory: bool) -> None:
     assert node.host.produced == []
 
 
-async def test_a_trace_tells_every_step_and_appends_nothing(node: Node) -> None:
-    routes(node)
+async def test_trace_route_lists_every_step_and_appends_nothing(node: Node) -> None:
+    set_up_exchanges(node)
     await declare(node, "in", exchanges_pb2.EXCHANGE_KIND_DIRECT, alternate_exchange="events")
     answer = await node.exchanges.TraceRoute(exchanges_pb2.TraceRouteRequest(exchange="in", routing_key="a.b"))
     assert list(answer.topics) == ["single", "orders"]
@@ -226,8 +226,8 @@ async def test_a_trace_tells_every_step_and_appends_nothing(node: Node) -> None:
     assert node.host.produced == []
 
 
-async def test_a_batch_goes_whole_to_the_partition_of_its_key_or_of_its_id(node: Node) -> None:
-    routes(node)
+async def test_published_batch_is_partitioned_by_key_or_message_id(node: Node) -> None:
+    set_up_exchanges(node)
     batch = make_batch([RECORD, RECORD])
     for key in (b"0", b"1", b"2", b"3"):
         answer = await node.exchanges.Publish(
@@ -247,8 +247,8 @@ async def test_a_batch_goes_whole_to_the_partition_of_its_key_or_of_its_id(node:
     assert node.host.produced[0].batch.payload == batch.records
 
 
-async def test_batches_take_turns_in_every_topic_that_they_reach(node: Node) -> None:
-    routes(node)
+async def test_published_batches_are_spread_round_robin_in_every_topic(node: Node) -> None:
+    set_up_exchanges(node)
     node.cluster.image = image_of(topic_record("a", [1, 2]), topic_record("b", [3, 4], topic_id=2))
     await declare(node, "both")
     for topic in ("a", "b"):
@@ -258,8 +258,8 @@ async def test_batches_take_turns_in_every_topic_that_they_reach(node: Node) -> 
     assert sorted(one.group for one in node.host.produced) == [1, 1, 2, 2, 3, 3, 4, 4]
 
 
-async def test_acks_and_the_message_id_reach_each_topic(node: Node) -> None:
-    routes(node)
+async def test_publish_passes_acks_and_message_id_to_every_topic(node: Node) -> None:
+    set_up_exchanges(node)
     await node.exchanges.Publish(
         Publish(
             exchange="events", routing_key="a.b", records=[RECORD], acks=types_pb2.ACKS_QUORUM, message_id="invoice 7"
@@ -269,9 +269,9 @@ async def test_acks_and_the_message_id_reach_each_topic(node: Node) -> None:
     assert {one.group for one in node.host.produced} == {4, 1 + partition_for_key(b"invoice 7", 3)}
 
 
-async def test_an_exchange_of_another_node_is_waited_for_a_moment(pair: tuple[Node, Node]) -> None:
+async def test_publish_waits_briefly_for_a_newly_declared_exchange(pair: tuple[Node, Node]) -> None:
     first, second = pair
-    routes(first)
+    set_up_exchanges(first)
     looks: list[GroupId] = []
 
     def look(group: GroupId) -> None:
@@ -286,8 +286,8 @@ async def test_an_exchange_of_another_node_is_waited_for_a_moment(pair: tuple[No
     assert [result.topic for result in answer.results] == ["single"]
 
 
-async def test_who_is_behind_says_so_to_those_who_know_better(node: Node) -> None:
-    routes(node)
+async def test_publish_fails_on_a_node_behind_the_min_metadata_version(node: Node) -> None:
+    set_up_exchanges(node)
     version = node.cluster.image.version
     request = Publish(exchange="events", routing_key="a", records=[RECORD], min_metadata_version=version)
     assert len((await node.exchanges.Publish(request)).results) == 1
@@ -296,17 +296,19 @@ async def test_who_is_behind_says_so_to_those_who_know_better(node: Node) -> Non
     assert (type(error), error.field, error.outcome) == (NotReady, "min_metadata_version", Outcome.NOT_APPLIED)
 
 
-async def test_a_node_that_has_yet_to_learn_routes_nothing(node: Node) -> None:
-    """Some binding may be missing yet: to follow the others only would be a loss that nobody sees."""
-    routes(node)
+async def test_publish_fails_on_a_node_with_stale_metadata(node: Node) -> None:
+    """A binding may still be missing, and routing by the others alone would lose records silently."""
+    set_up_exchanges(node)
     node.cluster.current = False
     error = await rejection(node.exchanges.Publish(Publish(exchange="events", routing_key="a", records=[RECORD])))
     assert (type(error), error.outcome) == (NotReady, Outcome.NOT_APPLIED)
     assert node.host.produced == []
 
 
-async def test_a_small_request_does_not_become_a_flood(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    routes(node)
+async def test_publish_fan_out_is_limited_in_topics_records_and_bytes(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_up_exchanges(node)
     request = Publish(exchange="events", routing_key="a.b", records=[RECORD])
     for name, limit, error in (
         ("TOPICS_MAX", 1, PreconditionFailed),
@@ -320,7 +322,7 @@ async def test_a_small_request_does_not_become_a_flood(node: Node, monkeypatch: 
     assert len((await node.exchanges.Publish(request)).results) == 2
 
 
-def test_counts_are_bounded_however_many_exchanges_there_are() -> None:
+def test_routing_counters_track_a_bounded_number_of_exchanges() -> None:
     counts = RoutingCounts()
     for number in range(COUNTED_MAX + 5):
         counts.of(str(number)).published += 1

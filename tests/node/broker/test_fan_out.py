@@ -31,14 +31,14 @@ def answers(given: Answers[int, int]) -> Answers[int, int]:
     return given
 
 
-async def test_answers_are_merged_in_the_order_of_the_requests() -> None:
+async def test_fan_out_returns_responses_in_request_order() -> None:
     assert await fan_out([3, 1, 2], double, complete) == [6, 2, 4]
     assert await fan_out([], double, complete) == []
     [(request, error), other] = await fan_out([-2, 1], double, partial)
     assert (request, type(error), other) == (-2, Unavailable, (1, 2))
 
 
-async def test_a_decisive_response_cancels_the_requests_in_flight() -> None:
+async def test_fan_out_cancels_pending_requests_after_a_decisive_response() -> None:
     assert await fan_out([0, 4, 0], double, answers, until=lambda answer: answer == 8) == [(4, 8)]
     with pytest.raises(Unavailable):
         await fan_out([0, -1], double, complete, until=is_error)
@@ -53,7 +53,7 @@ async def test_a_decisive_response_cancels_the_requests_in_flight() -> None:
 @pytest.mark.parametrize(
     ("requests", "outcome"), [([-2, -3], Outcome.NOT_APPLIED), ([-1, -1], Outcome.UNKNOWN), ([-2, -1], Outcome.UNKNOWN)]
 )
-async def test_where_all_fail_the_outcome_covers_all(requests: list[int], outcome: Outcome) -> None:
+async def test_failed_fan_out_has_an_unknown_outcome_if_any_request_has(requests: list[int], outcome: Outcome) -> None:
     with pytest.raises(Unavailable) as caught:
         await fan_out(requests, double, partial)
     assert caught.value.outcome is outcome
@@ -62,7 +62,7 @@ async def test_where_all_fail_the_outcome_covers_all(requests: list[int], outcom
 async def test_every_request_passes_through_one_entry_point(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What refuses a request there refuses it everywhere: as a call, forwarded, in a stream, and of the node itself."""
+    """A rejection there applies to unary, forwarded, streamed and internal requests alike."""
     first, second = pair
     find = CallDispatcher._responders
 

@@ -33,13 +33,13 @@ RECORDS = [types_pb2.Record(value=b"v")]
 
 
 def produce(partition: int = 1, *, no_forward: bool = False) -> broker_pb2.ProduceRequest:
-    """Partition 1 is led by node 2."""
+    """Build a produce request, by default for partition 1, which node 2 leads."""
     return broker_pb2.ProduceRequest(
         topic="orders", partition=partition, batch=make_batch(RECORDS), no_forward=no_forward
     )
 
 
-async def test_a_call_for_another_leader_takes_one_hop_with_its_own_bytes(pair: Pair) -> None:
+async def test_produce_is_forwarded_unchanged_to_the_leader_in_one_hop(pair: Pair) -> None:
     first, second = pair
     request = produce()
     answer = await first.broker.Produce(request)
@@ -50,7 +50,7 @@ async def test_a_call_for_another_leader_takes_one_hop_with_its_own_bytes(pair: 
     assert (answer.header.node_id, answer.header.leader_node_id) == (2, 2)
 
 
-async def test_what_the_first_node_chose_is_what_the_second_gets(pair: Pair) -> None:
+async def test_forwarded_produce_carries_the_chosen_partition(pair: Pair) -> None:
     first, second = pair
     request = broker_pb2.ProduceRequest(topic="orders", records=RECORDS)
     partitions = [(await first.broker.Produce(request)).receipt.partition for _ in range(3)]
@@ -60,7 +60,7 @@ async def test_what_the_first_node_chose_is_what_the_second_gets(pair: Pair) -> 
     assert [one.group for one in second.host.produced] == [GroupId(2)]
 
 
-async def test_who_asks_not_to_be_forwarded_is_told_the_leader(pair: Pair) -> None:
+async def test_no_forward_produce_fails_with_the_leader_id(pair: Pair) -> None:
     error = await rejection(pair[0].broker.Produce(produce(no_forward=True)))
     assert type(error) is NotLeader
     assert error.metadata == {"leader_node": "2", "leader_epoch": "7"}
@@ -68,7 +68,7 @@ async def test_who_asks_not_to_be_forwarded_is_told_the_leader(pair: Pair) -> No
     assert pair[0].hops == []
 
 
-async def test_nodes_that_point_at_each_other_do_not_loop(pair: Pair, clock: LoopClock) -> None:
+async def test_forwarding_does_not_loop_between_nodes_with_stale_leaders(pair: Pair, clock: LoopClock) -> None:
     first, second = pair
     first.host.leaders[GroupId(2)], second.host.leaders[GroupId(2)] = NodeId(2), NodeId(1)
     first.host.on_leader_asked = clock.at_call(4, LEADER_WAIT_S)
@@ -79,7 +79,7 @@ async def test_nodes_that_point_at_each_other_do_not_loop(pair: Pair, clock: Loo
     assert second.hops == []
 
 
-async def test_the_first_node_goes_after_a_leader_that_has_moved(pair: Pair) -> None:
+async def test_forwarded_call_is_rerouted_when_the_leader_has_moved(pair: Pair) -> None:
     """Node 2 has lost the partition to node 1, which learns of it after the first hop."""
     first, second = pair
     del second.host.leaders[GroupId(2)]
@@ -95,7 +95,7 @@ async def test_the_first_node_goes_after_a_leader_that_has_moved(pair: Pair) -> 
     assert second.host.produced == []
 
 
-async def test_a_call_waits_for_an_election() -> None:
+async def test_produce_waits_for_a_leader_election() -> None:
     async with running(1, leaders={**LEADERS, 1: 99}) as [node]:
         del node.host.leaders[GroupId(1)]
         looks = 0
@@ -112,9 +112,7 @@ async def test_a_call_waits_for_an_election() -> None:
         assert looks >= 4
 
 
-async def test_without_a_leader_the_answer_is_early_and_says_that_nothing_happened(
-    node: Node, clock: LoopClock
-) -> None:
+async def test_no_leader_error_arrives_before_the_client_deadline(node: Node, clock: LoopClock) -> None:
     del node.host.leaders[GroupId(1)]
     node.host.on_leader_asked = clock.at_call(3, 55)
     error = await rejection(node.broker.Produce(produce(0), timeout=60))
@@ -123,7 +121,7 @@ async def test_without_a_leader_the_answer_is_early_and_says_that_nothing_happen
     assert error.outcome is Outcome.NOT_APPLIED
 
 
-async def test_without_a_leader_a_call_that_must_stay_is_refused_at_once(node: Node) -> None:
+async def test_no_forward_call_fails_immediately_without_a_leader(node: Node) -> None:
     del node.host.leaders[GroupId(1)]
     looks: list[GroupId] = []
     node.host.on_leader_asked = looks.append
@@ -132,7 +130,7 @@ async def test_without_a_leader_a_call_that_must_stay_is_refused_at_once(node: N
     assert looks == [GroupId(1)]
 
 
-async def test_a_node_that_is_down_counts_as_no_leader(clock: LoopClock) -> None:
+async def test_forwarding_to_an_offline_leader_retries_then_fails_as_unavailable(clock: LoopClock) -> None:
     async with running(1, leaders=LEADERS) as [node]:
         node.host.on_leader_asked = clock.at_call(4, LEADER_WAIT_S)
         error = await rejection(node.broker.Produce(produce()))
@@ -142,7 +140,7 @@ async def test_a_node_that_is_down_counts_as_no_leader(clock: LoopClock) -> None
 
 
 @pytest.mark.parametrize("error", [NoLeader("x"), NotLeader("x"), ShuttingDown("x")])
-async def test_a_leader_that_could_not_take_it_is_asked_again(pair: Pair, error: RaftmqError) -> None:
+async def test_forwarded_produce_is_retried_after_a_leadership_error(pair: Pair, error: RaftmqError) -> None:
     first, second = pair
     second.host.errors = [error]
     await first.broker.Produce(produce())
@@ -159,7 +157,7 @@ async def test_a_leader_that_could_not_take_it_is_asked_again(pair: Pair, error:
         Unavailable("x", outcome=Outcome.UNKNOWN),
     ],
 )
-async def test_what_may_have_happened_is_told_and_not_tried_again(pair: Pair, error: RaftmqError) -> None:
+async def test_forwarded_produce_is_not_retried_after_other_errors(pair: Pair, error: RaftmqError) -> None:
     first, second = pair
     second.host.errors = [error]
     told = await rejection(first.broker.Produce(produce()))
@@ -167,21 +165,21 @@ async def test_what_may_have_happened_is_told_and_not_tried_again(pair: Pair, er
     assert len(first.hops) == 1
 
 
-async def test_a_read_is_tried_again_whatever_became_of_the_first(pair: Pair) -> None:
+async def test_forwarded_fetch_is_retried_after_an_unknown_outcome(pair: Pair) -> None:
     first, second = pair
     second.host.errors = [Unavailable("cut off", outcome=Outcome.UNKNOWN)]
     await first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0))
     assert len(first.hops) == 2
 
 
-async def test_what_only_reads_has_surely_applied_nothing(pair: Pair) -> None:
+async def test_failed_fetch_always_has_the_outcome_not_applied(pair: Pair) -> None:
     first, second = pair
     second.host.errors = [DeadlineExceeded("late", outcome=Outcome.UNKNOWN)]
     error = await rejection(first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0)))
     assert (type(error), error.outcome) == (DeadlineExceeded, Outcome.NOT_APPLIED)
 
 
-async def test_a_handler_that_never_ends_is_cut_off_in_time(pair: Pair, clock: LoopClock) -> None:
+async def test_hanging_handler_times_out_before_the_client_deadline(pair: Pair, clock: LoopClock) -> None:
     first, second = pair
     second.host.on_stuck = partial(clock.advance, 60)
     second.host.stuck = True
@@ -195,20 +193,20 @@ async def test_a_handler_that_never_ends_is_cut_off_in_time(pair: Pair, clock: L
     assert not grpc_status.is_bare(read)
 
 
-async def test_a_call_without_time_is_not_begun(node: Node) -> None:
+async def test_call_with_an_expired_deadline_is_not_started(node: Node) -> None:
     with pytest.raises(DeadlineExceeded) as caught:
         await node.calls.serve(PRODUCE, produce(0).SerializeToString(), 1, ANONYMOUS)
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert node.host.produced == []
 
 
-async def test_another_node_cannot_call_what_does_not_exist(node: Node) -> None:
+async def test_forwarded_call_to_an_unknown_method_is_unimplemented(node: Node) -> None:
     with pytest.raises(Unimplemented):
         await node.calls.serve("/raftmq.v1.Broker/Nothing", b"", None, ANONYMOUS, forwarded=True)
 
 
-async def test_a_topic_made_elsewhere_a_moment_ago_is_waited_for(pair: Pair) -> None:
-    """Node 2 does not lead the controller, and hears of the topic a little later than its clients."""
+async def test_produce_waits_briefly_for_a_newly_created_topic(pair: Pair) -> None:
+    """Node 2 does not lead the controller, and learns of the topic slightly later than its clients."""
     _, second = pair
     image, looks = second.cluster.image, 0
     second.cluster.image = type(image)()
@@ -225,7 +223,7 @@ async def test_a_topic_made_elsewhere_a_moment_ago_is_waited_for(pair: Pair) -> 
     assert answer.receipt.topic == "orders"
 
 
-async def test_topics_are_created_altered_and_deleted_by_the_controllers_leader(pair: Pair) -> None:
+async def test_topic_changes_are_forwarded_to_the_controller_leader(pair: Pair) -> None:
     first, second = pair
     made = await second.admin.CreateTopic(admin_pb2.CreateTopicRequest(name="new", partitions=2))
     assert (made.topic.name, len(made.topic.partitions), made.header.node_id) == ("new", 2, 1)
@@ -248,7 +246,7 @@ async def test_topics_are_created_altered_and_deleted_by_the_controllers_leader(
     ]
 
 
-async def test_leadership_is_transferred_by_the_leader(pair: Pair) -> None:
+async def test_transfer_leader_is_forwarded_to_the_current_leader(pair: Pair) -> None:
     first, second = pair
     await first.operators.TransferLeader(cluster_pb2.TransferLeaderRequest(topic="orders", partition=1, to_node_id=3))
     await second.operators.TransferLeader(cluster_pb2.TransferLeaderRequest())
@@ -259,7 +257,7 @@ async def test_leadership_is_transferred_by_the_leader(pair: Pair) -> None:
 # -- what the way itself may do --------------------------------------------------------------------------------------
 
 
-async def told_of(error: BaseException) -> RaftmqError:
+async def forwarding_error(error: BaseException) -> RaftmqError:
     async def forward(node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
         raise error
 
@@ -268,12 +266,12 @@ async def told_of(error: BaseException) -> RaftmqError:
     return caught.value
 
 
-async def test_nothing_was_sent_where_there_was_no_connection() -> None:
-    error = await told_of(ConnectionRefusedError("refused"))
+async def test_refused_connection_gives_the_outcome_not_applied() -> None:
+    error = await forwarding_error(ConnectionRefusedError("refused"))
     assert (type(error), error.outcome) == (Unavailable, Outcome.NOT_APPLIED)
 
 
-async def test_who_is_cancelled_while_it_waits_for_another_node_is_cancelled() -> None:
+async def test_forwarded_call_can_be_cancelled_while_it_waits() -> None:
     waits = asyncio.Event()
 
     async def forward(node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:

@@ -30,7 +30,7 @@ from tests.support.broker.group_service import COORDINATORS, commit, committed, 
 from tests.support.messages import says
 
 
-async def test_the_first_member_has_the_coordinators_made_and_gets_everything(node: Node) -> None:
+async def test_first_consumer_creates_the_coordinators_and_gets_all_partitions(node: Node) -> None:
     lead(node)
     answer = await join(node)
     assert answer.member_epoch == 1
@@ -39,7 +39,7 @@ async def test_the_first_member_has_the_coordinators_made_and_gets_everything(no
     assert [(group.group, group.members, list(group.topics)) for group in listed.groups] == [("g", 1, ["orders"])]
 
 
-async def test_offsets_are_committed_one_by_one_and_read_back(node: Node) -> None:
+async def test_offset_commit_is_validated_per_partition_and_per_member(node: Node) -> None:
     lead(node)
     await join(node)
     answer = await node.groups.CommitOffsets(
@@ -58,7 +58,7 @@ async def test_offsets_are_committed_one_by_one_and_read_back(node: Node) -> Non
     assert await committed(node) == {("orders", 0): 5}
 
 
-async def test_a_group_goes_with_its_offsets_but_not_while_it_has_members(node: Node) -> None:
+async def test_consumer_group_can_be_deleted_only_without_members(node: Node) -> None:
     lead(node)
     await join(node)
     await node.groups.CommitOffsets(commit(("orders", 0, 5), member_id="a", member_epoch=1))
@@ -77,7 +77,7 @@ async def test_a_group_goes_with_its_offsets_but_not_while_it_has_members(node: 
     )
 
 
-async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_others(node: Node) -> None:
+async def test_offsets_can_be_deleted_only_for_a_topic_that_no_member_reads(node: Node) -> None:
     lead(node)
     await join(node)
     node.cluster.image = replace(node.cluster.image, cluster_version=OFFSETS_LEFT)
@@ -97,7 +97,7 @@ async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_othe
     assert await committed(node) == {(SINGLE.name, 0): 7}
 
 
-async def test_a_reset_leaves_its_note_beside_each_offset(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_offset_reset_stores_its_metadata_with_each_offset(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     lead(node)
     topic = groups_pb2.TopicPartitions(topic="orders", partitions=[0])
     reset = groups_pb2.ResetOffsetsRequest(group="g", topic=topic, earliest=True, metadata="by ann")
@@ -113,7 +113,7 @@ async def test_a_reset_leaves_its_note_beside_each_offset(node: Node, monkeypatc
         assert told.metadata == metadata
 
 
-async def test_a_partition_without_a_leader_hides_the_lag_of_no_other(node: Node, clock: LoopClock) -> None:
+async def test_leaderless_partition_does_not_hide_the_lag_of_the_others(node: Node, clock: LoopClock) -> None:
     lead(node)
     await join(node)
     batch = make_batch([types_pb2.Record(value=b"v")] * 4)
@@ -128,7 +128,7 @@ async def test_a_partition_without_a_leader_hides_the_lag_of_no_other(node: Node
     assert lag == {0: 3, 1: 0, 2: None}
 
 
-async def test_where_there_are_no_groups_none_is_known_and_none_is_made_by_asking(node: Node) -> None:
+async def test_querying_an_unknown_consumer_group_does_not_create_it(node: Node) -> None:
     lead(node)
     for request in (
         node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g")),
@@ -140,8 +140,8 @@ async def test_where_there_are_no_groups_none_is_known_and_none_is_made_by_askin
     assert node.groups_host.entries == 0
 
 
-async def test_members_know_better_than_a_node_that_has_not_heard_of_any_group_yet(node: Node) -> None:
-    """Being told that there is no such group would end a consumer that has just joined it, through another node."""
+async def test_member_gets_unknown_member_from_a_node_without_any_groups(node: Node) -> None:
+    """UnknownGroup would stop a consumer that has just joined the group through another node."""
     lead(node)
     heartbeat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1)
     fetch = groups_pb2.FetchOffsetsRequest(group="g", member_id="a", member_epoch=1)
@@ -152,8 +152,8 @@ async def test_members_know_better_than_a_node_that_has_not_heard_of_any_group_y
         assert isinstance(refused, UnknownMember), refused
 
 
-async def test_a_coordinator_that_is_behind_does_not_pass_over_what_it_has_not_heard_of(node: Node) -> None:
-    """It may be cut off from the controller's leader alone, and take what it knows for the present."""
+async def test_coordinator_with_stale_metadata_does_not_skip_unknown_topics(node: Node) -> None:
+    """It may be cut off from only the controller leader, and believe that its metadata is current."""
     lead(node)
     for member in "ab":
         told = await join(node, member)
@@ -177,7 +177,7 @@ async def test_a_coordinator_that_is_behind_does_not_pass_over_what_it_has_not_h
     ).assigned
 
 
-async def test_what_was_of_a_deleted_topic_is_not_taken_for_the_same_of_another_one(node: Node) -> None:
+async def test_request_with_a_mismatched_topic_id_fails_with_unknown_topic(node: Node) -> None:
     lead(node)
     await join(node)
     other = SINGLE.topic_id
@@ -196,7 +196,7 @@ async def test_what_was_of_a_deleted_topic_is_not_taken_for_the_same_of_another_
         assert (type(refused), refused.field) == (UnknownTopic, field)
 
 
-async def test_what_is_wrong_is_named(node: Node) -> None:
+async def test_invalid_group_request_is_rejected_with_its_field(node: Node) -> None:
     lead(node)
     await join(node)
     for request, field in (
@@ -212,7 +212,7 @@ async def test_what_is_wrong_is_named(node: Node) -> None:
     assert isinstance(unknown, UnknownTopic)
 
 
-async def test_any_node_hands_a_call_to_the_coordinator(pair: tuple[Node, Node]) -> None:
+async def test_heartbeat_is_forwarded_to_the_group_coordinator(pair: tuple[Node, Node]) -> None:
     first, second = pair
     lead(second)
     for node in pair:

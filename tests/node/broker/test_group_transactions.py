@@ -34,13 +34,13 @@ def transaction(epoch: int = 3) -> types_pb2.Transaction:
 
 
 async def end(node: Node, epoch: int = 4, *, commit: bool = True) -> None:
-    """As the coordinator of the transaction: its producer is in `epoch` from there on."""
+    """End the transaction as its coordinator would. The producer is in `epoch` afterwards."""
     decided = TransactionEnd(ProducerId(PRODUCER), epoch, commit, coordinator=1, is_new_epoch=True)
     for at in (GroupId(101), GroupId(102)):
-        await node.coordinator.end_transaction(at, ["g"] if known(node, at) else ["gone"], decided, 5_000)
+        await node.coordinator.end_transaction(at, ["g"] if has_group(node, at) else ["gone"], decided, 5_000)
 
 
-def known(node: Node, at: GroupId) -> bool:
+def has_group(node: Node, at: GroupId) -> bool:
     return "g" in node.coordinator.machine(at).groups
 
 
@@ -49,7 +49,7 @@ async def fetched(node: Node, *, despite: bool = False, **values: object) -> gro
     return await node.groups.FetchOffsets(request)
 
 
-async def test_they_count_when_the_transaction_ends_which_was_told_of_the_group_first(
+async def test_transactional_offsets_take_effect_when_the_transaction_commits(
     node: Node, transactions: FakeTransactions
 ) -> None:
     await join(node)
@@ -64,7 +64,7 @@ async def test_they_count_when_the_transaction_ends_which_was_told_of_the_group_
     assert await committed(node) == {("orders", 0): 5}
 
 
-async def test_offsets_in_doubt_are_not_told_unless_others_are_asked_for(
+async def test_offset_fetch_waits_only_for_partitions_with_pending_offsets(
     node: Node, transactions: FakeTransactions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await join(node)
@@ -85,8 +85,10 @@ async def test_offsets_in_doubt_are_not_told_unless_others_are_asked_for(
     assert list(map(type, refused)) == [NotReady]
 
 
-async def test_nothing_is_committed_behind_the_end(node: Node, transactions: FakeTransactions) -> None:
-    """The end comes while the coordinator of the transaction is asked, and finds nothing to end yet."""
+async def test_offset_commit_that_races_with_the_transaction_end_is_fenced(
+    node: Node, transactions: FakeTransactions
+) -> None:
+    """The transaction ends during the call to its coordinator, before there are any offsets to resolve."""
     await join(node)
     request = commit(("orders", 0, 5), member_id="a", member_epoch=1, transaction=transaction())
 
@@ -103,7 +105,9 @@ async def test_nothing_is_committed_behind_the_end(node: Node, transactions: Fak
     assert not (await fetched(node)).offsets
 
 
-async def test_what_was_enlisted_in_another_term_counts_no_more(node: Node, transactions: FakeTransactions) -> None:
+async def test_transactional_offset_commit_enlists_again_after_an_election(
+    node: Node, transactions: FakeTransactions
+) -> None:
     await join(node)
     request = commit(("orders", 0, 5), member_id="a", member_epoch=1, transaction=transaction())
 
@@ -117,7 +121,7 @@ async def test_what_was_enlisted_in_another_term_counts_no_more(node: Node, tran
     assert len(transactions.enlisted) == 2, "the call was repeated as a whole"
 
 
-async def test_whoever_may_not_commit_takes_part_in_no_transaction(node: Node, transactions: FakeTransactions) -> None:
+async def test_invalid_offset_commit_does_not_enlist_the_group(node: Node, transactions: FakeTransactions) -> None:
     await join(node)
     outsider = commit(("orders", 0, 5), member_id="b", member_epoch=1, transaction=transaction())
     assert isinstance(await rejection(node.groups.CommitOffsets(outsider)), UnknownMember)
@@ -128,10 +132,10 @@ async def test_whoever_may_not_commit_takes_part_in_no_transaction(node: Node, t
     assert not transactions.enlisted
 
 
-async def test_a_new_member_begins_when_the_transaction_of_the_one_before_has_ended(
+async def test_poll_skips_a_partition_until_its_pending_offsets_are_resolved(
     node: Node, transactions: FakeTransactions
 ) -> None:
-    """What that one has done would be done twice. Its other partitions do not wait."""
+    """Otherwise the previous member's work would be repeated. The other partitions do not wait."""
     await join(node)
     for partition in (0, 1):
         await produce(node, partition, b"done", b"next")
@@ -147,7 +151,7 @@ async def test_a_new_member_begins_when_the_transaction_of_the_one_before_has_en
     assert [one.offset for one in (await poll(node, positions=[first.next])).records] == [1]
 
 
-async def test_where_only_ends_of_transactions_lie_no_other_partition_waits(
+async def test_partition_with_only_transaction_markers_does_not_delay_a_poll(
     node: Node, transactions: FakeTransactions
 ) -> None:
     node.host.polls = True

@@ -1,4 +1,4 @@
-"""What metrics tell of how far consumer groups are behind."""
+"""The consumer lag that metrics report."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.node.broker.cluster import Node
 from tests.support.broker.group_service import commit, lead
 
 
-async def test_a_partition_that_nobody_leads_delays_what_is_told_of_no_group(
+async def test_lag_metrics_skip_a_leaderless_partition_without_waiting(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With sixty groups that had read it, all of it was a minute and a half old."""
+    """With sixty groups on that partition, waiting would make all lag metrics 90 seconds stale."""
 
     async def wait(*_: object) -> None:
         raise AssertionError("waited for a leader")
@@ -31,7 +31,9 @@ async def test_a_partition_that_nobody_leads_delays_what_is_told_of_no_group(
     assert [(group, partition) for group, _, partition, _ in watch.known] == [("a", 1), ("a", 2), ("b", 1), ("b", 2)]
 
 
-async def test_groups_that_rest_cost_no_call_of_their_own(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_consumer_groups_need_no_extra_calls_for_lag_metrics(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lead(node)
     for _ in range(3):
         await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=0, records=[{"value": b"v"}]))

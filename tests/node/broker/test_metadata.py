@@ -38,7 +38,7 @@ async def test_metadata_names_nodes_topics_and_leaders(node: Node) -> None:
 @pytest.mark.parametrize(
     ("asked", "told"), [([], ["orders", "single"]), (["single", "nope", "single"], ["single"]), (["nope"], [])]
 )
-async def test_metadata_of_some_topics_leaves_out_the_unknown(node: Node, asked: list[str], told: list[str]) -> None:
+async def test_metadata_request_omits_unknown_topics(node: Node, asked: list[str], told: list[str]) -> None:
     answer = await node.broker.GetMetadata(broker_pb2.GetMetadataRequest(topics=asked))
     assert [topic.name for topic in answer.topics] == told
 
@@ -50,7 +50,7 @@ async def test_topics_are_listed_and_described(node: Node) -> None:
     assert described.topic == listed.topics[1]
 
 
-async def test_the_server_says_what_it_is(node: Node) -> None:
+async def test_server_info_reports_version_and_limits(node: Node) -> None:
     answer = await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())
     assert answer.header.node_id == 1
     assert (answer.version, answer.api_level, answer.boot_count) == (raftmq.__version__, API_LEVEL, FACTS.boot_count)
@@ -69,13 +69,13 @@ async def test_a_known_producer_gets_its_next_epoch(node: Node) -> None:
     assert await node.cluster.producer_ids.allocate(1, 0) == 1001, "nothing was taken from the ids that are new"
 
 
-async def test_a_producer_without_epochs_left_must_ask_for_an_id(node: Node) -> None:
+async def test_init_producer_fails_when_the_epoch_is_exhausted(node: Node) -> None:
     request = broker_pb2.InitProducerRequest(producer_id=7, producer_epoch=2**31 - 1)
     error = await rejection(node.broker.InitProducer(request))
     assert (type(error), error.field) == (PreconditionFailed, "producer_epoch")
 
 
-async def test_a_topic_is_created_as_it_was_asked_for(node: Node) -> None:
+async def test_create_topic_passes_all_settings_to_the_controller(node: Node) -> None:
     request = admin_pb2.CreateTopicRequest(
         name="new",
         partitions=4,
@@ -95,7 +95,7 @@ async def test_a_topic_is_created_as_it_was_asked_for(node: Node) -> None:
     assert [partition.group_id for partition in answer.topic.partitions] == [50, 51, 52, 53]
 
 
-async def test_what_the_controller_refuses_is_told(node: Node) -> None:
+async def test_create_topic_returns_the_controllers_error(node: Node) -> None:
     node.cluster.error = AlreadyExists("topic new exists", field="name")
     error = await rejection(node.admin.CreateTopic(admin_pb2.CreateTopicRequest(name="new")))
     assert (type(error), error.field, error.outcome) == (AlreadyExists, "name", Outcome.NOT_APPLIED)
@@ -111,10 +111,10 @@ async def test_what_the_controller_refuses_is_told(node: Node) -> None:
         ("queue", "ResumeGroup", queue_pb2.ResumeGroupRequest(topic="single", group="new")),
     ],
 )
-async def test_a_node_whose_metadata_is_of_the_past_never_says_that_a_topic_does_not_exist(
+async def test_node_with_stale_metadata_never_reports_an_unknown_topic(
     node: Node, clock: LoopClock, service: str, method: str, request_: object
 ) -> None:
-    """Right after a start, and while there is no controller, it cannot tell: clients would take it at its word."""
+    """It cannot know right after a start or while there is no controller, and clients would believe it."""
     node.cluster.current = False
     node.cluster.on_current_asked = clock.at_call(2, LEADER_WAIT_S)
     error = await rejection(getattr(getattr(node, service), method)(request_))
@@ -131,10 +131,10 @@ async def test_a_node_whose_metadata_is_of_the_past_never_says_that_a_topic_does
         ("admin", "ListTopics", admin_pb2.ListTopicsRequest()),
     ],
 )
-async def test_a_node_that_replays_its_metadata_lists_no_topics_until_it_knows_them(
+async def test_node_lists_no_topics_until_it_has_replayed_its_metadata(
     node: Node, monkeypatch: pytest.MonkeyPatch, service: str, method: str, request_: object
 ) -> None:
-    """A new client would take what is missing for what does not exist."""
+    """A new client would assume that the missing topics do not exist."""
     node.cluster.current = False
     assert type(await rejection(getattr(getattr(node, service), method)(request_))) is NotReady
     looks: list[int] = []
@@ -149,7 +149,7 @@ async def test_a_node_that_replays_its_metadata_lists_no_topics_until_it_knows_t
     assert len(looks) == 3
 
 
-async def test_a_call_waits_for_a_node_to_learn_of_its_topic(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fetch_waits_until_the_node_learns_of_the_topic(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
 
     def learning() -> bool:

@@ -29,7 +29,7 @@ def queues() -> Iterator[Queues]:
         yield cluster
 
 
-def test_messages_return_as_they_were_sent_and_others_stay(queues: Queues) -> None:
+def test_move_back_restores_dead_letters_and_skips_other_messages(queues: Queues) -> None:
     queues.send(8, topic="dead")
     queues.send(9, topic="dead", headers=[types_pb2.Header(name="x-last-death-queue", value=b"orders")])
     assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
@@ -41,7 +41,7 @@ def test_messages_return_as_they_were_sent_and_others_stay(queues: Queues) -> No
     assert (values(left), [one.attempt for one in left]) == ([8, 9], [1, 1])
 
 
-def test_a_retry_after_a_lost_acknowledgement_makes_no_duplicates(
+def test_move_back_retried_after_a_lost_ack_makes_no_duplicates(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dispatcher = queues.node_core(queues.lead).dispatcher
@@ -60,7 +60,7 @@ def test_a_retry_after_a_lost_acknowledgement_makes_no_duplicates(
     assert (values(queues.take()), values(queues.take(topic="dead"))) == ([0, 1, 2], [])
 
 
-def test_messages_stay_if_their_queue_is_full(queues: Queues) -> None:
+def test_move_back_keeps_dead_letters_if_the_source_queue_is_full(queues: Queues) -> None:
     queues.declare(dead_letter_topic="dead", dead_letter_remove=True, max_depth_records=1)
     queues.send(5)
     queues.pass_time(1)
@@ -69,7 +69,7 @@ def test_messages_stay_if_their_queue_is_full(queues: Queues) -> None:
     assert values(queues.take(topic="dead")) == [0, 1, 2]
 
 
-def test_a_plan_accepts_duplicates_only_if_it_has_warned_of_them(queues: Queues) -> None:
+def test_move_back_plan_allows_duplicates_only_after_a_warning(queues: Queues) -> None:
     def plan(*, allow: bool) -> plans_pb2.Plan:
         move = queue_pb2.MoveBackRequest(topic="dead", group="workers", allow_duplicates=allow)
         return queues.call("Plans/MakePlan", plans_pb2.MakePlanRequest(move_back=move)).plan
@@ -89,7 +89,7 @@ def test_a_plan_accepts_duplicates_only_if_it_has_warned_of_them(queues: Queues)
     assert apply(warned) == "Moved 3 messages back."
 
 
-def test_only_a_dead_letter_queue_with_the_originals_is_moved(queues: Queues) -> None:
+def test_move_back_requires_a_dead_letter_queue_that_holds_the_originals(queues: Queues) -> None:
     with pytest.raises(PreconditionFailed, match=message("not-dead-letter-queue")):
         queues.ask("MoveBack")
     queues.declare(dead_letter_topic="dead")

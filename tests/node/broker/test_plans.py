@@ -1,4 +1,4 @@
-"""Plans take the rights of what they do, belong to their makers, and are few."""
+"""A plan needs the permissions of its change and belongs to its creator. The number of plans is limited."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ CHANGES: dict[str, Any] = {
 }  # fmt: skip
 
 
-async def made(node: Node, caller: Caller) -> plans_pb2.ApplyPlanRequest:
+async def make_plan(node: Node, caller: Caller) -> plans_pb2.ApplyPlanRequest:
     answer = await called(node, "Plans.MakePlan", plans_pb2.MakePlanRequest(unbind=BINDING), caller)
     return plans_pb2.ApplyPlanRequest(
         plan_id=plans_pb2.MakePlanResponse.FromString(answer).plan.plan_id, validate_only=True
     )
 
 
-async def test_nobody_plans_what_is_not_allowed(guarded: Node) -> None:
+async def test_making_a_plan_requires_the_permission_for_its_change(guarded: Node) -> None:
     assert CHANGES.keys() == MAKERS.keys() == set(plans_pb2.MakePlanRequest.DESCRIPTOR.fields_by_name)
     for kind, change in CHANGES.items():
         error = await refused(guarded, "Plans.MakePlan", plans_pb2.MakePlanRequest(**{kind: change}), BILLING)
@@ -47,10 +47,10 @@ async def test_nobody_plans_what_is_not_allowed(guarded: Node) -> None:
         assert "billing may" in error.message, kind
 
 
-async def test_a_plan_is_its_makers_for_as_long_as_the_rights_are(guarded: Node) -> None:
+async def test_plan_can_be_applied_only_by_its_creator_while_still_permitted(guarded: Node) -> None:
     rule = Rule("billing", EXCHANGE, "events", int(Operation.ALTER))
     allow(guarded, rule)
-    apply = await made(guarded, BILLING)
+    apply = await make_plan(guarded, BILLING)
     await called(guarded, "Plans.ApplyPlan", apply, BILLING)
     assert isinstance(await refused(guarded, "Plans.ApplyPlan", apply, ADMIN), UnknownPlan)
     guarded.cluster.image = guarded.cluster.image.replay(RulesSet((Rule("billing", EXCHANGE, "events", 0),)))
@@ -58,11 +58,11 @@ async def test_a_plan_is_its_makers_for_as_long_as_the_rights_are(guarded: Node)
     assert says((await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message, "may-not", caller="billing")
 
 
-async def test_who_makes_many_plans_loses_the_own_ones(guarded: Node) -> None:
+async def test_plan_limit_evicts_only_the_plans_of_the_same_user(guarded: Node) -> None:
     allow(guarded, Rule("billing", EXCHANGE, "events", int(Operation.ALTER)))
-    others, first = await made(guarded, ADMIN), await made(guarded, BILLING)
+    others, first = await make_plan(guarded, ADMIN), await make_plan(guarded, BILLING)
     for _ in range(PLANS_MAX):
-        await made(guarded, BILLING)
+        await make_plan(guarded, BILLING)
     await called(guarded, "Plans.ApplyPlan", others, ADMIN)
     with pytest.raises(UnknownPlan):
         await called(guarded, "Plans.ApplyPlan", first, BILLING)

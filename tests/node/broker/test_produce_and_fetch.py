@@ -11,7 +11,7 @@ from raftmq.node.broker.dispatch import deadlines
 from raftmq.node.replica.leader.append import Acks
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import LEADERS, Node, rejection, running
-from tests.node.broker.fakes import CLUSTER_ID, TERM, Asked
+from tests.node.broker.fakes import CLUSTER_ID, TERM, RecordedFetch
 from tests.support.broker.produce_and_fetch import keys_of
 
 Produce = broker_pb2.ProduceRequest
@@ -27,7 +27,7 @@ HEADER = types_pb2.ResponseHeader(
 )
 
 
-async def test_a_batch_goes_to_the_host_byte_for_byte_and_comes_back_with_a_receipt(node: Node) -> None:
+async def test_produce_appends_the_batch_unchanged_and_returns_a_receipt(node: Node) -> None:
     batch = make_batch(records(b"a", b"b"), producer_id=5, producer_epoch=1, first_sequence=9)
     answer = await node.broker.Produce(Produce(topic="orders", partition=2, batch=batch))
 
@@ -67,7 +67,7 @@ async def test_a_batch_goes_to_the_host_byte_for_byte_and_comes_back_with_a_rece
         (types_pb2.ACKS_NONE, Acks.NONE),
     ],
 )
-async def test_acks_unset_is_the_strictest(node: Node, asked: types_pb2.Acks.ValueType, meant: Acks) -> None:
+async def test_produce_acks_default_to_all(node: Node, asked: types_pb2.Acks.ValueType, meant: Acks) -> None:
     await node.broker.Produce(Produce(topic="orders", partition=0, records=records(b"v"), acks=asked))
     assert node.host.produced[0].acks is meant
 
@@ -80,12 +80,14 @@ async def test_acks_unset_is_the_strictest(node: Node, asked: types_pb2.Acks.Val
         (Duration(seconds=10_000), 30_001, 300_000),
     ],
 )
-async def test_the_request_says_how_long_to_wait(node: Node, timeout: Duration | None, low: int, high: int) -> None:
+async def test_produce_timeout_is_taken_from_the_request_and_clamped(
+    node: Node, timeout: Duration | None, low: int, high: int
+) -> None:
     await node.broker.Produce(Produce(topic="orders", partition=0, records=records(b"v"), timeout=timeout))
     assert low <= node.host.produced[0].timeout_ms <= high
 
 
-async def test_the_deadline_less_its_margin_bounds_the_wait(node: Node) -> None:
+async def test_call_deadline_limits_the_produce_timeout(node: Node) -> None:
     request = Produce(topic="orders", partition=0, records=records(b"v"), timeout=Duration(seconds=60))
     await node.broker.Produce(request, timeout=20)
     assert 0 < node.host.produced[0].timeout_ms < 19_000  # gRPC rounds the time up by a hundredth
@@ -98,7 +100,7 @@ async def test_plain_records_become_one_batch(node: Node) -> None:
     assert [record.value for record in decode_records(header, produced.batch.payload)] == [b"a", b"b", b"c"]
 
 
-async def test_keys_choose_the_partition_and_records_without_a_key_go_along() -> None:
+async def test_keyless_records_follow_the_partition_of_the_keyed_ones() -> None:
     async with running(1, leaders=dict.fromkeys(LEADERS, 1)) as [node]:
         for partition in range(3):
             first, second = keys_of(partition, 2)
@@ -107,16 +109,16 @@ async def test_keys_choose_the_partition_and_records_without_a_key_go_along() ->
             assert answer.receipt.partition == partition
 
 
-def of_everybody(count: int) -> list[types_pb2.Record]:
+def records_for_all_partitions(count: int) -> list[types_pb2.Record]:
     """Records whose keys belong to all partitions, and one without a key."""
     made = [types_pb2.Record(key=b"key %d" % n, value=b"%d" % n) for n in range(count)]
     made.insert(3, types_pb2.Record(value=b"no key"))
     return made
 
 
-async def test_keys_of_several_partitions_make_a_batch_for_each(pair: tuple[Node, Node]) -> None:
-    """Node 2 leads one of the three. Whichever node is asked, each key goes where it belongs, in order."""
-    sent = of_everybody(40)
+async def test_produce_splits_keyed_records_into_a_batch_per_partition(pair: tuple[Node, Node]) -> None:
+    """Node 2 leads one of the three partitions. Through either node, each key reaches its partition in order."""
+    sent = records_for_all_partitions(40)
     for node in pair:
         answer = await node.broker.Produce(Produce(topic="orders", records=sent))
         assert not answer.HasField("receipt")
@@ -133,7 +135,7 @@ async def test_keys_of_several_partitions_make_a_batch_for_each(pair: tuple[Node
             assert result.high_watermark >= result.receipt.base_offset + result.receipt.count
 
 
-async def test_a_message_id_goes_into_the_batch_and_chooses_the_partition_of_records_without_keys(node: Node) -> None:
+async def test_message_id_is_stored_and_partitions_keyless_records(node: Node) -> None:
     asked = [
         Produce(topic="orders", records=records(b"v"), message_id="m"),
         Produce(topic="orders", records=records(b"w"), message_id="m"),
@@ -147,14 +149,14 @@ async def test_a_message_id_goes_into_the_batch_and_chooses_the_partition_of_rec
     assert [header.message_id for header in headers] == ["m", "m", "n"]
 
 
-async def test_each_part_of_a_request_has_its_message_id() -> None:
+async def test_every_batch_of_a_split_produce_carries_the_message_id() -> None:
     async with running(1, leaders=dict.fromkeys(LEADERS, 1)) as [node]:
-        await node.broker.Produce(Produce(topic="orders", records=of_everybody(40), message_id="m"))
+        await node.broker.Produce(Produce(topic="orders", records=records_for_all_partitions(40), message_id="m"))
         assert [one.batch.message_id for one in node.host.produced] == ["m"] * 3
 
 
-async def test_any_replica_in_sync_answers_where_that_is_asked_for(pair: tuple[Node, Node]) -> None:
-    """Node 2 leads partition 1. Node 1 answers for it if it may, if it is in sync, and if it is not behind."""
+async def test_in_sync_follower_serves_a_fetch_with_any_replica(pair: tuple[Node, Node]) -> None:
+    """Node 2 leads partition 1. Node 1 serves it only if the request allows that, and it is in sync and not behind."""
     first, second = pair
     asked = Fetch(topic="orders", partition=1, offset=0, min_offset=0, any_replica=True)
     assert (await first.broker.Fetch(asked)).header.node_id == 2
@@ -170,20 +172,20 @@ async def test_any_replica_in_sync_answers_where_that_is_asked_for(pair: tuple[N
     assert second.host.replica_reads == []
 
 
-async def test_partitions_fail_by_themselves(pair: tuple[Node, Node]) -> None:
+async def test_produce_failure_in_one_partition_does_not_affect_the_others(pair: tuple[Node, Node]) -> None:
     first, second = pair
     second.host.errors = [NotEnoughReplicas("1 of 2")]
-    answer = await first.broker.Produce(Produce(topic="orders", records=of_everybody(40)))
+    answer = await first.broker.Produce(Produce(topic="orders", records=records_for_all_partitions(40)))
     assert [result.WhichOneof("result") for result in answer.results] == ["receipt", "error", "receipt"]
     error = grpc_status.from_message(answer.results[1].error)
     assert (type(error), error.outcome) == (NotEnoughReplicas, Outcome.NOT_APPLIED)
     assert answer.results[1].record_positions
 
 
-async def test_if_all_fail_so_does_the_call_and_says_what_may_have_happened(node: Node) -> None:
+async def test_produce_that_fails_in_all_partitions_reports_an_unknown_outcome(node: Node) -> None:
     node.host.leaders[GroupId(2)] = node.host.me
     node.host.errors = [NotEnoughReplicas("x"), LeadershipLost("gone"), NotEnoughReplicas("y")]
-    error = await rejection(node.broker.Produce(Produce(topic="orders", records=of_everybody(40))))
+    error = await rejection(node.broker.Produce(Produce(topic="orders", records=records_for_all_partitions(40))))
     assert (type(error), error.outcome) == (LeadershipLost, Outcome.UNKNOWN)
 
 
@@ -194,23 +196,23 @@ async def test_if_all_fail_so_does_the_call_and_says_what_may_have_happened(node
         (DeadlineExceeded("a replica is slow", outcome=Outcome.APPLIED), Outcome.APPLIED),
     ],
 )
-async def test_what_only_some_partitions_have_is_not_said_to_be_done(
+async def test_produce_is_reported_as_applied_only_if_all_partitions_applied_it(
     node: Node, last: RaftmqError, outcome: Outcome
 ) -> None:
-    """Or nobody would send again what the others refused."""
+    """Otherwise the client would not resend what the other partitions rejected."""
     node.host.leaders[GroupId(2)] = node.host.me
     node.host.errors = [DeadlineExceeded("a replica is slow", outcome=Outcome.APPLIED) for _ in range(2)] + [last]
-    error = await rejection(node.broker.Produce(Produce(topic="orders", records=of_everybody(40))))
+    error = await rejection(node.broker.Produce(Produce(topic="orders", records=records_for_all_partitions(40))))
     assert (type(error), error.outcome) == (DeadlineExceeded, outcome)
 
 
-async def test_what_is_expected_is_for_the_leader_to_judge(node: Node) -> None:
+async def test_expected_offset_is_passed_to_the_partition_leader(node: Node) -> None:
     for expected in (None, 0, 2**63 - 1):
         await node.broker.Produce(Produce(topic="orders", partition=0, records=records(b"v"), expected_offset=expected))
     assert node.host.expected == [None, 0, 2**63 - 1]
 
 
-async def test_a_least_watermark_is_waited_for(node: Node) -> None:
+async def test_fetch_waits_for_the_high_watermark_to_reach_min_offset(node: Node) -> None:
     answer = await node.broker.Produce(Produce(topic="orders", partition=0, records=records(b"v")))
     await node.broker.Fetch(Fetch(topic="orders", partition=0, offset=0))
     assert node.host.least == []
@@ -223,13 +225,13 @@ async def test_a_least_watermark_is_waited_for(node: Node) -> None:
     assert node.host.least[0] == (GroupId(1), Offset(1), 5_000)
 
 
-async def test_the_empty_key_is_a_key(node: Node) -> None:
+async def test_empty_key_is_hashed_like_any_other_key(node: Node) -> None:
     for _ in range(3):
         answer = await node.broker.Produce(Produce(topic="orders", records=records(b"v", key=b"")))
         assert answer.receipt.partition == partition_for_key(b"", 3) == 0
 
 
-async def test_without_a_key_batches_take_turns_on_partitions_that_have_a_leader() -> None:
+async def test_keyless_records_are_spread_over_partitions_with_a_leader() -> None:
     async with running(1, leaders={0: 1, 1: 1, 3: 1}) as [node]:
         took = [
             (await node.broker.Produce(Produce(topic="orders", records=records(b"v")))).receipt.partition
@@ -238,10 +240,10 @@ async def test_without_a_key_batches_take_turns_on_partitions_that_have_a_leader
     assert set(took) == {0, 2}
 
 
-async def test_without_a_key_records_go_elsewhere_where_a_leader_is_none(
+async def test_keyless_records_move_to_another_partition_after_a_stale_leader(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Node 2 led partition 1, and nobody has told node 1 that it does not any more: there may be no quorum for it."""
+    """Node 2 led partition 1, and node 1 has not learned that it stepped down. The partition may have no quorum."""
     first, second = pair
     del second.host.leaders[GroupId(2)]
     monkeypatch.setattr(deadlines, "PAUSE_MS", (0, 0))
@@ -253,7 +255,7 @@ async def test_without_a_key_records_go_elsewhere_where_a_leader_is_none(
     assert first.hops
 
 
-async def test_a_batch_needs_no_partition_where_there_is_only_one(node: Node) -> None:
+async def test_batch_for_a_single_partition_topic_needs_no_partition(node: Node) -> None:
     answer = await node.broker.Produce(Produce(topic="single", batch=make_batch(records(b"v"))))
     assert (answer.receipt.topic, answer.receipt.partition) == ("single", 0)
 
@@ -275,8 +277,8 @@ async def test_fetch_gives_back_what_was_produced(node: Node) -> None:
 
 
 @pytest.mark.parametrize("codec", [types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4])
-async def test_compressed_records_go_in_and_out_as_they_are(node: Node, codec: types_pb2.Codec.ValueType) -> None:
-    """Through a topic that could not hold them uncompressed."""
+async def test_compressed_batch_is_stored_and_fetched_unchanged(node: Node, codec: types_pb2.Codec.ValueType) -> None:
+    """The topic's size limit would reject the uncompressed batch."""
     batch = make_batch(records(bytes(100_000)), codec=codec)
     await node.broker.Produce(Produce(topic="single", partition=0, batch=batch))
     [stored] = (await node.broker.Fetch(Fetch(topic="single", partition=0, offset=0))).batches
@@ -284,7 +286,7 @@ async def test_compressed_records_go_in_and_out_as_they_are(node: Node, codec: t
     assert decode_records(stored.header, stored.records)[0].value == bytes(100_000)
 
 
-async def test_fetch_without_news_says_to_go_on_from_the_same_offset(node: Node) -> None:
+async def test_empty_fetch_returns_the_same_next_offset(node: Node) -> None:
     answer = await node.broker.Fetch(Fetch(topic="orders", partition=0, offset=0))
     assert not answer.batches
     assert answer.next_offset == 0
@@ -292,7 +294,7 @@ async def test_fetch_without_news_says_to_go_on_from_the_same_offset(node: Node)
 
 async def test_fetch_limits_have_defaults(node: Node) -> None:
     await node.broker.Fetch(Fetch(topic="orders", partition=0, offset=0))
-    assert node.host.asked == [Asked(GroupId(1), Offset(0), 1024 * 1024, 1, 0)]
+    assert node.host.asked == [RecordedFetch(GroupId(1), Offset(0), 1024 * 1024, 1, 0)]
 
 
 async def test_fetch_limits_are_passed_on_and_the_wait_is_clamped(node: Node) -> None:
@@ -300,9 +302,9 @@ async def test_fetch_limits_are_passed_on_and_the_wait_is_clamped(node: Node) ->
         topic="orders", partition=2, offset=0, max_bytes=8 * 2**20, min_bytes=8 * 2**20, max_wait=Duration(seconds=900)
     )
     await node.broker.Fetch(request)
-    assert node.host.asked == [Asked(GroupId(3), Offset(0), 8 * 2**20, 8 * 2**20, 60_000)]
+    assert node.host.asked == [RecordedFetch(GroupId(3), Offset(0), 8 * 2**20, 8 * 2**20, 60_000)]
 
 
-async def test_fetch_waits_no_longer_than_its_caller(node: Node) -> None:
+async def test_call_deadline_limits_the_fetch_wait(node: Node) -> None:
     await node.broker.Fetch(Fetch(topic="orders", partition=0, offset=0, max_wait=Duration(seconds=60)), timeout=20)
     assert 0 < node.host.asked[0].max_wait_ms < 19_000

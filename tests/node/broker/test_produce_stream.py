@@ -1,4 +1,4 @@
-"""ProduceStream: pipelined, a result for each batch as it is settled, and nothing that a batch does ends the stream."""
+"""ProduceStream pipelines batches and returns each result when it is ready. No failed batch ends the stream."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def requests(*produces: broker_pb2.ProduceRequest) -> list[Request]:
 
 
 async def results(node: Node, asked: Iterable[Request]) -> dict[int, Response]:
-    """Everything that comes back, by correlation id; the stream must end well."""
+    """Return all responses by correlation id. The stream must end without an error."""
     found: dict[int, Response] = {}
     async for response in node.broker.ProduceStream(iter(asked)):
         assert response.correlation_id not in found
@@ -69,7 +69,7 @@ async def results(node: Node, asked: Iterable[Request]) -> dict[int, Response]:
 
 
 def opened(node: Node) -> Any:
-    """A stream to write to and read from. (Its stubs demand an iterator of requests, gRPC does not.)"""
+    """Open a stream for reading and writing. The stubs require an iterator of requests, but gRPC does not."""
     return cast(Any, node.broker.ProduceStream)()
 
 
@@ -78,7 +78,7 @@ def error_in(response: Response) -> RaftmqError:
     return grpc_status.from_message(response.error)
 
 
-async def test_every_batch_has_its_receipt_and_partitions_keep_the_order(node: Node) -> None:
+async def test_produce_stream_acks_every_batch_in_partition_order(node: Node) -> None:
     found = await results(node, requests(*(produce(b"%d" % n, partition=n % 2 * 2) for n in range(50))))
     assert sorted(found) == list(range(100, 150))
     for n in range(50):
@@ -87,7 +87,7 @@ async def test_every_batch_has_its_receipt_and_partitions_keep_the_order(node: N
 
 
 async def test_requests_in_flight_count_as_memory_until_they_are_answered(node: Node) -> None:
-    """Also where another node leads, which hangs: nothing else counts it then."""
+    """This includes requests for a hanging leader on another node, which nothing else accounts for."""
     budget = MemoryBudget(1_000_000)
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES, budget=budget)
     port = await server.start()
@@ -113,12 +113,12 @@ async def test_requests_in_flight_count_as_memory_until_they_are_answered(node: 
     assert budget.used == 0
 
 
-async def test_a_stream_without_requests_ends_well(node: Node) -> None:
+async def test_empty_produce_stream_ends_without_an_error(node: Node) -> None:
     assert await results(node, []) == {}
     assert node.server.counts.snapshot() == {(METHOD, "OK"): 1}
 
 
-async def test_bad_batches_are_results_and_their_neighbours_are_appended(node: Node) -> None:
+async def test_invalid_batch_on_a_produce_stream_fails_only_that_batch(node: Node) -> None:
     wrong = produce()
     wrong.batch.header.crc32c ^= 1
     bad = [
@@ -138,13 +138,13 @@ async def test_bad_batches_are_results_and_their_neighbours_are_appended(node: N
     assert len(node.host.produced) == len(bad)
 
 
-async def test_an_unknown_topic_is_a_result_after_the_news_did_not_come(node: Node) -> None:
+async def test_unknown_topic_on_a_produce_stream_fails_only_that_batch(node: Node) -> None:
     found = await results(node, requests(produce(topic="nope"), produce()))
     assert type(error_in(found[100])) is UnknownTopic
     assert found[101].response.receipt.count == 1
 
 
-async def test_batches_for_a_topic_that_is_not_known_yet_hold_up_nobody_else_and_keep_their_order(
+async def test_batches_waiting_for_topic_metadata_keep_order_and_block_no_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dispatcher, "UNKNOWN_NAME_WAIT_MS", LEADER_WAIT_MS)
@@ -164,8 +164,8 @@ async def test_batches_for_a_topic_that_is_not_known_yet_hold_up_nobody_else_and
         ]
 
 
-async def test_records_for_several_partitions_keep_their_place_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both requests wait for the first one, which has to look for its topic, and go on in the same moment."""
+async def test_multi_partition_request_keeps_its_order_on_a_produce_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both requests wait for the first one, which is looking up its topic, and resume at the same time."""
     monkeypatch.setattr(dispatcher, "UNKNOWN_NAME_WAIT_MS", LEADER_WAIT_MS)
     async with running(1, leaders={1: 1, 2: 1, 3: 1}) as (node,):
         known = node.cluster.image
@@ -183,7 +183,7 @@ async def test_records_for_several_partitions_keep_their_place_too(monkeypatch: 
         assert answers[3].receipt.base_offset == 2
 
 
-async def test_batches_go_side_by_side_again_once_their_topic_is_known() -> None:
+async def test_produce_stream_resumes_pipelining_once_the_topic_is_known() -> None:
     async with running(1, leaders={1: 1, 4: 1}) as (node,):
         known, original = node.cluster.image, node.host.append
         node.cluster.image = replace(known, topics={})
@@ -217,7 +217,7 @@ async def test_batches_go_side_by_side_again_once_their_topic_is_known() -> None
         Unavailable("later", outcome=Outcome.UNKNOWN),
     ],
 )
-async def test_what_the_leader_refuses_is_told_whole(node: Node, error: RaftmqError) -> None:
+async def test_produce_stream_returns_the_leaders_error_unchanged(node: Node, error: RaftmqError) -> None:
     node.host.errors = [error]
     found = await results(node, requests(produce(), produce()))
     told = error_in(found[100])
@@ -228,7 +228,7 @@ async def test_what_the_leader_refuses_is_told_whole(node: Node, error: RaftmqEr
     assert found[101].response.receipt.base_offset == 0
 
 
-async def test_a_bug_is_told_by_its_id_and_the_stream_goes_on(node: Node) -> None:
+async def test_produce_stream_survives_an_internal_error_and_reveals_only_its_id(node: Node) -> None:
     node.host.errors = [KeyError("inside")]
     with capture_logs() as logs:
         found = await results(node, requests(produce(), produce()))
@@ -240,17 +240,17 @@ async def test_a_bug_is_told_by_its_id_and_the_stream_goes_on(node: Node) -> Non
     assert found[101].response.receipt.count == 1
 
 
-async def test_batches_for_other_leaders_are_handed_on_one_by_one(pair: tuple[Node, Node]) -> None:
+async def test_produce_stream_forwards_each_batch_to_its_leader(pair: tuple[Node, Node]) -> None:
     first, second = pair
     found = await results(first, requests(*(produce(partition=n % 2) for n in range(6))))
     assert [found[100 + n].response.header.node_id for n in range(6)] == [1, 2] * 3
     assert len(first.hops) == len(second.host.produced) == len(first.host.produced) == 3
 
 
-async def test_numbered_batches_that_overtake_each_other_on_the_way_to_another_leader_go_again(
+async def test_idempotent_batches_reordered_by_forwarding_are_retried(
     pair: tuple[Node, Node],
 ) -> None:
-    """Handed on, each travels in a call of its own. Here they arrive in the wrong order, all of them."""
+    """Each forwarded batch travels in its own call. Here they all arrive out of order."""
     first, second = pair
     original, arrived, count = second.host.append, 0, 5
     all_there = asyncio.Event()
@@ -280,7 +280,7 @@ async def test_numbered_batches_that_overtake_each_other_on_the_way_to_another_l
     assert type(error_in(found[100 + count])) is OutOfOrderSequence, "one is missing, wherever that may be"
 
 
-async def test_who_must_not_be_forwarded_learns_who_leads(pair: tuple[Node, Node]) -> None:
+async def test_no_forward_batch_on_a_produce_stream_fails_with_the_leader_id(pair: tuple[Node, Node]) -> None:
     asked = produce(partition=1)
     asked.no_forward = True
     error = error_in((await results(pair[0], requests(asked)))[100])
@@ -288,14 +288,14 @@ async def test_who_must_not_be_forwarded_learns_who_leads(pair: tuple[Node, Node
     assert pair[0].hops == []
 
 
-async def test_nothing_waits_for_a_leader_because_what_follows_would_overtake_it() -> None:
+async def test_produce_stream_does_not_wait_for_a_missing_leader() -> None:
     async with running(1, leaders={0: 1, 1: 1}) as [node]:
         found = await results(node, requests(produce(partition=2), produce()))
         assert type(error_in(found[100])) is NoLeader
         assert found[101].response.receipt.count == 1
 
 
-async def test_results_come_as_batches_are_settled_not_as_they_were_sent(node: Node) -> None:
+async def test_produce_stream_returns_results_in_completion_order(node: Node) -> None:
     original = node.host.append
     held = asyncio.Event()
 
@@ -319,7 +319,7 @@ async def test_results_come_as_batches_are_settled_not_as_they_were_sent(node: N
         (60, 1024 * 1024 - 1000, IN_FLIGHT_BYTES_MAX // (1024 * 1024 - 1000)),
     ],
 )
-async def test_what_is_in_flight_is_bounded_in_batches_and_bytes(
+async def test_produce_stream_limits_batches_and_bytes_in_flight(
     node: Node, count: int, size: int, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The next request is not read before there is room, however much the client has sent."""
@@ -351,7 +351,7 @@ async def test_what_is_in_flight_is_bounded_in_batches_and_bytes(
     assert peak == most
 
 
-async def test_bytes_that_are_no_message_end_the_stream_after_the_results_of_what_came_before(node: Node) -> None:
+async def test_unparsable_message_ends_a_produce_stream_after_earlier_results(node: Node) -> None:
     call: Any = node.channel.stream_stream(METHOD, request_serializer=None, response_deserializer=None)
     stream = call(iter([requests(produce())[0].SerializeToString(), b"\xff", b""]))
     first = await stream.read()
@@ -394,21 +394,19 @@ def settled(offset: int) -> Ack:
     return Ack(Offset(offset), 1, Term(3), LogIndex(9), 0, (NodeId(1), NodeId(2)), False, 0, 0, 0)
 
 
-async def begun(node: Node, count: int) -> None:
-    """Wait until the node has begun so many requests."""
+async def wait_until_appends_started(node: Node, count: int) -> None:
+    """Wait until the node has started `count` appends."""
     while len(node.host.begun) < count:
         await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())
 
 
 @pytest.mark.parametrize("joins", [False, True])
-async def test_plain_records_are_begun_without_a_task_and_settled_results_share_a_message_if_asked_to(
-    node: Node, joins: bool
-) -> None:
+async def test_streamed_plain_records_need_no_task_and_can_share_a_response(node: Node, joins: bool) -> None:
     node.host.begins = True
     call = opened(node)
     for n in range(4):
         await call.write(Request(correlation_id=n, produce=plain(b"%d" % n), join_results=joins))
-    await begun(node, 4)
+    await wait_until_appends_started(node, 4)
     assert not [task for task in asyncio.all_tasks() if task.get_name() == "produce-stream-batch"]
     for offset, (_, done) in enumerate(node.host.begun):  # all in one pass of the loop
         done(NotEnoughReplicas("one only") if offset == 2 else settled(offset))
@@ -421,7 +419,7 @@ async def test_plain_records_are_begun_without_a_task_and_settled_results_share_
     assert await call.read() is cast(Any, aio).EOF
 
 
-async def test_nothing_is_begun_ahead_of_a_batch_that_has_a_task(node: Node) -> None:
+async def test_streamed_plain_records_do_not_overtake_a_pending_batch(node: Node) -> None:
     original = node.host.append
     entered = asyncio.Semaphore(0)
     held = asyncio.Event()
@@ -442,7 +440,7 @@ async def test_nothing_is_begun_ahead_of_a_batch_that_has_a_task(node: Node) -> 
     assert node.host.begun == []
 
 
-async def test_a_client_that_goes_takes_its_waits_along(node: Node) -> None:
+async def test_cancelled_produce_stream_leaves_no_tasks(node: Node) -> None:
     node.host.stuck = True
     entered = asyncio.Event()
     node.host.on_leader_asked = lambda group: entered.set()
@@ -455,7 +453,7 @@ async def test_a_client_that_goes_takes_its_waits_along(node: Node) -> None:
     assert (METHOD, "OK") not in node.server.counts.snapshot()
 
 
-def test_errors_in_answers_say_what_a_status_says() -> None:
+def test_error_in_a_response_decodes_like_the_same_grpc_status() -> None:
     for error in [
         UnknownPartition("no", field="partition"),
         NotEnoughReplicas("é" * 400, retry_after_ms=1500, metadata={"in_sync": "1"}),
@@ -470,7 +468,7 @@ def test_errors_in_answers_say_what_a_status_says() -> None:
         assert type(by_message) is type(by_status) is type(error)
 
 
-def test_an_error_of_a_later_version_is_the_general_one_of_its_code() -> None:
+def test_unknown_error_reason_falls_back_to_the_class_of_its_status_code() -> None:
     later = types_pb2.Error(code=14, reason="TOO_MUCH_RAIN", message="wet")
     told = grpc_status.from_message(later)
     assert (type(told), told.outcome, told.metadata) == (Unavailable, Outcome.UNKNOWN, {"reason": "TOO_MUCH_RAIN"})

@@ -1,4 +1,4 @@
-"""InitProducer gives out ids; DescribeProducers pages through what the leaders' partitions remember of them."""
+"""InitProducer allocates producer ids. DescribeProducers pages through the producer state of the partition leaders."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def batch_of(producer: int, epoch: int, first_sequence: int, count: int) -> Chec
 
 
 def machine_of(*producers: int) -> PartitionMachine:
-    """A partition that remembers two batches of each of `producers`, the first of them used longest ago."""
+    """Return a partition with two batches from each of `producers`. The first producer is the least recently used."""
     machine = PartitionMachine()
     machine.log_tick = 1_000
     for number, producer in enumerate(producers):
@@ -52,13 +52,13 @@ def hold(node: Node, group: int, machine: PartitionMachine) -> None:
     node.host.replicas.held[GroupId(group)] = cast(Replica, FakeGroup(cast(FakeMachine, machine)))
 
 
-def filled(pair: Pair, *knows: tuple[int, ...]) -> None:
-    """The partitions of "orders", of which node 2 leads the second."""
+def set_producers(pair: Pair, *knows: tuple[int, ...]) -> None:
+    """Set the producers of each partition of "orders". Node 2 leads the second partition."""
     for number, producers in enumerate(knows):
         hold(pair[number % 2], number + 1, machine_of(*producers))
 
 
-def asked(**wish: object) -> broker_pb2.DescribeProducersRequest:
+def describe_request(**wish: object) -> broker_pb2.DescribeProducersRequest:
     return broker_pb2.DescribeProducersRequest(topic="orders", **wish)  # type: ignore[arg-type]
 
 
@@ -68,9 +68,9 @@ def ids(answer: broker_pb2.DescribeProducersResponse) -> list[tuple[int, list[in
     ]
 
 
-async def test_everything_that_is_remembered_of_a_producer(pair: Pair) -> None:
-    filled(pair, (5,), (), ())
-    answer = await pair[0].broker.DescribeProducers(asked(partitions=[0]))
+async def test_describe_producers_reports_epoch_sequences_and_expiry(pair: Pair) -> None:
+    set_producers(pair, (5,), (), ())
+    answer = await pair[0].broker.DescribeProducers(describe_request(partitions=[0]))
     [told] = answer.partitions
     assert (told.partition, told.leader_epoch) == (0, TERM)
     [info] = told.producers
@@ -81,19 +81,19 @@ async def test_everything_that_is_remembered_of_a_producer(pair: Pair) -> None:
     assert not answer.HasField("next")
 
 
-async def test_all_leaders_tell_in_order_whoever_is_asked(pair: Pair) -> None:
-    filled(pair, (9, 2), (7,), ())
+async def test_describe_producers_merges_all_leaders_in_order_on_any_node(pair: Pair) -> None:
+    set_producers(pair, (9, 2), (7,), ())
     for node in pair:
-        assert ids(await node.broker.DescribeProducers(asked())) == [(0, [2, 9]), (1, [7]), (2, [])]
-        assert ids(await node.broker.DescribeProducers(asked(producer_id=7))) == [(0, []), (1, [7]), (2, [])]
+        assert ids(await node.broker.DescribeProducers(describe_request())) == [(0, [2, 9]), (1, [7]), (2, [])]
+        assert ids(await node.broker.DescribeProducers(describe_request(producer_id=7))) == [(0, []), (1, [7]), (2, [])]
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 6, 7])
 @pytest.mark.parametrize("asked_first", [0, 1])
-async def test_pages_leave_nothing_out_and_tell_nothing_twice(pair: Pair, size: int, asked_first: int) -> None:
-    filled(pair, (4, 2, 3), (8, 2), (2,))
+async def test_describe_producers_pages_list_each_producer_once(pair: Pair, size: int, asked_first: int) -> None:
+    set_producers(pair, (4, 2, 3), (8, 2), (2,))
     found: list[tuple[int, int]] = []
-    request, pages = asked(page_size=size), 0
+    request, pages = describe_request(page_size=size), 0
     while True:
         answer = await pair[asked_first].broker.DescribeProducers(request)
         told = [(number, one) for number, ones in ids(answer) for one in ones]
@@ -113,10 +113,11 @@ async def test_pages_leave_nothing_out_and_tell_nothing_twice(pair: Pair, size: 
     st.lists(st.booleans(), min_size=4, max_size=4),
     st.integers(1, 6),
 )
-def test_pages_put_together_from_cut_ones_are_those_of_one_leader(
+def test_merged_producer_pages_equal_the_page_of_a_single_leader(
     known: list[set[int]], elsewhere: list[bool], size: int
 ) -> None:
-    """Whoever leads what: a leader's own page, cut at the same size, hides nothing that belongs on this one."""
+    """However the leaders are placed, cutting each leader's page at the same size loses nothing from the
+    merged page."""
     page = _Page(size, ProducerId(0), 0, 0)
     told = [
         broker_pb2.PartitionProducers(
@@ -143,15 +144,17 @@ def test_pages_put_together_from_cut_ones_are_those_of_one_leader(
     ]
 
 
-async def test_a_leader_that_is_missing_is_said(pair: Pair) -> None:
-    filled(pair, (1,), (2,), (3,))
+async def test_describe_producers_retries_a_leader_and_rejects_a_bad_cursor(pair: Pair) -> None:
+    set_producers(pair, (1,), (2,), (3,))
     pair[1].host.errors = [NoLeader("elected a moment ago")]
-    assert [number for number, _ in ids(await pair[0].broker.DescribeProducers(asked()))] == [0, 1, 2]
-    error = await rejection(pair[0].broker.DescribeProducers(asked(after=broker_pb2.ProducerPosition(partition=3))))
+    assert [number for number, _ in ids(await pair[0].broker.DescribeProducers(describe_request()))] == [0, 1, 2]
+    error = await rejection(
+        pair[0].broker.DescribeProducers(describe_request(after=broker_pb2.ProducerPosition(partition=3)))
+    )
     assert (error.reason, error.field) == ("UNKNOWN_PARTITION", "after.partition")
 
 
-async def test_several_producers_in_one_call(node: Node) -> None:
+async def test_init_producer_allocates_several_ids_in_one_call(node: Node) -> None:
     answer = await node.broker.InitProducer(broker_pb2.InitProducerRequest(count=1000))
     assert (answer.producer_id, answer.producer_epoch, answer.count) == (1001, 0, 1000)
     one = await node.broker.InitProducer(broker_pb2.InitProducerRequest())

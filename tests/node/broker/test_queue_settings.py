@@ -1,4 +1,4 @@
-"""Settings of queue groups on the wire: what is unset has its default, and 0 is 0."""
+"""Queue group settings in protobuf: an unset field has its default, and 0 means 0."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from raftmq.v1 import queue_pb2
 from tests.support.messages import message
 
 
-def test_what_is_unset_has_its_default() -> None:
+def test_unset_queue_settings_have_their_defaults() -> None:
     assert settings_of(queue_pb2.QueueGroupSettings()) == QueueSettings()
 
 
-def test_without_limit_on_attempts_no_message_comes_to_its_end() -> None:
-    """It stood for the default, and messages were dropped after an outage of some seconds."""
+def test_attempts_max_of_zero_survives_protobuf_conversion() -> None:
+    """Zero means no limit. If it became the default, an outage of a few seconds would drop messages."""
     wanted = queue_admin.settings_to_proto(queue_admin.QueueSettings(attempts_max=0))
     found = settings_of(queue_pb2.QueueGroupSettings.FromString(wanted.SerializeToString()))
     check_settings(found)
@@ -30,7 +30,7 @@ def test_without_limit_on_attempts_no_message_comes_to_its_end() -> None:
 
 
 @pytest.mark.parametrize("name", ["processed_keys_max", "redrives_max", "backoff_factor_percent", "sample_one_in"])
-def test_0_is_refused_where_it_would_be_another_number(name: str) -> None:
+def test_zero_is_rejected_for_queue_settings_that_must_be_positive(name: str) -> None:
     changes: dict[str, Any] = {name: 0}
     with pytest.raises(InvalidArgument, match=message("must-be-greater-than-0", name=name)) as refused:
         queue_admin.settings_to_proto(replace(queue_admin.QueueSettings(), **changes))

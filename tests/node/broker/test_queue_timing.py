@@ -1,4 +1,5 @@
-"""Delays, limits on values, priorities and retries of queue groups since cluster version 13, on simulated nodes."""
+"""Delays, depth limits on value bytes, priorities and retries of queue groups from cluster version 13, on simulated
+nodes."""
 
 from __future__ import annotations
 
@@ -107,7 +108,7 @@ def test_a_few_waiting_messages_do_not_keep_acknowledged_ones_in_the_log(
         assert values(slow) == [value]
 
 
-def test_a_limit_on_values_drops_exactly_what_does_not_fit(queues: Queues) -> None:
+def test_value_byte_limit_drops_exactly_the_excess_messages(queues: Queues) -> None:
     queues.declare(**VALUES_ONLY, overflow="drop_oldest")
     queues.send(1_000_000, 1, 2, 3, headers=PADDING)
     assert queues.counts().ready == 4
@@ -118,7 +119,7 @@ def test_a_limit_on_values_drops_exactly_what_does_not_fit(queues: Queues) -> No
     assert values(queues.take()) == [5, 6, 7, 8, 9, 12_345]
 
 
-def test_a_limit_on_values_rejects_exactly_what_does_not_fit(queues: Queues) -> None:
+def test_value_byte_limit_rejects_exactly_the_excess_messages(queues: Queues) -> None:
     queues.declare(**VALUES_ONLY)
     queues.pass_time(0.1)
     for value in (1_000_000, 1, 2):
@@ -132,7 +133,7 @@ def test_a_limit_on_values_rejects_exactly_what_does_not_fit(queues: Queues) -> 
         queues.send(4)
 
 
-def test_every_priority_is_a_level_of_its_own(queues: Queues) -> None:
+def test_queue_distinguishes_priorities_from_0_to_255(queues: Queues) -> None:
     queues.declare()
     for priority in (9, 254, 0, 10, 255):
         queues.send(priority, priority=priority)
@@ -140,7 +141,7 @@ def test_every_priority_is_a_level_of_its_own(queues: Queues) -> None:
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_the_first_message_of_a_key_may_return_before_later_ones(queues: Queues, is_early: bool) -> None:
+def test_early_key_retries_redeliver_the_first_message_of_a_leased_run(queues: Queues, is_early: bool) -> None:
     queues.declare(ordered_by_key=True, early_key_retries=is_early)
     queues.send(0, 1, 2, 3, key=b"k")
     first, _, third = queues.take(3, key_run_max=3)
@@ -148,7 +149,7 @@ def test_the_first_message_of_a_key_may_return_before_later_ones(queues: Queues,
     assert values(queues.take(key_run_max=10)) == [0] * is_early, "nothing overtakes the one that is still leased"
 
 
-def test_a_late_acknowledgement_counts_until_a_receive_parks_the_message(queues: Queues) -> None:
+def test_late_ack_succeeds_until_a_receive_dead_letters_the_message(queues: Queues) -> None:
     queues.declare(deliveries_max=1, dead_letter_on_receive=True, late_acks=True, lease_ms=100)
     queues.send(0, 1, 2)
     late, _ = queues.take(2)
@@ -159,7 +160,9 @@ def test_a_late_acknowledgement_counts_until_a_receive_parks_the_message(queues:
     assert queues.parked() == {1: "TOO_MANY_DELIVERIES"}
 
 
-def test_nodes_of_version_12_get_only_what_they_understand(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_version_12_keeps_the_old_ttl_and_priority_behavior(
+    queues: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for module in (admin, settings):
         monkeypatch.setattr(module, "DUE_TIMES", CLUSTER_VERSION + 1)
     monkeypatch.setattr(commands, "NEWEST_VERSION", commands.TIMED_VERSION)
@@ -174,7 +177,7 @@ def test_nodes_of_version_12_get_only_what_they_understand(queues: Queues, monke
         queues.ask("SeekGroup", latest=True, forget_record_ids=True)
 
 
-def test_front_ends_leave_out_the_settings_that_an_older_cluster_lacks() -> None:
+def test_queue_settings_unsupported_by_an_older_cluster_are_omitted() -> None:
     wanted = QueueSettings(late_acks=True, delay_ms=5, dead_letter_on_receive=True)
     assert supported(wanted, DUE_TIMES) == wanted
     assert supported(wanted, DUE_TIMES - 1) == QueueSettings(late_acks=True)

@@ -1,4 +1,4 @@
-"""Quotas of clients: buckets, who pays for what, and what the listener makes of it."""
+"""Client quotas: token buckets, what each request is charged for, and how the listener enforces them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ WORK = rpc_methods.WORK
     rate=st.floats(0.5, 1e6),
     steps=st.lists(st.tuples(st.floats(0, 5), st.floats(0, 1e7)), min_size=1, max_size=60),
 )
-def test_over_any_time_no_more_is_taken_than_the_rate_a_burst_and_the_last_request(
+def test_token_bucket_admits_at_most_rate_plus_burst_plus_one_request(
     rate: float, steps: list[tuple[float, float]]
 ) -> None:
     bucket, now, taken, last = Bucket(rate, 0.0), 0.0, 0.0, 0.0
@@ -53,8 +53,8 @@ def test_over_any_time_no_more_is_taken_than_the_rate_a_burst_and_the_last_reque
             assert bucket.wait_s(rate, now) <= 0.001
 
 
-class Setting:
-    """Quotas of a cluster of three nodes, at a time of the test's choice."""
+class QuotaFixture:
+    """The quotas of a three-node cluster, with a clock that the test controls."""
 
     def __init__(self, *quotas: ClientQuotaSet) -> None:
         self.now = 0.0
@@ -71,8 +71,8 @@ class Setting:
         return caught.value
 
 
-def test_a_node_grants_its_share_and_says_when_to_come_again() -> None:
-    setting = Setting(ClientQuotaSet("app", requests_per_s=6))
+def test_node_enforces_its_share_of_a_quota_and_sets_retry_after() -> None:
+    setting = QuotaFixture(ClientQuotaSet("app", requests_per_s=6))
     for _ in range(2):
         setting.quotas.admit("app", LIST, 10)
     refused = setting.refused("app", LIST)
@@ -85,16 +85,16 @@ def test_a_node_grants_its_share_and_says_when_to_come_again() -> None:
     assert setting.quotas.refused == {"requests_per_s": 1}
 
 
-def test_a_request_of_any_size_passes_and_is_paid_for_afterwards() -> None:
-    setting = Setting(ClientQuotaSet(DEFAULT, produce_bytes_per_s=3_000))
+def test_request_larger_than_the_quota_passes_and_is_charged_afterwards() -> None:
+    setting = QuotaFixture(ClientQuotaSet(DEFAULT, produce_bytes_per_s=3_000))
     setting.quotas.admit("app", PRODUCE, 11_000)
     assert setting.refused("app", PRODUCE).retry_after_ms == pytest.approx(10_000, abs=5)
     setting.quotas.admit("other", PRODUCE, 10)
     setting.quotas.admit("app", FETCH, 10)
 
 
-def test_what_was_fetched_is_paid_for_by_the_next_fetch() -> None:
-    setting = Setting(ClientQuotaSet("app", fetch_bytes_per_s=3_000))
+def test_fetched_bytes_throttle_the_next_fetch() -> None:
+    setting = QuotaFixture(ClientQuotaSet("app", fetch_bytes_per_s=3_000))
     setting.quotas.admit("app", FETCH, 10)
     setting.quotas.answered("app", FETCH, 5_000)
     assert setting.refused("app", FETCH).metadata["quota"] == "fetch_bytes_per_s"
@@ -103,8 +103,8 @@ def test_what_was_fetched_is_paid_for_by_the_next_fetch() -> None:
     setting.quotas.admit("app", FETCH, 10)
 
 
-def test_quotas_of_their_own_come_before_the_default_and_hold_at_once() -> None:
-    setting = Setting(ClientQuotaSet(DEFAULT, requests_per_s=3), ClientQuotaSet("app"))
+def test_client_quota_overrides_the_default_and_changes_apply_immediately() -> None:
+    setting = QuotaFixture(ClientQuotaSet(DEFAULT, requests_per_s=3), ClientQuotaSet("app"))
     for _ in range(50):
         setting.quotas.admit("app", LIST, 10)
     setting.quotas.admit("other", LIST, 10)
@@ -116,9 +116,9 @@ def test_quotas_of_their_own_come_before_the_default_and_hold_at_once() -> None:
     assert not setting.quotas.active
 
 
-def test_a_debt_ends_with_its_quota() -> None:
+def test_quota_debt_is_cleared_when_the_quota_is_deleted() -> None:
     quota = ClientQuotaSet("app", produce_bytes_per_s=3_000)
-    setting = Setting(quota)
+    setting = QuotaFixture(quota)
     setting.quotas.admit("app", PRODUCE, 1_000_000)
     setting.set(quota, ClientQuotaSet("other", requests_per_s=3))
     setting.refused("app", PRODUCE)
@@ -127,16 +127,16 @@ def test_a_debt_ends_with_its_quota() -> None:
     setting.quotas.admit("app", PRODUCE, 10)
 
 
-def test_whoever_sets_quotas_cannot_be_locked_out() -> None:
-    setting = Setting(ClientQuotaSet(DEFAULT, requests_per_s=1))
+def test_set_quota_and_describe_cluster_are_exempt_from_quotas() -> None:
+    setting = QuotaFixture(ClientQuotaSet(DEFAULT, requests_per_s=1))
     for _ in range(10):
         setting.quotas.admit("app", rpc_methods.SET_QUOTA, 10)
         setting.quotas.admit("app", rpc_methods.DESCRIBE_CLUSTER, 10)
 
 
-def test_buckets_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_quota_buckets_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas_module, "CLIENTS_MAX", 3)
-    setting = Setting(ClientQuotaSet(DEFAULT, requests_per_s=3))
+    setting = QuotaFixture(ClientQuotaSet(DEFAULT, requests_per_s=3))
     for client in ("a", "b", "c", "d"):
         setting.quotas.admit(client, LIST, 10)
     assert list(setting.quotas._buckets) == ["b", "c", "d"]
@@ -144,7 +144,7 @@ def test_buckets_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     setting.refused("d", LIST)
 
 
-def test_who_calls() -> None:
+def test_quota_client_is_the_client_id_or_else_the_ip_address() -> None:
     assert client_of((("raftmq-client-id", "app"),), "ipv4:10.0.0.7:5000") == "app"
     assert client_of((("user-agent", "x"),), "ipv4:10.0.0.7:5000") == "@ipv4:10.0.0.7"
     assert client_of(None, "unix:") == "@unix"
@@ -166,7 +166,7 @@ def produce() -> broker_pb2.ProduceRequest:
     return broker_pb2.ProduceRequest(topic="orders", partition=0, records=[types_pb2.Record(value=b"v")])
 
 
-async def test_the_listener_refuses_with_details(node: Node) -> None:
+async def test_quota_error_carries_grpc_quota_and_retry_details(node: Node) -> None:
     node.cluster.image = replace(
         node.cluster.image, quotas={"app": ClientQuotaSet("app", produce_bytes_per_s=1), "bad": ClientQuotaSet("bad")}
     )
@@ -187,13 +187,13 @@ async def test_the_listener_refuses_with_details(node: Node) -> None:
     assert (type(wrong), wrong.field) == (InvalidArgument, "raftmq-client-id")
 
 
-async def test_a_name_that_is_none_is_refused_before_there_are_quotas(node: Node) -> None:
-    """And not on the day on which somebody else gets one."""
+async def test_invalid_client_id_is_rejected_even_without_quotas(node: Node) -> None:
+    """Otherwise the client would start to fail on the day that another client gets a quota."""
     wrong = await rejection(node.broker.Produce(produce(), metadata=metadata("a b")))
     assert (type(wrong), wrong.field) == (InvalidArgument, "raftmq-client-id")
 
 
-async def test_a_publish_is_paid_for_once_whatever_it_reaches(node: Node) -> None:
+async def test_publish_to_several_topics_is_charged_once(node: Node) -> None:
     node.host.leaders = dict.fromkeys(map(GroupId, range(5)), node.host.me)
     image = node.cluster.image.replay(ExchangeDeclared("events", ExchangeKind.FANOUT, ""))
     for topic in ("orders", "single"):
@@ -210,8 +210,8 @@ async def test_a_publish_is_paid_for_once_whatever_it_reaches(node: Node) -> Non
     assert not node.calls.quotas.refused
 
 
-async def test_a_request_on_a_produce_stream_is_refused_like_a_call(node: Node) -> None:
-    """Somebody counts the time until its result: if it were read late, it would be sent again, and paid for again."""
+async def test_produce_stream_rejects_requests_over_the_quota(node: Node) -> None:
+    """The client times each request. If it were delayed instead, it would be resent and charged again."""
     node.cluster.image = replace(node.cluster.image, quotas={"app": ClientQuotaSet("app", produce_bytes_per_s=1)})
     stream = cast(Any, node.broker).ProduceStream(metadata=metadata("app"))
     for number in range(3):
@@ -225,8 +225,8 @@ async def test_a_request_on_a_produce_stream_is_refused_like_a_call(node: Node) 
     assert len(node.host.produced) == 1
 
 
-async def test_other_streams_are_slowed_down_instead() -> None:
-    setting = Setting(ClientQuotaSet("app", requests_per_s=3))
+async def test_work_stream_is_delayed_when_over_the_quota() -> None:
+    setting = QuotaFixture(ClientQuotaSet("app", requests_per_s=3))
 
     async def messages() -> AsyncIterator[bytes]:
         yield b"first"
@@ -243,9 +243,9 @@ async def test_other_streams_are_slowed_down_instead() -> None:
     assert setting.quotas.delayed == {"requests_per_s": 1}
 
 
-async def test_what_a_worker_says_does_not_wait_until_what_it_got_is_paid_for() -> None:
-    """Or the leases of a large answer would run out before their verdicts are read. The next answer waits."""
-    setting = Setting(ClientQuotaSet("app", fetch_bytes_per_s=300, produce_bytes_per_s=300))
+async def test_fetch_quota_delays_deliveries_but_not_a_workers_acks() -> None:
+    """Otherwise the leases of a large response would expire before their acknowledgements are read."""
+    setting = QuotaFixture(ClientQuotaSet("app", fetch_bytes_per_s=300, produce_bytes_per_s=300))
     setting.quotas.answered("app", WORK, 1_000)
     await setting.quotas.until_admitted("app", WORK, 50)
     waiting = asyncio.create_task(setting.quotas.wait_for_quota("app", WORK))
@@ -256,8 +256,8 @@ async def test_what_a_worker_says_does_not_wait_until_what_it_got_is_paid_for() 
     await waiting
 
 
-async def test_what_a_worker_publishes_is_produced() -> None:
-    setting = Setting(ClientQuotaSet("app", produce_bytes_per_s=300))
+async def test_worker_publishes_count_against_the_produce_quota() -> None:
+    setting = QuotaFixture(ClientQuotaSet("app", produce_bytes_per_s=300))
     setting.quotas.admit("app", WORK, 1_000)
     with pytest.raises(QuotaExceeded) as refused:
         setting.quotas.admit("app", WORK, 1)

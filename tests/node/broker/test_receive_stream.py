@@ -106,13 +106,13 @@ def worker(workers: list[Worker]) -> Worker:
     return workers[0]
 
 
-async def test_calls_after_the_first_share_a_stream(worker: Worker, queue: Queue) -> None:
+async def test_receive_calls_after_the_first_share_a_stream(worker: Worker, queue: Queue) -> None:
     assert [await worker.receive(attempt_id) for attempt_id in "abcd"] == [1, 2, 3, 4]
     assert queue.attempts == list("abcd")
     assert (worker.unary_calls, worker.node.calls.open_streams) == (1, 1)
 
 
-async def test_long_polls_and_calls_without_a_backlog_are_unary(worker: Worker, queue: Queue) -> None:
+async def test_long_poll_receives_and_those_without_a_backlog_stay_unary(worker: Worker, queue: Queue) -> None:
     queue.ready = 0
     await worker.receive()
     queue.ready = 1
@@ -121,14 +121,16 @@ async def test_long_polls_and_calls_without_a_backlog_are_unary(worker: Worker, 
     assert (worker.unary_calls, worker.node.calls.open_streams) == (3, 0)
 
 
-async def test_a_forwarded_response_offers_no_stream(workers: list[Worker]) -> None:
+async def test_forwarded_receive_offers_no_stream(workers: list[Worker]) -> None:
     """The forwarding node may run an older release than the leader."""
     for _ in range(3):
         await workers[1].receive()
     assert workers[1].unary_calls == 3
 
 
-async def test_a_quota_ends_the_use_of_the_stream(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_active_quota_makes_receive_fall_back_to_unary_calls(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await worker.receive()
     monkeypatch.setattr(Quotas, "active", True)
     for _ in range(3):
@@ -137,7 +139,7 @@ async def test_a_quota_ends_the_use_of_the_stream(worker: Worker, monkeypatch: p
     await open_streams(worker.node, 0)
 
 
-async def test_a_node_that_takes_the_call_for_a_subscription_gets_a_unary_call(
+async def test_receive_falls_back_to_unary_on_a_node_without_receive_streams(
     worker: Worker, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def as_subscription(self: Any, first: queue_pb2.WorkRequest, _: object) -> None:
@@ -148,7 +150,7 @@ async def test_a_node_that_takes_the_call_for_a_subscription_gets_a_unary_call(
     assert (worker.unary_calls, queue.attempts) == (2, ["a", "b"])
 
 
-async def test_an_error_is_that_of_a_unary_call_and_ends_the_stream(worker: Worker, queue: Queue) -> None:
+async def test_receive_stream_error_matches_the_unary_error_and_ends_the_stream(worker: Worker, queue: Queue) -> None:
     await worker.receive()
     queue.error = QueuePaused("paused", field="group", retry_after_ms=7)
     with pytest.raises(QueuePaused) as raised:
@@ -159,13 +161,13 @@ async def test_an_error_is_that_of_a_unary_call_and_ends_the_stream(worker: Work
     assert (worker.unary_calls, worker.node.calls.open_streams) == (2, 0)
 
 
-async def test_cancelling_a_call_cancels_it_on_the_node(worker: Worker, queue: Queue) -> None:
+async def test_cancelling_a_streamed_receive_cancels_it_on_the_node(worker: Worker, queue: Queue) -> None:
     (await worker.blocked(queue)).cancel()
     await queue.is_cancelled.wait()
     await open_streams(worker.node, 0)
 
 
-async def test_streams_are_avoided_after_one_has_timed_out(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_receive_streams_are_avoided_after_a_timeout(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     await worker.receive()
     monkeypatch.setattr(worker_stream.ReceiveCalls, "serve", lambda *_: asyncio.Event().wait())
     with pytest.raises(DeadlineExceeded) as raised:
@@ -185,7 +187,7 @@ async def test_a_node_that_shuts_down_answers_the_call_in_flight(worker: Worker,
     await open_streams(worker.node, 0)
 
 
-async def test_an_idle_stream_is_closed(worker: Worker, queue: Queue) -> None:
+async def test_idle_receive_stream_is_closed(worker: Worker, queue: Queue) -> None:
     call = await worker.blocked(queue)
     streams = worker.channel._links[0].receives()
     queue.is_open.set()
@@ -196,7 +198,7 @@ async def test_an_idle_stream_is_closed(worker: Worker, queue: Queue) -> None:
     await open_streams(worker.node, 0)
 
 
-async def test_a_stream_is_closed_when_the_credentials_change(worker: Worker) -> None:
+async def test_receive_stream_is_closed_when_the_credentials_change(worker: Worker) -> None:
     await worker.receive()
     await worker.receive()
     worker.channel._session.metadata = (("raftmq-client-id", "other"),)
@@ -205,7 +207,7 @@ async def test_a_stream_is_closed_when_the_credentials_change(worker: Worker) ->
     await open_streams(worker.node, 0)
 
 
-async def test_a_stream_of_calls_rejects_other_messages(worker: Worker) -> None:
+async def test_receive_stream_rejects_a_credit_message(worker: Worker) -> None:
     call = cast(Any, worker.node.queue.Work)()
     request = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0)
     await call.write(queue_pb2.WorkRequest(subscription=request, receive_timeout_ms=TIMEOUT_MS))

@@ -1,4 +1,4 @@
-"""An id for each record of a call, by which the first one wins. On simulated nodes."""
+"""Deduplication by record id, where the first record with an id wins, on simulated nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def queues() -> Iterator[Queues]:
         yield cluster
 
 
-def named(ids: str, first: int = 0) -> broker_pb2.ProduceRequest:
+def request_with_ids(ids: str, first: int = 0) -> broker_pb2.ProduceRequest:
     """A record for each letter, with values from `first` on."""
     records = [types_pb2.Record(value=b"%d" % value) for value in range(first, first + len(ids))]
     return broker_pb2.ProduceRequest(topic="orders", partition=0, records=records, record_ids=list(ids))
@@ -35,41 +35,43 @@ def places(response: broker_pb2.ProduceResponse) -> list[tuple[int, bool]]:
     return [(place.offset, place.duplicate) for place in response.receipt.places]
 
 
-def test_the_first_record_under_an_id_wins_whatever_later_ones_hold(queues: Queues) -> None:
-    first = queues.call("Broker/Produce", named("aba"))
+def test_duplicate_record_id_returns_the_first_records_offset(queues: Queues) -> None:
+    first = queues.call("Broker/Produce", request_with_ids("aba"))
     assert places(first) == [(0, False), (1, False), (0, True)]
     queues.stop(queues.lead)
-    second = queues.call("Broker/Produce", named("cbd", 10))
+    second = queues.call("Broker/Produce", request_with_ids("cbd", 10))
     assert places(second) == [(2, False), (1, True), (3, False)]
     assert (second.receipt.base_offset, second.receipt.count, second.receipt.duplicate) == (2, 2, False)
     assert second.receipt.places[1].append_time_ms == first.receipt.append_time_ms < second.receipt.append_time_ms
-    again = queues.call("Broker/Produce", named("da", 20))
+    again = queues.call("Broker/Produce", request_with_ids("da", 20))
     assert (places(again), again.receipt.count, again.receipt.duplicate) == ([(3, True), (0, True)], 0, True)
     assert values(queues.take()) == [0, 1, 10, 12]
 
 
-def test_concurrent_calls_know_of_each_other(queues: Queues) -> None:
+def test_record_ids_are_deduplicated_across_concurrent_calls(queues: Queues) -> None:
     async def both() -> Any:
-        return await asyncio.gather(*(queues.calling("Broker/Produce", named(ids)) for ids in ("ab", "bc", "ca")))
+        return await asyncio.gather(
+            *(queues.calling("Broker/Produce", request_with_ids(ids)) for ids in ("ab", "bc", "ca"))
+        )
 
     answers = queues.do(queues.lead, both())
     assert list(map(places, answers)) == [[(0, False), (1, False)], [(1, True), (2, False)], [(2, True), (0, True)]]
 
 
-def test_ids_are_forgotten_by_number_and_by_age(queues: Queues) -> None:
+def test_record_ids_expire_by_count_and_by_age(queues: Queues) -> None:
     window = admin_pb2.AlterTopicRequest(
         name="orders", message_id_window=milliseconds(5_000), message_id_window_count=2
     )
     queues.call("Admin/AlterTopic", window)
     queues.pass_time(3)
-    queues.call("Broker/Produce", named("abc"))
-    assert places(queues.call("Broker/Produce", named("ab"))) == [(3, False), (1, True)]
+    queues.call("Broker/Produce", request_with_ids("abc"))
+    assert places(queues.call("Broker/Produce", request_with_ids("ab"))) == [(3, False), (1, True)]
     queues.pass_time(5)
-    assert places(queues.call("Broker/Produce", named("ca"))) == [(4, False), (5, False)]
+    assert places(queues.call("Broker/Produce", request_with_ids("ca"))) == [(4, False), (5, False)]
 
 
-def test_readers_get_no_ids_and_a_message_id_is_one_of_them(queues: Queues) -> None:
-    queues.call("Broker/Produce", named("a"))
+def test_record_ids_are_not_fetched_and_share_a_namespace_with_message_ids(queues: Queues) -> None:
+    queues.call("Broker/Produce", request_with_ids("a"))
     (batch,) = queues.call("Broker/Fetch", broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)).batches
     size = batch.header.ByteSize()
     batch.header.DiscardUnknownFields()
@@ -78,31 +80,31 @@ def test_readers_get_no_ids_and_a_message_id_is_one_of_them(queues: Queues) -> N
         queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
 
 
-def test_older_nodes_are_not_sent_such_batches(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_ids_need_a_new_cluster_version(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(produce, "RECORD_IDS", CLUSTER_VERSION + 1)
     with pytest.raises(ClusterTooOld):
-        queues.call("Broker/Produce", named("a"))
+        queues.call("Broker/Produce", request_with_ids("a"))
 
 
-def test_a_seek_can_forget_the_ids_of_records_but_not_those_of_batches(queues: Queues) -> None:
+def test_seek_can_forget_record_ids_but_not_batch_message_ids(queues: Queues) -> None:
     batch = broker_pb2.ProduceRequest(topic="orders", records=[types_pb2.Record(value=b"7")], message_id="m")
     queues.call("Broker/Produce", batch)
-    queues.call("Broker/Produce", named("ab"))
+    queues.call("Broker/Produce", request_with_ids("ab"))
     queues.ask("SeekGroup", latest=True)
-    assert places(queues.call("Broker/Produce", named("a"))) == [(1, True)]
+    assert places(queues.call("Broker/Produce", request_with_ids("a"))) == [(1, True)]
     queues.ask("SeekGroup", offset=2, forget_record_ids=True)
-    assert places(queues.call("Broker/Produce", named("ab"))) == [(3, False), (2, True)]
+    assert places(queues.call("Broker/Produce", request_with_ids("ab"))) == [(3, False), (2, True)]
     assert queues.call("Broker/Produce", batch).receipt.duplicate
     machine = restarted(queues.machine, queues.machine.all_rows())
     assert machine.message_ids.purged_below == 2
-    assert [named.base_offset for named in machine.message_ids.forget(2**40)] == [0, 1, 2, 3]
+    assert [request_with_ids.base_offset for request_with_ids in machine.message_ids.forget(2**40)] == [0, 1, 2, 3]
     queues.stop(queues.lead)
-    assert places(queues.call("Broker/Produce", named("a"))) == [(3, True)]
+    assert places(queues.call("Broker/Produce", request_with_ids("a"))) == [(3, True)]
 
 
-def test_a_former_id_is_looked_up_but_not_stored(queues: Queues) -> None:
-    queues.call("Broker/Produce", named("a"))
-    request = named("xy")
+def test_former_record_id_is_looked_up_but_not_stored(queues: Queues) -> None:
+    queues.call("Broker/Produce", request_with_ids("a"))
+    request = request_with_ids("xy")
     request.former_record_ids.extend("ab")
     assert places(queues.call("Broker/Produce", request)) == [(0, True), (1, False)]
-    assert places(queues.call("Broker/Produce", named("by"))) == [(2, False), (1, True)]
+    assert places(queues.call("Broker/Produce", request_with_ids("by"))) == [(2, False), (1, True)]

@@ -1,4 +1,4 @@
-"""Subscribe: pushed in order and without a gap, within what the client has granted, by any node."""
+"""Subscribe pushes batches in order and without gaps, within the client's credit, through any node."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def long_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def opened(node: Node) -> Any:
-    """A stream to write to and read from. (Its stubs demand an iterator of requests, gRPC does not.)"""
+    """Open a stream for reading and writing. The stubs require an iterator of requests, but gRPC does not."""
     return cast(Any, node.broker.Subscribe)()
 
 
@@ -66,7 +66,7 @@ async def fill(node: Node, batches: int, *, size: int = 3, partition: int = 0, p
 
 
 async def take(call: Any, batches: int) -> list[types_pb2.StoredBatch]:
-    """The next batches, which must follow each other."""
+    """Read the next batches, which must be consecutive."""
     taken: list[types_pb2.StoredBatch] = []
     while len(taken) < batches:
         answer = await call.read()
@@ -81,16 +81,16 @@ def offsets(batches: Sequence[types_pb2.StoredBatch]) -> list[int]:
     return [batch.base_offset for batch in batches]
 
 
-async def nothing_comes(node: Node, call: Any, asked: int) -> None:
-    """The server asks its log no more: it waits for credit."""
+async def assert_waits_for_credit(node: Node, call: Any, asked: int) -> None:
+    """Assert that the server has stopped reading its log and is waiting for credit."""
     for _ in range(3):
         await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())
     assert len(node.host.asked) == asked
     assert not call.done()
 
 
-def test_an_answer_is_a_fetch_response_under_another_name() -> None:
-    """Its bytes are sent as such."""
+def test_subscribe_response_has_the_fields_of_a_fetch_response() -> None:
+    """The bytes of a fetch response are sent as a subscribe response."""
     fields = [
         [(field.number, field.name, field.type, field.is_repeated) for field in message.DESCRIPTOR.fields]
         for message in (broker_pb2.FetchResponse, broker_pb2.SubscribeResponse)
@@ -98,7 +98,7 @@ def test_an_answer_is_a_fetch_response_under_another_name() -> None:
     assert fields[0] == [*fields[1], *fields[0][-2:]]  # plain records, and what was aborted, are only fetched
 
 
-async def test_batches_are_pushed_as_they_become_visible(node: Node) -> None:
+async def test_subscription_pushes_batches_as_they_become_visible(node: Node) -> None:
     await fill(node, 2)
     call = await subscribed(node, subscription(), records=PLENTY, bytes=PLENTY)
     first = await take(call, 2)
@@ -109,18 +109,18 @@ async def test_batches_are_pushed_as_they_become_visible(node: Node) -> None:
     call.cancel()
 
 
-async def test_it_begins_with_the_batch_that_holds_the_offset(node: Node) -> None:
+async def test_subscription_starts_at_the_batch_that_contains_the_offset(node: Node) -> None:
     await fill(node, 3)
     call = await subscribed(node, subscription(offset=4), records=PLENTY, bytes=PLENTY)
     assert offsets(await take(call, 2)) == [3, 6]
     call.cancel()
 
 
-async def test_credit_in_records_is_added_up_and_used_up(node: Node) -> None:
+async def test_subscription_record_credit_accumulates_and_is_consumed(node: Node) -> None:
     await fill(node, 10)
     call = await subscribed(node, subscription(), records=4, bytes=PLENTY)
     assert offsets(await take(call, 2)) == [0, 3]  # 4, 1, -2
-    await nothing_comes(node, call, asked=1)
+    await assert_waits_for_credit(node, call, asked=1)
     await call.write(Request(records=2))  # 0
     await call.write(Request(records=1))  # 1, -2
     assert offsets(await take(call, 1)) == [6]
@@ -129,7 +129,7 @@ async def test_credit_in_records_is_added_up_and_used_up(node: Node) -> None:
     call.cancel()
 
 
-async def test_credit_in_bytes_too(node: Node) -> None:
+async def test_subscription_byte_credit_accumulates_and_is_consumed(node: Node) -> None:
     await fill(node, 10, size=1, padding=100)
     size = len(make_batch([types_pb2.Record(value=b"0.0" + bytes(100))]).records)
     call = await subscribed(node, subscription(), records=PLENTY, bytes=2 * size + 1)
@@ -140,20 +140,20 @@ async def test_credit_in_bytes_too(node: Node) -> None:
     call.cancel()
 
 
-async def test_a_batch_larger_than_any_grant_comes_through(node: Node) -> None:
+async def test_subscription_delivers_a_batch_larger_than_its_credit(node: Node) -> None:
     await fill(node, 2, size=1000, padding=100)
     call = await subscribed(node, subscription(), records=1, bytes=1)
     [batch] = await take(call, 1)
     assert batch.header.count == 1000
     assert len(batch.records) > 100_000
-    await nothing_comes(node, call, asked=1)
+    await assert_waits_for_credit(node, call, asked=1)
     await call.write(Request(records=1000, bytes=len(batch.records)))
     assert offsets(await take(call, 1)) == [1000]
     call.cancel()
 
 
-async def test_no_more_is_read_than_there_is_credit_for(node: Node) -> None:
-    """Who grants one record at a time must not cost the node a mebibyte for each."""
+async def test_subscription_reads_no_more_from_the_log_than_its_credit(node: Node) -> None:
+    """A client that grants one record at a time must not cost the node a mebibyte for each."""
     await fill(node, 20, size=1, padding=100)
     call = await subscribed(node, subscription(), records=1)
     await take(call, 1)
@@ -164,8 +164,8 @@ async def test_no_more_is_read_than_there_is_credit_for(node: Node) -> None:
     call.cancel()
 
 
-async def test_it_does_not_go_on_in_another_topic_of_the_same_name(node: Node) -> None:
-    """It would leave out what comes there before the offset that it has come to."""
+async def test_subscription_fails_when_its_topic_is_recreated(node: Node) -> None:
+    """Continuing would skip the new topic's records below the current offset."""
     await fill(node, 2)
     call = await subscribed(node, subscription(), records=4)
     await take(call, 2)
@@ -176,25 +176,25 @@ async def test_it_does_not_go_on_in_another_topic_of_the_same_name(node: Node) -
     assert (type(error), error.field) == (UnknownTopic, "subscription.topic")
 
 
-async def test_without_credit_nothing_is_sent(node: Node) -> None:
+async def test_subscription_sends_nothing_without_credit(node: Node) -> None:
     await fill(node, 1)
     call = await subscribed(node, subscription())
-    await nothing_comes(node, call, asked=0)
+    await assert_waits_for_credit(node, call, asked=0)
     call.cancel()
 
 
 @pytest.mark.parametrize("credit", [{"records": 4}, {"bytes": 30}])
-async def test_credit_of_one_kind_is_the_only_limit(node: Node, credit: dict[str, Any]) -> None:
+async def test_subscription_works_with_only_record_or_only_byte_credit(node: Node, credit: dict[str, Any]) -> None:
     await fill(node, 10)
     call = await subscribed(node, subscription(), **credit)
     assert offsets(await take(call, 2)) == [0, 3]
-    await nothing_comes(node, call, asked=1)
+    await assert_waits_for_credit(node, call, asked=1)
     await call.write(Request(**credit))
     assert offsets(await take(call, 1)) == [6]
     call.cancel()
 
 
-async def test_credit_has_a_ceiling_instead_of_an_overflow(node: Node) -> None:
+async def test_subscription_credit_saturates_instead_of_overflowing(node: Node) -> None:
     await fill(node, 1)
     call = opened(node)
     most = 2**64 - 1
@@ -204,7 +204,7 @@ async def test_credit_has_a_ceiling_instead_of_an_overflow(node: Node) -> None:
     call.cancel()
 
 
-async def test_who_closes_their_side_gets_what_they_have_credit_for(node: Node) -> None:
+async def test_half_closed_subscription_uses_up_its_credit_and_ends(node: Node) -> None:
     await fill(node, 5)
     call = await subscribed(node, subscription(), records=6, bytes=PLENTY)
     await call.done_writing()
@@ -213,7 +213,7 @@ async def test_who_closes_their_side_gets_what_they_have_credit_for(node: Node) 
     assert node.server.counts.snapshot()[METHOD, "OK"] == 1
 
 
-async def test_an_empty_stream_ends_well(node: Node) -> None:
+async def test_empty_subscribe_stream_ends_without_an_error(node: Node) -> None:
     call = opened(node)
     await call.done_writing()
     assert await call.read() is EOF
@@ -237,7 +237,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("wrong", "kind", "field"), REFUSED)
-async def test_what_cannot_be_subscribed_to_is_refused_with_the_field(
+async def test_invalid_subscription_is_rejected_with_its_field(
     node: Node, wrong: Request | broker_pb2.Subscription, kind: type[RaftmqError], field: str
 ) -> None:
     request = wrong if isinstance(wrong, Request) else Request(subscription=wrong, records=1, bytes=1)
@@ -253,14 +253,14 @@ async def test_a_second_subscription_ends_the_stream(node: Node) -> None:
     assert (type(error), error.field) == (InvalidArgument, "subscription")
 
 
-async def test_bytes_that_are_no_message_end_the_stream(node: Node) -> None:
+async def test_unparsable_message_ends_the_subscribe_stream(node: Node) -> None:
     raw = node.channel.stream_stream(METHOD, request_serializer=None, response_deserializer=None)
     first = Request(subscription=subscription(), records=1, bytes=1).SerializeToString()
     error = await rejection(raw(iter([first, b"\xff"])).read())
     assert type(error) is InvalidArgument
 
 
-async def test_an_offset_that_is_out_of_range_ends_it_with_the_bounds(node: Node) -> None:
+async def test_out_of_range_offset_ends_a_subscription_with_the_log_bounds(node: Node) -> None:
     node.host.errors = [OffsetOutOfRange("gone", field="offset", metadata={"log_start_offset": "7"})]
     error = await rejection(
         node.broker.Subscribe(iter([Request(subscription=subscription(), records=1, bytes=1)])).read()
@@ -270,7 +270,7 @@ async def test_an_offset_that_is_out_of_range_ends_it_with_the_bounds(node: Node
     )  # fmt: skip
 
 
-async def test_a_node_that_does_not_lead_asks_the_one_that_does(pair: tuple[Node, Node]) -> None:
+async def test_follower_serves_a_subscription_by_fetching_from_the_leader(pair: tuple[Node, Node]) -> None:
     first, second = pair
     await fill(second, 3, partition=1)
     call = await subscribed(first, subscription(partition=1), records=PLENTY, bytes=PLENTY)
@@ -281,7 +281,7 @@ async def test_a_node_that_does_not_lead_asks_the_one_that_does(pair: tuple[Node
     call.cancel()
 
 
-async def test_it_goes_on_under_the_next_leader(pair: tuple[Node, Node]) -> None:
+async def test_subscription_continues_after_a_leader_change(pair: tuple[Node, Node]) -> None:
     first, second = pair
     await fill(first, 2)
     call = await subscribed(first, subscription(), records=PLENTY, bytes=PLENTY)
@@ -295,8 +295,8 @@ async def test_it_goes_on_under_the_next_leader(pair: tuple[Node, Node]) -> None
     call.cancel()
 
 
-async def test_or_ends_with_the_next_leaders_name_where_it_must_not_be_forwarded(node: Node) -> None:
-    """Leadership is lost first; who leads next is known a moment later."""
+async def test_no_forward_subscription_ends_with_the_new_leader_id(node: Node) -> None:
+    """Leadership is lost first, and the next leader becomes known a moment later."""
     await fill(node, 1)
     call = await subscribed(node, subscription(no_forward=True), records=PLENTY, bytes=PLENTY)
     assert offsets(await take(call, 1)) == [0]
@@ -317,14 +317,14 @@ async def test_or_ends_with_the_next_leaders_name_where_it_must_not_be_forwarded
     assert looked == 2
 
 
-async def test_or_with_no_leader_where_nobody_leads(node: Node) -> None:
+async def test_no_forward_subscription_fails_without_a_leader(node: Node) -> None:
     node.host.leaders.clear()
     request = Request(subscription=subscription(no_forward=True), records=1, bytes=1)
     error = await rejection(node.broker.Subscribe(iter([request])).read())
     assert type(error) is NoLeader
 
 
-async def test_a_node_that_stops_ends_it_at_once(node: Node) -> None:
+async def test_shutdown_ends_subscriptions_immediately(node: Node) -> None:
     await fill(node, 1)
     idle = opened(node)
     await idle.write(Request(subscription=subscription(), records=PLENTY, bytes=PLENTY))
@@ -339,7 +339,7 @@ async def test_a_node_that_stops_ends_it_at_once(node: Node) -> None:
     await stopping
 
 
-async def test_nothing_is_left_of_a_client_that_goes(node: Node) -> None:
+async def test_cancelled_subscription_leaves_no_tasks_or_watchers(node: Node) -> None:
     call = await subscribed(node, subscription(), records=1, bytes=1)
     await node.host.waiting.wait()
     call.cancel()

@@ -25,7 +25,7 @@ ELECTION_MS = 500
 
 
 class Nodes(SimCluster):
-    """Times are seconds of virtual time."""
+    """A simulated cluster whose methods take times in seconds of virtual time."""
 
     def __init__(self, nodes: int = 3, seed: int = 1, processes: int = 1) -> None:
         super().__init__(
@@ -89,7 +89,7 @@ class Nodes(SimCluster):
         return found
 
     def leader(self, group: int = CONTROLLER_GROUP) -> int:
-        """Run until exactly one node leads the group and serves; its number."""
+        """Run until exactly one node leads the group and serves, and return its number."""
 
         def serving() -> list[int]:
             return [
@@ -143,7 +143,7 @@ NodesT = TypeVar("NodesT", bound=Nodes)
 
 @contextmanager
 def formed(cluster: NodesT) -> Iterator[NodesT]:
-    """Until it has formed, and its nodes have registered."""
+    """Start the cluster, and yield it once it has formed and its nodes have registered."""
     try:
         cluster.start()
         cluster.until(lambda: all(node.process is not None for node in cluster.nodes.values()))

@@ -1,4 +1,4 @@
-"""A cluster is balanced while it is in use: whoever leads the controller, whatever dies, comes or goes meanwhile."""
+"""Balancing a cluster that is in use, while controllers change, nodes fail, and topics are created and deleted."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from tests.support.metadata.decisions import replayed
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:
-    """Four nodes with twelve partitions, of which node 4 holds none: it was drained, and taken back."""
+    """Four nodes with twelve partitions. Node 4 holds none, because it was drained and then added again."""
     with running(nodes=4) as nodes:
         nodes.create_topic("orders", partitions=12)
         for method, arguments in (("drain_node", ()), ("add_node", ("", 0))):
             assert until_over(nodes, ask(nodes, method, NodeId(4), *arguments)).state is OperationState.DONE
-        assert not held(nodes)[4]
+        assert not replicas_per_node(nodes)[4]
         yield nodes
 
 
-def held(cluster: Nodes) -> Counter[int]:
+def replicas_per_node(cluster: Nodes) -> Counter[int]:
     image = cluster.image(cluster.leader())
     return Counter(int(replica.node) for _, partition in image.partitions() for replica in partition.replicas)
 
@@ -59,7 +59,7 @@ def in_sync(cluster: Nodes, group: GroupId) -> tuple[NodeId, ...]:
     return cluster.node_core(cluster.leader()).local_partitions.in_sync(group)
 
 
-def test_a_node_gets_its_share_and_a_second_balance_does_nothing(cluster: Nodes) -> None:
+def test_balance_spreads_replicas_and_leaders_evenly_and_is_idempotent(cluster: Nodes) -> None:
     least = 3
 
     def is_over() -> bool:
@@ -76,7 +76,7 @@ def test_a_node_gets_its_share_and_a_second_balance_does_nothing(cluster: Nodes)
         ask(cluster, "balance")
     cluster.until(is_over, 60)
     assert least >= 2, "every partition takes records all the time; of a third one a new leader has yet to hear"
-    assert held(cluster) == {1: 9, 2: 9, 3: 9, 4: 9}
+    assert replicas_per_node(cluster) == {1: 9, 2: 9, 3: 9, 4: 9}
     partitions = cluster.image(cluster.leader()).topics["orders"].partitions
     assert Counter(int(partition.replicas[0].node) for partition in partitions) == {1: 3, 2: 3, 3: 3, 4: 3}
     cluster.until(lambda: Counter(cluster.at(cluster.leader()).leaders().values())[NodeId(4)] == 3, 90)
@@ -85,7 +85,7 @@ def test_a_node_gets_its_share_and_a_second_balance_does_nothing(cluster: Nodes)
     expect_settled(cluster)
 
 
-def test_it_goes_on_while_the_controller_dies_and_topics_come_and_go(cluster: Nodes) -> None:
+def test_balance_survives_a_controller_restart_and_topic_changes(cluster: Nodes) -> None:
     cluster.create_topic("payments", partitions=6)
     cluster.pass_time(2)
     operation = ask(cluster, "balance")
@@ -96,11 +96,11 @@ def test_it_goes_on_while_the_controller_dies_and_topics_come_and_go(cluster: No
     cluster.do(leader, cluster.at(leader).delete_topic("payments", TIMEOUT_MS))
     cluster.create_topic("refunds", partitions=4)
     assert until_over(cluster, operation).state is OperationState.DONE
-    assert max(held(cluster).values()) - min(held(cluster).values()) <= 1
+    assert max(replicas_per_node(cluster).values()) - min(replicas_per_node(cluster).values()) <= 1
     expect_settled(cluster)
 
 
-def test_a_node_that_dies_gets_nothing_and_holds_up_nobody(cluster: Nodes) -> None:
+def test_balance_finishes_without_a_target_node_that_dies(cluster: Nodes) -> None:
     controller = cluster.leader()
     if controller == 4:
         cluster.node_core(4).local_partitions.transfer(GroupId(0), None)
@@ -111,18 +111,18 @@ def test_a_node_that_dies_gets_nothing_and_holds_up_nobody(cluster: Nodes) -> No
     cluster.stop(4)
     over = until_over(cluster, operation, 120)
     assert over.state is OperationState.DONE
-    moved = held(cluster)[4]
+    moved = replicas_per_node(cluster)[4]
     assert moved < 9, "the others stay where they are"
     cluster.nodes[4].boot()
     cluster.settle()
     cluster.until(lambda: not cluster.image(cluster.leader()).nodes[NodeId(4)].fenced)
     cluster.pass_time(5)
     assert until_over(cluster, ask(cluster, "balance")).state is OperationState.DONE
-    assert held(cluster)[4] == 9
+    assert replicas_per_node(cluster)[4] == 9
     expect_settled(cluster)
 
 
-def test_a_cancelled_balance_leaves_every_partition_whole(cluster: Nodes) -> None:
+def test_cancelled_balance_leaves_every_partition_fully_replicated(cluster: Nodes) -> None:
     cluster.pass_time(2)
     operation = ask(cluster, "balance")
     wait_until_moves(cluster)
@@ -130,11 +130,11 @@ def test_a_cancelled_balance_leaves_every_partition_whole(cluster: Nodes) -> Non
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED
     assert "'raftmq cluster balance' moves the rest" in over.reason
-    assert held(cluster)[4] < 9
+    assert replicas_per_node(cluster)[4] < 9
     expect_settled(cluster)
 
 
-def test_a_check_says_which_replicas_a_drain_moves() -> None:
+def test_drain_dry_run_predicts_the_replica_moves() -> None:
     with running(nodes=4) as cluster:
         before = {partition.group: partition.replicas for partition in cluster.create_topic("orders", 4).partitions}
         cluster.pass_time(2)
@@ -156,11 +156,11 @@ def test_a_check_says_which_replicas_a_drain_moves() -> None:
         }
         shares = checked.outlook.after
         assert [shares[NodeId(node)].replicas for node in (1, 2, 3, 4)] == [
-            held(cluster)[node] for node in (1, 2, 3, 4)
+            replicas_per_node(cluster)[node] for node in (1, 2, 3, 4)
         ]
 
 
-def test_replicas_move_no_faster_than_snapshots() -> None:
+def test_balancer_paces_replica_moves_by_the_snapshot_rate() -> None:
     image = topic(registered("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
     image = replayed(image, cluster_operations.balance(image, 3, 1))
     (operation,) = image.running()

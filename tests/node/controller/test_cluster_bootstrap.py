@@ -1,4 +1,4 @@
-"""How a cluster comes to be: the decision, and the ways in which questions, answers and replaced disks interleave."""
+"""Cluster bootstrap: the decision, and the interleavings of identify requests, responses and disk replacements."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def reason(of: Formation | str) -> str:
 # -- the decision --------------------------------------------------------------------------------------------------
 
 
-def test_all_empty_with_the_same_seed_form_the_cluster_and_all_of_them_the_same_one() -> None:
+def test_empty_voters_with_the_same_seed_all_bootstrap_the_same_cluster() -> None:
     each = [decided(replica(me), {other: empty(other) for other in (1, 2, 3) if other != me}) for me in (1, 2, 3)]
     assert each == [formed(replica(1), replica(2), replica(3))] * 3
 
@@ -68,25 +68,25 @@ def test_all_empty_with_the_same_seed_form_the_cluster_and_all_of_them_the_same_
         ({2: empty(2), 3: empty(2)}, "node 2 is listening on the peer address of node 3"),
     ],
 )
-def test_one_voter_that_is_not_empty_or_not_there_is_waited_for(
+def test_bootstrap_waits_for_a_silent_or_misconfigured_voter(
     answers: dict[int, peer_pb2.IdentifyResponse | None], said: str
 ) -> None:
     assert said in reason(decided(replica(1), answers))
 
 
-def test_a_formation_that_names_this_very_disk_is_adopted_whoever_else_is_silent() -> None:
+def test_node_adopts_a_formation_that_lists_its_disk_despite_silent_voters() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert decided(replica(3), {1: None, 2: cluster.answer(replica(2))}) == cluster
 
 
-def test_a_replaced_disk_waits_to_be_re_admitted_and_says_so() -> None:
+def test_node_with_a_replaced_disk_waits_and_suggests_repair_node() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     waits = decided(replica(3, 999), {1: empty(1), 2: cluster.answer(replica(2))})
     assert says(reason(waits), "node-belongs-to-cluster")
     assert "repair-node 3" in reason(waits)
 
 
-def test_without_a_leader_a_replaced_disk_says_what_to_do_where_nodes_are_away_or_lost() -> None:
+def test_node_with_a_replaced_disk_suggests_recovery_only_without_a_controller() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     led = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), has_controller=True)}))
     assert "cluster recover" not in led
@@ -98,7 +98,7 @@ def test_without_a_leader_a_replaced_disk_says_what_to_do_where_nodes_are_away_o
     assert "Restore" not in vacant
 
 
-def test_a_node_that_was_removed_and_emptied_is_told_to_be_added_not_repaired() -> None:
+def test_removed_and_wiped_node_suggests_add_node_instead_of_repair_node() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     left = [peer_pb2.NodeAddress(node=node, peer_host="host", peer_port=9500 + node) for node in (1, 2)]
     assert "add-node 3" in reason(decided(replica(3, 999), {1: cluster.answer(replica(1), nodes=left)}))
@@ -106,39 +106,39 @@ def test_a_node_that_was_removed_and_emptied_is_told_to_be_added_not_repaired() 
     assert "repair-node 3" in reason(decided(replica(3, 999), {1: cluster.answer(replica(1), nodes=known)}))
 
 
-def test_a_formation_that_names_this_disk_goes_before_one_that_does_not() -> None:
+def test_node_prefers_the_formation_that_lists_its_disk() -> None:
     """Only one of the two can have, or get, a majority: this disk was seen empty when the second was formed."""
     old, new = formed(replica(1), replica(2), replica(3)), formed(replica(1), replica(2), replica(3, 999))
     assert decided(replica(3, 999), {1: old.answer(replica(1)), 2: new.answer(replica(2))}) == new
 
 
-def test_a_node_that_was_never_a_voter_waits_for_them_and_then_joins() -> None:
+def test_non_voter_waits_for_the_voters_to_bootstrap_and_then_joins() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert says(reason(decided(replica(4), {1: empty(1), 2: empty(2), 3: empty(3)})), "waiting-for-them")
     assert decided(replica(4), {1: cluster.answer(replica(1))}) == cluster
 
 
-def test_a_newcomer_does_not_choose_between_clusters() -> None:
+def test_new_node_waits_if_its_peers_belong_to_different_clusters() -> None:
     one, two = formed(replica(1), replica(2), replica(3)), formed(replica(1), replica(2), replica(3, 999))
     waits = decided(replica(4), {1: one.answer(replica(1)), 2: two.answer(replica(2))})
     assert says(reason(waits), "nodes-belong-to-different-clusters")
 
 
-def test_a_cluster_of_another_name_is_not_joined() -> None:
-    """An address of the file is wrong, and leads into somebody else's cluster."""
+def test_node_does_not_join_a_cluster_with_another_name() -> None:
+    """A wrong address in the configuration file leads to another cluster."""
     foreign = formed(replica(1), replica(2), replica(3), name="numbers")
     for me in (replica(4), replica(3)):
         assert says(reason(decided(me, {1: foreign.answer(replica(1))})), "not-named")
 
 
-def test_a_formation_behind_a_wrong_address_is_not_adopted() -> None:
+def test_node_does_not_adopt_a_formation_from_a_peer_at_the_wrong_address() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert says(
         reason(decided(replica(3), {1: cluster.answer(replica(2))})), "node-is-listening-on-peer-address", node=2
     )
 
 
-def test_the_cluster_id_tells_name_seed_and_every_pair_apart() -> None:
+def test_cluster_id_depends_on_the_name_the_seed_and_every_voter() -> None:
     members = (replica(1), replica(2), replica(3))
     ids = {
         cluster_id_of(NAME, SEED, members),
@@ -151,7 +151,7 @@ def test_the_cluster_id_tells_name_seed_and_every_pair_apart() -> None:
     assert cluster_id_of(NAME, SEED, members[::-1]) == cluster_id_of(NAME, SEED, members)
 
 
-def test_a_formation_survives_being_written_down() -> None:
+def test_cluster_formation_round_trips_through_its_encoding() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert Formation.decode(cluster.encode()) == cluster
 
@@ -172,8 +172,8 @@ def configuration(nodes: int = 3) -> ClusterConfig:
 
 
 @dataclass
-class Question:
-    """Asked, and not answered yet."""
+class PendingIdentify:
+    """An identify request that has no response yet."""
 
     asker: int
     asked: int
@@ -182,17 +182,17 @@ class Question:
 
 @dataclass
 class Voters:
-    """Empty nodes that run the real ``join``; whoever owns this decides which question is answered when."""
+    """Empty nodes that run the real ``join``. The test decides when each request is answered."""
 
     config: ClusterConfig
     stores: dict[int, MemoryStore] = field(default_factory=dict)
-    questions: list[Question] = field(default_factory=list)
+    questions: list[PendingIdentify] = field(default_factory=list)
     tasks: dict[int, asyncio.Task[Formation]] = field(default_factory=dict)
     had_majority: set[str] = field(default_factory=set)
     """Clusters to which a majority of the first voters has belonged at some moment."""
 
     def start(self, node: int, store: int) -> None:
-        """An empty disk; where there was one before, it is gone for good."""
+        """Start a node on an empty disk, discarding any previous disk."""
         if node in self.tasks:
             self.tasks[node].cancel()
         self.questions = [question for question in self.questions if question.asker != node]
@@ -201,7 +201,7 @@ class Voters:
         async def identify(
             host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
         ) -> peer_pb2.IdentifyResponse:
-            question = Question(node, port - 2000, asyncio.get_running_loop().create_future())
+            question = PendingIdentify(node, port - 2000, asyncio.get_running_loop().create_future())
             self.questions.append(question)
             return await question.answer
 
@@ -214,19 +214,19 @@ class Voters:
     def formation(self, node: int) -> Formation | None:
         return self.tasks[node].result() if self.tasks[node].done() else None
 
-    def answer(self, question: Question) -> None:
-        """With what is true at this moment."""
+    def answer(self, question: PendingIdentify) -> None:
+        """Respond with the asked node's current state."""
         self.questions.remove(question)
         cluster = self.formation(question.asked)
         me = self.me(question.asked)
         question.answer.set_result(empty_answer(me, self.config.seed_digest) if cluster is None else cluster.answer(me))
 
-    def refuse(self, question: Question) -> None:
+    def refuse(self, question: PendingIdentify) -> None:
         self.questions.remove(question)
         question.answer.set_exception(Unavailable("cut off"))
 
     async def settle(self) -> None:
-        """Let every node go on until it asks again, then see who belongs where."""
+        """Run every node until its next request, and then record which clusters have a majority."""
         for _ in range(12):
             await asyncio.sleep(0)
         belongs = [cluster.cluster_id for node in self.tasks if (cluster := self.formation(node)) is not None]
@@ -239,7 +239,7 @@ class Voters:
 
 
 async def schedule(seed: int) -> Voters:
-    """Three voters; questions are answered, or not, in an order of the seed's; one disk is replaced at some point."""
+    """Run three voters whose requests are answered or refused in a seeded order, and replace one disk on the way."""
     rng = Random(seed)
     voters = Voters(configuration())
     for node in (1, 2, 3):
@@ -264,7 +264,7 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 SCHEDULES = 800
 
 
-async def test_never_two_clusters_with_a_majority_though_a_disk_is_replaced(no_pauses: None) -> None:
+async def test_bootstrap_never_forms_two_majorities_when_a_disk_is_replaced(no_pauses: None) -> None:
     formed_ones = 0
     for seed in range(SCHEDULES):
         voters = await schedule(seed)
@@ -274,10 +274,10 @@ async def test_never_two_clusters_with_a_majority_though_a_disk_is_replaced(no_p
     assert formed_ones > SCHEDULES // 2, "otherwise nothing was tried"
 
 
-async def test_a_single_round_of_questions_would_not_be_enough(
+async def test_bootstrap_without_its_confirmation_round_can_form_two_clusters(
     no_pauses: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The property above finds what it is for."""
+    """This shows that the random schedules can detect a split into two clusters."""
     monkeypatch.setattr(formation, "is_reported", lambda formation, answers: True)
     for seed in range(SCHEDULES):
         voters = await schedule(seed)
@@ -287,7 +287,7 @@ async def test_a_single_round_of_questions_would_not_be_enough(
     pytest.fail("no schedule led to two clusters")
 
 
-async def test_two_voters_that_answer_empty_and_disappear_form_nothing(no_pauses: None) -> None:
+async def test_bootstrap_forms_no_cluster_if_voters_vanish_before_confirming(no_pauses: None) -> None:
     voters = Voters(configuration())
     for node in (1, 2, 3):
         voters.start(node, 100 + node)
@@ -316,44 +316,44 @@ def answering(answers: dict[int, peer_pb2.IdentifyResponse]) -> formation.Identi
     return identify
 
 
-def nothing_said(reason: str) -> None:
+def fail_on_wait(reason: str) -> None:
     raise AssertionError(reason)
 
 
-async def test_what_was_joined_is_on_disk_before_anybody_is_told() -> None:
+async def test_cluster_formation_is_durable_before_join_returns() -> None:
     config = configuration()
     seed = config.seed_digest
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     answers = {n: empty_answer(replica(n), seed) for n in (2, 3)}
-    cluster = await join(config.node(1), replica(1), store, answering(answers), nothing_said)
+    cluster = await join(config.node(1), replica(1), store, answering(answers), fail_on_wait)
     store.crash()
     assert known_formation(store.reopen(), NAME) == cluster
 
 
-async def test_a_cluster_keeps_its_name() -> None:
+async def test_data_directory_rejects_a_different_cluster_name() -> None:
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
-    await join(configuration(1).node(1), replica(1), store, answering({}), nothing_said)
+    await join(configuration(1).node(1), replica(1), store, answering({}), fail_on_wait)
     with pytest.raises(StorageRefused, match=message("this-data-directory-belongs", name="'renamed'")):
         known_formation(store, "renamed")
 
 
-async def test_a_disk_that_stalls_is_asked_again(no_pauses: None) -> None:
+async def test_bootstrap_retries_a_stalled_write(no_pauses: None) -> None:
     config = configuration(1)
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
     store.stall_next_write()
-    cluster = await join(config.node(1), replica(1), store, answering({}), nothing_said)
+    cluster = await join(config.node(1), replica(1), store, answering({}), fail_on_wait)
     store.crash()
     assert known_formation(store.reopen(), NAME) == cluster
 
 
-async def test_one_node_alone_is_a_cluster() -> None:
+async def test_single_node_bootstraps_a_cluster() -> None:
     config = configuration(1)
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))
-    cluster = await join(config.node(1), replica(1), store, answering({}), nothing_said)
+    cluster = await join(config.node(1), replica(1), store, answering({}), fail_on_wait)
     assert cluster.voters == (replica(1),)
 
 
-async def test_why_it_waits_is_said_once_per_reason(no_pauses: None) -> None:
+async def test_bootstrap_reports_each_reason_for_waiting_once(no_pauses: None) -> None:
     config = configuration()
     answers: dict[int, peer_pb2.IdentifyResponse] = {}
     said: list[str] = []

@@ -44,7 +44,7 @@ def declare(cluster: Nodes) -> None:
     cluster.do(leader, cluster.at(leader).decide(lambda image: declare_exchange(image, wish), 10_000))
 
 
-def test_an_older_leader_is_not_sent_what_it_would_pass_over(old: set[int]) -> None:
+def test_requests_with_newer_fields_are_not_forwarded_to_an_older_controller(old: set[int]) -> None:
     old.update((1, 2))
     with running() as cluster:
         asked = cluster.node_core(cluster.others(cluster.leader())[0]).dispatcher
@@ -59,7 +59,7 @@ def test_an_older_leader_is_not_sent_what_it_would_pass_over(old: set[int]) -> N
         assert asked._responders(rpc_methods.CREATE_TOPIC, admin_pb2.CreateTopicRequest(name="t")) is not None
 
 
-def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: set[int]) -> None:
+def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -> None:
     with running() as cluster:
         cluster.create_topic("orders")
         cluster.pass_time(5)
@@ -103,7 +103,7 @@ def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: 
         assert (again.trouble, again.halted) == ("", ())
 
 
-def test_after_an_upgrade_nodes_are_put_back_until_the_version_rises(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_can_be_downgraded_until_the_cluster_version_rises(monkeypatch: pytest.MonkeyPatch) -> None:
     versions = dict.fromkeys((1, 2, 3), CLUSTER_VERSION - 1)
     registration = control_loop.registration
     monkeypatch.setattr(
@@ -155,7 +155,7 @@ def _consumer_groups(cluster: Nodes) -> None:
     cluster.do(leader, cluster.at(leader).ensure_groups_topic(10_000))
 
 
-def test_a_node_whose_upkeep_fails_each_time_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_reports_a_persistently_failing_control_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     with running(1) as cluster:
         cluster.pass_time(1)
         assert cluster.node_core(1).trouble == ""

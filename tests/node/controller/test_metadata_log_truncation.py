@@ -66,7 +66,7 @@ def catch_up(cluster: Nodes, number: int) -> None:
     cluster.pass_time(0.1)
 
 
-def test_the_log_stays_short_and_an_idle_cluster_appends_nothing(cluster: Nodes) -> None:
+def test_metadata_log_stays_short_and_an_idle_cluster_appends_nothing(cluster: Nodes) -> None:
     for _ in range(4):
         churn(cluster)
     cluster.pass_time(2)
@@ -76,7 +76,7 @@ def test_the_log_stays_short_and_an_idle_cluster_appends_nothing(cluster: Nodes)
     assert cluster.group(1).node.last_index == last
 
 
-def test_all_nodes_restart_from_their_rows_after_a_power_failure(cluster: Nodes) -> None:
+def test_truncated_metadata_survives_a_power_failure_of_all_nodes(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     produce(cluster, 5)
     truncate(cluster)
@@ -93,7 +93,7 @@ def test_all_nodes_restart_from_their_rows_after_a_power_failure(cluster: Nodes)
 
 
 @pytest.mark.parametrize("absence", ["down", "partitioned"])
-def test_a_node_that_missed_the_truncated_entries_acts_on_the_snapshot(absence: str) -> None:
+def test_node_that_missed_truncated_metadata_reconciles_from_the_snapshot(absence: str) -> None:
     """A partitioned node keeps running, so everything that follows its image sees the image jump."""
     with formed(truncating(4)) as cluster:
         moved = cluster.create_topic("moved")
@@ -132,7 +132,7 @@ def test_a_node_that_missed_the_truncated_entries_acts_on_the_snapshot(absence: 
         assert cluster.node_core(down).received.stats.begun == 0, "the installed snapshot is on the disk"
 
 
-def test_a_new_node_joins_from_a_snapshot(cluster: Nodes) -> None:
+def test_new_node_joins_from_a_metadata_snapshot(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     truncate(cluster)
     cluster.add().boot()
@@ -142,7 +142,7 @@ def test_a_new_node_joins_from_a_snapshot(cluster: Nodes) -> None:
     assert cluster.node_core(4).received.stats.done >= 1
 
 
-def test_a_replaced_disk_gets_the_metadata_and_its_replicas(cluster: Nodes) -> None:
+def test_replaced_disk_is_repaired_after_the_metadata_log_was_truncated(cluster: Nodes) -> None:
     group = cluster.create_topic("orders").partitions[0].group
     produce(cluster, 5)
     truncate(cluster)
@@ -155,7 +155,7 @@ def test_a_replaced_disk_gets_the_metadata_and_its_replicas(cluster: Nodes) -> N
     assert cluster.group(lost, group).machine.next_offset == 5
 
 
-def test_a_cluster_recovers_from_one_disk_with_a_truncated_log(cluster: Nodes) -> None:
+def test_cluster_recovers_from_one_disk_with_a_truncated_metadata_log(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     produce(cluster, 5)
     truncate(cluster)
@@ -172,7 +172,7 @@ def test_a_cluster_recovers_from_one_disk_with_a_truncated_log(cluster: Nodes) -
     assert values(cluster) == list(range(5))
 
 
-def test_a_node_whose_rows_are_lost_fetches_the_metadata_again(cluster: Nodes) -> None:
+def test_node_that_lost_its_metadata_rows_fetches_the_metadata_again(cluster: Nodes) -> None:
     truncate(cluster)
     damaged = cluster.others(cluster.leader())[0]
     catch_up(cluster, damaged)
@@ -186,7 +186,7 @@ def test_a_node_whose_rows_are_lost_fetches_the_metadata_again(cluster: Nodes) -
     assert cluster.node_core(damaged).elections.started_over == 1
 
 
-def test_the_metadata_waits_neither_for_other_snapshots_nor_for_disk_space(cluster: Nodes) -> None:
+def test_metadata_snapshot_bypasses_the_concurrency_and_disk_space_limits(cluster: Nodes) -> None:
     leader = cluster.leader()
     down = cluster.others(leader)[0]
     cluster.cut_off(down)
@@ -200,7 +200,7 @@ def test_the_metadata_waits_neither_for_other_snapshots_nor_for_disk_space(clust
     assert cluster.node_core(down).received.stats.done == 1
 
 
-def test_entries_are_kept_for_a_node_that_is_briefly_unreachable(cluster: Nodes) -> None:
+def test_metadata_entries_are_kept_for_a_briefly_unreachable_node(cluster: Nodes) -> None:
     leader = cluster.leader()
     cluster.at(leader).truncation.held_bytes_max = 1 << 20
     down = cluster.others(leader)[0]
@@ -212,7 +212,7 @@ def test_entries_are_kept_for_a_node_that_is_briefly_unreachable(cluster: Nodes)
     assert cluster.node_core(down).received.stats.begun == 0
 
 
-def test_the_whole_log_is_kept_while_nodes_can_be_downgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metadata_log_is_not_truncated_while_nodes_can_be_downgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     def older(*arguments: Any) -> NodeRegistered:
         return replace(control_loop.registration(*arguments), max_cluster_version=METADATA_SNAPSHOTS - 1)
 

@@ -27,7 +27,7 @@ def stop_a_follower(cluster: Nodes, *, until_fenced: bool = True) -> int:
     return down
 
 
-def test_a_topic_gets_its_leaders_at_once_and_its_missing_replicas_later():
+def test_topic_created_with_a_node_down_gets_leaders_now_and_replicas_later():
     with running() as cluster:
         down = stop_a_follower(cluster)
         leader = cluster.leader()
@@ -45,14 +45,14 @@ def test_a_topic_gets_its_leaders_at_once_and_its_missing_replicas_later():
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_a_node_that_is_not_fenced_yet_gets_no_replica_that_a_partition_cannot_do_without(replicas):
+def test_silent_unfenced_node_gets_no_replica_that_a_quorum_depends_on(replicas):
     with running() as cluster:
         down = stop_a_follower(cluster, until_fenced=False)
         topic = cluster.create_topic("orders", partitions=3, replicas=replicas)
         assert down not in {replica.node for partition in topic.partitions for replica in partition.replicas}
 
 
-def test_a_topic_is_created_between_the_repairs_that_follow_a_recovery():
+def test_topic_can_be_created_between_node_repairs_after_a_recovery():
     with running() as cluster:
         for lost in (2, 3):
             cluster.replace_disk(lost, 900 + lost)
@@ -70,7 +70,7 @@ def test_a_topic_is_created_between_the_repairs_that_follow_a_recovery():
         assert values(cluster) == list(range(30))
 
 
-def test_a_node_that_is_down_is_drained_and_removed():
+def test_offline_node_can_be_drained_and_removed():
     with running(nodes=5) as cluster:
         cluster.create_topic("orders", partitions=5)
         produce(cluster, 30)

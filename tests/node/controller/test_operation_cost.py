@@ -47,7 +47,7 @@ def costs() -> tuple[Cost, Cost]:
     return repair(FEW), repair(MANY)
 
 
-def test_the_work_of_a_repair_per_partition_does_not_grow_with_the_partitions(costs: tuple[Cost, Cost]) -> None:
+def test_node_repair_work_per_partition_does_not_grow_with_the_partition_count(costs: tuple[Cost, Cost]) -> None:
     few, many = (cost.steps_per_partition for cost in costs)
     assert (many - few).total() < 0.02 * few.total(), (many - few).most_common(5)
 

@@ -1,5 +1,4 @@
-"""Operations on whole nodes: they come to their end whoever leads the controller, one step at a time, and can be taken
-back."""
+"""Cluster operations on whole nodes proceed step by step, finish under any controller, and can be cancelled."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ def replicas(cluster: Nodes, topic: TopicRecord) -> list[int]:
 
 
 @pytest.mark.parametrize("which", ["leader", "follower"])
-def test_a_replica_moves_and_the_old_one_is_deleted(cluster: Nodes, which: str) -> None:
+def test_replica_move_adds_the_target_and_deletes_the_source(cluster: Nodes, which: str) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
     leader = cluster.leader(group)
@@ -60,7 +59,7 @@ def test_a_replica_moves_and_the_old_one_is_deleted(cluster: Nodes, which: str) 
     )
 
 
-def test_a_replica_that_returns_has_no_vote_before_it_is_up_to_date(cluster: Nodes) -> None:
+def test_replica_moved_back_to_a_node_is_suspect_until_it_catches_up(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
     down, back = topic.partitions[0].replicas[1].node, spare(cluster, topic)
@@ -81,7 +80,7 @@ def test_a_replica_that_returns_has_no_vote_before_it_is_up_to_date(cluster: Nod
     cluster.until(lambda: cluster.node_core(back).replicas.tombstones.groups == [])
 
 
-def test_an_operation_survives_the_loss_of_the_controller_at_any_step(cluster: Nodes) -> None:
+def test_replica_move_survives_repeated_controller_restarts(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
     operation = move(cluster, topic, source, target)
@@ -93,7 +92,7 @@ def test_an_operation_survives_the_loss_of_the_controller_at_any_step(cluster: N
     assert target in replicas(cluster, topic)
 
 
-def test_a_move_that_waits_can_be_taken_back(cluster: Nodes) -> None:
+def test_stalled_replica_move_can_be_cancelled(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
     source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
@@ -118,7 +117,7 @@ def test_a_move_that_waits_can_be_taken_back(cluster: Nodes) -> None:
     assert not configuration.learners
 
 
-def test_a_newcomer_behind_the_start_of_the_log_is_brought_up_by_snapshot(cluster: Nodes) -> None:
+def test_moved_replica_catches_up_by_snapshot_if_the_log_was_trimmed(cluster: Nodes) -> None:
     spec = CreateTopic("orders", partitions=1, replication_factor=3, settings=TopicSettings(retention_bytes=1_000))
     controller = cluster.leader()
     topic = cluster.do(controller, cluster.at(controller).create_topic(spec, 20_000))
@@ -154,7 +153,7 @@ async def _transfer(cluster: Nodes, number: int) -> None:
         ("orders", 4, 1, PreconditionFailed, "from_node_id"),
     ],
 )
-def test_what_cannot_be_is_refused_before_anything_changes(
+def test_invalid_replica_move_is_rejected_without_changing_the_metadata(
     cluster: Nodes, topic: str, source: int, target: int, error: type[RaftmqError], field: str
 ) -> None:
     created = cluster.create_topic("orders")
@@ -174,7 +173,7 @@ def test_what_cannot_be_is_refused_before_anything_changes(
     assert cluster.image(leader).version == version
 
 
-def test_a_node_is_drained_removed_and_does_not_come_back(cluster: Nodes) -> None:
+def test_drained_and_removed_node_does_not_rejoin_after_a_restart(cluster: Nodes) -> None:
     topics = [cluster.create_topic(f"t{number}", partitions=2) for number in range(2)]
     cluster.pass_time(2)
     leader = cluster.leader()
@@ -203,8 +202,9 @@ def test_a_node_is_drained_removed_and_does_not_come_back(cluster: Nodes) -> Non
     assert gone not in {member.node for member in cluster.group(cluster.leader()).node.membership.all}
 
 
-def test_a_node_that_is_removed_as_soon_as_it_is_drained_hears_of_it(cluster: Nodes) -> None:
-    """Else it goes on asking to be admitted. Without replicas the drain is over when its vote has gone."""
+def test_node_removed_right_after_its_drain_learns_of_its_removal(cluster: Nodes) -> None:
+    """Otherwise it would keep asking to be admitted. Without replicas, the drain ends as soon as the node is no longer
+    a voter."""
     gone = cluster.others(cluster.leader())[0]
     for method in ("drain_node", "remove_node"):
         assert until_over(cluster, ask(cluster, method, NodeId(gone))).state is OperationState.DONE
@@ -212,7 +212,7 @@ def test_a_node_that_is_removed_as_soon_as_it_is_drained_hears_of_it(cluster: No
     assert not cluster.at(gone).is_current(), "it must not say of topics to come that there are none"
 
 
-def test_a_replaced_disk_is_admitted_in_every_group(cluster: Nodes) -> None:
+def test_repair_node_replaces_the_old_disk_in_every_raft_group(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     held = [replica.node for replica in topic.partitions[0].replicas]
     group = topic.partitions[0].group
@@ -232,7 +232,7 @@ def test_a_replaced_disk_is_admitted_in_every_group(cluster: Nodes) -> None:
         assert {member.store for member in membership.all if member.node == lost} == {4711}
 
 
-def test_a_move_to_a_disk_that_is_lost_on_the_way_is_taken_back(cluster: Nodes) -> None:
+def test_replica_move_is_cancelled_when_the_target_disk_is_replaced(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
     source, target = topic.partitions[0].replicas[0].node, spare(cluster, topic)
@@ -257,7 +257,7 @@ def test_a_move_to_a_disk_that_is_lost_on_the_way_is_taken_back(cluster: Nodes) 
     assert sorted(member.node for member in configuration.all) == replicas(cluster, topic)
 
 
-def test_a_drain_that_is_cancelled_says_how_far_it_came_and_how_to_go_back(cluster: Nodes) -> None:
+def test_cancelled_drain_reports_its_progress_and_how_to_undo_it(cluster: Nodes) -> None:
     controller = cluster.leader()
     spec = CreateTopic("orders", partitions=2 * SMALL_MOVES_AT_ONCE, replication_factor=3)
     topic = cluster.do(controller, cluster.at(controller).create_topic(spec, 20_000))
@@ -282,7 +282,7 @@ def test_a_drain_that_is_cancelled_says_how_far_it_came_and_how_to_go_back(clust
     assert not cluster.image(cluster.leader()).nodes[NodeId(node)].leaving
 
 
-def test_a_drain_that_is_over_says_how_it_is_taken_back(cluster: Nodes) -> None:
+def test_cancelling_a_finished_drain_is_rejected_with_an_add_node_hint(cluster: Nodes) -> None:
     controller = cluster.leader()
     node = next(number for number in cluster.nodes if number != controller)
     operation = ask(cluster, "drain_node", NodeId(node))

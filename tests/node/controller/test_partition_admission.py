@@ -1,4 +1,5 @@
-"""Topics that the nodes would not manage are refused before they are made, and large ones are made in turn."""
+"""Topics that would overload a node are rejected before they are created, and large topics are created one
+at a time."""
 
 from __future__ import annotations
 
@@ -46,7 +47,9 @@ def capacity(late_ms: dict[int, int], led: set[int] | None = None) -> tuple[Capa
         (800, 0, 1_000, False),
     ],
 )
-def test_what_a_node_does_not_manage_is_refused(late_ms: int, present: int, partitions: int, is_refused: bool) -> None:
+def test_topic_creation_is_rejected_if_it_would_overload_a_busy_node(
+    late_ms: int, present: int, partitions: int, is_refused: bool
+) -> None:
     made, _ = capacity({2: late_ms})
     decided, before = [topic(partitions)], dict.fromkeys(NODES, Load(present))
     if not is_refused:
@@ -61,7 +64,7 @@ def within(seconds: float, work: Callable[[float], Awaitable[None]]) -> Awaitabl
     return work(asyncio.get_running_loop().time() + seconds)
 
 
-async def test_a_large_topic_waits_for_the_leaders_of_the_one_before() -> None:
+async def test_large_topic_creation_waits_for_the_previous_topics_elections() -> None:
     led: set[int] = set()
     made, changed = capacity({}, led)
     groups = [GroupId(number) for number in range(2 * LARGE)]

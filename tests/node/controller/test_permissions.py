@@ -1,4 +1,4 @@
-"""Permissions among nodes: a call that is handed on keeps its caller, and no node goes by rules of yesterday."""
+"""Authorization between nodes: a forwarded call keeps its caller, and no node uses stale ACL rules."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ RULE = rules_pb2.AccessRule(
 )
 
 
-class Guarded(Nodes):
-    """Only the controller's leader has permissions: the others pass on whatever they are asked."""
+class AuthorizingCluster(Nodes):
+    """Only the controller checks permissions. The other nodes forward every call."""
 
     def add_rule_through_another(self, caller: Caller) -> None:
         leader = self.leader()
@@ -39,28 +39,30 @@ class Guarded(Nodes):
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Guarded]:
-    with formed(Guarded()) as cluster:
+def cluster() -> Iterator[AuthorizingCluster]:
+    with formed(AuthorizingCluster()) as cluster:
         yield cluster
 
 
 @pytest.mark.parametrize(
     ("caller", "rejection"), [(Caller.user("billing"), PermissionDenied), (ANONYMOUS, Unauthenticated)]
 )
-def test_who_may_not_is_refused_by_the_next_node(cluster: Guarded, caller: Caller, rejection: type[Exception]) -> None:
+def test_forwarded_call_of_an_unauthorized_caller_is_rejected(
+    cluster: AuthorizingCluster, caller: Caller, rejection: type[Exception]
+) -> None:
     with pytest.raises(rejection):
         cluster.add_rule_through_another(caller)
 
 
 @pytest.mark.parametrize("caller", [Caller.user("admin"), NODE])
-def test_an_administrator_and_the_node_itself_may(cluster: Guarded, caller: Caller) -> None:
+def test_forwarded_call_of_an_admin_or_a_node_may_add_acl_rules(cluster: AuthorizingCluster, caller: Caller) -> None:
     cluster.add_rule_through_another(caller)
     assert [*cluster.image(cluster.leader()).rules] == ["billing"]
 
 
 @pytest.mark.parametrize("caller", [Caller.user("admin"), NODE])
-def test_whoever_changes_rules_has_a_line_in_the_log_of_the_node_that_decides(
-    cluster: Guarded, caller: Caller, monkeypatch: pytest.MonkeyPatch
+def test_forwarded_acl_change_is_audited_on_the_controller_with_its_caller(
+    cluster: AuthorizingCluster, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines: list[tuple[AuditEvent, str]] = []
     log = SimpleNamespace(changed=lambda event: lines.append((event, client_address.get())))
@@ -70,8 +72,8 @@ def test_whoever_changes_rules_has_a_line_in_the_log_of_the_node_that_decides(
     assert lines == [(AuditEvent(caller, "Access.AddRules", ("cluster",), "OK"), f"node {other}")]
 
 
-def test_a_node_that_has_just_started_cannot_tell(cluster: Guarded) -> None:
-    """Until it knows what was committed before: its log may end before a right was taken away."""
+def test_restarted_node_does_not_authorize_until_its_metadata_is_current(cluster: AuthorizingCluster) -> None:
+    """Its log may end before the entry that revoked a permission."""
     cluster.add_rule_through_another(NODE)
     other = cluster.others(cluster.leader())[0]
     cluster.restart(other)

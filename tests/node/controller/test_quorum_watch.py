@@ -30,13 +30,13 @@ def events(watch: QuorumWatch, checks: int) -> list[str]:
     return [line["event"] for line in lines]
 
 
-def test_nodes_that_were_never_heard_get_time_to_start() -> None:
+def test_lost_quorum_is_logged_only_after_a_startup_grace_period() -> None:
     watch = leaderless_watch({2, 3})
     assert events(watch, STARTUP_CHECKS) == []
     assert events(watch, 2) == ["quorum lost"]
 
 
-def test_nodes_that_were_heard_are_missed_at_once() -> None:
+def test_lost_quorum_is_logged_promptly_when_known_peers_go_silent() -> None:
     silent: set[int] = set()
     watch = leaderless_watch(silent)
     assert events(watch, 1) == []

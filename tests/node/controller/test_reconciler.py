@@ -1,4 +1,5 @@
-"""What runs on a node follows the metadata: never an image of the past, never another disk's replica."""
+"""The reconciler creates and removes replicas to match the metadata. It never acts on an outdated image or on another
+disk's replicas."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ def cluster() -> Iterator[Nodes]:
 
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int, GroupId]]:
-    """Every replica that is created or removed from here on: (what, node, group)."""
+    """Record every replica that is created or removed from now on, as (event, node, group)."""
     happened: list[tuple[str, int, GroupId]] = []
     create, drop = ReplicaManager.create, ReplicaManager.drop
 
@@ -63,7 +64,7 @@ def running_groups(cluster: Nodes, number: int) -> list[int]:
     return [group for group in cluster.node_core(number).replicas.groups if group != CONTROLLER_GROUP]
 
 
-def test_a_topic_that_keeps_the_newest_of_each_key_removes_nothing_by_age() -> None:
+def test_compact_only_topic_has_no_age_or_size_retention() -> None:
     def kept(**settings: Any) -> Retention | None:
         topic = TopicRecord(1, "prices", 3, (), TopicSettings(retention_ms=5, retention_bytes=7, **settings))
         return retention(topic)
@@ -72,7 +73,7 @@ def test_a_topic_that_keeps_the_newest_of_each_key_removes_nothing_by_age() -> N
     assert kept(cleanup_policy="compact") is None
 
 
-def test_replicas_come_and_go_with_their_topic(cluster: Nodes, log: list[tuple[str, int, GroupId]]) -> None:
+def test_replicas_are_created_and_removed_with_their_topic(cluster: Nodes, log: list[tuple[str, int, GroupId]]) -> None:
     cluster.create_topic("orders", partitions=2)
     cluster.until(lambda: all(running_groups(cluster, number) == [1, 2] for number in (1, 2, 3)))
     delete(cluster, "orders")
@@ -87,10 +88,10 @@ def test_replicas_come_and_go_with_their_topic(cluster: Nodes, log: list[tuple[s
     assert all(running_groups(cluster, number) == [] for number in (1, 2, 3)), "and nothing is left on disk"
 
 
-def test_the_replicas_of_a_large_topic_are_made_a_few_at_a_time(
+def test_replicas_of_a_large_topic_are_created_a_few_at_a_time(
     cluster: Nodes, log: list[tuple[str, int, GroupId]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Those of thousands of partitions kept all nodes from everything else, for longer than leaders stay in office."""
+    """Creating thousands at once would block every node for so long that leaders step down."""
     monkeypatch.setattr(reconciler, "CREATED_AT_ONCE", 2)
     made: list[int] = []
     follow = Reconciler.follow
@@ -106,10 +107,10 @@ def test_the_replicas_of_a_large_topic_are_made_a_few_at_a_time(
     assert sorted(count for count in made if count) == [1, 1, 1, 2, 2, 2, 2, 2, 2]
 
 
-def test_an_image_that_is_replayed_after_a_restart_moves_nothing(
+def test_metadata_replay_after_a_restart_creates_and_removes_no_replica(
     cluster: Nodes, log: list[tuple[str, int, GroupId]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log of group 0 tells of a topic that was deleted since, before it tells of its end."""
+    """The metadata log has the creation of a since deleted topic before its deletion."""
     monkeypatch.setattr(replication, "READ_BYTES", 1)  # one entry at a time: every image of the past is seen
     cluster.create_topic("old", partitions=2)
     delete(cluster, "old")
@@ -133,7 +134,7 @@ def test_an_image_that_is_replayed_after_a_restart_moves_nothing(
     assert all(running_groups(cluster, number) == [3, 4] for number in (1, 2, 3))
 
 
-def test_a_follower_that_restarts_in_the_same_term_replays_to_its_end_first(
+def test_restarted_follower_replays_all_metadata_before_reconciling(
     cluster: Nodes, log: list[tuple[str, int, GroupId]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A recreated replica of a topic that has since been deleted would have forgotten its votes."""
@@ -153,8 +154,10 @@ def test_a_follower_that_restarts_in_the_same_term_replays_to_its_end_first(
     assert running_groups(cluster, follower) == [3, 4]
 
 
-def test_without_a_controller_nothing_moves(cluster: Nodes, log: list[tuple[str, int, GroupId]]) -> None:
-    """What the disk knows of the metadata may be old: others may have gone on without this node."""
+def test_reconciler_changes_no_replica_without_a_controller(
+    cluster: Nodes, log: list[tuple[str, int, GroupId]]
+) -> None:
+    """The metadata on the disk may be stale, because the other nodes may have continued without this one."""
     cluster.create_topic("orders")
     cluster.stop(3)
     delete(cluster, "orders")
@@ -170,7 +173,7 @@ def test_without_a_controller_nothing_moves(cluster: Nodes, log: list[tuple[str,
     cluster.until(lambda: len(cluster.up()) == 3 and running_groups(cluster, 3) == [])
 
 
-def test_a_node_that_was_away_gets_what_was_created_meanwhile(cluster: Nodes) -> None:
+def test_returning_node_creates_the_replicas_assigned_while_it_was_offline(cluster: Nodes) -> None:
     cluster.stop(3)
     topic = cluster.create_topic("orders", partitions=3)
     cluster.nodes[3].boot()
@@ -182,8 +185,8 @@ def test_a_node_that_was_away_gets_what_was_created_meanwhile(cluster: Nodes) ->
         )  # type: ignore[misc]
 
 
-def test_a_replica_of_a_number_that_was_never_given_away_is_kept(cluster: Nodes) -> None:
-    """The group is of another history than this node's metadata: nobody knows what it holds."""
+def test_reconciler_keeps_a_replica_whose_group_id_was_never_assigned(cluster: Nodes) -> None:
+    """The group belongs to a different history than this node's metadata, so its content is unknown."""
     replicas = cluster.node_core(1).replicas
     strange = cluster.process(1)
 
@@ -207,7 +210,7 @@ def lose_and_return(cluster: Nodes, number: int) -> None:
     cluster.until(lambda: not any(group.node.suspect for group in cluster.node_core(number).replicas.groups.values()))
 
 
-def test_a_row_that_may_have_been_lost_comes_back_suspect_and_catches_up(
+def test_replica_lost_with_synced_writes_is_recreated_and_catches_up(
     cluster: Nodes, log: list[tuple[str, int, GroupId]]
 ) -> None:
     cluster.create_topic("orders")
@@ -222,8 +225,11 @@ def test_a_row_that_may_have_been_lost_comes_back_suspect_and_catches_up(
     cluster.until(lambda: not cluster.group(3, 1).node.suspect)
 
 
-def test_a_topic_that_is_created_after_a_loss_is_trusted(cluster: Nodes, log: list[tuple[str, int, GroupId]]) -> None:
-    """The loss is remembered permanently and may cover every number, so a single replica would stay suspect forever."""
+def test_replicas_of_topics_created_after_lost_writes_are_not_suspect(
+    cluster: Nodes, log: list[tuple[str, int, GroupId]]
+) -> None:
+    """The loss is remembered permanently and may cover every group id, so a single replica would stay
+    suspect forever."""
     cluster.create_topic("before")
     lose_and_return(cluster, 3)
     lost = cluster.nodes[3].store.identity.lost
@@ -239,7 +245,7 @@ def test_a_topic_that_is_created_after_a_loss_is_trusted(cluster: Nodes, log: li
 # -- what a node can say of topics -----------------------------------------------------------------------------------
 
 
-def test_metadata_is_current_once_the_controller_has_spoken(cluster: Nodes) -> None:
+def test_restarted_nodes_metadata_is_current_only_once_there_is_a_controller(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     assert all(cluster.at(number).is_current() for number in (1, 2, 3))
     for number in (1, 2, 3):
@@ -253,8 +259,8 @@ def test_metadata_is_current_once_the_controller_has_spoken(cluster: Nodes) -> N
     cluster.until(lambda: len(cluster.up()) == 3 and all(cluster.at(number).is_current() for number in (1, 2, 3)))
 
 
-def test_a_node_that_was_away_is_current_only_with_what_was_committed_meanwhile(cluster: Nodes) -> None:
-    """Its log ends in the present term, and is applied to its end: that alone does not say what came after."""
+def test_returning_node_is_current_only_after_applying_missed_metadata(cluster: Nodes) -> None:
+    """A fully applied log that ends in the current term does not prove that nothing was committed after it."""
     down = next(number for number in (1, 2, 3) if number != cluster.leader())
     cluster.stop(down)
     cluster.create_topic("meanwhile")

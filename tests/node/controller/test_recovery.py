@@ -1,4 +1,4 @@
-"""A majority of the disks is lost for good: whoever is left goes on, once somebody has agreed to the plan."""
+"""Recovery after a majority of disks is permanently lost: the survivors continue once an operator approves the plan."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cluster() -> Iterator[Nodes]:
         yield nodes
 
 
-def test_one_of_three_disks_is_left(cluster: Nodes) -> None:
+def test_cluster_recovers_from_one_surviving_disk_of_three(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders", partitions=2)
     produce(cluster, 30)
     for lost in (2, 3):
@@ -75,7 +75,7 @@ def test_an_added_node_with_an_empty_disk_refuses_to_plan_a_recovery(grown: Node
         plan(grown, 2)
 
 
-def test_a_recovery_with_an_added_node_on_an_empty_disk_uses_only_the_surviving_disk(grown: Nodes) -> None:
+def test_recovery_ignores_an_added_nodes_empty_disk(grown: Nodes) -> None:
     process, client = grown.client()
     preview = grown.finish(process, client.cluster.recover())
     assert [(disk.node_id, disk.replaced) for disk in preview.given_up] == [(1, False), (2, True)]
@@ -93,7 +93,7 @@ def test_a_recovery_with_an_added_node_on_an_empty_disk_uses_only_the_surviving_
 
 
 def keep_disk(cluster: Nodes, number: int) -> MemoryStore:
-    """Power is cut, and the disk taken out: what was synced is on it."""
+    """Cut the node's power and return its disk, which has only the synced writes."""
     node = cluster.nodes[number]
     node.kill()
     node.store.crash()
@@ -108,8 +108,8 @@ def put_disk(cluster: Nodes, number: int, store: MemoryStore) -> None:
     node.boot()
 
 
-def test_given_up_disks_that_come_back_together_stop_by_themselves(cluster: Nodes) -> None:
-    """They are a majority of the old cluster, and would go on as it."""
+def test_disks_abandoned_by_a_recovery_halt_when_they_return(cluster: Nodes) -> None:
+    """They are a majority of the old cluster, and would otherwise continue as that cluster."""
     topic = cluster.create_topic("orders")
     produce(cluster, 5)
     disks = {number: keep_disk(cluster, number) for number in (2, 3)}
@@ -138,7 +138,7 @@ def five() -> Iterator[Nodes]:
         yield nodes
 
 
-def test_two_of_five_are_left_and_the_more_complete_one_leads(five: Nodes) -> None:
+def test_recovery_from_two_of_five_nodes_elects_the_more_complete_log(five: Nodes) -> None:
     topic = five.create_topic("orders", replicas=5)
     group = topic.partitions[0].group
     produce(five, 3)
@@ -167,7 +167,7 @@ def test_two_of_five_are_left_and_the_more_complete_one_leads(five: Nodes) -> No
     five.until(lambda: len(five.node_core(2).local_partitions.in_sync(group)) == 5)
 
 
-def test_a_node_that_others_hear_is_not_given_up(five: Nodes) -> None:
+def test_recovery_refuses_to_abandon_a_node_that_a_peer_can_reach(five: Nodes) -> None:
     """Node 1 is cut off from three others, and node 2 from none."""
     five.leader()
     for other in (3, 4, 5):
@@ -179,7 +179,7 @@ def test_a_node_that_others_hear_is_not_given_up(five: Nodes) -> None:
         plan(five, 1)
 
 
-def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_one(five: Nodes) -> None:
+def test_recovery_repairs_only_the_partitions_that_lost_their_quorum(five: Nodes) -> None:
     topics = [five.create_topic(f"topic-{number}") for number in range(4)]
     lost = {replica.node for replica in topics[0].partitions[0].replicas[:2]}
     for number in lost:
@@ -202,7 +202,7 @@ def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_on
         five.do(asked, five.node_core(asked).recovery.carry_out(made.id))
 
 
-def test_a_completely_lost_partition_starts_over(five: Nodes) -> None:
+def test_recovery_recreates_a_completely_lost_partition_empty(five: Nodes) -> None:
     topic = five.create_topic("orders")
     group = topic.partitions[0].group
     produce(five, 3)

@@ -1,4 +1,4 @@
-"""Which groups have lost their majority, and who goes on with each."""
+"""A recovery plan lists the groups that lost their quorum, and the replica that each one continues from."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def members(*voters: int, learners: Iterable[int] = (), outgoing: Iterable[int] 
     return Membership(frozenset(map(disk, voters)), frozenset(map(disk, outgoing)), frozenset(map(disk, learners)))
 
 
-def held(
+def survivor(
     number: int,
     membership: Membership,
     log: tuple[int, int] = (1, 10),
@@ -30,7 +30,7 @@ def held(
     votes: bool = True,
     reads: bool = True,
 ) -> SurvivingReplica:
-    """`log`: the term and the index of its last entry."""
+    """Build a surviving replica. `log` is the term and the index of its last entry."""
     last_term, last = Term(log[0]), LogIndex(log[1])
     return SurvivingReplica(disk(number), GroupId(group), Term(term), last_term, last, membership, leads, votes, reads)
 
@@ -43,51 +43,53 @@ def plan(
     return make_plan("cluster", [disk(number) for number in nodes], replicas, assigned or {}, {})
 
 
-def test_a_group_with_a_majority_is_left_alone() -> None:
+def test_recovery_plan_skips_a_group_that_has_a_quorum() -> None:
     group = members(1, 2, 3)
-    made = plan([1, 2], [held(1, group), held(2, group, (1, 12))])
+    made = plan([1, 2], [survivor(1, group), survivor(2, group, (1, 12))])
     assert (made.id, made.given_up, made.groups) == ("", (), ())
 
 
-def test_the_highest_last_term_goes_before_the_longest_log() -> None:
+def test_recovery_plan_prefers_the_highest_last_term_to_the_longest_log() -> None:
     group = members(1, 2, 3, 4, 5)
-    [lost] = plan([1, 2], [held(1, group, (1, 99)), held(2, group, (2, 5), term=9)]).groups
+    [lost] = plan([1, 2], [survivor(1, group, (1, 99)), survivor(2, group, (2, 5), term=9)]).groups
     assert (lost.best.replica, lost.left, lost.newest_term) == (disk(2), (disk(1), disk(2)), 9)
     assert lost.gone == (disk(3), disk(4), disk(5))
 
 
-def test_who_learned_may_have_the_most() -> None:
+def test_recovery_plan_picks_a_learner_with_the_most_complete_log() -> None:
     group = members(1, 2, 3, learners=[4])
-    [lost] = plan([1, 4], [held(1, group), held(4, group, (1, 11))]).groups
+    [lost] = plan([1, 4], [survivor(1, group), survivor(4, group, (1, 11))]).groups
     assert lost.best.replica == disk(4)
 
 
-def test_both_halves_of_a_joint_configuration_have_to_decide() -> None:
+def test_recovery_plan_requires_a_quorum_in_both_halves_of_a_joint_config() -> None:
     group = members(1, 2, 3, outgoing=[1, 4, 5])
-    assert not plan([1, 2, 4], [held(number, group) for number in (1, 2, 4)]).id
-    [lost] = plan([1, 2, 3], [held(number, group) for number in (1, 2, 3)]).groups
+    assert not plan([1, 2, 4], [survivor(number, group) for number in (1, 2, 4)]).id
+    [lost] = plan([1, 2, 3], [survivor(number, group) for number in (1, 2, 3)]).groups
     assert lost.gone == (disk(4), disk(5))
 
 
-def test_suspects_are_there_and_cannot_elect() -> None:
+def test_recovery_plan_keeps_suspect_replicas_but_does_not_count_their_votes() -> None:
     group = members(1, 2, 3)
-    made = plan([1, 2, 3], [held(1, group), held(2, group, votes=False), held(3, group, (1, 11), votes=False)])
+    made = plan(
+        [1, 2, 3], [survivor(1, group), survivor(2, group, votes=False), survivor(3, group, (1, 11), votes=False)]
+    )
     assert made.given_up == ()
     assert made.groups[0].best.replica == disk(3)
-    led = [held(1, group, leads=True), held(2, group, votes=False), held(3, group, votes=False)]
+    led = [survivor(1, group, leads=True), survivor(2, group, votes=False), survivor(3, group, votes=False)]
     assert not plan([1, 2, 3], led).id, "they will catch up with who leads"
 
 
-def test_a_log_that_cannot_be_read_is_nobody_to_go_on_with() -> None:
+def test_recovery_plan_ignores_a_replica_with_an_unreadable_log() -> None:
     group = members(1, 2, 3, 4, 5)
-    [lost] = plan([1, 2], [held(1, group), held(2, group, (9, 99), votes=False, reads=False)]).groups
+    [lost] = plan([1, 2], [survivor(1, group), survivor(2, group, (9, 99), votes=False, reads=False)]).groups
     assert (lost.best.replica, lost.left) == (disk(1), (disk(1),))
 
 
-def test_the_metadata_comes_first_and_completely_lost_partitions_start_over() -> None:
+def test_recovery_plan_lists_the_metadata_first_and_recreates_lost_partitions() -> None:
     group = members(1, 2, 3)
     gone = {GroupId(7): [disk(2), disk(3)], GroupId(1): [disk(1)], GroupId(8): [ReplicaId(NodeId(2), VACANT)]}
-    made = plan([1], [held(1, group), held(1, group, group=CONTROLLER_GROUP)], gone)
+    made = plan([1], [survivor(1, group), survivor(1, group, group=CONTROLLER_GROUP)], gone)
     assert [(group.group, group.is_recreated) for group in made.groups] == [
         (0, False),
         (1, False),
@@ -97,9 +99,9 @@ def test_the_metadata_comes_first_and_completely_lost_partitions_start_over() ->
     assert made.given_up == (disk(2), disk(3)), "a vacant seat has no disk"
 
 
-def test_the_id_stands_for_what_was_read() -> None:
+def test_recovery_plan_id_depends_on_the_surviving_logs_but_not_their_terms() -> None:
     group = members(1, 2, 3)
-    first = plan([1], [held(1, group)])
-    assert plan([1], [held(1, group, term=99)]).id == first.id, "terms come and go while nobody is elected"
-    assert plan([1], [held(1, group, (1, 11))]).id != first.id
-    assert plan([2], [held(2, group)]).id != first.id
+    first = plan([1], [survivor(1, group)])
+    assert plan([1], [survivor(1, group, term=99)]).id == first.id, "terms come and go while nobody is elected"
+    assert plan([1], [survivor(1, group, (1, 11))]).id != first.id
+    assert plan([2], [survivor(2, group)]).id != first.id

@@ -1,4 +1,4 @@
-"""A node that was removed commands nothing, and everybody else goes on working."""
+"""The cluster rejects requests from a removed node, and the other nodes keep working."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def remove(cluster: Nodes, node: int) -> None:
 
 
 def add_again(cluster: Nodes, node: int, store: int) -> None:
-    """With an empty disk."""
+    """Add a removed node back with an empty disk."""
     cluster.replace_disk(node, store)
     leader, entry = cluster.leader(), cluster.nodes[node].config.entry
     cluster.do(
@@ -35,7 +35,7 @@ def add_again(cluster: Nodes, node: int, store: int) -> None:
     cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
 
 
-def test_a_node_that_was_removed_is_told_so_whatever_it_asks() -> None:
+def test_removed_nodes_peer_requests_are_rejected() -> None:
     with running(nodes=4) as cluster:
         gone = cluster.others(cluster.leader())[0]
         remove(cluster, gone)
@@ -76,7 +76,7 @@ def test_a_node_that_missed_its_removal_learns_of_it_from_the_other_nodes(absenc
         assert not any(cluster.node_core(node).is_removed for node in cluster.others(gone))
 
 
-def test_a_node_that_was_added_again_leads_one_that_knows_its_removal_alone() -> None:
+def test_node_that_saw_only_a_peers_removal_follows_it_once_it_is_readded() -> None:
     with running(nodes=4) as cluster:
         first = cluster.others(cluster.leader())[0]
         remove(cluster, first)

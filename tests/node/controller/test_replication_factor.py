@@ -53,7 +53,7 @@ def check_groups(cluster: Nodes, topic: TopicRecord, factor: int) -> None:
             cluster.until(lambda: cluster.node_core(number).replicas.group(partition.group) is None)  # noqa: B023
 
 
-def test_the_factor_goes_up_and_down_and_a_majority_stays_a_majority(cluster: Nodes) -> None:
+def test_min_in_sync_stays_a_majority_when_the_replication_factor_changes(cluster: Nodes) -> None:
     cluster.create_topic("orders", partitions=2, replicas=1)
     for factor, in_sync in ((3, 2), (5, 3), (3, 2), (1, 1)):
         topic = change(cluster, factor)
@@ -61,14 +61,14 @@ def test_the_factor_goes_up_and_down_and_a_majority_stays_a_majority(cluster: No
         check_groups(cluster, topic, factor)
 
 
-def test_a_stricter_minimum_stays_as_far_as_the_factor_allows(cluster: Nodes) -> None:
+def test_stricter_min_in_sync_is_kept_up_to_the_new_replication_factor(cluster: Nodes) -> None:
     cluster.create_topic("orders", replicas=4)
     leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).alter_topic(AlterTopic("orders", {"min_in_sync_replicas": 4}), TIMEOUT_MS))
     assert [change(cluster, factor).settings.min_in_sync_replicas for factor in (5, 3)] == [4, 3]
 
 
-def test_a_lower_factor_removes_the_replica_that_is_down(cluster: Nodes) -> None:
+def test_lowering_the_replication_factor_removes_the_offline_replica(cluster: Nodes) -> None:
     partition = cluster.create_topic("orders").partitions[0]
     down = partition.replicas[0].node  # the preferred leader, which would otherwise stay
     cluster.stop(down)
@@ -104,7 +104,7 @@ def test_a_change_is_rejected_if_the_only_replica_of_a_partition_is_down(cluster
         ask(cluster, "change_replication_factor", "orders", 3)
 
 
-def test_a_dry_run_lists_each_new_replica_and_changes_nothing(cluster: Nodes) -> None:
+def test_replication_factor_dry_run_lists_new_replicas_and_changes_nothing(cluster: Nodes) -> None:
     before, leader = cluster.create_topic("orders", partitions=2, replicas=1), cluster.leader()
     operations = cluster.node_core(leader).operations
     outlook = cluster.do(
@@ -115,7 +115,7 @@ def test_a_dry_run_lists_each_new_replica_and_changes_nothing(cluster: Nodes) ->
     assert topic_of(cluster) == before
 
 
-def test_a_change_that_cannot_work_is_rejected(cluster: Nodes) -> None:
+def test_impossible_or_conflicting_replication_factor_change_is_rejected(cluster: Nodes) -> None:
     (held,) = cluster.create_topic("orders", replicas=1).partitions[0].replicas
     with pytest.raises(PreconditionFailed):
         ask(cluster, "change_replication_factor", "orders", 6)
@@ -131,7 +131,7 @@ def test_a_change_that_cannot_work_is_rejected(cluster: Nodes) -> None:
         ask(cluster, "change_replication_factor", "other", 5)
 
 
-def test_a_change_needs_its_cluster_version(cluster: Nodes) -> None:
+def test_replication_factor_change_is_gated_by_the_cluster_version(cluster: Nodes) -> None:
     cluster.create_topic("orders", replicas=1)
     operation = ask(cluster, "change_replication_factor", "orders", 3)
     cluster.until(lambda: topic_of(cluster).partitions[0].move is not None)
@@ -139,14 +139,14 @@ def test_a_change_needs_its_cluster_version(cluster: Nodes) -> None:
     assert set(map(feature_gates.needed_for, events)) == {REPLICATION_FACTORS}
 
 
-def test_deleting_the_topic_ends_the_change(cluster: Nodes) -> None:
+def test_deleting_a_topic_cancels_its_replication_factor_change(cluster: Nodes) -> None:
     cluster.create_topic("orders", replicas=1)
     operation, leader = ask(cluster, "change_replication_factor", "orders", 3), cluster.leader()
     cluster.do(leader, cluster.at(leader).delete_topic("orders", TIMEOUT_MS))
     assert until_over(cluster, operation).state is OperationState.CANCELLED
 
 
-def test_a_removal_that_arrives_after_its_cancellation_is_rejected(cluster: Nodes) -> None:
+def test_delayed_replica_removal_is_rejected_after_its_operation_is_cancelled(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     leader = cluster.leader()
     groups, delayed = cluster.node_core(leader).operations._groups, []
@@ -169,7 +169,7 @@ def test_a_removal_that_arrives_after_its_cancellation_is_rejected(cluster: Node
     check_groups(cluster, topic_of(cluster), 3)
 
 
-def test_a_paused_driver_does_not_remove_the_replicas_of_a_later_change(cluster: Nodes) -> None:
+def test_stale_reassignment_step_does_not_remove_replicas_of_a_later_change(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     operation, leader = ask(cluster, "change_replication_factor", "orders", 1), cluster.leader()
     cluster.until(lambda: topic_of(cluster).partitions[0].move is not None)
@@ -181,7 +181,7 @@ def test_a_paused_driver_does_not_remove_the_replicas_of_a_later_change(cluster:
     check_groups(cluster, topic, 3)
 
 
-def test_a_cluster_that_grows_from_one_node_replicates_its_own_state() -> None:
+def test_cluster_grown_from_one_node_replicates_its_metadata_and_groups_topic() -> None:
     with running(nodes=1) as cluster:
         old = cluster.create_topic("old", replicas=1)
         cluster.do(1, cluster.at(1).ensure_groups_topic(TIMEOUT_MS))

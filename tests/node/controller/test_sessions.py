@@ -1,4 +1,4 @@
-"""Who holds a session, by what the controller's leader hears."""
+"""The controller tracks node sessions by their heartbeats."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class World:
         return self.sessions.observe(self.image, Tick(now))
 
 
-def test_a_silent_node_is_fenced_and_unfenced_when_it_is_heard() -> None:
+def test_silent_node_is_fenced_and_unfenced_when_it_responds() -> None:
     world = World()
     world.silent = {2}
     assert world.observe(TIMEOUT) == ([2], [])
@@ -48,15 +48,15 @@ def test_a_silent_node_is_fenced_and_unfenced_when_it_is_heard() -> None:
     assert world.observe(TIMEOUT + 2) == ([], [2])
 
 
-def test_a_new_leader_waits_one_timeout_before_it_fences_anybody() -> None:
+def test_new_controller_waits_one_session_timeout_before_fencing() -> None:
     world = World()
     world.silent = {1, 2}
     assert world.observe(TIMEOUT - 1) == ([], [])
     assert world.observe(TIMEOUT) == ([1, 2], [])
 
 
-def test_a_node_that_has_just_registered_has_as_long_to_be_heard() -> None:
-    """It was fenced at once, and a replica that somebody wanted to move to it was refused."""
+def test_newly_registered_node_gets_one_session_timeout_before_fencing() -> None:
+    """Otherwise it would be fenced at once, and replica moves to it would be rejected."""
     world = World()
     world.silent = {3}
     assert world.observe(2 * TIMEOUT) == ([], [])
@@ -66,7 +66,7 @@ def test_a_node_that_has_just_registered_has_as_long_to_be_heard() -> None:
     assert world.observe(3 * TIMEOUT + 1) == ([3], [])
 
 
-def test_a_session_grows_old_only_without_a_break() -> None:
+def test_node_session_age_resets_after_silence() -> None:
     world = World()
     world.observe(0)
     assert world.sessions.age(NodeId(2), Tick(500)) == 500
@@ -78,7 +78,7 @@ def test_a_session_grows_old_only_without_a_break() -> None:
     assert world.sessions.age(NodeId(2), Tick(900)) == 100
 
 
-def test_a_new_process_starts_a_new_session() -> None:
+def test_node_restart_starts_a_new_session() -> None:
     world = World()
     world.observe(0)
     world.image = world.image.replay(replace(registered(2), boot_count=BootCount(2)))
@@ -87,5 +87,5 @@ def test_a_new_process_starts_a_new_session() -> None:
     assert world.sessions.age(NodeId(1), Tick(1_000)) == 1_000
 
 
-def test_a_node_that_was_never_seen_has_no_session() -> None:
+def test_unknown_node_has_no_session() -> None:
     assert World().sessions.age(NodeId(7), Tick(0)) == 0

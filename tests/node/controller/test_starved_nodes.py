@@ -66,7 +66,7 @@ def leaderships_ended(cluster: Nodes) -> int:
     return sum(cluster.node_core(number).elections.leaderships_ended for number in cluster.up())
 
 
-def test_only_the_partitions_of_a_node_that_dies_and_returns_change_leaders(cluster: Nodes) -> None:
+def test_cpu_starved_cluster_moves_only_the_leaderships_of_a_crashed_node(cluster: Nodes) -> None:
     victim = cluster.others(cluster.leader())[0]
     share = led_by(cluster, victim)
     cluster.stop(victim)

@@ -1,4 +1,4 @@
-"""A topic with `unused_ms` goes when nobody has read it for so long, and never sooner."""
+"""A topic with `unused_ms` is deleted once nobody has consumed from it for that long, and never sooner."""
 
 from __future__ import annotations
 
@@ -25,66 +25,66 @@ def cluster() -> Iterator[Nodes]:
 
 
 def create(cluster: Nodes, unused_ms: int = 1_000 * UNUSED_S, replicas: int = 3) -> int:
-    """Returns the node that leads its partition."""
+    """Create the topic, and return the node that leads its partition."""
     request = admin_pb2.CreateTopicRequest(name="t", partitions=1, replication_factor=replicas)
     request.unused.FromMilliseconds(unused_ms)
     request.queue_groups.add(name="work")
     return int(call(cluster, 1, "Admin/CreateTopic", request).topic.partitions[0].leader_node_id)
 
 
-def lasts_s(cluster: Nodes) -> float:
-    """For how long from now on the topic is there."""
+def seconds_until_deleted(cluster: Nodes) -> float:
+    """Run until the topic is deleted, and return the elapsed seconds."""
     began = cluster.agenda.now
     cluster.until(lambda: any("t" not in cluster.image(node).topics for node in cluster.up()), 60)
     return (cluster.agenda.now - began) / SECOND
 
 
-def has_its_whole_time(cluster: Nodes) -> bool:
-    return UNUSED_S - 0.1 < lasts_s(cluster) < UNUSED_S + 1
+def expires_after_a_full_period(cluster: Nodes) -> bool:
+    return UNUSED_S - 0.1 < seconds_until_deleted(cluster) < UNUSED_S + 1
 
 
-def test_producing_and_looking_are_no_use(cluster: Nodes) -> None:
+def test_produce_and_describe_do_not_keep_an_unused_topic_alive(cluster: Nodes) -> None:
     create(cluster)
     cluster.pass_time(3)
     call(cluster, 2, "Broker/Produce", PRODUCE)
     call(cluster, 3, "Admin/DescribeTopic", admin_pb2.DescribeTopicRequest(name="t"))
-    assert UNUSED_S - 3.1 < lasts_s(cluster) < UNUSED_S - 2
+    assert UNUSED_S - 3.1 < seconds_until_deleted(cluster) < UNUSED_S - 2
 
 
-def test_a_millisecond_is_over_within_a_second(cluster: Nodes) -> None:
+def test_topic_with_a_1_ms_unused_timeout_is_deleted_within_a_second(cluster: Nodes) -> None:
     create(cluster, 1)
-    assert lasts_s(cluster) < 1
+    assert seconds_until_deleted(cluster) < 1
 
 
 @pytest.mark.parametrize("way", ["fetch", "replica", "receive"])
-def test_a_call_that_waits_is_a_use_until_its_end(cluster: Nodes, way: str) -> None:
+def test_long_poll_keeps_an_unused_topic_alive_until_it_returns(cluster: Nodes, way: str) -> None:
     node = cluster.others(create(cluster))[-1]
     fetch = broker_pb2.FetchRequest(topic="t", partition=0, offset=0, any_replica=way == "replica")
     request = queue_pb2.ReceiveRequest(topic="t", group="work") if way == "receive" else fetch
     request.max_wait.FromSeconds(3 * UNUSED_S + 2)
     call(cluster, node, "Queue/Receive" if way == "receive" else "Broker/Fetch", request)
-    assert has_its_whole_time(cluster)
+    assert expires_after_a_full_period(cluster)
 
 
-def test_a_lease_is_a_use_until_it_is_settled(cluster: Nodes) -> None:
+def test_lease_keeps_an_unused_topic_alive_until_it_is_settled(cluster: Nodes) -> None:
     create(cluster)
     call(cluster, 1, "Broker/Produce", PRODUCE)
     receive = queue_pb2.ReceiveRequest(topic="t", group="work", max_wait={"seconds": 2})
     (message,) = call(cluster, 1, "Queue/Receive", receive).messages
     cluster.pass_time(2 * UNUSED_S + 2)
     call(cluster, 1, "Queue/Ack", queue_pb2.AckRequest(topic="t", group="work", tokens=[message.token]))
-    assert has_its_whole_time(cluster)
+    assert expires_after_a_full_period(cluster)
 
 
-def test_a_touch_counts_even_if_the_node_that_was_asked_is_gone(cluster: Nodes) -> None:
+def test_touch_keeps_an_unused_topic_alive_even_if_the_touched_node_dies(cluster: Nodes) -> None:
     node = next(node for node in cluster.others(create(cluster, replicas=1)) if node != cluster.leader())
     cluster.pass_time(UNUSED_S - 1)
     call(cluster, node, "Admin/DescribeTopic", TOUCH)
     cluster.stop(node)
-    assert lasts_s(cluster) > UNUSED_S - 0.1
+    assert seconds_until_deleted(cluster) > UNUSED_S - 0.1
 
 
-def test_a_touch_behind_the_deletion_finds_no_topic(cluster: Nodes) -> None:
+def test_touch_after_a_proposed_expiry_raises_unknown_topic(cluster: Nodes) -> None:
     create(cluster)
     leader = cluster.leader()
     cluster.pass_time(UNUSED_S - 1)
@@ -97,7 +97,7 @@ def test_a_touch_behind_the_deletion_finds_no_topic(cluster: Nodes) -> None:
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("returns", [False, True])
-def test_what_a_dead_node_knew_is_taken_for_a_use(cluster: Nodes, node: int, returns: bool) -> None:
+def test_node_failure_restarts_the_unused_topic_timer(cluster: Nodes, node: int, returns: bool) -> None:
     create(cluster)
     cluster.pass_time(UNUSED_S - 1)
     (cluster.restart if returns else cluster.stop)(node)
@@ -107,13 +107,13 @@ def test_what_a_dead_node_knew_is_taken_for_a_use(cluster: Nodes, node: int, ret
     assert (cluster.agenda.now - began) / SECOND > UNUSED_S - 0.5
 
 
-def test_a_topic_that_nobody_can_read_stays(cluster: Nodes) -> None:
+def test_unavailable_topic_is_not_deleted_as_unused(cluster: Nodes) -> None:
     cluster.stop(create(cluster, replicas=1))
     cluster.pass_time(6 * UNUSED_S)
     assert "t" in cluster.image(cluster.leader()).topics
 
 
-def test_the_setting_can_be_given_and_taken_under_a_reader(cluster: Nodes) -> None:
+def test_unused_timeout_can_be_set_and_cleared_during_a_long_poll(cluster: Nodes) -> None:
     create(cluster, 0)
 
     async def alter_while_reading() -> None:
@@ -129,7 +129,9 @@ def test_the_setting_can_be_given_and_taken_under_a_reader(cluster: Nodes) -> No
     assert "t" in cluster.image(1).topics
 
 
-def test_nothing_is_looked_at_for_topics_without_it(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topics_without_an_unused_timeout_are_not_checked_for_expiry(
+    cluster: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     create(cluster, 0)
     cluster.pass_time(1)
     looks: list[UnusedTopics] = []

@@ -1,4 +1,4 @@
-"""Raft groups of consumer groups without Raft: what is proposed is committed and applied at once."""
+"""Fake Raft groups for consumer group coordinators. Every proposal is committed and applied immediately."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftmq.node.replica.replica import Replica
 
 
 class ManualClock:
-    """Stands still until it is put forward."""
+    """A clock that advances only when the test changes `now`."""
 
     def __init__(self) -> None:
         self.now = 1_000_000
@@ -31,7 +31,7 @@ class ManualClock:
 
 
 def entry(machine: GroupsMachine, inline: bytes, *, tick: int = 0, version: int = 1) -> LogEntry:
-    """The next command of the machine's log, made at the log tick `tick` if that is later than the last one."""
+    """Build the next command entry of the machine's log, at log tick `tick` if that is later than the last one."""
     tick = max(tick, machine.log_tick)
     return seal(
         previous_chain=bytes(CHAIN_BYTES),
@@ -73,7 +73,7 @@ class FakeRaftGroup:
 
 
 class GroupsHost:
-    """`leads`: of which Raft groups. A group exists once it is asked for."""
+    """A host that creates each Raft group on first use. `leads` says which of them it leads."""
 
     def __init__(self, leads: Callable[[GroupId], bool] = lambda _: True) -> None:
         self.replicas = self

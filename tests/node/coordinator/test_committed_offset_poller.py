@@ -1,4 +1,4 @@
-"""What consumer groups have committed decides how deep a partition is, and what may be removed: on simulated nodes."""
+"""Committed consumer offsets determine a partition's depth and which records may be removed, on simulated nodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_partition_is_as_deep_as_its_slowest_consumer_group_is_behind(cluster: Cluster) -> None:
+def test_partition_depth_is_the_lag_of_the_slowest_consumer_group(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     cluster.produce(3)
     with pytest.raises(QueueFull):
@@ -49,7 +49,7 @@ def test_a_partition_is_as_deep_as_its_slowest_consumer_group_is_behind(cluster:
     assert cluster.log_start() == 0, "a limit that refuses removes nothing"
 
 
-def test_what_consumer_groups_have_read_is_not_dropped_either_while_it_makes_no_difference(cluster: Cluster) -> None:
+def test_drop_oldest_removes_nothing_while_unread_records_fit_the_limit(cluster: Cluster) -> None:
     dropping = DepthLimit(max_records=3, overflow=Overflow.DROP_OLDEST)
     cluster.begin(dropping)
     cluster.produce(3, dropping)
@@ -60,7 +60,7 @@ def test_what_consumer_groups_have_read_is_not_dropped_either_while_it_makes_no_
     assert cluster.log_start() == 4, "it takes from the slowest what it has not read"
 
 
-def test_what_all_groups_have_to_read_stays_until_consumer_groups_have_committed_it(
+def test_all_groups_retention_keeps_records_until_consumers_commit_them(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(DepthLimit())
@@ -84,7 +84,7 @@ def test_what_all_groups_have_to_read_stays_until_consumer_groups_have_committed
     assert cluster.log_start() == 6
 
 
-def test_nothing_is_removed_by_a_node_that_cannot_hear_of_the_first_consumer_group(cluster: Cluster) -> None:
+def test_leader_cut_off_from_the_controller_removes_no_records(cluster: Cluster) -> None:
     leader = cluster.leader()
     wish = CreateTopic("orders", partitions=1, replication_factor=3)
     cluster.topic = cluster.do(leader, cluster.at(leader).create_topic(wish, 20_000))
@@ -111,7 +111,7 @@ async def transfer(cluster: Cluster, source: int, target: int) -> None:
     cluster.node_core(source).local_partitions.transfer(GROUP, NodeId(target))
 
 
-def test_whoever_begins_to_read_finds_what_it_was_told_of_though_the_leader_has_not_heard_of_it(
+def test_records_stay_while_a_new_consumer_may_start_at_their_offset(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(DepthLimit())
@@ -128,12 +128,12 @@ def test_whoever_begins_to_read_finds_what_it_was_told_of_though_the_leader_has_
     assert cluster.log_start() == 5
 
 
-def test_one_coordinator_that_is_silent_does_not_hold_up_what_the_others_tell(
+def test_unresponsive_coordinator_does_not_block_the_offsets_of_others(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(LIMIT)
     cluster.produce(3)
-    heard, silent = names(cluster)
+    heard, silent = groups_with_different_coordinators(cluster)
     cluster.commit(heard, 0)
     cluster.commit(silent, 2)
     cluster.silence(cluster.coordinator_of(silent), monkeypatch)
@@ -143,7 +143,7 @@ def test_one_coordinator_that_is_silent_does_not_hold_up_what_the_others_tell(
         cluster.produce(1)  # what the silent one said last still counts
 
 
-def test_nothing_is_dropped_by_what_was_known_long_ago(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_oldest_does_not_act_on_stale_committed_offsets(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     dropping = DepthLimit(max_records=3, overflow=Overflow.DROP_OLDEST)
     cluster.begin(dropping)
     cluster.produce(3, dropping)
@@ -158,13 +158,13 @@ def test_nothing_is_dropped_by_what_was_known_long_ago(cluster: Cluster, monkeyp
     assert cluster.log_start() == 1
 
 
-def names(cluster: Cluster) -> tuple[str, str]:
-    """Of two groups that have not the same coordinator."""
+def groups_with_different_coordinators(cluster: Cluster) -> tuple[str, str]:
+    """Return the names of two groups that have different coordinators."""
     first, *others = (f"readers-{number}" for number in range(100))
     return first, next(other for other in others if cluster.coordinator_of(other) != cluster.coordinator_of(first))
 
 
-def test_only_a_coordinator_answers(cluster: Cluster) -> None:
+def test_read_positions_rejects_a_non_coordinator_and_bad_bytes(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     leader = cluster.leader()
     positions = cluster.node_core(leader)._positions
@@ -175,7 +175,7 @@ def test_only_a_coordinator_answers(cluster: Cluster) -> None:
         cluster.do(leader, positions.peer_methods.call(READ_POSITIONS.name, b"\xff", 1_000))
 
 
-def test_a_coordinator_does_not_answer_for_topics_of_which_it_has_yet_to_hear(cluster: Cluster) -> None:
+def test_read_positions_is_not_ready_for_a_topic_not_yet_known(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     at = cluster.coordinators()[0]
     leader = cluster.leader(at)
@@ -187,8 +187,8 @@ def test_a_coordinator_does_not_answer_for_topics_of_which_it_has_yet_to_hear(cl
         cluster.do(leader, positions.handle(asked, 1_000))
 
 
-def test_there_are_no_consumer_groups_while_there_can_be_none() -> None:
-    """A node is missing, so that the topic in which they would stand cannot be made. Records are dropped anyway."""
+def test_drop_oldest_works_while_the_groups_topic_cannot_be_created() -> None:
+    """A node is down, so the topic that stores consumer groups cannot be created."""
     dropping = DepthLimit(max_records=3, overflow=Overflow.DROP_OLDEST)
     with formed(Cluster()) as cluster:
         leader = cluster.leader()

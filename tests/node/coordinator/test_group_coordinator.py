@@ -39,7 +39,7 @@ from tests.support.coordinator.coordinator import (
 __all__ = ["setting"]  # fixtures
 
 
-async def test_members_share_and_steady_heartbeats_write_nothing(setting: Setting) -> None:
+async def test_members_share_partitions_and_steady_heartbeats_write_no_entries(setting: Setting) -> None:
     assert await setting.beat(AT, "a") == (1, [0, 1])
     assert await setting.beat(AT, "b") == (2, [])
     assert await setting.beat(AT, "a", 1, 0, 1) == (2, [0])
@@ -52,7 +52,7 @@ async def test_members_share_and_steady_heartbeats_write_nothing(setting: Settin
     assert setting.host.entries == entries
 
 
-async def test_a_member_that_waits_for_news_hears_of_what_another_one_gives_up(setting: Setting) -> None:
+async def test_waiting_heartbeat_returns_when_another_member_releases_a_partition(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await setting.beat(AT, "b")
     waiting = asyncio.create_task(setting.beat(AT, "b", 2, wait_ms=60_000))
@@ -66,8 +66,8 @@ async def test_a_member_that_waits_for_news_hears_of_what_another_one_gives_up(s
     assert await waiting == (3, [0, 1])
 
 
-class Counted(dict[TopicPartition, str]):
-    """Knows how often all of it was looked at."""
+class ScanCountingDict(dict[TopicPartition, str]):
+    """A dict that counts how often its values are scanned."""
 
     looks = 0
 
@@ -76,19 +76,20 @@ class Counted(dict[TopicPartition, str]):
         return super().values()
 
 
-async def test_a_change_is_looked_at_once_however_many_members_hear_of_it(setting: Setting) -> None:
+async def test_assignment_is_scanned_once_for_the_heartbeats_of_all_members(setting: Setting) -> None:
     for name in "abcdef":
         await setting.beat(AT, name)
     group = setting.coordinator.group(AT, "g")
-    group.target = counted = Counted(group.target)
+    group.target = counted = ScanCountingDict(group.target)
     group.confirm("a", group.epoch, group.revoking("a"))
     for name in "abcdef":
         await setting.beat(AT, name, group.epoch, wait_ms=0)
     assert counted.looks <= 1
 
 
-async def test_nobody_is_kept_waiting_for_longer_than_its_session_allows(setting: Setting) -> None:
-    """However long it wants to wait, and without saying again what its session is: it would be taken for dead."""
+async def test_heartbeat_waits_at_most_a_third_of_the_session_timeout(setting: Setting) -> None:
+    """This holds for any requested wait, even if the heartbeat omits its session timeout. Otherwise the member would
+    expire."""
     clock = LoopClock()
     await setting.beat(AT, "a")
     member = Member("a", (), 10 * SESSION_MS, SESSION_MS)
@@ -103,7 +104,7 @@ async def test_nobody_is_kept_waiting_for_longer_than_its_session_allows(setting
     assert waiting.done()
 
 
-async def test_a_raft_group_that_commits_nothing_holds_up_no_other_one(setting: Setting) -> None:
+async def test_stalled_coordinator_partition_does_not_block_expiry_in_another(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await setting.beat(OTHER, "b")
     await setting.look()
@@ -120,8 +121,9 @@ async def test_a_raft_group_that_commits_nothing_holds_up_no_other_one(setting: 
     assert setting.members(AT) == set()
 
 
-async def test_who_is_being_taken_for_dead_is_not_told_that_all_is_well(setting: Setting) -> None:
-    """Its partitions are free the moment that the expiry is committed, and it would go on reading for a session."""
+async def test_heartbeat_fails_while_the_members_expiry_is_being_committed(setting: Setting) -> None:
+    """Its partitions are free once the expiry commits, and a successful heartbeat would let it read for another
+    session."""
     assert await setting.beat(AT, "a") == (1, [0, 1])
     await setting.look()
     setting.host.stuck = AT
@@ -139,7 +141,7 @@ async def test_who_is_being_taken_for_dead_is_not_told_that_all_is_well(setting:
     assert await setting.beat(AT, "a", 1, 0, 1) == (1, [0, 1])
 
 
-async def test_who_does_not_give_up_keeps_what_it_was_told_for_as_long_as_it_may_believe_it(setting: Setting) -> None:
+async def test_member_that_never_revokes_keeps_its_partitions_until_its_session_ends(setting: Setting) -> None:
     """Its partitions are not reassigned while it considers its session valid, and it gets no updates meanwhile."""
     await setting.beat(AT, "a")
     await setting.beat(AT, "b")
@@ -160,7 +162,7 @@ async def test_who_does_not_give_up_keeps_what_it_was_told_for_as_long_as_it_may
     assert await setting.beat(AT, "b", 2) == (3, [0, 1])
 
 
-async def test_a_member_that_rejoins_right_after_its_expiry_stays(setting: Setting) -> None:
+async def test_member_that_rejoins_right_after_its_expiry_is_not_expired_again(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await setting.look()
     setting.host.stuck = AT
@@ -177,7 +179,7 @@ async def test_a_member_that_rejoins_right_after_its_expiry_stays(setting: Setti
     assert setting.members(AT) == {"a"}
 
 
-async def test_a_new_topic_is_dealt_and_one_that_could_not_be_is_tried_again(setting: Setting) -> None:
+async def test_assignment_of_a_new_topic_is_retried_until_it_commits(setting: Setting) -> None:
     setting.image = image_of()
     assert await setting.beat(AT, "a") == (1, [])
     await setting.look()
@@ -194,10 +196,10 @@ async def test_a_new_topic_is_dealt_and_one_that_could_not_be_is_tried_again(set
     assert await setting.beat(AT, "a", 1) == (2, [0, 1])
 
 
-async def test_a_group_keeps_what_it_has_of_topics_of_which_its_new_coordinator_has_yet_to_hear(
+async def test_coordinator_with_stale_metadata_keeps_assignments_and_offsets(
     setting: Setting,
 ) -> None:
-    """Cut off from the controller's leader alone, it takes what it knows for the present."""
+    """It is cut off from only the controller leader, and believes that its metadata is current."""
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.beat(AT, "a")
     await setting.coordinator.change(AT, "g", Commit("a", 1, ((key, Position(5)),)), 5_000)
@@ -214,7 +216,7 @@ async def test_a_group_keeps_what_it_has_of_topics_of_which_its_new_coordinator_
     assert not setting.coordinator.group(AT, "g").offsets
 
 
-async def test_a_topic_has_readers_only_once_their_groups_have_heard_of_it(setting: Setting) -> None:
+async def test_coordinator_is_not_ready_for_a_topic_until_its_groups_have_seen_it(setting: Setting) -> None:
     later, setting.image = setting.image, image_of()
     await setting.beat(AT, "a")
     with pytest.raises(NotReady):
@@ -229,7 +231,7 @@ async def test_a_topic_has_readers_only_once_their_groups_have_heard_of_it(setti
         setting.coordinator.expect_followed(AT, [ORDERS.topic_id])
 
 
-async def test_who_is_no_member_is_told_why(setting: Setting) -> None:
+async def test_heartbeat_rejects_unknown_stale_and_fenced_members(setting: Setting) -> None:
     with pytest.raises(UnknownMember):
         await setting.beat(AT, "a", 1)
     await setting.beat(AT, "a")
@@ -251,7 +253,7 @@ async def test_who_is_no_member_is_told_why(setting: Setting) -> None:
         )
 
 
-async def test_who_coordinates_no_more_says_so_and_wakes_those_who_wait(setting: Setting) -> None:
+async def test_waiting_heartbeat_fails_when_the_coordinator_loses_leadership(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await setting.look()
     waiting = asyncio.create_task(setting.beat(AT, "a", 1, 0, 1, wait_ms=60_000))
@@ -265,7 +267,7 @@ async def test_who_coordinates_no_more_says_so_and_wakes_those_who_wait(setting:
         setting.coordinator.machine(AT)
 
 
-async def test_commits_of_one_pass_share_an_entry_and_are_refused_one_by_one(setting: Setting) -> None:
+async def test_concurrent_offset_commits_share_an_entry_and_fail_separately(setting: Setting) -> None:
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.beat(AT, "a")
     before = setting.host.entries
@@ -285,7 +287,7 @@ async def test_commits_of_one_pass_share_an_entry_and_are_refused_one_by_one(set
         setting.coordinator.group(AT, "nobody")
 
 
-async def test_a_group_without_members_is_forgotten_in_the_end(setting: Setting) -> None:
+async def test_empty_group_expires_after_the_offsets_retention(setting: Setting) -> None:
     setting.image = setting.image.replay(ClusterVersionRaised(2))
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.beat(AT, "a")
@@ -311,7 +313,7 @@ async def test_a_group_without_members_is_forgotten_in_the_end(setting: Setting)
     assert again.groups == {}
 
 
-async def test_nothing_is_forgotten_before_the_cluster_understands_it_nor_without_a_limit(setting: Setting) -> None:
+async def test_groups_do_not_expire_on_an_old_cluster_version_or_without_retention(setting: Setting) -> None:
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.coordinator.change(AT, "g", Commit("", 0, ((key, Position(6)),)), 5_000)
     entries = setting.host.entries
@@ -325,7 +327,7 @@ async def test_nothing_is_forgotten_before_the_cluster_understands_it_nor_withou
     assert setting.host.entries == entries
 
 
-async def test_a_group_that_rests_writes_now_and_then_so_that_time_is_not_lost(setting: Setting) -> None:
+async def test_idle_group_periodically_persists_its_elapsed_retention_time(setting: Setting) -> None:
     setting.image = setting.image.replay(ClusterVersionRaised(2))
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.coordinator.change(AT, "g", Commit("", 0, ((key, Position(6)),)), 5_000)

@@ -1,5 +1,4 @@
-"""Groups that have read a topic read the partitions that it gets later from their first record on, whatever they say
-of where a new group is to begin."""
+"""A group that has read a topic reads added partitions from their first record, regardless of its start setting."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ async def commit(setting: Setting, *partitions: int, member: str = "", epoch: in
     await setting.coordinator.change(AT, "g", Commit(member, epoch, positions), 5_000)
 
 
-async def test_members_are_assigned_a_new_partition_with_the_offset_at_which_to_begin(setting: Setting) -> None:
+async def test_added_partition_is_assigned_with_a_committed_offset_of_zero(setting: Setting) -> None:
     await setting.beat(AT, "a")
     setting.image = grown(setting.clock.wall_ms())
     await setting.look()
@@ -46,14 +45,14 @@ async def test_members_are_assigned_a_new_partition_with_the_offset_at_which_to_
     assert await setting.beat(AT, "a", 2, 0, 1, 2) == (2, [0, 1, 2])
 
 
-async def test_so_is_who_joins_before_the_coordinator_has_looked(setting: Setting) -> None:
+async def test_join_right_after_partitions_are_added_commits_offset_zero_for_them(setting: Setting) -> None:
     await setting.beat(AT, "a")
     setting.image = grown(setting.clock.wall_ms())
     await setting.beat(AT, "b")
     assert offsets(setting) == {2: 0}
 
 
-async def test_a_group_without_members_begins_there_too(setting: Setting) -> None:
+async def test_empty_group_starts_added_partitions_at_offset_zero(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await commit(setting, 0, 1, member="a", epoch=1)
     await setting.coordinator.change(AT, "g", Leave("a"), 5_000)
@@ -63,7 +62,7 @@ async def test_a_group_without_members_begins_there_too(setting: Setting) -> Non
 
 
 @pytest.mark.parametrize("has_members", [False, True])
-async def test_and_one_whose_members_speak_kafkas_protocol(setting: Setting, has_members: bool) -> None:
+async def test_kafka_classic_group_starts_added_partitions_at_offset_zero(setting: Setting, has_members: bool) -> None:
     if has_members:
         members = [groups_pb2.ClassicMember(member_id="k")]
         classic = classic_from_proto(groups_pb2.ClassicGroup(generation=3, members=members))
@@ -77,7 +76,7 @@ async def test_and_one_whose_members_speak_kafkas_protocol(setting: Setting, has
     assert setting.coordinator.proposals.entries == entries
 
 
-async def test_younger_groups_and_those_that_read_some_partitions_are_left_alone(setting: Setting) -> None:
+async def test_newer_and_partial_groups_get_no_offsets_for_added_partitions(setting: Setting) -> None:
     setting.image = grown(max(1, setting.clock.wall_ms() - LATE_MS))
     await commit(setting, 0, 1)
     await setting.look()

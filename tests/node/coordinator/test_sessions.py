@@ -1,4 +1,4 @@
-"""Members that only wait cost their coordinator nothing between their heartbeats."""
+"""Idle members cost their coordinator nothing between heartbeats."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftmq.node.coordinator.sessions import Sessions
 from tests.core.consumer_groups.build import GROUP, Log, joining
 
 
-def test_members_are_looked_at_when_one_may_have_lapsed_or_something_has_changed() -> None:
+def test_sessions_are_scanned_only_at_a_possible_expiry_or_after_a_change() -> None:
     log = Log()
     log.do(joining("a"))
     sessions = Sessions(Term(1), log.machine, Tick(0), grace_ms=0)
@@ -31,7 +31,7 @@ def test_members_are_looked_at_when_one_may_have_lapsed_or_something_has_changed
     assert [member for _, member, _ in sessions.lapsed(Tick(179_000))] == ["a", "b"]
 
 
-def test_a_late_node_extends_the_sessions_of_members() -> None:
+def test_overloaded_coordinator_extends_member_sessions_by_its_delay() -> None:
     log = Log()
     log.do(joining("a"))
     sessions = Sessions(Term(1), log.machine, Tick(0), grace_ms=0)

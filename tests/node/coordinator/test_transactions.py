@@ -1,4 +1,4 @@
-"""Transactions through the API, on three simulated nodes: all or nothing, whoever dies."""
+"""Transactions through the API, on three simulated nodes. They are atomic, whichever node fails."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def test_readers_see_all_of_a_transaction_once_it_is_committed(cluster: Cluster)
     ]  # fmt: skip
 
 
-def test_a_client_that_watches_for_gaps_finds_none(cluster: Cluster) -> None:
-    """It would take one for records that were lost."""
+def test_kafka_fetch_has_no_offset_gaps_at_aborted_transactions(cluster: Cluster) -> None:
+    """The client would take a gap for lost records."""
     transaction = cluster.take_over()
     cluster.produce("before")
     for _ in range(2):
@@ -87,7 +87,7 @@ def test_a_client_that_watches_for_gaps_finds_none(cluster: Cluster) -> None:
         assert values == ["before", "last"][(offset > 0) + (offset > 5) :]
 
 
-def test_an_end_can_be_repeated_and_not_reversed(cluster: Cluster) -> None:
+def test_transaction_commit_can_be_repeated_but_not_reversed(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     cluster.produce("one", transaction)
     following = cluster.end(transaction, commit=True)
@@ -96,8 +96,8 @@ def test_an_end_can_be_repeated_and_not_reversed(cluster: Cluster) -> None:
         cluster.end(transaction, commit=False)
 
 
-def test_an_end_that_comes_again_does_not_end_the_next_transaction(cluster: Cluster) -> None:
-    """A part may be told twice, as an answer can get lost; and the first message may be the later one."""
+def test_duplicate_end_marker_does_not_end_the_next_transaction(cluster: Cluster) -> None:
+    """A marker is resent if its response is lost, and the first copy may arrive last."""
     first = cluster.take_over()
     cluster.produce("one", first)
     second = cluster.end(first, commit=True)
@@ -112,7 +112,7 @@ def test_an_end_that_comes_again_does_not_end_the_next_transaction(cluster: Clus
     assert cluster.read() == ["one"]
 
 
-def test_who_takes_an_id_over_ends_what_was_open_and_its_user(cluster: Cluster) -> None:
+def test_new_producer_with_the_same_transactional_id_aborts_and_fences_the_old(cluster: Cluster) -> None:
     first = cluster.take_over()
     cluster.produce("old, open", first)
     second = cluster.take_over()
@@ -125,8 +125,9 @@ def test_who_takes_an_id_over_ends_what_was_open_and_its_user(cluster: Cluster) 
     assert cluster.read() == ["new"]
 
 
-def test_who_goes_on_after_an_error_may_ask_twice(cluster: Cluster) -> None:
-    """What it had open is aborted by the first call; if its answer is lost, the second one is the same user's still."""
+def test_epoch_bump_after_an_error_is_idempotent(cluster: Cluster) -> None:
+    """The first call aborts the open transaction. If its response is lost, the retry still counts as the
+    same producer."""
     first = cluster.take_over()
     cluster.produce("given up", first)
     goes_on = {"producer_id": first.producer_id, "producer_epoch": first.producer_epoch}
@@ -152,7 +153,7 @@ def test_a_transaction_that_takes_too_long_is_aborted(cluster: Cluster) -> None:
         cluster.end(slow, commit=True)
 
 
-def test_an_aborted_transaction_leaves_room_in_a_partition_under_any_leader(cluster: Cluster) -> None:
+def test_aborted_records_do_not_count_toward_the_depth_limit_after_a_restart(cluster: Cluster) -> None:
     leader = cluster.leader()
     altered = cluster.do(leader, cluster.at(leader).alter_topic(AlterTopic("orders", {"max_depth_records": 3}), 20_000))
     cluster.pass_time(SETTLES_S)
@@ -172,7 +173,7 @@ def test_an_aborted_transaction_leaves_room_in_a_partition_under_any_leader(clus
         cluster.produce("four")
 
 
-def test_sequences_restart_with_each_transaction(cluster: Cluster) -> None:
+def test_producer_sequences_restart_with_each_transaction(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     for _ in range(3):
         for sequence in range(3):
@@ -188,8 +189,8 @@ def test_sequences_restart_with_each_transaction(cluster: Cluster) -> None:
     assert len(cluster.read()) == 9
 
 
-def test_who_keeps_the_epoch_has_to_enlist_and_nothing_late_begins_another_transaction(cluster: Cluster) -> None:
-    """As Kafka's clients do by their older protocol."""
+def test_producer_that_keeps_its_epoch_must_enlist_before_every_transaction(cluster: Cluster) -> None:
+    """Kafka clients keep the epoch in their older protocol. A late batch must not begin another transaction."""
     transaction = cluster.take_over()
     late = types_pb2.Transaction()
     late.CopyFrom(transaction)
@@ -207,7 +208,7 @@ def test_who_keeps_the_epoch_has_to_enlist_and_nothing_late_begins_another_trans
     assert cluster.read() == ["one"]
 
 
-def test_the_next_coordinator_ends_what_was_decided(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_coordinator_completes_a_decided_transaction(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     transaction = cluster.take_over()
     cluster.produce("one", transaction)
     cluster.produce("two", transaction, partition=1)
@@ -229,7 +230,7 @@ def test_the_next_coordinator_ends_what_was_decided(cluster: Cluster, monkeypatc
     assert not machine.unsettled
 
 
-def test_a_leader_that_was_deposed_takes_nothing_of_a_transaction(cluster: Cluster) -> None:
+def test_deposed_partition_leader_voids_a_pending_enlistment(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)
@@ -242,8 +243,8 @@ def test_a_leader_that_was_deposed_takes_nothing_of_a_transaction(cluster: Clust
         pass
 
 
-def test_a_coordinator_that_was_deposed_without_knowing_it_fences_nobody(cluster: Cluster) -> None:
-    """Nor does it say that an id does not exist: the users that it has not heard of would end."""
+def test_deposed_transaction_coordinator_fences_no_producer(cluster: Cluster) -> None:
+    """It does not report an unknown id either, which would stop the producers that it has not learned of."""
     cluster.take_over()
     at, old = cluster.coordinator()
     cluster.nodes[old].clock.set_rate(10)  # so it takes long to notice that it hears of nobody
@@ -258,10 +259,10 @@ def test_a_coordinator_that_was_deposed_without_knowing_it_fences_nobody(cluster
             cluster.do(old, asked)
 
 
-def test_what_was_aborted_is_not_read_though_the_log_loses_its_beginning_meanwhile(
+def test_aborted_records_stay_hidden_when_the_log_is_trimmed_during_a_read(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And with it what is known of the transactions that had ended there."""
+    """Trimming also removes the information about the transactions that ended there."""
     transaction = cluster.take_over()
     cluster.produce("given up", transaction)
     cluster.end(transaction, commit=False)
@@ -279,7 +280,7 @@ def test_what_was_aborted_is_not_read_though_the_log_loses_its_beginning_meanwhi
     assert cluster.read() == ["last"]
 
 
-def test_deleted_topics_need_to_know_nothing(cluster: Cluster) -> None:
+def test_transaction_completes_after_its_topic_is_deleted(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     cluster.produce("one", transaction)
     leader = cluster.leader()
@@ -290,7 +291,7 @@ def test_deleted_topics_need_to_know_nothing(cluster: Cluster) -> None:
     assert not cluster.group(node, at).machine.unsettled  # type: ignore[union-attr]
 
 
-def test_lists_say_who_is_open(cluster: Cluster) -> None:
+def test_open_transaction_can_be_listed_aborted_and_described(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     cluster.produce("one", transaction)
     listed = cluster.call(
@@ -311,7 +312,7 @@ def test_lists_say_who_is_open(cluster: Cluster) -> None:
     assert cluster.read() == []
 
 
-def test_open_transactions_are_counted_where_they_are_coordinated(cluster: Cluster) -> None:
+def test_open_transaction_metrics_come_only_from_the_coordinator(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     cluster.produce("one", transaction)
     cluster.pass_time(2)
@@ -327,8 +328,8 @@ def test_open_transactions_are_counted_where_they_are_coordinated(cluster: Clust
     assert values(coordinator) == (0, 0)
 
 
-def test_the_next_transaction_begins_as_soon_as_all_parts_know_of_the_last_end(cluster: Cluster) -> None:
-    """Who came while that was written down was never told, and waited for as long as its call might take."""
+def test_next_transaction_starts_as_soon_as_the_last_markers_are_written(cluster: Cluster) -> None:
+    """A call that arrives while the completion is being written must be woken, and not wait for its timeout."""
     transaction = cluster.take_over()
     at, node = cluster.coordinator()
     coordinator = cluster.node_core(node).transactions
@@ -350,8 +351,8 @@ def test_the_next_transaction_begins_as_soon_as_all_parts_know_of_the_last_end(c
     assert slowest_s < 0.1
 
 
-def test_batches_that_follow_each_other_keep_their_order_from_the_first_one_on(cluster: Cluster) -> None:
-    """The first waits for the coordinator, and for the end of the transaction before."""
+def test_pipelined_transactional_batches_keep_their_order(cluster: Cluster) -> None:
+    """The first batch waits for the coordinator, and for the end of the previous transaction."""
     transaction = cluster.take_over()
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)
@@ -383,8 +384,8 @@ def test_batches_that_follow_each_other_keep_their_order_from_the_first_one_on(c
     assert cluster.read() == 3 * [str(sequence) for sequence in range(60)]
 
 
-def test_a_coordinator_that_has_yet_to_hear_of_a_new_partition_tells_it_once_it_has(cluster: Cluster) -> None:
-    """The one before it may have enlisted the partition."""
+def test_marker_for_an_unknown_partition_is_sent_once_its_metadata_arrives(cluster: Cluster) -> None:
+    """The previous coordinator may have enlisted the partition."""
     node = cluster.leader()
     added = TopicPartition(cluster.image(node).topics["orders"].topic_id, 2)
 

@@ -1,4 +1,4 @@
-"""The picture of the cluster that all who look share for a while."""
+"""The cluster snapshot that all callers share for a short time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from raftmq.node.broker.monitoring import overview
 from raftmq.v1 import cluster_pb2, types_pb2
 
 
-async def test_a_busy_machine_is_no_reason_to_show_an_old_picture(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_thread_pool_does_not_extend_the_cluster_snapshot_cache_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def describe(*_: object) -> cluster_pb2.DescribeClusterResponse:
         return cluster_pb2.DescribeClusterResponse(header=types_pb2.ResponseHeader(node_id=1), cluster_name="c")
 

@@ -1,4 +1,4 @@
-"""A saturated node names the users that take most of it, in the status, an alert, its diagnosis and its metrics."""
+"""A saturated node names its heaviest users in the status, an alert, its diagnosis and its metrics."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def with_saturated_node(*users: UserLoad) -> Snapshot:
     return replace(well, survey=replace(well.survey, views=views))
 
 
-async def test_a_node_short_of_cpu_time_names_the_three_users_that_take_most() -> None:
+async def test_cpu_saturated_node_names_its_three_heaviest_users() -> None:
     scheduler = Scheduler(lambda: 100.0)
     budget = MemoryBudget(0)
     reserve(budget, scheduler, "billing", MB)
@@ -89,7 +89,7 @@ async def test_a_node_short_of_cpu_time_names_the_three_users_that_take_most() -
     )
 
 
-async def test_a_user_that_takes_next_to_nothing_is_not_named() -> None:
+async def test_saturation_report_omits_users_with_negligible_load() -> None:
     scheduler = Scheduler(lambda: 100.0)
     overload(scheduler, {("replay", "kafka a:1"): 1.0, ("operator", "grpc b:1"): 0.001})
     assert [one.user for one in report(scheduler, MemoryBudget(0)).users] == ["replay"]
@@ -129,7 +129,7 @@ async def test_a_long_wait_for_memory_saturates_a_node_and_ranks_users_by_memory
 
 
 @pytest.mark.parametrize("name", ["red\x1b[31m\nhealthy", "\u202eevil", "half \ud800 a pair", "x" * 10_000])
-async def test_a_hostile_name_is_reported_printable_and_truncated(name: str) -> None:
+async def test_saturation_report_sanitizes_and_truncates_user_names(name: str) -> None:
     scheduler = Scheduler(lambda: 100.0)
     overload(scheduler, {(name, name): 1.0})
     [user] = report(scheduler, MemoryBudget(0)).users
@@ -192,17 +192,17 @@ def test_the_suggested_quota_command_names_exactly_the_busiest_user(name: str) -
     assert command in health(with_saturated_node(user)).reasons[0]
 
 
-def test_a_name_that_cannot_have_a_quota_gets_the_command_for_the_default_quota() -> None:
+def test_default_quota_is_suggested_for_a_user_that_cannot_have_its_own() -> None:
     command = suggested_commands(replace(REPLAY, user="Ada Lovelace", can_have_quota=False))[0]
     assert parameters(quota.app, command)["client"] is None
 
 
-def test_the_suggested_search_has_the_address_of_the_busiest_connection() -> None:
+def test_suggested_connection_list_command_has_the_busiest_address() -> None:
     [command] = re.findall(r"'(raftmq connection list .*?)'", health(with_saturated_node(REPLAY)).reasons[0])
     assert parameters(connection.app, command)["text"] == "10.0.0.7:51234"
 
 
-def test_a_node_saturated_by_its_own_work_suggests_neither_a_quota_nor_closing_a_connection() -> None:
+def test_node_saturated_by_background_work_suggests_only_balancing() -> None:
     assert suggested_commands(BACKGROUND) == ["raftmq cluster balance"]
 
 
@@ -211,7 +211,7 @@ def test_the_methods_that_report_saturation_need_the_permission_to_list_connecti
         assert method.needs == rpc_methods.LIST_CONNECTIONS.needs
 
 
-def test_a_saturated_node_reports_it_through_other_nodes_and_its_metrics_and_stays_ready() -> None:
+def test_saturated_node_stays_ready_and_shows_in_describe_and_metrics() -> None:
     with running() as cluster:
         assert read(cluster, 2, metrics.NODE_SATURATED) == 0
         overload(cluster.node_core(2).scheduler, {("replay", "kafka a:1"): 1.0})
@@ -234,7 +234,7 @@ def test_a_saturated_node_reports_it_through_other_nodes_and_its_metrics_and_sta
         assert waited_s["releasing"] < 0.5 * SATURATED_SECONDS <= waited_s["new"]
 
 
-def test_the_metrics_give_memory_by_purpose_and_the_capacity_without_a_configured_limit() -> None:
+def test_metrics_report_memory_by_purpose_and_capacity_without_a_limit() -> None:
     with running() as cluster:
         node_core = cluster.node_core(1)
         budget = node_core.local_partitions.budget

@@ -162,7 +162,7 @@ async def run_stream(cluster):
 
 
 @pytest.fixture(scope="module")
-def seen():
+def observed():
     with front_end_cluster() as cluster:
         sim, first = cluster.sim, cluster.sim.nodes[1]
 
@@ -207,30 +207,34 @@ def seen():
     return result
 
 
-def test_a_stream_is_not_a_stuck_queue(seen):
-    assert "history" not in seen.rows
-    assert "history" not in str(seen.alerts)
-    assert not re.findall(r'raftmq_queue_.*"history"', seen.metrics)
+def test_amqp_stream_is_never_reported_as_a_stuck_queue(observed):
+    assert "history" not in observed.rows
+    assert "history" not in str(observed.alerts)
+    assert not re.findall(r'raftmq_queue_.*"history"', observed.metrics)
 
 
-def test_a_share_group_without_a_consumer_is_marked_and_raises_the_alert_of_a_queue(seen):
-    assert [name for name, row in seen.rows.items() if row.is_share_group] == ["clicks"]
-    assert seen.rows["clicks"].state == wire.QUEUE_STATE_NO_CONSUMER
-    assert "clicks" in seen.alerts
+def test_share_group_without_a_consumer_raises_a_queue_alert(observed):
+    assert [name for name, row in observed.rows.items() if row.is_share_group] == ["clicks"]
+    assert observed.rows["clicks"].state == wire.QUEUE_STATE_NO_CONSUMER
+    assert "clicks" in observed.alerts
 
 
 @pytest.mark.parametrize(("protocol", "kind"), CASES)
-def test_the_cause_is_named(seen, protocol, kind):
-    row, cause = seen.rows[name_of(protocol, kind)], CAUSES[kind]
+def test_stuck_queue_cause_appears_in_list_alerts_and_metrics(observed, protocol, kind):
+    row, cause = observed.rows[name_of(protocol, kind)], CAUSES[kind]
     assert wire.QueueState.Name(row.state) == f"QUEUE_STATE_{cause}"
     is_stuck = cause != "HEALTHY"
-    assert (row.topic in seen.alerts) == is_stuck
-    assert seen.diagnoses[row.topic].level == (wire.HEALTH_LEVEL_DEGRADED if is_stuck else wire.HEALTH_LEVEL_HEALTHY)
-    series = [line for line in seen.metrics.splitlines() if "raftmq_queue_stuck{" in line and f'"{row.topic}"' in line]
+    assert (row.topic in observed.alerts) == is_stuck
+    assert observed.diagnoses[row.topic].level == (
+        wire.HEALTH_LEVEL_DEGRADED if is_stuck else wire.HEALTH_LEVEL_HEALTHY
+    )
+    series = [
+        line for line in observed.metrics.splitlines() if "raftmq_queue_stuck{" in line and f'"{row.topic}"' in line
+    ]
     assert [cause.lower() in line for line in series] == [True] * is_stuck
     if kind in ("hangs", "absent", "holds_key"):
         assert RUN_S - 10 <= row.oldest_age.seconds <= RUN_S
-        (age,) = re.findall(rf'raftmq_queue_oldest_age_seconds{{[^}}]*"{row.topic}".*}} (.*)', seen.metrics)
+        (age,) = re.findall(rf'raftmq_queue_oldest_age_seconds{{[^}}]*"{row.topic}".*}} (.*)', observed.metrics)
         assert RUN_S - 10 <= float(age) <= RUN_S + 1
     if kind not in ("keeps_up", "absent", "slow"):
         assert (row.HasField("stuck_message"), row.stuck_message.offset) == (True, 0)
@@ -238,14 +242,14 @@ def test_the_cause_is_named(seen, protocol, kind):
     assert (row.redelivered_per_s > 0) == kind.startswith("fails")
 
 
-def test_a_worker_that_is_busy_on_another_node_counts_for_the_list_and_the_metric(seen):
-    assert seen.partitioned == {"busy": wire.QUEUE_STATE_HEALTHY, "deserted": wire.QUEUE_STATE_NO_CONSUMER}
-    series = [line for line in seen.metrics.splitlines() if "raftmq_queue_stuck{" in line and '"videos"' in line]
+def test_worker_busy_on_another_node_counts_as_an_active_consumer(observed):
+    assert observed.partitioned == {"busy": wire.QUEUE_STATE_HEALTHY, "deserted": wire.QUEUE_STATE_NO_CONSUMER}
+    series = [line for line in observed.metrics.splitlines() if "raftmq_queue_stuck{" in line and '"videos"' in line]
     assert {'"deserted"' in line for line in series} == {True}
 
 
-def test_the_worst_queues_come_first(seen):
-    states = [row.state for row in seen.rows.values()]
+def test_queue_list_sorted_by_state_puts_the_worst_first(observed):
+    states = [row.state for row in observed.rows.values()]
     assert states == sorted(states, reverse=True)
 
 
@@ -257,7 +261,7 @@ def states_of(backlogs):
     return found
 
 
-def test_work_that_always_takes_minutes_is_not_hung_until_it_takes_much_longer():
+def test_consumer_with_long_jobs_counts_as_hung_only_when_much_slower():
     def working(job):
         held = Suspect(job, 1 + 120_000 * job, 0, False)
         return Backlog(delivered=job + 1, acknowledged=job, size=50 - job, in_flight=1, oldest=job, held=held)
@@ -280,7 +284,7 @@ def test_a_consumer_that_works_through_a_large_prefetch_buffer_is_not_hung():
     assert set(states_of(holding(number, Suspect(number, 1, 0, False)) for number in range(200))) == {"HEALTHY"}
 
 
-def test_a_lease_that_is_longer_than_the_queues_default_counts_until_it_is_used_up():
+def test_consumer_with_a_long_lease_is_not_hung_until_the_lease_runs_out():
     def extended(number):
         return holding(
             0, Suspect(0, 1, 0, False, until_ms=1 + 300_000 * (1 + number // 20) - 100_000 * (number // 20)), size=5
@@ -294,13 +298,13 @@ def test_a_lease_that_is_longer_than_the_queues_default_counts_until_it_is_used_
     ("step", "rate_per_s", "state"),
     [(1, 0, "TOO_FEW_CONSUMERS"), (1, 0.1, "HEALTHY"), (1, 100, "TOO_FEW_CONSUMERS"), (-1, 0, "HEALTHY")],
 )
-def test_a_backlog_that_shrinks_or_is_held_back_by_its_rate_limit_needs_no_more_consumers(step, rate_per_s, state):
+def test_shrinking_or_rate_limited_backlog_is_not_reported_as_too_few_consumers(step, rate_per_s, state):
     promise = Promise(rate_per_s=rate_per_s)
     backlogs = (Backlog(promise, number, number, size=99 + step * number, oldest=number) for number in range(9))
     assert states_of(backlogs)[-1] == state
 
 
-def test_the_time_for_which_a_queue_was_paused_does_not_count():
+def test_paused_time_does_not_count_as_time_without_consumers():
     progress = QueueProgress()
     for number in range(23):
         waiting = Backlog(Promise(0 if number < 20 else 60_000), size=1, ready=1, oldest=0)

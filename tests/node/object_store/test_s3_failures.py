@@ -27,7 +27,7 @@ async def serving(handle: Callable[[Any], Awaitable[web.StreamResponse]], **opti
         yield open_store("s3://b/p", StoreOptions(endpoint, access_key_id="id", secret_access_key="key", **options))
 
 
-async def test_a_slow_upload_has_a_checksum_and_gets_time_for_its_size() -> None:
+async def test_s3_upload_sends_a_checksum_and_scales_its_timeout_with_its_size() -> None:
     clock, checksums = LoopClock(), []
 
     async def handle(request: web.BaseRequest) -> web.Response:
@@ -42,7 +42,7 @@ async def test_a_slow_upload_has_a_checksum_and_gets_time_for_its_size() -> None
     assert checksums[0]
 
 
-async def test_a_download_that_keeps_breaking_off_continues_where_it_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_interrupted_s3_download_resumes_where_it_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftmq.node.object_store.s3.RETRIES", 0)
     data, starts = Random(1).randbytes(2_000_000), []
 
@@ -61,7 +61,7 @@ async def test_a_download_that_keeps_breaking_off_continues_where_it_stopped(mon
 
 
 @pytest.mark.parametrize("code", ["RequestTimeTooSkewed", "InvalidObjectState"])
-async def test_a_wrong_clock_and_an_archived_object_are_not_blamed_on_the_keys(code: str) -> None:
+async def test_s3_clock_skew_and_archived_object_errors_are_not_access_denied(code: str) -> None:
     async def handle(_: web.BaseRequest) -> web.Response:
         return web.Response(status=403, text=f"<Error><Code>{code}</Code></Error>")
 
@@ -71,7 +71,7 @@ async def test_a_wrong_clock_and_an_archived_object_are_not_blamed_on_the_keys(c
 
 
 @pytest.mark.parametrize("content", [None, b"no certificate"])
-def test_an_unusable_file_of_authorities_is_rejected(tmp_path: Path, content: bytes | None) -> None:
+def test_unusable_s3_ca_bundle_is_rejected(tmp_path: Path, content: bytes | None) -> None:
     if content is not None:
         (tmp_path / "ca.pem").write_bytes(content)
     keys = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key", "AWS_ENDPOINT_URL": "https://127.0.0.1:1"}
@@ -79,7 +79,7 @@ def test_an_unusable_file_of_authorities_is_rejected(tmp_path: Path, content: by
         open_store("s3://b", StoreOptions.from_environment(keys | {"AWS_CA_BUNDLE": str(tmp_path / "ca.pem")}))
 
 
-async def test_keys_that_cannot_delete_suffice_unless_deletion_is_needed() -> None:
+async def test_store_probe_requires_delete_permission_only_when_needed() -> None:
     class AppendOnly(SimObjectStore):
         async def delete(self, key: str) -> None:
             raise AccessDenied("no deletion", key)

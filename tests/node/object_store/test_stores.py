@@ -60,7 +60,7 @@ async def test_objects_are_stored_read_listed_copied_and_deleted(store: ObjectSt
     assert await store.get("ab/empty") == b""
 
 
-async def test_a_burst_of_requests_leaves_few_connections_open(seaweedfs: SeaweedFs) -> None:
+async def test_burst_of_s3_requests_leaves_few_connections_open(seaweedfs: SeaweedFs) -> None:
     from raftmq.node.object_store.s3 import IDLE_CONNECTIONS_MAX  # It needs the optional package obstore.
 
     store = open_store(f"s3://{BUCKET}/{secrets.token_hex(4)}/", seaweedfs.options)
@@ -72,14 +72,14 @@ async def test_a_burst_of_requests_leaves_few_connections_open(seaweedfs: Seawee
             await asyncio.sleep(0.01)
 
 
-async def test_a_missing_object_is_named(store: ObjectStore) -> None:
+async def test_missing_object_error_has_the_key_and_is_not_retriable(store: ObjectStore) -> None:
     with pytest.raises(ObjectMissing) as caught:
         await store.get("a/missing", 1, 2)
     assert (caught.value.key, caught.value.retriable) == ("a/missing", False)
 
 
 @pytest.mark.parametrize("key", ["", "/a", "../a", "a//b", "a/.b", "a\n"])
-async def test_a_key_cannot_leave_the_store(store: ObjectStore, key: str) -> None:
+async def test_object_key_cannot_escape_the_store(store: ObjectStore, key: str) -> None:
     with pytest.raises(ValueError):
         await store.put(key, b"")
 
@@ -94,7 +94,7 @@ async def test_a_key_cannot_leave_the_store(store: ObjectStore, key: str) -> Non
         (BUCKET, {"access_key_id": "", "secret_access_key": ""}, AccessDenied),
     ],
 )
-async def test_the_probe_names_a_wrong_bucket_key_or_permission(
+async def test_s3_probe_reports_a_wrong_bucket_credentials_or_permission(
     seaweedfs: SeaweedFs, bucket: str, changes: dict[str, str], expected: type[Exception], monkeypatch
 ) -> None:
     monkeypatch.setenv("AWS_METADATA_ENDPOINT", seaweedfs.endpoint)
@@ -102,7 +102,7 @@ async def test_the_probe_names_a_wrong_bucket_key_or_permission(
         await probe(open_store(f"s3://{bucket}/p", replace(seaweedfs.options, **changes)), write=True)
 
 
-async def test_a_hanging_server_fails_at_the_deadline(seaweedfs: SeaweedFs) -> None:
+async def test_request_to_a_hung_s3_server_fails_retriably_at_the_deadline(seaweedfs: SeaweedFs) -> None:
     store = open_store(f"s3://{BUCKET}", replace(seaweedfs.options, timeout_s=0.1))
     os.kill(seaweedfs.pid, signal.SIGSTOP)
     try:
@@ -115,7 +115,7 @@ async def test_a_hanging_server_fails_at_the_deadline(seaweedfs: SeaweedFs) -> N
     assert caught.value.retriable
 
 
-async def test_a_directory_that_vanishes_is_unavailable_and_not_empty(tmp_path: Path) -> None:
+async def test_vanished_directory_store_is_unavailable_instead_of_empty(tmp_path: Path) -> None:
     store = open_store(f"file://{tmp_path}/store", StoreOptions(), create=True)
     (tmp_path / "store").rmdir()
     for request in (store.get("a"), store.list(), store.put("a/b", b""), store.delete("a")):
@@ -123,7 +123,7 @@ async def test_a_directory_that_vanishes_is_unavailable_and_not_empty(tmp_path: 
             await request
 
 
-async def test_a_hanging_directory_does_not_keep_the_data_of_failed_writes(tmp_path: Path, monkeypatch) -> None:
+async def test_hung_directory_store_frees_the_data_of_timed_out_writes(tmp_path: Path, monkeypatch) -> None:
     class Data(bytearray):
         """Bytes that allow a weak reference."""
 
@@ -145,7 +145,7 @@ async def test_a_hanging_directory_does_not_keep_the_data_of_failed_writes(tmp_p
     assert await store.list() == ()
 
 
-async def test_a_directory_syncs_the_file_and_then_its_folders(tmp_path: Path, monkeypatch) -> None:
+async def test_directory_store_syncs_the_file_and_then_its_parent_directories(tmp_path: Path, monkeypatch) -> None:
     synced: list[Path] = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(os.readlink(f"/proc/self/fd/{fd}"))))
     await open_store(str(tmp_path), StoreOptions()).put("a/b", b"data")
@@ -156,24 +156,24 @@ async def test_a_directory_syncs_the_file_and_then_its_folders(tmp_path: Path, m
 @pytest.mark.parametrize(
     "url", ["", "gs://b/p", "s3://", "s3:/b", "s3://k:s@b/p", "s3://b/../p", "s3://b/p?x", "/no/dir"]
 )
-def test_an_invalid_location_is_rejected(url: str) -> None:
+def test_invalid_object_store_url_is_rejected(url: str) -> None:
     with pytest.raises(StoreMisconfigured):
         open_store(url, UNUSED)
 
 
 @given(st.sampled_from(["", "s3://", "s3://b/", "file://"]), st.text(max_size=20))
-def test_any_location_opens_or_gives_a_store_error(start: str, rest: str) -> None:
+def test_arbitrary_object_store_url_opens_or_raises_a_store_error(start: str, rest: str) -> None:
     with suppress(ObjectStoreError):
         open_store(start + rest, UNUSED)
 
 
-def test_options_hide_secrets_and_do_not_ask_the_cloud_by_default() -> None:
+def test_store_options_hide_secrets_and_disable_cloud_credentials_by_default() -> None:
     assert "hidden" not in repr(UNUSED)
     assert not StoreOptions.from_environment({}).cloud_credentials
     assert StoreOptions.from_environment({"RAFTMQ_CLOUD_CREDENTIALS": "true"}).cloud_credentials
 
 
-async def test_the_simulated_store_has_the_faults_of_real_ones() -> None:
+async def test_simulated_object_store_injects_read_listing_and_put_faults() -> None:
     store = SimObjectStore(Random(1), timeout_s=0)
     await store.put("a", b"data")
     for faults in (StoreFaults(short_reads=1), StoreFaults(altered_reads=1)):

@@ -1,4 +1,4 @@
-"""Requests to append, as short as tests want them, and what comes of them."""
+"""Helpers that build append requests and unpack their responses."""
 
 from __future__ import annotations
 
@@ -45,21 +45,21 @@ def append(
 
 
 def acked(answers: list[Ack | RaftmqError]) -> Ack:
-    """The only one of `answers`."""
+    """Return the single response, which must be an acknowledgement."""
     assert len(answers) == 1, answers
     assert isinstance(answers[0], Ack), answers
     return answers[0]
 
 
 def refused(answers: list[Ack | RaftmqError]) -> RaftmqError:
-    """The only one of `answers`."""
+    """Return the single response, which must be an error."""
     assert len(answers) == 1, answers
     assert isinstance(answers[0], RaftmqError), answers
     return answers[0]
 
 
 def extents_of(entries: Sequence[LogEntry]) -> Extents:
-    """Of a log with these entries, all of them applied."""
+    """Return the extents of a log in which all of these entries are applied."""
     extents = Extents()
     for entry in entries:
         extents.add(entry)

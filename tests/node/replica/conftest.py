@@ -1,4 +1,4 @@
-"""A group on three nodes."""
+"""The fixture for a Raft group on three nodes."""
 
 from __future__ import annotations
 

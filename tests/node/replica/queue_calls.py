@@ -1,4 +1,4 @@
-"""Calls to the leader of a queue group, as short as tests want them."""
+"""Helpers that call the leader of a queue group."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 async def ask(queues: LocalQueues, group: QueueGroupRecord, call: Callable[[GroupCalls], Awaitable[T]]) -> T:
-    """What the leader of `group` answers to a call."""
+    """Run a call on the leader of `group` and return its result."""
     return await call(await queues.group(GROUP, group))
 
 

@@ -1,4 +1,4 @@
-"""Requests that share entries: each gets an answer of its own, as if it had one to itself."""
+"""The leader batches produce requests into shared log entries, and responds to each request separately."""
 
 import pytest
 
@@ -11,18 +11,18 @@ from tests.node.replica.appends import acked, refused, request
 from tests.node.replica.world import World
 
 
-def held_up(world: World, leader: int) -> list[Ack | RaftmqError]:
-    """A request that is on its way to a quorum: whatever comes after it is gathered."""
+def start_in_flight_request(world: World, leader: int) -> list[Ack | RaftmqError]:
+    """Send a request that stays in flight, so that later requests are accumulated."""
     first = world.gather(leader, b"first")
     world.run(0)
     assert len(world.leadership(leader).accumulator) == 0, "a lone request does not wait"
     return first
 
 
-def test_what_comes_while_an_entry_is_on_its_way_shares_the_next_one(world: World) -> None:
+def test_produce_requests_share_the_next_entry_while_one_is_in_flight(world: World) -> None:
     leader = world.elect()
     last = world.group(leader).node.last_index
-    first = held_up(world, leader)
+    first = start_in_flight_request(world, leader)
     later = [world.gather(leader, b"a"), world.gather(leader, b"b", b"c"), world.gather(leader, b"d")]
     assert world.run(5_000, lambda: all(later))
     assert [acked(answers).base_offset for answers in (first, *later)] == [0, 1, 2, 4]
@@ -33,21 +33,21 @@ def test_what_comes_while_an_entry_is_on_its_way_shares_the_next_one(world: Worl
         assert world.records(node) == [[b"first"], [b"a", b"b", b"c", b"d"]]
 
 
-def test_a_receipt_says_how_long_the_records_waited_for_their_entry(world: World) -> None:
+def test_receipt_reports_the_time_spent_in_the_accumulator(world: World) -> None:
     leader = world.elect()
     world.run(1_000, world.equal)
-    first = held_up(world, leader)
+    first = start_in_flight_request(world, leader)
     later = world.gather(leader, b"later")
     assert world.run(5_000, lambda: bool(later))
     assert acked(first).queue_ms == 0
     assert acked(later).queue_ms > 0
 
 
-def test_each_request_waits_for_its_own_level(world: World) -> None:
+def test_requests_sharing_an_entry_each_wait_for_their_own_acks_level(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     slow = next(n for n in (1, 2, 3) if n != leader)
-    held_up(world, leader)
+    start_in_flight_request(world, leader)
     world.slow_disk[NodeId(slow)] = 300
     quorum = world.gather(leader, b"q", acks=Acks.QUORUM)
     everyone = world.gather(leader, b"a", acks=Acks.ALL)
@@ -59,10 +59,10 @@ def test_each_request_waits_for_its_own_level(world: World) -> None:
     assert acked(everyone).replicas == (1, 2, 3)
 
 
-def test_who_does_not_wait_for_a_commit_does_not_wait_for_an_earlier_one_either(world: World) -> None:
+def test_acks_leader_and_acks_none_do_not_wait_for_an_earlier_commit(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
-    first = held_up(world, leader)
+    first = start_in_flight_request(world, leader)
     for other in {1, 2, 3} - {leader}:
         world.slow_disk[NodeId(other)] = 1_000
     gathered = world.gather(leader, b"q", acks=Acks.QUORUM)
@@ -75,9 +75,9 @@ def test_who_does_not_wait_for_a_commit_does_not_wait_for_an_earlier_one_either(
     assert [acked(answers).base_offset for answers in (gathered, on_disk, unanswered)] == [1, 2, 3]
 
 
-def test_a_batch_that_comes_later_lies_behind_what_was_gathered(world: World) -> None:
+def test_idempotent_batch_is_appended_after_earlier_accumulated_requests(world: World) -> None:
     leader = world.elect()
-    held_up(world, leader)
+    start_in_flight_request(world, leader)
     gathered = world.gather(leader, b"gathered")
     batch = world.produce(leader, b"batch", producer=(7, 0, 0))
     after = world.gather(leader, b"after")
@@ -86,11 +86,11 @@ def test_a_batch_that_comes_later_lies_behind_what_was_gathered(world: World) ->
     assert acked(batch).index == acked(gathered).index + 1
 
 
-def test_an_entry_has_no_more_bytes_and_records_than_it_may_and_no_request_is_split(
+def test_accumulator_limits_entry_size_without_splitting_requests(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.elect()
-    held_up(world, leader)
+    start_in_flight_request(world, leader)
     small = [world.gather(leader, bytes(100), bytes(100), max_bytes=500) for _ in range(3)]
     large = world.gather(leader, bytes(1_000), max_bytes=500)  # this record alone is that large
     monkeypatch.setattr(accumulator, "COUNT_MAX", 3)
@@ -100,11 +100,11 @@ def test_an_entry_has_no_more_bytes_and_records_than_it_may_and_no_request_is_sp
     assert [acked(answers).base_offset for answers in [*small, large, *many]] == [1, 3, 5, 7, 8, 10]
 
 
-def test_leadership_that_ends_leaves_nothing_open_and_claims_nothing(world: World) -> None:
+def test_lost_leadership_fails_accumulated_requests_as_not_applied(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     world.cut_off(leader)
-    first = held_up(world, leader)
+    first = start_in_flight_request(world, leader)
     gathered = [world.gather(leader, b"a", timeout=60_000), world.gather(leader, b"b", timeout=60_000)]
     assert world.run(10_000, lambda: all([first, *gathered]))
     assert isinstance(refused(first), LeadershipLost)
@@ -119,12 +119,12 @@ def test_leadership_that_ends_leaves_nothing_open_and_claims_nothing(world: Worl
     assert [b"a"] not in world.records(leader)
 
 
-def test_a_request_that_runs_out_of_time_before_its_entry_was_not_applied(world: World) -> None:
+def test_request_that_times_out_in_the_accumulator_is_not_applied(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     for other in {1, 2, 3} - {leader}:
         world.slow_disk[NodeId(other)] = 800
-    first = held_up(world, leader)
+    first = start_in_flight_request(world, leader)
     brief = world.gather(leader, b"brief", timeout=200)
     patient = world.gather(leader, b"patient", timeout=60_000)
     assert world.run(300, lambda: bool(brief))
@@ -135,11 +135,11 @@ def test_a_request_that_runs_out_of_time_before_its_entry_was_not_applied(world:
     assert world.run(5_000, lambda: world.records(leader) == [[b"first"], [b"patient"]])
 
 
-def test_too_few_in_sync_refuses_on_arrival_and_once_more_before_the_append(world: World) -> None:
+def test_min_in_sync_is_checked_on_arrival_and_again_before_the_append(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     others = sorted({1, 2, 3} - {leader})
-    held_up(world, leader)
+    start_in_flight_request(world, leader)
     strict, lenient = world.gather(leader, b"s", min_in_sync=3), world.gather(leader, b"l", min_in_sync=2)
     dead = world.nodes[NodeId(others[0])].info
     world.nodes[NodeId(leader)].replicas.on_peer_lost(dead.node, dead.boot)
@@ -152,10 +152,10 @@ def test_too_few_in_sync_refuses_on_arrival_and_once_more_before_the_append(worl
     assert world.run(5_000, lambda: world.records(leader) == [[b"first"], [b"l"]])
 
 
-def test_leadership_that_is_handed_over_refuses_all_that_was_gathered(world: World) -> None:
+def test_leadership_transfer_rejects_all_accumulated_requests(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
-    held_up(world, leader)
+    start_in_flight_request(world, leader)
     gathered = [world.gather(leader, b"a"), world.gather(leader, b"b")]
     target = next(node.replica for number, node in world.nodes.items() if number != leader)
     world.group(leader).node.transfer_leadership(target, world.time.tick())
@@ -168,71 +168,71 @@ def test_leadership_that_is_handed_over_refuses_all_that_was_gathered(world: Wor
     assert acked(again).base_offset == 1
 
 
-def one_after_the_other(world: World, leader: int) -> None:
-    """So that the leader knows how long an entry takes."""
-    alone = held_up(world, leader)
+def commit_one_request(world: World, leader: int) -> None:
+    """Commit a request, so that the leader has measured its commit latency."""
+    alone = start_in_flight_request(world, leader)
     assert world.run(1_000, lambda: bool(alone))
 
 
-def crowd(world: World, leader: int, size: int) -> list[list[Ack | RaftmqError]]:
+def send_requests(world: World, leader: int, size: int) -> list[list[Ack | RaftmqError]]:
     return [world.gather(leader, b"%d" % number) for number in range(size)]
 
 
-def test_while_callers_keep_coming_an_entry_waits_for_them_and_no_longer(world: World) -> None:
+def test_accumulator_lingers_to_batch_many_concurrent_requests(world: World) -> None:
     leader = world.elect()
-    one_after_the_other(world, leader)
-    first = held_up(world, leader)
-    together = crowd(world, leader, accumulator.LINGER_FROM)
+    commit_one_request(world, leader)
+    first = start_in_flight_request(world, leader)
+    together = send_requests(world, leader, accumulator.LINGER_FROM)
     assert world.run(1_000, lambda: world.leadership(leader).accumulator.is_lingering)
-    together += crowd(world, leader, 3)
+    together += send_requests(world, leader, 3)
     assert world.run(5_000, lambda: bool(first) and all(together))
     assert len({acked(answers).index for answers in together}) == 1
     assert not world.leadership(leader).accumulator.is_lingering
 
 
-def test_few_callers_wait_for_nobody(world: World) -> None:
+def test_accumulator_does_not_linger_for_few_requests(world: World) -> None:
     leader = world.elect()
-    one_after_the_other(world, leader)
-    held_up(world, leader)
-    few = crowd(world, leader, accumulator.LINGER_FROM - 1)
+    commit_one_request(world, leader)
+    start_in_flight_request(world, leader)
+    few = send_requests(world, leader, accumulator.LINGER_FROM - 1)
     held = world.leadership(leader).accumulator
     assert not world.run(5_000, lambda: held.is_lingering)
     assert all(few)
 
 
-def test_those_who_shared_an_entry_share_the_next_one_when_they_come_again(world: World) -> None:
-    """They are answered at one moment. The first of them that is back used to get an entry to itself."""
+def test_producers_that_shared_an_entry_are_batched_together_again(world: World) -> None:
+    """They get their responses at the same moment. The first one to send again must not get an entry to itself."""
     leader = world.elect()
-    one_after_the_other(world, leader)
-    held_up(world, leader)
-    together = crowd(world, leader, accumulator.LINGER_FROM)
+    commit_one_request(world, leader)
+    start_in_flight_request(world, leader)
+    together = send_requests(world, leader, accumulator.LINGER_FROM)
     assert world.run(5_000, lambda: all(together))
-    again = crowd(world, leader, 1)
+    again = send_requests(world, leader, 1)
     world.run(0)
     held = world.leadership(leader).accumulator
     assert held.is_lingering
-    again += crowd(world, leader, accumulator.LINGER_FROM - 1)
+    again += send_requests(world, leader, accumulator.LINGER_FROM - 1)
     world.run(0)
     assert len(held) == 0, "nobody else is expected"
     assert world.run(5_000, lambda: all(again))
     assert len({acked(answers).index for answers in again}) == 1
 
 
-def test_who_comes_long_after_others_waits_for_none_of_them(world: World) -> None:
+def test_accumulator_does_not_linger_after_an_idle_period(world: World) -> None:
     leader = world.elect()
-    one_after_the_other(world, leader)
-    held_up(world, leader)
-    together = crowd(world, leader, accumulator.LINGER_FROM)
+    commit_one_request(world, leader)
+    start_in_flight_request(world, leader)
+    together = send_requests(world, leader, accumulator.LINGER_FROM)
     assert world.run(5_000, lambda: all(together))
     world.run(1_000)
-    held_up(world, leader)
+    start_in_flight_request(world, leader)
 
 
-def test_who_comes_alone_after_others_waits_a_moment_for_them(world: World) -> None:
+def test_lone_request_after_a_burst_lingers_at_most_the_maximum(world: World) -> None:
     leader = world.elect()
-    one_after_the_other(world, leader)
-    held_up(world, leader)
-    together = crowd(world, leader, accumulator.LINGER_FROM)
+    commit_one_request(world, leader)
+    start_in_flight_request(world, leader)
+    together = send_requests(world, leader, accumulator.LINGER_FROM)
     assert world.run(5_000, lambda: all(together))
     alone = world.gather(leader, b"alone")
     held = world.leadership(leader).accumulator
@@ -240,11 +240,11 @@ def test_who_comes_alone_after_others_waits_a_moment_for_them(world: World) -> N
     assert world.run(5_000, lambda: bool(alone))
 
 
-def test_who_does_not_wait_for_a_commit_ends_the_wait_for_others(world: World) -> None:
+def test_acks_none_request_flushes_a_lingering_accumulator(world: World) -> None:
     leader = world.elect()
-    one_after_the_other(world, leader)
-    held_up(world, leader)
-    together = crowd(world, leader, accumulator.LINGER_FROM)
+    commit_one_request(world, leader)
+    start_in_flight_request(world, leader)
+    together = send_requests(world, leader, accumulator.LINGER_FROM)
     assert world.run(1_000, lambda: world.leadership(leader).accumulator.is_lingering)
     hasty = world.gather(leader, b"hasty", acks=Acks.NONE)
     world.run(0)
@@ -253,7 +253,7 @@ def test_who_does_not_wait_for_a_commit_ends_the_wait_for_others(world: World) -
     assert {acked(answers).index for answers in together} == {acked(hasty).index}
 
 
-def test_an_entry_waits_on_only_while_somebody_comes_and_twice_as_long_as_the_last_one_took() -> None:
+def test_linger_ends_when_requests_stop_or_after_twice_the_commit_latency() -> None:
     held = accumulator.BatchAccumulator()
 
     def come(count: int, now: int) -> None:

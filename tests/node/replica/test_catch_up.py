@@ -36,7 +36,7 @@ def largest_step(indexes):
     return max(after - before for before, after in pairwise(indexes))
 
 
-def test_a_follower_receives_and_applies_a_limited_number_of_entries_at_a_time():
+def test_lagging_follower_receives_and_applies_entries_in_bounded_steps():
     received, applied = catch_up()
     window = RaftConfig().max_inflight_entries
     assert largest_step(received) <= window
@@ -44,13 +44,13 @@ def test_a_follower_receives_and_applies_a_limited_number_of_entries_at_a_time()
     assert max(last - done for last, done in zip(received, applied, strict=True)) <= 2 * window
 
 
-def test_a_follower_progresses_while_other_replicas_use_up_the_budget(monkeypatch):
+def test_follower_progresses_when_the_shared_apply_budget_is_used_up(monkeypatch):
     monkeypatch.setattr(RoundOutput, "_applies_left", 0)
     _, applied = catch_up()
     assert largest_step(applied) == APPLY_PER_REPLICA
 
 
-def test_the_replicas_of_a_node_share_one_budget_per_round():
+def test_replicas_of_a_node_share_one_apply_budget_per_round():
     outbox = RoundOutput(1)
     allowed = [outbox.reserve_applies(backlog) for backlog in (APPLY_PER_ROUND - 100, BACKLOG, BACKLOG)]
     assert allowed == [APPLY_PER_ROUND - 100, 100, APPLY_PER_REPLICA]

@@ -48,7 +48,7 @@ def prices() -> Iterator[Prices]:
         yield cluster
 
 
-def test_acknowledgements_remove_nothing_while_the_topic_is_compacted(prices: Prices) -> None:
+def test_delete_on_ack_removes_nothing_while_the_topic_is_compacted(prices: Prices) -> None:
     prices.alter(cleanup_policy="compact")
     prices.add_group(QueueSettings(retention="delete_on_ack"))
     prices.write_and_acknowledge()
@@ -57,7 +57,7 @@ def test_acknowledgements_remove_nothing_while_the_topic_is_compacted(prices: Pr
     prices.until(lambda: prices.machine.log_start_offset == len(PRICES))
 
 
-def test_compaction_that_is_turned_on_later_keeps_the_keys_for_new_consumer_groups(prices: Prices) -> None:
+def test_enabling_compaction_later_keeps_acked_keys_for_new_consumer_groups(prices: Prices) -> None:
     prices.add_group(QueueSettings(retention="all_groups"))
     prices.alter(cleanup_policy="compact_delete", retention_ms=3_600_000)
     prices.write_and_acknowledge()
@@ -65,7 +65,7 @@ def test_compaction_that_is_turned_on_later_keeps_the_keys_for_new_consumer_grou
     assert prices.fetch(prices.lead, 0).bounds.group_start_offset == 0
 
 
-def test_a_leader_that_does_not_know_the_topics_settings_removes_nothing(prices: Prices) -> None:
+def test_delete_on_ack_removes_nothing_while_topic_settings_are_unknown(prices: Prices) -> None:
     prices.add_group(QueueSettings(retention="delete_on_ack"))
     prices.pass_time(1)
     prices.node_core(prices.lead).replicas.maintenance.clear_settings(GROUP)

@@ -1,4 +1,4 @@
-"""Elections of many groups on a node: who stands when."""
+"""How a node schedules the elections of its many Raft groups."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MANY = [GroupId(100 + number) for number in range(4 * PLACES)]
 
 
 def create(world: World, groups: Iterable[GroupId], members: frozenset[ReplicaId]) -> None:
-    """Node 1 is to lead them."""
+    """Create the groups with node 1 as their preferred leader."""
     for group in groups:
         for node in world.nodes.values():
             if node.replica in members:
@@ -31,78 +31,78 @@ def everyone(world: World) -> frozenset[ReplicaId]:
     return frozenset(node.replica for node in world.nodes.values())
 
 
-def standing(world: World, number: int) -> int:
+def candidate_count(world: World, number: int) -> int:
     groups = world.nodes[NodeId(number)].replicas.groups.values()
     return sum(group.node.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) for group in groups)
 
 
-def served(world: World, groups: Iterable[GroupId]) -> bool:
+def all_have_leaders(world: World, groups: Iterable[GroupId]) -> bool:
     alive = [node for node in world.nodes.values() if node.up]
     return all(any(node.replicas.groups[group].can_serve() for node in alive) for group in groups)
 
 
-def killed(world: World, number: int) -> None:
-    """The other nodes are notified immediately."""
+def kill_and_notify(world: World, number: int) -> None:
+    """Crash a node and notify the other nodes immediately."""
     dead = world.nodes[NodeId(number)].info
     world.crash(number)
     for other in sorted(world.nodes.keys() - {number}):
         world.nodes[other].replicas.on_peer_lost(dead.node, dead.boot)
 
 
-def test_not_all_stand_at_once_and_all_are_elected() -> None:
+def test_concurrent_elections_are_limited_and_every_group_gets_a_leader() -> None:
     world, most = World(), 0
     world.run(500)
     create(world, MANY, everyone(world))
 
     def done() -> bool:
         nonlocal most
-        most = max(most, *(standing(world, number) for number in world.nodes))
-        return served(world, MANY)
+        most = max(most, *(candidate_count(world, number) for number in world.nodes))
+        return all_have_leaders(world, MANY)
 
     assert world.run(2_000, done)
     assert most == PLACES
     assert all(world.group(1, group).node.term == 1 for group in MANY)
 
 
-def test_after_a_death_everybody_asks_in_its_turn() -> None:
+def test_survivors_split_a_dead_nodes_groups_evenly_without_split_votes() -> None:
     world = World()
     world.run(500)
     create(world, MANY, everyone(world))
-    assert world.run(2_000, lambda: served(world, MANY))
+    assert world.run(2_000, lambda: all_have_leaders(world, MANY))
     world.run(500)
-    killed(world, 1)
-    assert world.run(2_000, lambda: served(world, MANY))
+    kill_and_notify(world, 1)
+    assert world.run(2_000, lambda: all_have_leaders(world, MANY))
     leaders = [number for group in MANY for number in (2, 3) if world.group(number, group).can_serve()]
     assert leaders.count(2) == leaders.count(3), "each has its half"
     assert all(world.group(2, group).node.term == 2 for group in MANY), "nobody took votes from another"
 
 
-def test_who_cannot_win_takes_nobodys_place() -> None:
+def test_unwinnable_elections_do_not_delay_other_groups() -> None:
     world = World()
     world.run(500)
     me, unknown = world.nodes[NodeId(1)].replica, {ReplicaId(NodeId(n), StoreId(n)) for n in (8, 9)}
     create(world, MANY, frozenset({me, *unknown}))
     world.create_group()
-    assert world.run(300, lambda: served(world, [GROUP]))
+    assert world.run(300, lambda: all_have_leaders(world, [GROUP]))
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_an_election_is_given_the_time_that_slow_disks_take(seed: int) -> None:
+def test_election_completes_in_one_term_on_slow_disks(seed: int) -> None:
     world = World(seed=seed).create_group()
     first = world.elect()
     world.run(3_000)
     term = world.group(first).node.term
     world.slow_disk = dict.fromkeys(world.nodes, 250)
-    killed(world, first)
+    kill_and_notify(world, first)
     assert world.group(world.elect()).node.term == term + 1
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_after_a_death_a_vote_that_is_split_is_soon_repeated(seed: int) -> None:
+def test_split_vote_after_a_leader_crash_is_retried_before_the_election_timeout(seed: int) -> None:
     world = World(seed=seed).create_group()
     first = world.elect()
     world.run(1_000)
-    killed(world, first)
+    kill_and_notify(world, first)
     for number in sorted(world.nodes.keys() - {first}):  # at the same moment
         world.group(number).node.campaign(world.time.tick())
         world.nodes[NodeId(number)].replicas.touch(GROUP)
@@ -112,11 +112,11 @@ def test_after_a_death_a_vote_that_is_split_is_soon_repeated(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_who_was_elected_in_a_hurry_once_is_as_patient_as_all_others_later(seed: int) -> None:
+def test_fast_failover_does_not_shorten_later_election_timeouts(seed: int) -> None:
     world = World(seed=seed).create_group()
     first = world.elect()
     world.run(500)
-    killed(world, first)
+    kill_and_notify(world, first)
     second = world.elect()
     world.restart(first)
     world.heal()
@@ -132,7 +132,7 @@ def test_who_was_elected_in_a_hurry_once_is_as_patient_as_all_others_later(seed:
 
 
 @pytest.mark.parametrize("seed", range(1, 7))
-def test_the_last_words_of_a_leader_do_not_bring_it_back(seed: int) -> None:
+def test_late_messages_from_a_dead_leader_do_not_delay_failover(seed: int) -> None:
     world = World(seed=seed).create_group()
     leader = world.elect()
     world.run(2_000)
@@ -140,12 +140,12 @@ def test_the_last_words_of_a_leader_do_not_bring_it_back(seed: int) -> None:
         world.produce(leader, b"x")
         world.run(1)
     died = world.time.now
-    killed(world, leader)  # while what it said is still on its way
+    kill_and_notify(world, leader)  # while what it said is still on its way
     world.elect()
     assert world.time.now - died < world.nodes[NodeId(leader)].replicas._settings.raft.election_timeout
 
 
-def test_who_was_elected_and_deposed_between_two_rounds_tells_everybody_who_waited() -> None:
+def test_leader_deposed_before_its_first_round_fails_all_pending_calls() -> None:
     world = World(seed=3).create_group()
 
     def unnoticed() -> list[int]:
@@ -165,20 +165,20 @@ def test_who_was_elected_and_deposed_between_two_rounds_tells_everybody_who_wait
     assert told[1] is False
 
 
-def leave_to(world: World, first: int, *others: int) -> None:
-    """`first` should lead the new group, and its other replicas know that."""
+def set_preferred_leader(world: World, first: int, *others: int) -> None:
+    """Tell the replicas on `others` that `first` is the preferred leader of the new group."""
     for number in others:
         world.nodes[NodeId(number)].replicas.elections.leave_to(GROUP, world.nodes[NodeId(first)].replica)
 
 
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_others_leave_the_first_word_to_the_replica_that_should_lead(seed: int) -> None:
-    """It may wait for its place, behind thousands of other groups."""
+def test_replicas_of_a_new_group_let_the_preferred_leader_campaign_first(seed: int) -> None:
+    """The preferred leader may be waiting for an election slot behind thousands of other groups."""
     world = World(seed=seed)
     members = Membership(everyone(world))
     for number in (2, 3):
         world.nodes[NodeId(number)].replicas.create(GROUP, members, eager=False)
-    leave_to(world, 1, 2, 3)
+    set_preferred_leader(world, 1, 2, 3)
     world.run(2_500)
     assert world.group(2).node.term == world.group(3).node.term == 0
     world.nodes[NodeId(1)].replicas.create(GROUP, members, eager=True)
@@ -186,14 +186,14 @@ def test_others_leave_the_first_word_to_the_replica_that_should_lead(seed: int) 
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-def test_others_do_not_wait_forever_for_the_preferred_leader(is_there: bool) -> None:
+def test_replicas_do_not_wait_forever_for_the_preferred_leader(is_there: bool) -> None:
     world = World()
     world.run(500)
     for number in (2, 3):
         world.nodes[NodeId(number)].replicas.create(GROUP, Membership(everyone(world)), eager=False)
-    leave_to(world, 1, 2, 3)
+    set_preferred_leader(world, 1, 2, 3)
     if not is_there:
-        killed(world, 1)
+        kill_and_notify(world, 1)
     began = world.time.now
     assert world.run(20_000, lambda: any(world.group(number).can_serve() for number in (2, 3)))
     assert is_there or world.time.now - began < 2_500
@@ -203,7 +203,7 @@ def led_by_node_one() -> World:
     world = World()
     world.run(500)
     create(world, MANY, everyone(world))
-    assert world.run(2_000, lambda: served(world, MANY))
+    assert world.run(2_000, lambda: all_have_leaders(world, MANY))
     world.run(500)
     return world
 
@@ -221,21 +221,21 @@ def count_messages(world: World, to: int) -> list[GroupMessage]:
     return sent
 
 
-def test_elections_whose_round_trips_are_slow_but_in_time_do_not_lower_the_limit() -> None:
+def test_slow_but_timely_elections_do_not_lower_the_concurrency_limit() -> None:
     world = led_by_node_one()
     world.slow_disk = dict.fromkeys(world.nodes, 300)
-    killed(world, 1)
+    kill_and_notify(world, 1)
     limits: set[int] = set()
 
     def done() -> bool:
         limits.add(world.nodes[NodeId(2)].replicas.elections._places)
-        return served(world, MANY)
+        return all_have_leaders(world, MANY)
 
     assert world.run(20_000, done)
     assert limits == {PLACES}
 
 
-def test_groups_without_a_majority_do_not_all_ask_the_silent_nodes_at_once() -> None:
+def test_groups_without_a_quorum_throttle_their_vote_requests() -> None:
     world = led_by_node_one()
     world.crash(1)
     world.crash(3)
@@ -245,7 +245,7 @@ def test_groups_without_a_majority_do_not_all_ask_the_silent_nodes_at_once() -> 
     assert 0 < len(sent) <= 6 * PLACES
 
 
-def test_groups_return_to_a_leader_that_is_heard_again_without_asking_for_votes() -> None:
+def test_followers_rejoin_a_leader_once_its_heartbeats_arrive_again() -> None:
     world = led_by_node_one()
     world.cut |= {(NodeId(1), NodeId(2)), (NodeId(3), NodeId(2)), (NodeId(2), NodeId(1))}
     world.run(3_000)
@@ -256,11 +256,11 @@ def test_groups_return_to_a_leader_that_is_heard_again_without_asking_for_votes(
 
 
 @pytest.mark.parametrize("is_known_dead", [True, False])
-def test_nothing_is_retransmitted_to_a_node_that_does_not_read_and_it_catches_up_later(is_known_dead: bool) -> None:
+def test_leader_does_not_retransmit_to_a_down_follower_until_it_returns(is_known_dead: bool) -> None:
     world = World().create_group()
     leader = world.elect()
     away = min(world.nodes.keys() - {leader})
-    killed(world, away) if is_known_dead else world.crash(away)
+    kill_and_notify(world, away) if is_known_dead else world.crash(away)
     world.produce(leader, b"x")
     world.run(2_000)
     sent = count_messages(world, to=away)

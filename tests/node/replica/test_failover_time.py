@@ -98,7 +98,7 @@ async def pauses_of_sqs(cluster: FrontEndCluster, how: Cut) -> list[float]:
         (pauses_of_sqs, RESUMES_S),
     ],
 )
-def test_repeated_failovers_are_as_fast_as_the_first(measure, limit_s, how):
+def test_repeated_failovers_each_resume_writes_within_the_time_limit(measure, limit_s, how):
     with default_cluster(seed=1) as cluster:
         assert max(cluster.run(measure(cluster, how))) <= limit_s
 
@@ -141,6 +141,6 @@ async def metadata_responses(cluster: FrontEndCluster) -> tuple[int, int]:
     return await answered(cut_off), await answered(cut_off % len(NODES) + 1)
 
 
-def test_a_node_that_has_lost_the_quorum_closes_a_kafka_client_that_keeps_asking_for_leaders():
+def test_node_without_a_quorum_disconnects_a_kafka_client_polling_metadata():
     with default_cluster(seed=1) as cluster:
         assert cluster.run(metadata_responses(cluster)) == (1, 5)

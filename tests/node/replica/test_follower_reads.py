@@ -1,4 +1,4 @@
-"""Reading from replicas that follow: nothing that is not committed, nothing forgotten, and no answer once cut off."""
+"""Followers serve only committed records, honour a minimum high watermark, and stop serving once they are isolated."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def fetch(partition: Partition, number: int, offset: int, least: int = 0, max_wa
     return partition.do(number, work)
 
 
-def test_a_follower_gives_what_was_acknowledged_and_waits_to_hear_of_it(partition: Partition) -> None:
+def test_follower_fetch_waits_for_the_requested_high_watermark(partition: Partition) -> None:
     for count, value in enumerate((b"a", b"b", b"c"), start=1):
         partition.produce(partition.lead, value)
         for follower in partition.others(partition.lead):
@@ -37,7 +37,7 @@ def test_a_follower_gives_what_was_acknowledged_and_waits_to_hear_of_it(partitio
             assert fetched.bounds.high_watermark == count
 
 
-def test_what_is_not_committed_is_not_shown(partition: Partition) -> None:
+def test_follower_fetch_hides_uncommitted_records(partition: Partition) -> None:
     lead = partition.lead
     partition.produce(lead, b"a")
     follower = partition.others(lead)[0]
@@ -48,7 +48,7 @@ def test_what_is_not_committed_is_not_shown(partition: Partition) -> None:
     assert (fetched.batches, fetched.bounds.high_watermark) == ([], 1)
 
 
-def test_a_poll_at_a_follower_ends_with_the_record_it_waits_for(partition: Partition) -> None:
+def test_follower_long_poll_returns_when_a_record_commits(partition: Partition) -> None:
     lead = partition.lead
     follower = partition.others(lead)[0]
     work = partition.host(follower).fetch_replica(GROUP, Offset(0), 1 << 20, 1, 30_000, Offset(0))
@@ -59,13 +59,13 @@ def test_a_poll_at_a_follower_ends_with_the_record_it_waits_for(partition: Parti
     assert [batch.count for batch in task.result().batches] == [1]
 
 
-def test_offsets_that_it_has_not_heard_of_are_never_said_not_to_exist(partition: Partition) -> None:
+def test_follower_fetch_beyond_its_log_end_raises_not_ready(partition: Partition) -> None:
     partition.produce(partition.lead, b"a")
     with pytest.raises(NotReady):
         fetch(partition, partition.others(partition.lead)[0], 99)
 
 
-def test_offsets_before_its_log_are_gone_for_everybody(partition: Partition) -> None:
+def test_follower_fetch_before_the_log_start_is_out_of_range(partition: Partition) -> None:
     follower = partition.others(partition.lead)[0]
     partition.checker.mute()  # that replicas are equal: one of them is given other bounds here
     partition.group(follower, GROUP).machine.log_start_offset = Offset(5)  # type: ignore[misc]
@@ -74,7 +74,7 @@ def test_offsets_before_its_log_are_gone_for_everybody(partition: Partition) -> 
         fetch(partition, follower, 4)
 
 
-def test_a_replica_that_is_cut_off_shows_the_past_for_a_moment_and_then_refuses(partition: Partition) -> None:
+def test_isolated_follower_serves_stale_reads_briefly_and_then_rejects_fetches(partition: Partition) -> None:
     lead = partition.lead
     stale, other = partition.others(lead)
     partition.produce(lead, b"before")
@@ -94,7 +94,7 @@ def test_a_replica_that_is_cut_off_shows_the_past_for_a_moment_and_then_refuses(
     assert fetch(partition, stale, 0, least=2, max_wait_ms=30_000).bounds.high_watermark == 2
 
 
-def test_one_that_lags_is_not_asked_once_the_leader_says_so(partition: Partition) -> None:
+def test_out_of_sync_follower_rejects_fetches(partition: Partition) -> None:
     lead = partition.lead
     slow = partition.others(lead)[0]
     partition.nodes[slow].speed.hung = True

@@ -1,4 +1,4 @@
-"""Liveness between nodes: led sets, versions, disputes; and what time it is."""
+"""Node heartbeats: the versioned sets of led groups, term disputes and the wall clock."""
 
 from random import Random
 
@@ -12,7 +12,7 @@ G, H = GroupId(7), GroupId(8)
 
 
 class Node:
-    """One end, with the terms of its replicas."""
+    """One end of the heartbeat exchange, with the terms of its replicas."""
 
     def __init__(self, number: int, boot: int = 1) -> None:
         self.terms: dict[GroupId, Term] = {}
@@ -26,7 +26,7 @@ class Node:
 
 
 def exchange(leader: Node, follower: Node, now: int) -> tuple[NodeHeartbeat, list[tuple[GroupId, Term]]]:
-    """One heartbeat and its answer. Returns the heartbeat, and what the leader learns it no longer leads."""
+    """Exchange a heartbeat and its response. Return the heartbeat and the groups that the leader learns it has lost."""
     beat = leader.beats.beat(follower.info.node)
     follower.beats.heard(leader.info, Tick(now))
     ack, _ = follower.beats.on_heartbeat(leader.info, beat)
@@ -42,7 +42,7 @@ def pair() -> tuple[Node, Node]:
     return leader, follower
 
 
-def test_the_list_travels_only_until_it_is_known() -> None:
+def test_heartbeat_sends_the_led_groups_once_and_then_only_changes() -> None:
     leader, follower = pair()
     first, _ = exchange(leader, follower, 10)
     second, _ = exchange(leader, follower, 20)
@@ -56,7 +56,7 @@ def test_the_list_travels_only_until_it_is_known() -> None:
     assert follower.beats.peer(leader.info.node).held == {G: 4, H: 2}
 
 
-def test_a_node_of_a_former_version_gets_whole_lists() -> None:
+def test_heartbeat_sends_all_led_groups_to_an_older_node() -> None:
     leader, follower = pair()
     first = leader.beats.beat(follower.info.node)
     leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
@@ -66,7 +66,7 @@ def test_a_node_of_a_former_version_gets_whole_lists() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_who_holds_a_version_holds_just_its_groups_whatever_is_lost_late_or_repeated(seed: int) -> None:
+def test_led_group_sets_converge_despite_lost_late_or_repeated_heartbeats(seed: int) -> None:
     rng, (leader, follower) = Random(seed), pair()
     there, beats, acks = follower.info.node, [], []
     led, versions, changes = {G: Term(4)}, {0: {}}, 0
@@ -100,7 +100,7 @@ def test_who_holds_a_version_holds_just_its_groups_whatever_is_lost_late_or_repe
     assert follower.beats.peer(leader.info.node).held == led
 
 
-def test_changes_do_not_pile_up_for_a_node_that_is_away() -> None:
+def test_heartbeat_deltas_do_not_accumulate_for_an_offline_node() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     for group in map(GroupId, range(100, 1_100)):
@@ -110,7 +110,7 @@ def test_changes_do_not_pile_up_for_a_node_that_is_away() -> None:
     assert beat.led == LedSet(beat.led_version, {G: Term(4)})
 
 
-def test_contacts_are_as_fresh_as_the_node_and_only_for_the_term_that_is_led() -> None:
+def test_heartbeat_refreshes_contact_only_for_the_led_group_and_term() -> None:
     leader, follower = pair()
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
     exchange(leader, follower, 10)
@@ -121,7 +121,7 @@ def test_contacts_are_as_fresh_as_the_node_and_only_for_the_term_that_is_led() -
     assert leader.beats.follower_contact(H, Term(4), follower.replica) == NEVER
 
 
-def test_an_acknowledgement_from_before_the_group_was_led_does_not_count() -> None:
+def test_heartbeat_ack_from_before_leadership_is_not_follower_contact() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     leader.beats.lead(H, Term(2), {NodeId(2)})
@@ -131,7 +131,7 @@ def test_an_acknowledgement_from_before_the_group_was_led_does_not_count() -> No
     assert leader.beats.follower_contact(H, Term(2), follower.replica) == 20
 
 
-def test_a_follower_that_went_on_to_a_higher_term_disputes_and_the_leader_is_told() -> None:
+def test_heartbeat_ack_reports_a_followers_higher_term_to_the_leader() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     follower.terms[G] = Term(6)
@@ -141,7 +141,7 @@ def test_a_follower_that_went_on_to_a_higher_term_disputes_and_the_leader_is_tol
     assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
 
 
-def test_a_node_without_the_replica_does_not_keep_a_leader_alive() -> None:
+def test_heartbeat_ack_from_a_node_without_the_replica_is_not_follower_contact() -> None:
     leader, follower = pair()
     del follower.terms[G]
     _, over = exchange(leader, follower, 10)
@@ -149,7 +149,7 @@ def test_a_node_without_the_replica_does_not_keep_a_leader_alive() -> None:
     assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
 
 
-def test_what_is_no_longer_led_leaves_the_set() -> None:
+def test_heartbeat_stops_refreshing_a_group_that_is_no_longer_led() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     leader.beats.unlead(G)
@@ -157,7 +157,7 @@ def test_what_is_no_longer_led_leaves_the_set() -> None:
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
 
 
-def test_a_restarted_node_starts_from_nothing_and_a_late_frame_of_the_old_one_is_known_as_such() -> None:
+def test_peer_restart_resets_heartbeat_state_and_old_frames_are_outdated() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     reborn = Node(1, boot=2)
@@ -169,14 +169,14 @@ def test_a_restarted_node_starts_from_nothing_and_a_late_frame_of_the_old_one_is
     assert follower.beats.peer(NodeId(1)).heard == 20
 
 
-def test_a_lost_list_is_sent_again() -> None:
+def test_led_groups_are_resent_after_a_lost_heartbeat() -> None:
     leader, follower = pair()
     leader.beats.beat(follower.info.node)  # lost
     beat, _ = exchange(leader, follower, 10)
     assert beat.led is not None
 
 
-def test_another_disk_under_the_same_node_number_is_not_the_same_replica() -> None:
+def test_heartbeat_contact_does_not_apply_to_another_store_id() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     impostor = ReplicaId(leader.info.node, StoreId(999))
@@ -196,9 +196,7 @@ def test_another_disk_under_the_same_node_number_is_not_the_same_replica() -> No
         (5_000, [9_000, 9_010, 9_020], 9_000),
     ],
 )
-def test_a_wall_clock_is_believed_unless_most_others_speak_against_it(
-    mine: int, others: list[int], plausible: int
-) -> None:
+def test_local_wall_clock_is_trusted_unless_most_peers_disagree(mine: int, others: list[int], plausible: int) -> None:
     beats = NodeHeartbeats(lambda _: None)
     beats.set_peers([NodeId(number) for number in range(2, 10)])
     for number, wall_ms in enumerate(others, 2):
@@ -209,7 +207,7 @@ def test_a_wall_clock_is_believed_unless_most_others_speak_against_it(
     assert beats.plausible_wall(Tick(170), mine + 70) == plausible + 70, "their clocks go on, heard or not"
 
 
-def test_nodes_learn_where_kafkas_clients_reach_each_other() -> None:
+def test_heartbeats_carry_advertised_kafka_and_listener_addresses() -> None:
     leader, follower = pair()
     assert follower.beats.peer(NodeId(1)).kafka_address is None
     leader.beats.kafka_address = "broker-1", 9701

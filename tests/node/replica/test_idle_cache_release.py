@@ -1,4 +1,4 @@
-"""Memory is given back once after a load, and not while there is one."""
+"""A node releases cached memory once after a load has ended, and never during one."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.idle_cache_release import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
 
 
-class Held:
-    """What a node holds."""
+class FakeCaches:
+    """The memory that a node holds in memtables and entry caches."""
 
     def __init__(self) -> None:
         self.tables = 0
@@ -40,8 +40,8 @@ class Held:
         return [self.idle.is_due() for _ in range(count)]
 
 
-async def test_what_a_load_has_left_is_given_back_once() -> None:
-    held = Held()
+async def test_caches_are_released_once_after_the_node_becomes_idle() -> None:
+    held = FakeCaches()
     held.tables, held.entries = 5 * WORTH_BYTES, 5 * WORTH_BYTES
     assert held.looks(QUIET_LOOKS + 1) == [False] * QUIET_LOOKS + [True]
     await held.idle.release()
@@ -49,8 +49,8 @@ async def test_what_a_load_has_left_is_given_back_once() -> None:
     assert not any(held.looks(2 * QUIET_LOOKS))
 
 
-def test_a_node_that_slowly_delivers_downloaded_records_is_not_idle() -> None:
-    held, is_busy = Held(), True
+def test_caches_are_kept_while_downloaded_records_are_being_delivered() -> None:
+    held, is_busy = FakeCaches(), True
     held.entries = 5 * WORTH_BYTES
     held.idle = IdleMemory(lambda: 0, held.flush, [held], held.failures.append, lambda: is_busy)
     assert not any(held.looks(3 * QUIET_LOOKS))
@@ -58,8 +58,8 @@ def test_a_node_that_slowly_delivers_downloaded_records_is_not_idle() -> None:
     assert held.looks(QUIET_LOOKS)[-1]
 
 
-def test_nothing_is_given_back_under_a_load_or_for_little() -> None:
-    held = Held()
+def test_caches_are_not_released_under_load_or_when_small() -> None:
+    held = FakeCaches()
     held.tables = WORTH_BYTES // 2
     assert not any(held.looks(3 * QUIET_LOOKS))
     for _ in range(4 * QUIET_LOOKS):
@@ -67,8 +67,8 @@ def test_nothing_is_given_back_under_a_load_or_for_little() -> None:
         assert held.looks(1) == [False]
 
 
-async def test_a_broken_disk_is_reported() -> None:
-    held = Held()
+async def test_flush_failure_during_idle_cache_release_is_reported() -> None:
+    held = FakeCaches()
     held.error = StorageError("a flush failed")
     await held.idle.release()
     assert held.failures == [held.error]
@@ -95,5 +95,5 @@ print(resident_bytes() - before)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators cannot be asked")
-def test_what_threads_have_freed_is_given_back_too() -> None:
+def test_allocator_trim_releases_memory_freed_by_other_threads() -> None:
     assert int(subprocess.check_output([sys.executable, "-c", THREADS])) < 4_000_000

@@ -1,4 +1,5 @@
-"""What asyncio and the storage thread make of rounds: group commit, order, stalls, failures, the end."""
+"""The I/O driver runs rounds on the event loop and the storage thread: group commit, ordering, stalls, failures and
+shutdown."""
 
 from __future__ import annotations
 
@@ -32,8 +33,8 @@ from tests.node.storage.build import LogBuilder, put
 from tests.support.messages import message
 
 
-class Disk:
-    """Notes what is asked of it; a test holds it up by ``gate``."""
+class FakeStore:
+    """A store that records its calls. A test blocks its syncs by clearing ``gate``."""
 
     def __init__(self) -> None:
         self.happened: list[str] = []
@@ -79,7 +80,7 @@ class Disk:
         raise StorageError("checksum mismatch")
 
 
-class Pump:
+class FakeReplicas:
     """A fake of the replicas, which returns what a test has prepared and records the calls that it gets."""
 
     def __init__(self) -> None:
@@ -139,11 +140,11 @@ class Pump:
             await self.heard.wait()
 
 
-class Bench:
-    """A driver between the two."""
+class DriverHarness:
+    """A driver between the fake replicas and the fake store."""
 
     def __init__(self) -> None:
-        self.disk, self.pump = Disk(), Pump()
+        self.disk, self.pump = FakeStore(), FakeReplicas()
         self.failures: list[BaseException] = []
         self.failed = asyncio.Event()
         self.driver = Driver(cast(Store, self.disk), self._fail)
@@ -153,7 +154,7 @@ class Bench:
         self.failed.set()
 
     async def put(self, *numbers: int, must_sync: bool = True, more: Sequence[WriteOp] = ()) -> None:
-        """Make one round after the other, each in a pass of the loop of its own."""
+        """Submit the rounds in order, each in its own iteration of the event loop."""
         for number in numbers:
             mark = PersistMark(GroupId(1), Generation(1), Term(1), LogIndex(number))
             made = Round(number, [PutNode(str(number), b""), *more], [mark], must_sync=must_sync)
@@ -166,8 +167,8 @@ class Bench:
 
 
 @asynccontextmanager
-async def running() -> AsyncIterator[Bench]:
-    bench = Bench()
+async def running() -> AsyncIterator[DriverHarness]:
+    bench = DriverHarness()
     bench.driver.start(cast(ReplicaManager, bench.pump))
     try:
         yield bench
@@ -176,18 +177,18 @@ async def running() -> AsyncIterator[Bench]:
         await bench.driver.stop()
 
 
-async def on_thread(event: threading.Event) -> None:
+async def wait_for_event(event: threading.Event) -> None:
     await asyncio.to_thread(event.wait)
 
 
 ORDER = ReadOrder(GroupId(1), Generation(1), LogIndex(1), LogIndex(2), 100, None, 0)
 
 
-async def test_rounds_that_come_during_a_sync_share_the_next_one() -> None:
+async def test_writes_queued_during_an_fsync_share_the_next_fsync() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         await bench.put(2, 3, 4)
         assert bench.pump.told == [], "nothing is durable yet"
         bench.disk.gate.set()
@@ -196,11 +197,11 @@ async def test_rounds_that_come_during_a_sync_share_the_next_one() -> None:
         assert bench.disk.happened[:4] == ["write 1", "sync", "write 2 3 4", "sync"]
 
 
-async def test_a_round_that_writes_nothing_waits_only_for_those_before_it() -> None:
+async def test_round_without_writes_waits_only_for_earlier_rounds() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         bench.pump.due.append(Round(2, marks=[PersistMark(GroupId(1), Generation(1), Term(1), LogIndex(1))]))
         bench.driver._run_round()
         assert bench.pump.told == [], "what it tells may rest on the round before"
@@ -211,14 +212,14 @@ async def test_a_round_that_writes_nothing_waits_only_for_those_before_it() -> N
         assert bench.pump.told == ["persisted 1", "persisted 2", "persisted 3"], "no thread has to pass it on"
 
 
-async def test_what_gathers_while_a_disk_hangs_is_not_written_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A batch is written with the GIL held, so the loop stands still for as long as that takes."""
+async def test_backlog_from_a_hung_disk_is_written_in_bounded_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch is written with the GIL held, which blocks the event loop for that long."""
     monkeypatch.setattr("raftmq.node.replica.io_driver.WRITE_BYTES", 2_000)
     log = LogBuilder()
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         for number in range(2, 7):
             entry = put([log.data(payload=bytes(1_000))])
             await bench.put(number, more=(entry,))
@@ -229,12 +230,12 @@ async def test_what_gathers_while_a_disk_hangs_is_not_written_all_at_once(monkey
         assert written == ["write 1", "write 2 3", "write 4 5", "write 6"]
 
 
-async def test_what_comes_during_a_sync_shares_a_round_at_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wakeups_during_an_fsync_coalesce_into_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftmq.node.replica.io_driver.GATHER_S", 3_600.0)
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         before = bench.pump.rounds
         for _ in range(3):  # in passes of the loop of their own
             bench.driver.wake()
@@ -245,29 +246,29 @@ async def test_what_comes_during_a_sync_shares_a_round_at_its_end(monkeypatch: p
         assert bench.pump.rounds == before + 1
 
 
-async def test_a_disk_that_hangs_does_not_hold_up_rounds() -> None:
+async def test_hung_disk_does_not_block_new_rounds() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         bench.pump.went.clear()
         bench.driver.wake()
         await bench.pump.went.wait()
         assert bench.pump.told == [], "the disk hangs still"
 
 
-async def test_a_round_that_needs_no_sync_gets_none() -> None:
+async def test_round_without_must_sync_skips_the_fsync() -> None:
     async with running() as bench:
         await bench.put(1, must_sync=False)
         await bench.pump.until("persisted 1")
         assert bench.disk.happened == ["write 1"]
 
 
-async def test_a_stalled_write_is_tried_again_while_the_loop_goes_on() -> None:
+async def test_stalled_write_is_retried_without_blocking_the_event_loop() -> None:
     async with running() as bench:
         bench.disk.stalls = 3
         await bench.put(1)
-        await on_thread(bench.disk.stalled)
+        await wait_for_event(bench.disk.stalled)
         bench.pump.deadline = SystemClock().tick()
         bench.driver.wake()
         await bench.pump.until("tick", "persisted 1")
@@ -275,13 +276,13 @@ async def test_a_stalled_write_is_tried_again_while_the_loop_goes_on() -> None:
         assert not bench.failures
 
 
-async def test_a_stall_without_an_end_does_not_keep_a_node_from_stopping(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk is full, say. What waits was promised to nobody."""
+async def test_endless_write_stall_does_not_block_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk may be full, for example. None of the waiting writes has been acknowledged."""
     monkeypatch.setattr("raftmq.node.replica.io_driver.STALL_TIMEOUT_S", 0.0)
     async with running() as bench:
         bench.disk.stalls = 1 << 60
         await bench.put(1)
-        await on_thread(bench.disk.stalled)
+        await wait_for_event(bench.disk.stalled)
         assert bench.driver.stats.stalled == "not now"
         await bench.driver.stop()
         await bench.failed.wait()
@@ -289,7 +290,7 @@ async def test_a_stall_without_an_end_does_not_keep_a_node_from_stopping(monkeyp
         assert bench.disk.happened == []
 
 
-async def test_reading_without_a_descriptor_to_spare_finds_no_damage() -> None:
+async def test_read_without_free_file_descriptors_is_not_treated_as_damage() -> None:
     async with running() as bench:
         bench.disk.read_error = StorageExhausted("Too many open files")
         with pytest.raises(Unavailable, match=message("cannot-be-read-on-this-node")):
@@ -303,7 +304,7 @@ async def test_reading_without_a_descriptor_to_spare_finds_no_damage() -> None:
 
 @pytest.mark.parametrize("where", ["write_error", "sync_error"])
 @pytest.mark.parametrize("error", [StorageError("no space left"), RuntimeError("a surprise")])
-async def test_after_a_failed_write_or_sync_nothing_is_written_or_answered(where: str, error: Exception) -> None:
+async def test_nothing_is_written_or_acked_after_a_failed_write_or_fsync(where: str, error: Exception) -> None:
     async with running() as bench:
         await bench.put(1)
         await bench.pump.until("persisted 1")
@@ -319,20 +320,20 @@ async def test_after_a_failed_write_or_sync_nothing_is_written_or_answered(where
         assert bench.failures == [error], "told once"
 
 
-async def test_an_idle_disk_settles_its_marker() -> None:
+async def test_idle_io_driver_settles_the_sync_checkpoint() -> None:
     async with running() as bench:
         await bench.put(1)
-        await on_thread(bench.disk.settled)
+        await wait_for_event(bench.disk.settled)
         await bench.put(2)
         await bench.pump.until("persisted 2")
         assert bench.disk.happened[:5] == ["write 1", "sync", "settle", "write 2", "sync"]
 
 
-async def test_stop_writes_what_is_queued_and_answers_nobody() -> None:
+async def test_io_driver_stop_writes_queued_rounds_without_acking_them() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         await bench.put(2)
         bench.pump.due.append(Round(3, [PutNode("3", b"")], must_sync=True))
         stopping = asyncio.create_task(bench.driver.stop())
@@ -344,18 +345,18 @@ async def test_stop_writes_what_is_queued_and_answers_nobody() -> None:
         assert not bench.failures
 
 
-async def test_stop_saves_the_derived_state() -> None:
+async def test_io_driver_stop_flushes_the_derived_state() -> None:
     async with running() as bench:
         bench.pump.state.append(Round(1, [PutNode("state", b"")], must_sync=True))
         await bench.driver.stop()
         assert bench.disk.happened == ["write state", "sync"]
 
 
-async def test_a_write_that_fails_at_the_very_end_is_told_too() -> None:
+async def test_fsync_failure_during_shutdown_is_reported() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
-        await on_thread(bench.disk.in_sync)
+        await wait_for_event(bench.disk.in_sync)
         bench.disk.sync_error = StorageError("no space left")
         stopping = asyncio.create_task(bench.driver.stop())
         await asyncio.sleep(0)
@@ -365,7 +366,7 @@ async def test_a_write_that_fails_at_the_very_end_is_told_too() -> None:
         assert bench.failures == [bench.disk.sync_error]
 
 
-async def test_stop_twice_is_stop_once() -> None:
+async def test_io_driver_stop_is_idempotent() -> None:
     async with running() as bench:
         await bench.driver.stop()
         await bench.driver.stop()
@@ -373,11 +374,11 @@ async def test_stop_twice_is_stop_once() -> None:
         assert bench.pump.told == []
 
 
-async def in_a_round(bench: Bench) -> None:
+async def in_a_round(bench: DriverHarness) -> None:
     bench.driver.wake()
 
 
-async def in_a_tick(bench: Bench) -> None:
+async def in_a_tick(bench: DriverHarness) -> None:
     bench.pump.error, error = None, bench.pump.error
     bench.pump.deadline = SystemClock().tick()
     bench.driver.wake()
@@ -385,15 +386,15 @@ async def in_a_tick(bench: Bench) -> None:
     bench.pump.error = error
 
 
-async def from_outside(bench: Bench) -> None:
+async def from_outside(bench: DriverHarness) -> None:
     with bench.driver.fatal():
         assert bench.pump.error is not None
         raise bench.pump.error
 
 
 @pytest.mark.parametrize("where", [in_a_round, in_a_tick, from_outside])
-async def test_an_error_inside_the_pump_ends_it(where: Callable[[Bench], Awaitable[None]]) -> None:
-    """A round that broke off has taken work out of the groups. Later rounds must not vouch for it."""
+async def test_error_in_replica_code_stops_the_io_driver(where: Callable[[DriverHarness], Awaitable[None]]) -> None:
+    """An aborted round has already taken work from the groups. Later rounds must not report that work as durable."""
     async with running() as bench:
         await asyncio.sleep(0)
         bench.pump.error = AssertionError("an invariant")
@@ -407,7 +408,7 @@ async def test_an_error_inside_the_pump_ends_it(where: Callable[[Bench], Awaitab
         assert bench.pump.told == []
 
 
-async def test_rows_that_cannot_be_read_are_told_and_do_not_end_the_node() -> None:
+async def test_unreadable_entries_are_reported_without_stopping_the_node() -> None:
     async with running() as bench:
         bench.disk.read_error = StorageError("checksum mismatch")
         bench.pump.reads.append(ORDER)
@@ -420,7 +421,7 @@ async def test_rows_that_cannot_be_read_are_told_and_do_not_end_the_node() -> No
         assert not bench.failures
 
 
-async def test_a_read_that_fails_otherwise_does_not_leave_its_reader_waiting() -> None:
+async def test_unexpected_read_error_fails_the_io_driver() -> None:
     async with running() as bench:
         bench.disk.read_error = TypeError("a mistake")
         bench.pump.reads.append(ORDER)
@@ -429,7 +430,7 @@ async def test_a_read_that_fails_otherwise_does_not_leave_its_reader_waiting() -
         assert bench.failures == [bench.disk.read_error]
 
 
-async def test_records_that_cannot_be_read_are_a_loss_of_data() -> None:
+async def test_unreadable_records_raise_data_loss() -> None:
     async with running() as bench:
         with pytest.raises(DataLoss):
             await bench.driver.read_batches(Generation(1), Offset(0), Offset(1), 100)
@@ -441,7 +442,7 @@ async def test_records_that_cannot_be_read_are_a_loss_of_data() -> None:
 
 @pytest.mark.parametrize(("generation", "first", "is_logged"), [(1, 5, True), (1, 4, False), (2, 5, False)])
 @pytest.mark.parametrize("method", ["read_batches", "read_entries"])
-async def test_a_failed_read_is_logged_only_if_the_disk_should_have_the_data(method, generation, first, is_logged):
+async def test_failed_read_is_logged_only_if_the_data_was_not_trimmed_or_dropped(method, generation, first, is_logged):
     async with running() as bench:
         bench.pump.log_start, bench.disk.read_error = 5, StorageError("no such entry")
         with capture_logs() as logs, pytest.raises(DataLoss):
@@ -449,7 +450,7 @@ async def test_a_failed_read_is_logged_only_if_the_disk_should_have_the_data(met
         assert [line["log_level"] for line in logs] == ["error"] * is_logged
 
 
-async def test_reads_after_the_driver_has_stopped_are_unavailable():
+async def test_reads_after_the_io_driver_stops_raise_unavailable():
     async with running() as bench:
         driver = bench.driver
         await driver.stop()
@@ -460,10 +461,10 @@ async def test_reads_after_the_driver_has_stopped_are_unavailable():
             await driver.read(pytest.fail, 1, "the state")
 
 
-async def test_a_real_store_gets_the_same_calls() -> None:
-    """The double above stands for ``interfaces.Store``: the same on one that keeps what it is given."""
+async def test_io_driver_write_survives_a_crash_of_the_memory_store() -> None:
+    """The other tests use a fake of ``interfaces.Store``. This one uses a store that keeps its data."""
     store = MemoryStore(node=NodeId(1), store_id=StoreId(7))
-    pump = Pump()
+    pump = FakeReplicas()
     failures: list[BaseException] = []
     driver = Driver(store, failures.append)
     driver.start(cast(ReplicaManager, pump))
@@ -476,7 +477,7 @@ async def test_a_real_store_gets_the_same_calls() -> None:
     assert not failures
 
 
-def test_a_disk_is_slow_where_most_of_its_last_syncs_were() -> None:
+def test_disk_is_reported_slow_if_most_recent_fsyncs_were_slow() -> None:
     stats = DriverStats()
     stats.recent_syncs.extend((at, 1.5) for at in (1.0, 2.0))
     assert stats.slow_sync_s(5.0) == 0, "too few"

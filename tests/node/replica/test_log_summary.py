@@ -37,7 +37,7 @@ def terms_log():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_summary_gives_what_reading_the_whole_log_gives(seed):
+def test_log_summary_matches_a_full_log_scan(seed):
     rng, log = Random(seed), Log()
     for _ in range(600):
         producer = rng.randint(0, 3)
@@ -56,7 +56,7 @@ def test_a_summary_gives_what_reading_the_whole_log_gives(seed):
 
 
 @pytest.mark.parametrize("trimmed", range(1, 10))
-def test_a_summary_stays_true_when_the_log_is_trimmed(trimmed):
+def test_log_summary_stays_correct_after_a_trim(trimmed):
     entries = terms_log()
     store = store_with(entries)
     summarize(store, 7)
@@ -70,7 +70,7 @@ def test_a_summary_stays_true_when_the_log_is_trimmed(trimmed):
 
 
 @pytest.mark.parametrize("fault", ["ahead of the state", "another log", "garbage", "empty"])
-def test_a_summary_that_does_not_fit_is_ignored(fault):
+def test_mismatched_or_corrupt_log_summary_is_ignored(fault):
     entries = terms_log()
     store, applied = store_with(entries), 5 if fault == "ahead of the state" else 10
     whole = read_log(store, row(), applied)
@@ -101,7 +101,7 @@ def entries_read_by_a_start(cluster, monkeypatch):
     return len(read)
 
 
-def test_a_start_reads_a_long_log_once_at_most(monkeypatch):
+def test_startup_scans_a_long_log_only_until_a_summary_is_stored(monkeypatch):
     with formed(Partition(nodes=1)) as cluster:
         cluster.create_topic("orders", replicas=1)
         cluster.node_core(1).replicas.summary_every = 1 << 30  # as an earlier release does

@@ -30,7 +30,7 @@ def everyone(world: World) -> Membership:
 # -- replicas that are removed -----------------------------------------------------------------------------------------
 
 
-def test_what_was_read_for_a_removed_replica_is_nobodys(world: World) -> None:
+def test_read_result_for_a_removed_replica_is_ignored(world: World) -> None:
     leader = world.elect()
     world.produce(leader, b"a")
     world.run(1_000)
@@ -50,7 +50,7 @@ def test_what_was_read_for_a_removed_replica_is_nobodys(world: World) -> None:
     assert not created._read_back
 
 
-def test_rows_that_cannot_be_read_halt_the_replica_and_no_other(world: World) -> None:
+def test_unreadable_entries_halt_only_the_affected_replica(world: World) -> None:
     leader = world.elect()
     other = GroupId(2)
     for each in world.nodes.values():
@@ -70,7 +70,7 @@ def test_rows_that_cannot_be_read_halt_the_replica_and_no_other(world: World) ->
     assert world.group(1, other).halted is None
 
 
-def test_a_removed_replica_leaves_the_disk_with_all_its_rows(world: World) -> None:
+def test_removing_a_replica_deletes_all_its_rows(world: World) -> None:
     leader = world.elect()
     world.produce(leader, b"a")
     world.run(1_000)
@@ -82,8 +82,8 @@ def test_a_removed_replica_leaves_the_disk_with_all_its_rows(world: World) -> No
     assert list(store.scan_headers(generation, world.group(follower_of(leader)).row.raft_start)) == []
 
 
-def test_a_recreated_replica_does_not_answer_for_its_predecessor(world: World) -> None:
-    """Its predecessor's answers wait for the disk. They vouch for a log that is gone by then."""
+def test_recreated_replica_does_not_send_its_predecessors_replies(world: World) -> None:
+    """The predecessor's replies wait for the disk, and would acknowledge a log that no longer exists."""
     leader = world.elect()
     world.run(1_000)
     follower = node(world, follower_of(leader))
@@ -111,7 +111,7 @@ def test_a_recreated_replica_does_not_answer_for_its_predecessor(world: World) -
     assert not [message for frame in sent for message in frame.messages]
 
 
-def test_a_follower_makes_no_round_for_what_its_disk_holds_now_and_answers_all_the_same(world: World) -> None:
+def test_follower_replies_after_an_fsync_without_another_round(world: World) -> None:
     leader = world.elect()
     world.run(1_000)
     follower = node(world, follower_of(leader))
@@ -140,7 +140,7 @@ def test_a_follower_makes_no_round_for_what_its_disk_holds_now_and_answers_all_t
     assert not follower.wake, "there is nothing to do"
 
 
-def test_a_leader_makes_a_round_for_its_own_disk_only_where_that_commits_something(world: World) -> None:
+def test_leader_runs_a_round_after_an_fsync_only_if_the_commit_index_advances(world: World) -> None:
     leader = world.elect()
     world.run(1_000, world.equal)
     here, group, follower = node(world, leader), world.group(leader), node(world, follower_of(leader))
@@ -166,7 +166,7 @@ def test_a_leader_makes_a_round_for_its_own_disk_only_where_that_commits_somethi
     assert here.wake
 
 
-def test_a_replica_is_removed_and_created_in_that_order_on_disk(world: World) -> None:
+def test_replica_removal_is_written_before_its_recreation(world: World) -> None:
     world.elect()
     replicas = node(world, 1).replicas
     replicas.drop(GROUP)
@@ -178,7 +178,7 @@ def test_a_replica_is_removed_and_created_in_that_order_on_disk(world: World) ->
     assert made.must_sync
 
 
-def test_a_removed_replicas_waits_all_end(world: World) -> None:
+def test_removing_a_replica_ends_all_its_pending_calls(world: World) -> None:
     leader = world.elect()
     world.run(1_000)
     replicas = node(world, leader).replicas
@@ -199,7 +199,7 @@ def test_a_removed_replicas_waits_all_end(world: World) -> None:
 # -- nodes that come and go --------------------------------------------------------------------------------------------
 
 
-def test_a_node_that_is_called_dead_counts_again_when_it_is_reached(world: World) -> None:
+def test_follower_declared_dead_rejoins_the_in_sync_set_on_reconnect(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     follower = node(world, follower_of(leader))
@@ -213,7 +213,7 @@ def test_a_node_that_is_called_dead_counts_again_when_it_is_reached(world: World
     assert follower.replica in in_sync.members(world.time.tick())
 
 
-def test_a_new_process_counts_again_without_being_reached(world: World) -> None:
+def test_restarted_follower_rejoins_the_in_sync_set_without_a_reconnect_event(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     follower = node(world, follower_of(leader))
@@ -223,8 +223,8 @@ def test_a_new_process_counts_again_without_being_reached(world: World) -> None:
     assert world.run(3_000, lambda: follower.replica in world.leadership(leader).in_sync.members(world.time.tick()))
 
 
-def test_a_new_process_is_in_sync_only_once_it_has_answered(world: World) -> None:
-    """That it runs, and what the one before it held, says nothing of what is on its disk now."""
+def test_restarted_follower_is_in_sync_only_after_an_append_reply(world: World) -> None:
+    """Neither its heartbeat nor the previous process's progress shows what is on its disk now."""
     leader = world.elect()
     world.run(3_000)
     follower = node(world, follower_of(leader))
@@ -241,7 +241,7 @@ def test_a_new_process_is_in_sync_only_once_it_has_answered(world: World) -> Non
     assert follower.replica in in_sync.members(world.time.tick())
 
 
-def test_the_death_of_an_earlier_process_says_nothing_of_this_one(world: World) -> None:
+def test_peer_lost_event_for_an_earlier_boot_is_ignored(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))
     world.crash(follower.number)
@@ -273,7 +273,7 @@ def test_frames_from_an_earlier_process_and_from_unknown_peers_are_dropped(world
     assert group.node.term == higher, "its process of now is heard"
 
 
-def test_a_message_in_anothers_name_is_dropped(world: World) -> None:
+def test_raft_message_with_a_forged_sender_is_dropped(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))
     group = world.group(leader)
@@ -283,8 +283,8 @@ def test_a_message_in_anothers_name_is_dropped(world: World) -> None:
     assert group.node.status() == status
 
 
-def test_a_node_that_becomes_known_later_is_told_what_is_led(world: World) -> None:
-    """Otherwise a leader would not count its answers, and would step down for want of a quorum."""
+def test_heartbeat_to_a_newly_added_peer_lists_the_led_groups(world: World) -> None:
+    """Otherwise the leader would not count that peer's responses, and would step down without a quorum."""
     leader = world.elect()
     replicas = node(world, leader).replicas
     follower = follower_of(leader)
@@ -318,7 +318,7 @@ def test_a_leader_of_an_idle_group_survives_the_restart_of_a_follower(world: Wor
 
 
 def rounds_of(world: World, number: int) -> list[Round]:
-    """Every round that a node makes from here on."""
+    """Return a list that collects every round that the node makes from now on."""
     made: list[Round] = []
     replicas = node(world, number).replicas
     original = replicas.round
@@ -333,8 +333,8 @@ def rounds_of(world: World, number: int) -> list[Round]:
     return made
 
 
-def test_a_log_is_not_cut_for_entries_that_are_refused(world: World) -> None:
-    """A leader's entries that do not continue this replica's log halt it; what it holds stays as it is."""
+def test_follower_does_not_truncate_its_log_for_corrupt_entries(world: World) -> None:
+    """Entries that do not continue the replica's hash chain halt it, and its log stays unchanged."""
     leader = world.elect()
     world.run(2_000)
     world.cut_off(leader)
@@ -375,8 +375,8 @@ def test_a_log_is_not_cut_for_entries_that_are_refused(world: World) -> None:
 # -- terms that nobody can have come to --------------------------------------------------------------------------------
 
 
-def test_a_forged_term_is_dropped_and_a_large_one_is_followed(world: World) -> None:
-    """One message must not use up the terms that there are: the group could never elect again."""
+def test_implausibly_high_term_is_dropped_and_a_plausible_one_is_adopted(world: World) -> None:
+    """One message must not exhaust the range of terms, or the group could never elect a leader again."""
     leader = world.elect()
     other = follower_of(leader)
     peer, target = node(world, other).info, node(world, leader)
@@ -399,7 +399,7 @@ def test_a_forged_term_is_dropped_and_a_large_one_is_followed(world: World) -> N
 # -- frames of nobody, and frames of yesterday -------------------------------------------------------------------------
 
 
-def test_frames_of_a_node_that_is_none_of_the_cluster_do_nothing(world: World) -> None:
+def test_raft_messages_from_a_node_outside_the_cluster_are_ignored(world: World) -> None:
     leader = world.elect()
     target, outsider = node(world, leader), ReplicaId(NodeId(9), StoreId(109))
     term = world.group(leader).node.term
@@ -415,7 +415,7 @@ def test_frames_of_a_node_that_is_none_of_the_cluster_do_nothing(world: World) -
     assert world.group(leader).node.status() == before
 
 
-def test_messages_of_a_group_that_is_not_here_do_nothing(world: World) -> None:
+def test_raft_messages_for_an_unknown_group_are_ignored(world: World) -> None:
     leader = world.elect()
     other = follower_of(leader)
     target = node(world, leader)
@@ -425,8 +425,8 @@ def test_messages_of_a_group_that_is_not_here_do_nothing(world: World) -> None:
     assert {group: replica.node.status() for group, replica in target.replicas.groups.items()} == before
 
 
-def test_all_that_was_ever_sent_comes_again_and_changes_nothing(world: World) -> None:
-    """A recorded connection, played into a new one: of two leaders, and of what was replicated under each."""
+def test_replaying_all_past_raft_frames_changes_nothing(world: World) -> None:
+    """The recording covers two leaders and the entries that each of them replicated."""
     recorded: list[tuple[NodeId, PeerInfo, Frame]] = []
     send = world.send
 

@@ -1,4 +1,4 @@
-"""Message ids through the pump: what the leader decides holds through crashes, restarts and changes of the window."""
+"""Deduplication by message id holds across crashes, restarts and changes of the window."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def machine(world: World, number: int) -> PartitionMachine:
 
 
 def set_window(world: World, window: Window) -> None:
-    """As the controller's image tells every node, and tells again those that start."""
+    """Apply the window on every running node, as the controller's image does, also after a node starts."""
     for node in world.nodes.values():
         if node.up:
             node.replicas.maintenance.apply_settings({}, {GROUP: window})
     assert world.run(5_000, lambda: all(machine(world, n).message_ids.window == window for n in (1, 2, 3)))
 
 
-def test_a_duplicate_of_an_uncommitted_batch_waits_with_it() -> None:
+def test_duplicate_message_id_waits_for_the_original_to_commit() -> None:
     world = World().create_group()
     leader = world.elect()
     first = world.produce(leader, b"a", message_id="m")
@@ -42,7 +42,7 @@ def test_a_duplicate_of_an_uncommitted_batch_waits_with_it() -> None:
     assert acked(again).base_offset == acked(first).base_offset
 
 
-def test_a_duplicate_is_answered_at_every_level_of_acks() -> None:
+def test_duplicate_message_id_is_detected_at_every_acks_level() -> None:
     world = World().create_group()
     assert not produced(world, b"a", "m").duplicate
     for acks in Acks:
@@ -50,7 +50,7 @@ def test_a_duplicate_is_answered_at_every_level_of_acks() -> None:
         assert (again.duplicate, again.base_offset) == (True, 0)
 
 
-def test_the_next_leader_and_a_restarted_one_know_the_id() -> None:
+def test_message_id_deduplication_survives_failover_and_restart() -> None:
     world = World().create_group()
     assert produced(world, b"before", "other").base_offset == 0
     first = produced(world, b"a", "m")
@@ -65,7 +65,7 @@ def test_the_next_leader_and_a_restarted_one_know_the_id() -> None:
     assert (again.duplicate, again.base_offset) == (True, first.base_offset)
 
 
-def test_the_window_of_the_topic_goes_through_the_log_to_every_replica() -> None:
+def test_deduplication_window_is_replicated_through_the_log() -> None:
     world = World().create_group()
     for number in range(5):
         produced(world, b"v", f"m{number}")
@@ -78,7 +78,7 @@ def test_the_window_of_the_topic_goes_through_the_log_to_every_replica() -> None
     assert world.group(world.elect()).node.last_index == commands, "it is said once"
 
 
-def test_ids_are_forgotten_by_time_while_the_partition_is_led() -> None:
+def test_message_ids_expire_after_the_deduplication_window() -> None:
     world = World().create_group()
     set_window(world, Window(100, 3_000))
     produced(world, b"a", "m")
@@ -87,7 +87,7 @@ def test_ids_are_forgotten_by_time_while_the_partition_is_led() -> None:
     assert not produced(world, b"a", "m").duplicate
 
 
-def test_rows_on_disk_are_those_in_memory() -> None:
+def test_stored_message_ids_match_those_in_memory() -> None:
     world = World().create_group()
     set_window(world, Window(2, 60_000))
     for number in range(5):

@@ -51,7 +51,7 @@ def flow():
         yield cluster
 
 
-def test_one_round_appends_and_leases_a_record_and_acknowledges_the_last(flow):
+def test_record_its_lease_and_the_previous_ack_commit_together(flow):
     first = flow.deliver(flow.wait(), b"first")
     node = flow.group(flow.lead, GROUP).node
     before, task, commits = node.last_index, flow.wait(first), set()
@@ -64,7 +64,7 @@ def test_one_round_appends_and_leases_a_record_and_acknowledges_the_last(flow):
     assert [delivery.record.value for delivery in task.result().deliveries] == [b"second"]
 
 
-def test_an_acknowledgement_waits_only_briefly_for_a_record(flow):
+def test_piggybacked_ack_lingers_only_briefly_for_the_next_record(flow):
     task = flow.wait(flow.deliver(flow.wait(), b"first"))
     flow.pass_time(ACK_LINGER_MS / 1000 + MOMENT_S)
     assert flow.acknowledged == 1
@@ -80,7 +80,7 @@ def test_an_acknowledgement_waits_only_briefly_for_a_record(flow):
         ({"max_depth_records": 1}, 30_000),
     ],
 )
-def test_an_acknowledgement_that_something_depends_on_does_not_wait(flow, settings, lease_ms):
+def test_piggybacked_ack_does_not_linger_if_a_lease_or_limit_depends_on_it(flow, settings, lease_ms):
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.delete("orders", "workers", 10_000))
     change = SetQueueGroup("orders", "workers", QueueSettings(**settings))
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.set(change, 10_000))
@@ -89,7 +89,7 @@ def test_an_acknowledgement_that_something_depends_on_does_not_wait(flow, settin
     assert flow.acknowledged == 1
 
 
-def test_a_deposed_leader_forgets_the_records_that_it_leased_early(flow):
+def test_deposed_leader_discards_records_leased_before_their_commit(flow):
     old = flow.lead
     task, driver = flow.wait(), flow.node_core(old).queues.driver(GROUP)
     flow.cut_off(old)
@@ -104,7 +104,7 @@ def test_a_deposed_leader_forgets_the_records_that_it_leased_early(flow):
     flow.deliver(flow.wait(), b"kept")
 
 
-def test_a_record_of_an_open_transaction_is_not_leased_early():
+def test_record_of_an_open_transaction_is_not_leased():
     with formed(Queues()) as cluster:
         cluster.begin()
         assert cluster.receive() == []

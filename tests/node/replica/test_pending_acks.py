@@ -1,4 +1,4 @@
-"""Waits for acknowledgement end exactly once, with what is known."""
+"""Each pending acknowledgement completes exactly once, with the outcome that is known."""
 
 from raftmq.common.ids import LogIndex, Offset, Term, Tick
 from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
@@ -9,7 +9,7 @@ def wait_for(acks: Acks, index: int, answers: list[Ack | RaftmqError], deadline:
     return PendingAck(LogIndex(index), Term(3), Offset(index * 10), 1, acks, Tick(deadline), answers.append, Tick(0))
 
 
-def test_levels_are_kept_apart_and_taken_in_log_order() -> None:
+def test_pending_acks_complete_per_acks_level_in_log_order() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     for index in (7, 5, 6):
         waits.add(wait_for(Acks.QUORUM, index, answers))
@@ -19,7 +19,7 @@ def test_levels_are_kept_apart_and_taken_in_log_order() -> None:
     assert waits.reached(Acks.ALL, LogIndex(4)) == []
 
 
-def test_an_expired_wait_says_unknown_before_the_commit_and_applied_after_it() -> None:
+def test_expired_pending_ack_is_unknown_before_the_commit_and_applied_after_it() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     waits.add(wait_for(Acks.ALL, 5, answers))
     waits.add(wait_for(Acks.ALL, 6, answers))
@@ -34,7 +34,7 @@ def test_an_expired_wait_says_unknown_before_the_commit_and_applied_after_it() -
     assert unknown.outcome is Outcome.UNKNOWN
 
 
-def test_lost_leadership_ends_every_wait_as_unknown_and_only_once() -> None:
+def test_lost_leadership_fails_each_pending_ack_once_as_unknown() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     for acks in (Acks.LEADER, Acks.QUORUM, Acks.ALL):
         waits.add(wait_for(acks, 5, answers))
@@ -46,7 +46,7 @@ def test_lost_leadership_ends_every_wait_as_unknown_and_only_once() -> None:
     assert len(waits) == 0
 
 
-def test_the_next_deadline_skips_waits_that_have_ended() -> None:
+def test_next_deadline_skips_completed_pending_acks() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     first = wait_for(Acks.QUORUM, 5, answers, deadline=10)
     waits.add(first)
@@ -56,7 +56,7 @@ def test_the_next_deadline_skips_waits_that_have_ended() -> None:
     assert waits.deadline() == 20
 
 
-def test_answered_waits_do_not_pile_up_until_their_deadline() -> None:
+def test_completed_pending_acks_do_not_accumulate_until_their_deadline() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     for index in range(1, 2_000):
         waits.add(wait_for(Acks.QUORUM, index, answers, deadline=1_000_000))
@@ -65,7 +65,7 @@ def test_answered_waits_do_not_pile_up_until_their_deadline() -> None:
     assert len(waits._deadlines) <= 65
 
 
-def test_a_receipt_can_say_when_the_leaders_disk_had_the_entry() -> None:
+def test_pending_acks_record_when_the_leader_persisted_each_entry() -> None:
     waits = PendingAcks()
     waits.persisted(LogIndex(3), Tick(10))
     waits.persisted(LogIndex(3), Tick(11))

@@ -123,7 +123,7 @@ class Partition:
         return [op for _ in range(len(self.entries)) for op in self.commit()]
 
 
-def test_the_state_machine_never_waits():
+def test_queue_leader_modules_use_no_asyncio_or_clock():
     names = (
         "queue_leader outputs views group_leader pending_receives read_ahead expiry_sweeper single_active_worker "
         "lease_grace lease_secrets"
@@ -138,13 +138,13 @@ def test_the_state_machine_never_waits():
     ("start", "added_from", "begins"),
     [("latest", PARTITION + 1, 5), ("latest", PARTITION, 0), ("earliest", PARTITION + 1, 0)],
 )
-def test_a_group_begins_at_the_first_record_of_partitions_that_came_after_it(start, added_from, begins):
+def test_queue_group_starts_at_the_first_record_of_partitions_added_later(start, added_from, begins):
     partition = Partition(5, start=start, added_from=added_from)
     partition.group.configure()
     assert [op.start for op in partition.run()] == [begins]
 
 
-def test_a_breaker_that_opens_and_closes_is_logged():
+def test_circuit_breaker_logs_when_it_opens_and_closes():
     partition = Partition(0)
     state = partition.queues.groups[QUEUE] = QueueGroup(Rules(breaker_failures=2), 0, HeldRecords())
 
@@ -168,7 +168,7 @@ def test_a_breaker_that_opens_and_closes_is_logged():
     assert logged(900, 8) == ["open"], "a new leader finds it open"
 
 
-def test_a_call_does_not_wait_for_all_of_a_long_log_of_scheduled_records():
+def test_receive_times_out_before_a_long_scheduled_backlog_is_loaded():
     partition = Partition(3 * ENQUEUE_MAX, SCHEDULED)
     call = partition.receive()
     partition.group.end_wait(call)
@@ -181,7 +181,7 @@ def test_a_call_does_not_wait_for_all_of_a_long_log_of_scheduled_records():
     assert partition.reads, "the next enqueue has begun already"
 
 
-def test_a_very_large_batch_is_enqueued_in_parts():
+def test_queue_leader_loads_a_very_large_batch_in_parts():
     partition = Partition(2 * ENQUEUE_MAX + 1, SCHEDULED, ordered_by_key=True)
     partition.receive()
     ops = [op for _ in range(4) for op in partition.run() if isinstance(op, Enqueue)]
@@ -191,7 +191,7 @@ def test_a_very_large_batch_is_enqueued_in_parts():
     ]  # fmt: skip
 
 
-def test_a_failed_read_fails_the_calls_unless_its_records_were_trimmed():
+def test_failed_read_fails_pending_receives_unless_the_records_were_trimmed():
     partition = Partition(100, SCHEDULED)
     call, error = partition.receive(), OffsetOutOfRange("the record is gone")
     partition.run()
@@ -206,7 +206,7 @@ def test_a_failed_read_fails_the_calls_unless_its_records_were_trimmed():
     assert isinstance(call.outcome, OffsetOutOfRange)
 
 
-def test_the_size_limit_counts_each_message_and_not_the_mean_of_its_batch():
+def test_receive_byte_limit_uses_each_messages_size_not_the_batch_mean():
     large, small = types_pb2.Record(value=bytes(100_000)), types_pb2.Record(value=b"x")
 
     async def at(offset):
@@ -218,7 +218,7 @@ def test_the_size_limit_counts_each_message_and_not_the_mean_of_its_batch():
     assert [(op.kind, op.offsets) for op in partition.run()] == [(SettleKind.RELEASE, list(range(3000, 50_000, 1000)))]
 
 
-def test_waiting_calls_share_the_new_records():
+def test_waiting_receives_share_new_messages_fairly():
     partition = Partition(10)
     calls = [partition.receive(worker, wanted) for worker, wanted in (("a", 100), ("b", 2), ("c", 100))]
     partition.run()
@@ -226,7 +226,7 @@ def test_waiting_calls_share_the_new_records():
     assert [len(call.outcome.granted.offsets) for call in calls] == [4, 2, 4]
 
 
-def test_a_pause_fails_the_waiting_calls():
+def test_pausing_a_queue_fails_waiting_receives():
     partition = Partition(0)
     call = partition.receive()
     partition.update(2, paused=True)
@@ -234,7 +234,7 @@ def test_a_pause_fails_the_waiting_calls():
 
 
 @pytest.mark.parametrize("error", [QueuePaused, UnknownQueueGroup])
-def test_a_call_with_an_empty_grant_does_not_wait_in_a_paused_or_deleted_group(error):
+def test_receive_with_an_empty_grant_fails_in_a_paused_or_deleted_group(error):
     partition = Partition(1)
     call = partition.receive()
     partition.run()
@@ -248,7 +248,7 @@ def test_a_call_with_an_empty_grant_does_not_wait_in_a_paused_or_deleted_group(e
     assert isinstance(call.outcome, error)
 
 
-def test_a_partition_gets_its_share_of_a_drain_rate_whenever_that_changes():
+def test_partition_share_of_the_drain_rate_follows_partition_count_and_version():
     partition, shares = Partition(1, drain_per_s=10), []
     for partitions, version in ((3, 3), (3, 4), (3, 4), (2, 4), (4, 4), (4, 6), (4, 6)):
         partition.context = SettingsContext(partitions, version)
@@ -271,7 +271,7 @@ def enqueued(**settings):
     return partition.group.state.frontier
 
 
-def test_fair_delivery_reads_further_ahead(monkeypatch):
+def test_fair_queuing_reads_further_ahead_in_the_log(monkeypatch):
     monkeypatch.setattr(read_ahead, "AHEAD", 100)
     monkeypatch.setattr(read_ahead, "STEP_AHEAD", 50)
     monkeypatch.setattr(read_ahead, "AHEAD_MAX", 5_000)
@@ -279,13 +279,13 @@ def test_fair_delivery_reads_further_ahead(monkeypatch):
     assert 5_000 <= enqueued(fair_by="key") <= 5_000 + BATCH
 
 
-def test_the_records_that_wait_behind_their_key_are_bounded(monkeypatch):
+def test_read_ahead_bounds_messages_blocked_behind_their_key(monkeypatch):
     monkeypatch.setattr(read_ahead, "WAITING_MAX", 1_000)
     assert 1_000 <= enqueued(ordered_by_key=True) < 1_000 + AHEAD + STEP_AHEAD + BATCH
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_under_any_order_of_events_each_attempt_ends_once_and_no_lease_is_orphaned(seed):
+def test_random_events_complete_each_receive_once_and_orphan_no_lease(seed):
     rng = Random(seed)
     settings = rng.choice([{}, {"single_active_worker": True}, {"message_ttl_ms": 3_000}, {"ordered_by_key": True}])
     partition = Partition(0, KEYED, batch=1, **settings)
@@ -342,7 +342,7 @@ def test_under_any_order_of_events_each_attempt_ends_once_and_no_lease_is_orphan
     [{}, {"message_ttl_ms": 100}, {"message_ttl_ms": 100, "at_expiry": "park"}, {"delay_ms": 100}],
     ids=["plain", "expiring", "parking", "delayed"],
 )
-def test_a_close_at_any_moment_answers_each_caller_once_and_starts_no_work(settings, is_deleted):
+def test_closing_the_queue_leader_answers_each_call_once_and_starts_no_work(settings, is_deleted):
     for seed in range(300):
         close_at_random(Random(seed), settings, is_deleted)
 

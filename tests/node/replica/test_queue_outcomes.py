@@ -45,7 +45,7 @@ def redrive(group: GroupCalls) -> asyncio.Task[RedriveCount]:
 @pytest.mark.parametrize(
     ("rejection", "expected"), [(NotLeader("gone"), LeadershipLost), (Overloaded("full", retry_after_ms=7), Overloaded)]
 )
-async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
+async def test_partly_applied_lease_extension_has_an_unknown_outcome(
     rejection: RaftmqError, expected: type[RaftmqError]
 ) -> None:
     group = group_of(leased())
@@ -66,8 +66,8 @@ async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_a_redrive_that_ends_early_tells_how_far_it_came(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Told that nothing had happened, whoever handed the call on had as many redriven once more."""
+async def test_interrupted_redrive_returns_its_partial_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If it reported that nothing was applied, the forwarding node would retry and redrive as many messages again."""
     monkeypatch.setattr(peek, "REDRIVE_STEP", 5)
     monkeypatch.setattr(peek, "SCAN_STEP", 3)
     world = leased(records=20)
@@ -91,8 +91,8 @@ async def test_a_redrive_that_ends_early_tells_how_far_it_came(monkeypatch: pyte
         await redrive(group)
 
 
-async def test_a_redrive_begins_nothing_in_its_last_moment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was not committed in time ended the call with an unknown outcome, though most had been redriven."""
+async def test_redrive_starts_no_step_just_before_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A step that does not commit in time would make the outcome unknown, although most messages were redriven."""
     monkeypatch.setattr(peek, "REDRIVE_STEP", 5)
     world = leased(records=20)
     group = group_of(world)
@@ -111,7 +111,7 @@ async def test_a_redrive_begins_nothing_in_its_last_moment(monkeypatch: pytest.M
     assert (task.result().matched, task.result().redriven) == (20, 10)
 
 
-async def test_who_acknowledges_once_more_is_told_once_more_that_the_work_was_done_before() -> None:
+async def test_repeated_ack_of_a_processed_key_reports_already_processed_again() -> None:
     world = leased(records=2)
     group = group_of(world)
     expected = [[Status.OK], [Status.ALREADY_PROCESSED], [Status.ALREADY_PROCESSED], [Status.DUPLICATE]]
@@ -124,8 +124,8 @@ async def test_who_acknowledges_once_more_is_told_once_more_that_the_work_was_do
 
 
 @pytest.mark.parametrize(("end", "status"), [(AtEnd.PARK, Status.PARKED), (AtEnd.DROP, Status.DROPPED)])
-async def test_who_retries_once_more_is_told_once_more_that_it_was_once_too_often(end: AtEnd, status: Status) -> None:
-    """The answer was lost, and the worker believed that the message would come again."""
+async def test_repeated_nack_at_the_attempt_limit_reports_parked_or_dropped_again(end: AtEnd, status: Status) -> None:
+    """Otherwise a worker that lost the first response would expect the message to be redelivered."""
     world = leased(2, Rules(lease_ms=500, attempts_max=1, at_end=end))
     group = group_of(world)
     for _ in range(2):
@@ -135,7 +135,7 @@ async def test_who_retries_once_more_is_told_once_more_that_it_was_once_too_ofte
         assert retrying.result() == [status]
 
 
-def test_each_message_is_told_with_the_lease_that_has_it() -> None:
+def test_peek_shows_the_worker_and_remaining_lease_of_each_message() -> None:
     partition = Partition(Rules(), 6)
     for worker, count in (("a", 2), ("b", 1), ("c", 3)):
         partition.grant(count, worker=worker, lease_ms=1_000)

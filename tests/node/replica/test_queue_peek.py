@@ -1,4 +1,4 @@
-"""Looking at messages: also at those that no worker has asked for, and at no more than an answer holds."""
+"""Peeking at queue messages, including those that no worker has requested, within the response size limit."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def peek(queue: Queue, place: RecordState, offset: int = 0, most: int = 100) -> 
     return queue.do(queue.lead, queue_calls.peek(queues, queue.known, place, offset, most))
 
 
-def test_messages_of_an_idle_queue_are_shown(queue: Queue) -> None:
+def test_peek_shows_messages_of_a_queue_without_workers(queue: Queue) -> None:
     publish(queue, *(types_pb2.Record(value=b"%d" % at, deliver_at_ms=at % 2 * FAR_MS) for at in range(4)))
     ready, after = peek(queue, RecordState.READY)
     assert ([one.offset for one in ready], after) == ([0, 2], None)
@@ -48,13 +48,13 @@ def test_messages_of_an_idle_queue_are_shown(queue: Queue) -> None:
     assert ([one.offset for one in delayed], after) == ([1], 3)
 
 
-def test_dead_letters_that_are_to_be_copied_come_with_their_own_records(queue: Queue) -> None:
+def test_peek_of_unrouted_dead_letters_includes_their_records(queue: Queue) -> None:
     queue.park([b"first", b"second"])
     found, _ = queue.do(queue.lead, queue_calls.unrouted(queue.node_core(queue.lead).queues, queue.known))
     assert [(one.offset, one.record and one.record.value) for one in found] == [(0, b"first"), (1, b"second")]
 
 
-def test_those_that_wait_behind_their_key_are_marked(queue: Queue) -> None:
+def test_peek_marks_messages_blocked_behind_their_key(queue: Queue) -> None:
     lead, ordered = queue.lead, QueueSettings(ordered_by_key=True)
     queue.do(lead, queue.at(lead).queue_groups.delete("orders", "workers", 10_000))
     queue.do(lead, queue.at(lead).queue_groups.set(SetQueueGroup("orders", "workers", ordered), 10_000))
@@ -64,7 +64,7 @@ def test_those_that_wait_behind_their_key_are_marked(queue: Queue) -> None:
     assert [(one.offset, one.is_waiting) for one in ready] == [(0, False), (1, True), (2, False)]
 
 
-def test_an_answer_holds_about_a_mebibyte_and_tells_where_to_go_on(queue: Queue) -> None:
+def test_peek_limits_the_response_size_and_returns_the_next_offset(queue: Queue) -> None:
     for _ in range(3):
         publish(queue, types_pb2.Record(value=bytes(PEEK_BYTES * 2 // 5)))
     publish(queue, types_pb2.Record(value=bytes(PEEK_BYTES * 2)))

@@ -1,4 +1,4 @@
-"""Records that are hard to read, or cannot be read: what queues make of them; on simulated nodes."""
+"""How queues handle large, compressed and unreadable records. The nodes are simulated."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def append(queue: Queue, batch: types_pb2.RecordBatch) -> None:
 
 
 def take(queue: Queue, kind: SettleKind, messages: int) -> list[int]:
-    """Settle what is received at once; returns its offsets."""
+    """Receive messages, settle them at once, and return their offsets."""
     queues = queue.node_core(queue.lead).queues
     request = ReceiveRequest("w", messages, 256 * MIB, 30_000, 5_000)
     received = queue.do(queue.lead, ask(queues, queue.known, lambda group: group.receive(request)))
@@ -54,7 +54,7 @@ def take(queue: Queue, kind: SettleKind, messages: int) -> list[int]:
     return [delivery.offset for delivery in received.deliveries]
 
 
-def test_a_group_gets_through_a_compressed_backlog(queue: Queue) -> None:
+def test_queue_delivers_a_compressed_backlog_larger_than_its_cache(queue: Queue) -> None:
     batches = [compressed(LARGE), make_batch([types_pb2.Record(value=b"small")]), compressed(2), compressed(LARGE)]
     for batch in batches:
         append(queue, batch)
@@ -67,9 +67,7 @@ def test_a_group_gets_through_a_compressed_backlog(queue: Queue) -> None:
     assert sorted(taken) == list(range(count))
 
 
-def test_dead_letters_and_peek_never_show_an_empty_record_for_one_that_cannot_be_read(
-    queue: Queue, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_peek_returns_none_for_unreadable_dead_letters(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     # The simulation knows of no client that sends garbage, and would blame the log.
     monkeypatch.setattr(log, "decode_records", lambda header, _payload: [None] * header.count)
     append(queue, compressed(LARGE))
@@ -103,7 +101,7 @@ def test_dead_letters_and_peek_never_show_an_empty_record_for_one_that_cannot_be
         assert values == [bytes(MIB)] * LARGE + [b"good", None, None, None, b"last"]
 
 
-def test_a_lease_whose_records_are_gone_ends_no_worker(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receive_skips_leased_messages_that_were_trimmed(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between the grant and the reading somebody may seek the group elsewhere, and retention take the records."""
     append(queue, make_batch([types_pb2.Record(value=b"%d" % number) for number in range(4)]))
     assert take(queue, SettleKind.ACK, 1) == [0]

@@ -1,4 +1,4 @@
-"""Entries read back from disk: whose they are, and that a truncation makes all of them worthless."""
+"""Log entries that are read back from disk for a follower. A truncation invalidates all of them."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def order(read_back: ReadBack) -> RoundOutput:
     return outbox
 
 
-def test_a_reader_has_one_read_in_flight_at_a_time(read_back: ReadBack) -> None:
+def test_log_read_back_allows_one_read_in_flight_per_follower(read_back: ReadBack) -> None:
     assert len(order(read_back).reads) == 1
     assert order(read_back).reads == []
 
 
-def test_what_was_read_before_a_truncation_is_no_longer_in_the_log(read_back: ReadBack) -> None:
+def test_truncation_discards_entries_read_back_from_disk(read_back: ReadBack) -> None:
     log = LogBuilder()
     entries = (log.data(), log.data())
     read_back.done(order(read_back).reads[0], entries)
@@ -37,7 +37,7 @@ def test_what_was_read_before_a_truncation_is_no_longer_in_the_log(read_back: Re
     assert read_back.range(READER, LogIndex(1), LogIndex(2), 1 << 20) == ()
 
 
-def test_what_was_ordered_before_a_truncation_is_thrown_away_when_it_comes(read_back: ReadBack) -> None:
+def test_disk_read_started_before_a_truncation_is_discarded(read_back: ReadBack) -> None:
     log = LogBuilder()
     (ordered,) = order(read_back).reads
     read_back.truncated()
@@ -46,7 +46,7 @@ def test_what_was_ordered_before_a_truncation_is_thrown_away_when_it_comes(read_
     assert len(order(read_back).reads) == 1, "the read is requested again"
 
 
-def test_what_cannot_be_read_after_a_truncation_is_no_damage(read_back: ReadBack) -> None:
+def test_disk_read_that_fails_after_a_truncation_is_not_damage(read_back: ReadBack) -> None:
     (before,) = order(read_back).reads
     read_back.truncated()
     assert not read_back.failed(before)

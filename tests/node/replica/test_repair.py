@@ -40,7 +40,7 @@ def alone():
         yield cluster
 
 
-def spoil(cluster, number, how, offset=5):
+def damage_file(cluster, number, how, offset=5):
     name, _, content = cluster.place(number, offset)
     files = cluster.nodes[number].store.disk.files
     match how:
@@ -59,16 +59,16 @@ KINDS = "row", "payload", "index", "truncated", "missing"
 
 
 @pytest.mark.parametrize("how", KINDS)
-def test_a_reader_of_a_damaged_leader_sees_no_error_and_there_is_no_election(cluster, how):
+def test_damaged_leader_repairs_its_file_without_fetch_errors_or_an_election(cluster, how):
     lead = cluster.lead
     replica, term = cluster.group(lead, GROUP), cluster.group(lead, GROUP).node.term
-    spoil(cluster, lead, how)
+    damage_file(cluster, lead, how)
     assert [cluster.fetch(lead, offset).batches[0].base_offset for offset in ALL] == list(ALL)
     assert cluster.is_whole(lead)
     assert (cluster.group(lead, GROUP), replica.node.term) == (replica, term)
 
 
-def test_only_the_damaged_entry_is_fetched(cluster):
+def test_repair_fetches_only_the_damaged_entry(cluster):
     lead = cluster.lead
     size = cluster.place(lead, 5)[1].size
     cluster.flip(lead, 5, "row")
@@ -76,7 +76,7 @@ def test_only_the_damaged_entry_is_fetched(cluster):
     assert cluster.node_core(lead).repairer.files.fetched_bytes == size
 
 
-def test_a_damaged_replica_keeps_its_vote_and_its_repair_waits_for_the_node_with_the_copy(cluster):
+def test_damaged_replicas_keep_serving_while_the_intact_copy_is_offline(cluster):
     lead = cluster.lead
     other, intact = cluster.others(lead)
     cluster.stop(intact)
@@ -107,7 +107,7 @@ def test_a_repair_that_finds_the_disk_full_is_tried_again(cluster, monkeypatch):
     cluster.eventually(lambda: cluster.is_whole(cluster.lead))
 
 
-def test_a_leader_repairs_what_a_follower_needs(cluster):
+def test_leader_repairs_a_damaged_entry_that_a_follower_needs(cluster):
     lead = cluster.lead
     behind, _ = cluster.others(lead)
     cluster.stop(behind)
@@ -122,7 +122,7 @@ def test_a_leader_repairs_what_a_follower_needs(cluster):
 @pytest.mark.parametrize("how", KINDS)
 def test_replicas_that_cannot_be_opened_are_repaired_without_a_leader(cluster, how):
     for number in (1, 2):
-        spoil(cluster, number, how, RECORDS - 1)
+        damage_file(cluster, number, how, RECORDS - 1)
     for number in cluster.nodes:
         cluster.stop(number)
     for node in cluster.nodes.values():
@@ -132,7 +132,7 @@ def test_replicas_that_cannot_be_opened_are_repaired_without_a_leader(cluster, h
     assert cluster.rebuilds() == 0
 
 
-def test_the_metadata_is_repaired_like_a_partition(cluster):
+def test_lost_metadata_segment_is_repaired_without_a_rebuild(cluster):
     for number in (1, 2):
         generation = cluster.group(number).generation
         last = cluster.nodes[number].logs.catalog.get(generation)[-1]
@@ -144,7 +144,7 @@ def test_the_metadata_is_repaired_like_a_partition(cluster):
     assert cluster.rebuilds() == 0
 
 
-def test_a_replica_keeps_what_it_has_while_the_others_run_an_earlier_release(cluster):
+def test_damaged_replica_keeps_its_data_while_peers_run_an_older_release(cluster):
     lead = cluster.lead
     for number in cluster.others(lead):
         for method in (FETCH_COPIES, ASK_TO_REBUILD):
@@ -160,19 +160,19 @@ def test_a_replica_keeps_what_it_has_while_the_others_run_an_earlier_release(clu
 # -- without any copy --------------------------------------------------------------------------------------------------
 
 
-def test_an_only_replica_needs_no_copy_of_its_index(alone):
-    spoil(alone, 1, "index")
+def test_sole_replica_repairs_a_damaged_segment_index_by_itself(alone):
+    damage_file(alone, 1, "index")
     assert alone.lost_among(ALL) == []
     assert alone.is_whole(1)
 
 
-def test_an_only_replica_keeps_the_start_of_a_truncated_file(alone):
-    spoil(alone, 1, "truncated", 0)
+def test_sole_replica_keeps_the_start_of_a_truncated_segment(alone):
+    damage_file(alone, 1, "truncated", 0)
     lost = alone.lost_among(ALL)
     assert 0 < lost[0] <= lost[-1] < RECORDS - 1
 
 
-def test_a_file_that_is_put_back_is_used_again(alone):
+def test_missing_segment_file_is_used_again_once_restored(alone):
     name, files = alone.place(1, 5)[0], alone.nodes[1].store.disk.files
     alone.lose_file(1, 5)
     assert 5 in alone.lost_among(ALL)
@@ -181,7 +181,7 @@ def test_a_file_that_is_put_back_is_used_again(alone):
     assert alone.lost_among(ALL) == []
 
 
-def test_a_reader_gets_the_records_before_the_lost_ones_and_then_their_offsets(alone):
+def test_fetch_stops_before_lost_records_and_then_reports_their_offsets(alone):
     alone.flip(1, 5)
     assert [batch.base_offset for batch in alone.fetch(1, 0).batches] == [0, 1, 2, 3, 4]
     with pytest.raises(DataLoss, check=lambda error: error.metadata == {"first_offset": "5", "next_offset": "6"}):
@@ -199,13 +199,13 @@ def test_records_can_be_deleted_up_to_and_beyond_a_lost_file(alone, further):
     assert alone.lost_among(range(before, alone.fill(1).stop)) == ([] if further else [before])
 
 
-def test_an_only_replica_accepts_writes_after_a_start_without_its_newest_file(alone):
+def test_sole_replica_accepts_writes_after_losing_its_newest_segment(alone):
     alone.lose_file(1, RECORDS - 1)
     alone.restart(1)
     assert alone.lost_among([0, RECORDS - 1, *alone.fill(1)]) == [RECORDS - 1]
 
 
-def test_an_only_replica_starts_without_its_last_two_files(alone):
+def test_sole_replica_starts_without_its_last_two_segments(alone):
     alone.restart(1)  # The lost entries then span two terms.
     last = alone.fill(10)[-1]
     for offset in (last, RECORDS - 1):
@@ -218,7 +218,7 @@ def test_an_only_replica_starts_without_its_last_two_files(alone):
     assert alone.lost_among([0, *alone.fill(1)]) == []
 
 
-def test_a_replica_drops_its_stand_ins_when_the_file_is_put_back(alone):
+def test_replica_drops_its_stand_in_entries_when_the_lost_file_is_restored(alone):
     name, files = alone.place(1, RECORDS - 1)[0], alone.nodes[1].store.disk.files
     alone.lose_file(1, RECORDS - 1)
     alone.restart(1)
@@ -228,7 +228,7 @@ def test_a_replica_drops_its_stand_ins_when_the_file_is_put_back(alone):
     assert alone.lost_among(range(alone.fill(1).stop)) == []
 
 
-def test_copies_are_accepted_up_to_the_stored_state_although_the_stored_commit_index_is_older(cluster):
+def test_repair_accepts_applied_entries_beyond_the_stored_commit_index(cluster):
     node, row = cluster.nodes[1], cluster.group(1, GROUP).row
     cluster.lose_file(1, RECORDS - 1)
     node.kill()
@@ -239,7 +239,7 @@ def test_copies_are_accepted_up_to_the_stored_state_although_the_stored_commit_i
     assert (cluster.group(1, GROUP).end_offset, cluster.rebuilds()) == (RECORDS, 0)
 
 
-def test_only_the_named_offsets_are_given_up(alone):
+def test_give_up_lost_discards_only_the_named_offsets(alone):
     for offset in (5, 6, 8):
         alone.flip(1, offset)
     assert alone.lost_among(ALL) == [5, 6, 8]
@@ -252,7 +252,7 @@ def test_only_the_named_offsets_are_given_up(alone):
     assert alone.lost_among([8]) == [8]
 
 
-def test_the_checker_rejects_a_placeholder_for_records_that_no_operator_gave_up(alone):
+def test_checker_rejects_a_placeholder_that_no_operator_authorized(alone):
     lose_everywhere(alone, 5)
     alone.checker.given_up[GROUP] = [range(5), range(6, RECORDS)]
 
@@ -275,7 +275,7 @@ def test_a_lost_metadata_entry_is_not_logged_as_repaired(alone, monkeypatch):
     log.info.assert_not_called()
 
 
-def test_a_node_whose_metadata_cannot_be_opened_is_not_advised_to_join(cluster):
+def test_node_with_unreadable_metadata_is_not_advised_to_join(cluster):
     generation = cluster.group(1).generation
     segments = cluster.nodes[1].logs.catalog.get(generation)
     for number in cluster.nodes:
@@ -306,21 +306,21 @@ def time_out_on(monkeypatch, silent):
     monkeypatch.setattr(Repairer, "_give_up_on", failing)
 
 
-def test_giving_up_succeeds_if_a_replica_fails_after_another_has_acted(cluster, monkeypatch):
+def test_give_up_lost_succeeds_if_a_later_replica_times_out(cluster, monkeypatch):
     lose_everywhere(cluster, 5)
     time_out_on(monkeypatch, 3)
     assert cluster.give_up(5, 5) == 1
     cluster.eventually(lambda: all(map(cluster.is_whole, cluster.nodes)), 90)
 
 
-def test_giving_up_has_an_unknown_outcome_if_the_first_replica_times_out(cluster, monkeypatch):
+def test_give_up_lost_has_an_unknown_outcome_if_the_first_replica_times_out(cluster, monkeypatch):
     lose_everywhere(cluster, 5)
     time_out_on(monkeypatch, 1)
     with pytest.raises(DeadlineExceeded, check=lambda error: error.outcome is Outcome.UNKNOWN):
         cluster.give_up(5, 5)
 
 
-def test_giving_up_reports_the_first_range_if_the_second_cannot_be_replaced(alone, monkeypatch):
+def test_give_up_lost_reports_the_first_range_if_the_second_fails(alone, monkeypatch):
     lose_everywhere(alone, 5, 8)
     replace_file = FileRepair._replace
 
@@ -334,13 +334,13 @@ def test_giving_up_reports_the_first_range_if_the_second_cannot_be_replaced(alon
     assert alone.read(5) is None
 
 
-def test_nothing_is_given_up_while_a_node_can_be_downgraded(alone, monkeypatch):
+def test_give_up_lost_is_rejected_at_an_older_cluster_version(alone, monkeypatch):
     monkeypatch.setattr(cluster_operations, "PLACEHOLDERS", 1_000)
     with pytest.raises(ClusterTooOld):
         alone.give_up(5, 5)
 
 
-def test_a_log_whose_end_is_lost_everywhere_continues_before_and_after_it_is_given_up(cluster):
+def test_partition_accepts_writes_when_its_last_record_is_lost_on_all_replicas(cluster):
     for number in cluster.nodes:
         cluster.flip(number, RECORDS - 1, "row")
     for number in (1, 2):
@@ -354,7 +354,7 @@ def test_a_log_whose_end_is_lost_everywhere_continues_before_and_after_it_is_giv
         cluster.eventually(lambda number=number: cluster.is_whole(number))
 
 
-def test_a_follower_gets_past_given_up_records_with_a_snapshot(cluster):
+def test_follower_skips_given_up_lost_records_with_a_snapshot(cluster):
     lead = cluster.lead
     behind, other = cluster.others(lead)
     cluster.stop(behind)
@@ -370,7 +370,7 @@ def test_a_follower_gets_past_given_up_records_with_a_snapshot(cluster):
     assert [cluster.read(offset) for offset in offsets[1:4]] == [offsets[1], None, offsets[3]]
 
 
-def test_a_queue_parks_the_messages_that_were_given_up(alone):
+def test_queue_dead_letters_lost_messages_that_were_given_up(alone):
     alone.flip(1, 5)
     alone.declare()
     taken = []
@@ -411,7 +411,7 @@ def recover(cluster):
 
 
 @pytest.mark.parametrize("start", [0, 12])
-def test_data_that_an_earlier_release_set_aside_on_every_node_is_recovered(cluster, start):
+def test_recovery_restores_replica_data_quarantined_by_an_older_release(cluster, start):
     cluster.delete_before(start)
     set_aside_everywhere(cluster)
     for node in cluster.nodes.values():
@@ -421,7 +421,7 @@ def test_data_that_an_earlier_release_set_aside_on_every_node_is_recovered(clust
     assert cluster.lost_among(range(start, RECORDS + 1)) == []
 
 
-def test_records_can_be_given_up_without_the_disks_that_were_declared_lost(cluster):
+def test_give_up_lost_works_after_a_recovery_from_a_lost_quorum(cluster):
     cluster.checker.mute()
     for number in (2, 3):
         cluster.stop(number)
@@ -434,7 +434,7 @@ def test_records_can_be_given_up_without_the_disks_that_were_declared_lost(clust
     assert cluster.read(5) is None
 
 
-def test_a_recovery_plan_says_what_unusable_data_it_would_lose(cluster):
+def test_recovery_plan_lists_the_damaged_data_that_it_would_lose(cluster):
     for number in cluster.nodes:
         cluster.lose_file(number, 0)
     set_aside_everywhere(cluster)
@@ -444,7 +444,7 @@ def test_a_recovery_plan_says_what_unusable_data_it_would_lose(cluster):
     assert (lost.best.end_offset, lost.damaged) == (0, ((1, RECORDS), (2, RECORDS), (3, RECORDS)))
 
 
-def test_halted_replicas_stand_back_in_a_recovery_and_are_then_rebuilt(cluster):
+def test_recovery_marks_halted_replicas_suspect_and_then_rebuilds_them(cluster):
     for number in (2, 3):
         cluster.process(number).post(cluster.group(number, GROUP).halt, "unreadable", True)
     cluster.nodes[2].store.corrupted = cluster.nodes[3].store.corrupted = 1
@@ -459,7 +459,7 @@ def test_halted_replicas_stand_back_in_a_recovery_and_are_then_rebuilt(cluster):
     assert cluster.lost_among(ALL) == []
 
 
-def test_one_of_two_replicas_gets_back_a_last_file_that_neither_knows_to_be_committed():
+def test_replica_of_two_repairs_a_lost_last_segment_not_known_to_be_committed():
     with with_files(2) as cluster:
         cluster.fill(RECORDS)
         lead = cluster.lead

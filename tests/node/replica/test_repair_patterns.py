@@ -45,21 +45,21 @@ def check_all(patterns):
             check(cluster, pattern)
 
 
-def test_the_numbers_are_those_of_the_paper():
+def test_damage_pattern_counts_match_the_protocol_aware_recovery_paper():
     assert (len(PATTERNS), sum(not any(map(all, pattern)) for pattern in PATTERNS)) == (4_096, 2_401)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_sample_of_patterns_loses_only_the_entries_without_a_copy(seed):
+def test_sampled_damage_patterns_lose_only_entries_without_an_intact_copy(seed):
     check_all(Random(seed).sample(PATTERNS, PER_CLUSTER))
 
 
 @pytest.mark.parametrize("first", [896, 2_040, 3_952])
-def test_an_intact_entry_between_two_damaged_rows_is_found(first):
+def test_repair_finds_an_intact_entry_between_two_damaged_ones(first):
     check_all(PATTERNS[first : first + PER_CLUSTER])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, len(PATTERNS), PER_CLUSTER))
-def test_every_pattern_loses_only_the_entries_without_a_copy(first):
+def test_every_damage_pattern_loses_only_entries_without_an_intact_copy(first):
     check_all(PATTERNS[first : first + PER_CLUSTER])

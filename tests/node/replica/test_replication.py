@@ -1,4 +1,4 @@
-"""What overtakes what on the way to a follower, and to its disk."""
+"""The order of appends on their way to a follower and to its disk."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def watch(world: World, follower: int) -> tuple[list[tuple[Channel, AppendEntrie
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_follower_that_catches_up_under_load_refuses_nothing_that_was_overtaken(seed: int) -> None:
+def test_follower_catching_up_under_load_receives_appends_in_order(seed: int) -> None:
     world = World(seed=seed, tail_bytes=1).create_group()
     leader = world.elect()
     follower = next(number for number in (1, 2, 3) if number != leader)
@@ -64,7 +64,7 @@ def test_a_follower_that_catches_up_under_load_refuses_nothing_that_was_overtake
     assert {channel for channel, _ in appends} == {Channel.RAFT}, "once level, appends go by the fast lane again"
 
 
-def test_derived_state_is_written_with_the_entries_that_it_comes_from(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_derived_state_is_never_written_before_its_log_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower that was offline may apply and trim committed entries before its own disk has them.
 
     If the process ended between two writes, it would restart with the state of entries that it never had.

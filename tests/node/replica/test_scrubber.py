@@ -50,7 +50,7 @@ def damaged(cluster, number):
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_damage_is_found_without_a_reader_and_repaired(cluster, role):
+def test_scrubber_finds_and_repairs_damage_in_unread_records(cluster, role):
     number = cluster.lead if role == "leader" else cluster.others(cluster.lead)[0]
     generation = damage(cluster, number)
     cluster.until(lambda: cluster.node_core(number).repairer.files.repaired_files == 1)
@@ -58,7 +58,7 @@ def test_damage_is_found_without_a_reader_and_repaired(cluster, role):
     assert damaged(cluster, number) == []
 
 
-def test_an_only_replica_reports_its_damage_and_serves_the_rest(alone):
+def test_sole_replica_reports_scrubbed_damage_and_keeps_accepting_writes(alone):
     damage(alone, 1)
     alone.until(lambda: damaged(alone, 1) == [GROUP])
     alone.pass_time(5)
@@ -66,7 +66,7 @@ def test_an_only_replica_reports_its_damage_and_serves_the_rest(alone):
     assert damaged(alone, 1) == [GROUP]
 
 
-def test_one_failed_read_is_no_damage(alone):
+def test_scrubber_does_not_treat_a_transient_read_error_as_damage(alone):
     scrubber, store = alone.node_core(1).scrubber, alone.nodes[1].store
     files, passes = store.disk.files, scrubber.passes
     damage(alone, 1)
@@ -85,7 +85,7 @@ def second_scrubber(cluster, bytes_per_s):
     return scrubber
 
 
-def test_the_rate_is_limited_and_a_restart_continues_where_it_was(alone, monkeypatch):
+def test_scrubber_is_rate_limited_and_resumes_after_a_restart(alone, monkeypatch):
     monkeypatch.setattr(module, "STEP_ENTRIES", 1)
     monkeypatch.setattr(module, "STEP_COST_BYTES", 0)
     monkeypatch.setattr(module, "ENTRY_COST_BYTES", 0)
@@ -100,7 +100,7 @@ def test_the_rate_is_limited_and_a_restart_continues_where_it_was(alone, monkeyp
     assert second.verified_bytes < first.verified_bytes - 4_000
 
 
-def test_a_node_keeps_its_metadata_while_it_rebuilds_their_replica(cluster):
+def test_node_keeps_its_metadata_image_while_rebuilding_the_metadata_replica(cluster):
     number = cluster.others(cluster.leader())[0]
     replica, image = cluster.group(number), cluster.image(number)
     cluster.process(number).post(cluster.node_core(number).replicas.damage_found, replica, "unreadable")

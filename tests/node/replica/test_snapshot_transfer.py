@@ -1,4 +1,4 @@
-"""Those who carry snapshots: the side that sends and paces, the side that asks and writes, and whatever breaks off."""
+"""The snapshot sender and receiver: rate limits, part sizes and interrupted transfers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender
 from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk
-from tests.support.replica.snapshots import comes_back, generations, give, lagging, left_behind
+from tests.support.replica.snapshots import assert_replicas_converge, generations, give, lagging, left_behind
 from tests.support.replica.trimming import BATCH, fill
 
 FAST = 1 << 40
@@ -32,7 +32,8 @@ def sender(world: World, number: int, bytes_per_s: int = FAST) -> SnapshotSender
 
 @pytest.fixture
 def behind() -> tuple[World, int, int]:
-    """A world, its leader, and a node that is up again, behind every log and cut off: only tests give it anything."""
+    """Return a world, its leader, and a restarted, isolated node that needs a snapshot and gets data only from the
+    test."""
     world, leader, down = left_behind()
     world.cut_off(down)
     world.restart(down)
@@ -40,7 +41,7 @@ def behind() -> tuple[World, int, int]:
 
 
 async def until(world: World, done: Callable[[], bool]) -> None:
-    """Let the world's time pass along with the loop's."""
+    """Advance virtual time together with the event loop until `done` returns true."""
     for _ in range(10_000):
         if done():
             return
@@ -49,10 +50,10 @@ async def until(world: World, done: Callable[[], bool]) -> None:
     raise AssertionError("it never came to that")
 
 
-async def received(
+async def run_snapshot_fetch(
     world: World, down: int, leader: int, fetch: Callable[..., AsyncGenerator[SnapshotPart, None]]
 ) -> SnapshotReceiver:
-    """One order, carried out to its end."""
+    """Run one snapshot fetch to its end."""
     replicas = world.nodes[NodeId(down)].replicas
     receiver = SnapshotReceiver(replicas, fetch)
     replicas.installer._fetching.add(GROUP)
@@ -61,7 +62,7 @@ async def received(
     return receiver
 
 
-async def test_what_one_side_sends_the_other_one_installs(behind: tuple[World, int, int]) -> None:
+async def test_snapshot_receiver_installs_the_senders_snapshot(behind: tuple[World, int, int]) -> None:
     world, leader, down = behind
     source = sender(world, leader)
 
@@ -69,15 +70,15 @@ async def test_what_one_side_sends_the_other_one_installs(behind: tuple[World, i
         async for part in source.send(group, first):
             yield part
 
-    await received(world, down, leader, fetch)
+    await run_snapshot_fetch(world, down, leader, fetch)
     world.run(50)
     assert world.group(down).machine.applied_index == world.group(leader).machine.applied_index
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
 @pytest.mark.parametrize("error", [Unavailable("reset"), ValueError("no part")])
-async def test_a_source_that_breaks_off_is_let_go_and_the_next_one_goes_on(
+async def test_snapshot_transfer_resumes_after_the_source_fails(
     behind: tuple[World, int, int], error: Exception
 ) -> None:
     world, leader, down = behind
@@ -91,18 +92,18 @@ async def test_a_source_that_breaks_off_is_let_go_and_the_next_one_goes_on(
             if taken == 6:
                 raise error
 
-    await received(world, down, leader, breaks)
+    await run_snapshot_fetch(world, down, leader, breaks)
     assert len(generations(world, down)) == 2, "the old replica, and half of the new one"
     group = world.group(down)
     known = world.nodes[NodeId(down)].replicas.installer._snapshots[GROUP]
     stopped_at = known.next_index
     assert not group.is_out_of_service
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
     assert [order.from_index for order in world.fetches] == [stopped_at]
 
 
-async def test_a_stream_that_ends_early_is_no_snapshot(behind: tuple[World, int, int]) -> None:
+async def test_truncated_snapshot_stream_is_not_installed(behind: tuple[World, int, int]) -> None:
     world, leader, down = behind
 
     async def short(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
@@ -111,12 +112,12 @@ async def test_a_stream_that_ends_early_is_no_snapshot(behind: tuple[World, int,
             yield part
 
     before = world.group(down).machine.applied_index
-    await received(world, down, leader, short)
+    await run_snapshot_fetch(world, down, leader, short)
     world.run(100)
     assert world.group(down).machine.applied_index == before
 
 
-async def test_a_receiver_whose_disk_hangs_lets_its_source_go(
+async def test_snapshot_receiver_with_a_hung_disk_releases_the_sender(
     behind: tuple[World, int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, leader, down = behind
@@ -131,12 +132,12 @@ async def test_a_receiver_whose_disk_hangs_lets_its_source_go(
         finally:
             await parts.aclose()
 
-    await received(world, down, leader, fetch)
+    await run_snapshot_fetch(world, down, leader, fetch)
     assert source._sending.total() == 0
     assert world.group(down).row.installing is not None
 
 
-async def test_no_more_than_so_many_are_sent_at_once(behind: tuple[World, int, int]) -> None:
+async def test_concurrent_snapshot_sends_are_limited(behind: tuple[World, int, int]) -> None:
     world, leader, _ = behind
     source = sender(world, leader)
     in_flight = [source.send(GROUP, LogIndex(0)) for _ in range(AT_ONCE)]
@@ -150,7 +151,7 @@ async def test_no_more_than_so_many_are_sent_at_once(behind: tuple[World, int, i
         await parts.aclose()
 
 
-async def test_what_is_sent_is_paced(behind: tuple[World, int, int], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_sender_is_rate_limited(behind: tuple[World, int, int], monkeypatch: pytest.MonkeyPatch) -> None:
     world, leader, _ = behind
     slept: list[float] = []
     pause = asyncio.sleep
@@ -172,7 +173,7 @@ async def entry_parts(world, leader, bytes_per_s):
     return [part.entries async for part in source.send(GROUP, LogIndex(0)) if isinstance(part, SnapshotEntries)]
 
 
-async def test_a_log_needs_few_round_trips_and_each_part_has_a_bounded_number_of_entries(monkeypatch):
+async def test_snapshot_sends_the_log_in_few_parts_with_a_bounded_entry_count(monkeypatch):
     world = World().create_group()
     leader = world.elect()
     fill(world, leader, 3_000_000 // BATCH)
@@ -184,7 +185,7 @@ async def test_a_log_needs_few_round_trips_and_each_part_has_a_bounded_number_of
     assert [entry.index for part in parts for entry in part] == [entry.index for entry in first + second]
 
 
-async def test_a_low_rate_does_not_make_the_sender_silent_for_long(behind, monkeypatch):
+async def test_rate_limited_snapshot_sender_pauses_at_most_a_second(behind, monkeypatch):
     world, leader, _ = behind
     monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
     assert await entry_parts(world, leader, 2 * BATCH)
@@ -192,7 +193,7 @@ async def test_a_low_rate_does_not_make_the_sender_silent_for_long(behind, monke
 
 
 @pytest.mark.parametrize(("size", "counts"), [(10, [512, 88]), (8_192, [256, 256, 88])])
-async def test_the_parts_of_a_compacted_segment_are_bounded_by_records_and_by_bytes(size, counts):
+async def test_snapshot_parts_of_a_compacted_segment_are_bounded_in_records_and_bytes(size, counts):
     world = World().create_group()
     generation = world.group(1).generation
     rows = tuple((record_key(offset), bytes(size)) for offset in range(600))
@@ -201,7 +202,7 @@ async def test_the_parts_of_a_compacted_segment_are_bounded_by_records_and_by_by
     assert [len(part.records) async for part in parts] == counts
 
 
-async def test_a_log_that_is_trimmed_under_the_sender_is_unavailable_and_a_damaged_one_is_lost(
+async def test_snapshot_sender_raises_unavailable_on_a_trim_and_data_loss_on_damage(
     behind: tuple[World, int, int],
 ) -> None:
     world, leader, _ = behind
@@ -223,9 +224,7 @@ async def test_a_log_that_is_trimmed_under_the_sender_is_unavailable_and_a_damag
 
 
 @pytest.mark.parametrize("at", ["the head", "an entry"])
-async def test_a_sender_that_meets_damage_starts_over_and_another_one_serves(
-    behind: tuple[World, int, int], at: str
-) -> None:
+async def test_damaged_snapshot_sender_steps_down_and_is_rebuilt(behind: tuple[World, int, int], at: str) -> None:
     world, leader, down = behind
     group, store = world.group(leader), world.nodes[NodeId(leader)].store
     old, applied = group.generation, group.machine.applied_index
@@ -245,12 +244,12 @@ async def test_a_sender_that_meets_damage_starts_over_and_another_one_serves(
     assert world.group(leader).generation == old, "the group needs its vote while another replica is down"
     world.heal()
     assert world.run(60_000, until=lambda: world.group(leader).generation != old)
-    comes_back(world)
+    assert_replicas_converge(world)
     assert not world.group(down).row.suspect
 
 
-async def test_a_sender_that_gets_a_snapshot_itself_is_not_taken_for_damaged() -> None:
-    """What it was sending has left its disk, and the switch is not durable yet."""
+async def test_snapshot_sender_that_installs_a_snapshot_is_not_marked_damaged() -> None:
+    """The data that it was sending is gone from its disk, and the switch is not durable yet."""
     world, _leader, follower, snapshot = lagging(batches=5)
     sent = sender(world, follower).send(GROUP, LogIndex(0))
     assert await anext(sent)
@@ -263,10 +262,10 @@ async def test_a_sender_that_gets_a_snapshot_itself_is_not_taken_for_damaged() -
     assert world.run(100, lambda: not world.group(follower).is_out_of_service)
     assert not world.group(follower).row.suspect
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-async def test_who_has_no_replica_that_can_be_copied_says_so(
+async def test_snapshot_of_a_missing_or_halted_replica_raises_unavailable(
     behind: tuple[World, int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, leader, _ = behind

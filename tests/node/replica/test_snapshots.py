@@ -1,4 +1,4 @@
-"""Snapshots through the whole pump, under virtual time: a replica that is behind every log comes back."""
+"""A replica that is behind every other replica's log start catches up by snapshot, in virtual time."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.stored_metadata import fresh_row, next_generation
 from tests.node.replica.world import GROUP, World
 from tests.node.storage.build import sealed
-from tests.support.replica.snapshots import comes_back, generations, give, lagging, left_behind, parts_for
+from tests.support.replica.snapshots import assert_replicas_converge, generations, give, lagging, left_behind, parts_for
 from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, fill
 
 
-def test_a_replica_away_for_longer_than_retention_comes_back_by_snapshot() -> None:
+def test_replica_offline_for_longer_than_retention_catches_up_by_snapshot() -> None:
     world, leader, down = left_behind()
     world.restart(down)
-    comes_back(world)
+    assert_replicas_converge(world)
     assert [order.from_index for order in world.fetches] == [0]
     assert world.group(down).row.raft_start == world.group(leader).row.raft_start
     assert world.group(down).machine.log_start_offset == world.group(leader).machine.log_start_offset
@@ -49,8 +49,8 @@ def test_a_replica_away_for_longer_than_retention_comes_back_by_snapshot() -> No
     )
 
 
-def test_a_full_disk_takes_no_snapshot_until_there_is_room() -> None:
-    """It would be filled by the whole log, and its process end."""
+def test_snapshot_transfer_pauses_while_the_receivers_disk_is_full() -> None:
+    """Otherwise the log would fill the disk and the process would exit."""
     world, _, down = left_behind()
     world.restart(down)
     heartbeats = world.nodes[NodeId(down)].replicas.heartbeats
@@ -66,12 +66,12 @@ def test_a_full_disk_takes_no_snapshot_until_there_is_room() -> None:
     assert world.parts_taken == taken
     assert not world.equal()
     heartbeats.set_disk(DiskLevel.AMPLE)
-    comes_back(world)
+    assert_replicas_converge(world)
     assert world.fetches[-1].from_index > 0, "it goes on where it stopped"
 
 
-def test_between_two_generations_a_replica_takes_no_messages() -> None:
-    """What they would want written belongs to neither."""
+def test_replica_ignores_raft_messages_while_switching_to_a_snapshot() -> None:
+    """The resulting writes would belong to neither generation."""
     world, leader, down = left_behind()
     world.cut = {(NodeId(a), NodeId(down)) for a in (1, 2, 3)}
     world.restart(down)
@@ -92,7 +92,7 @@ def test_between_two_generations_a_replica_takes_no_messages() -> None:
 
 
 @pytest.mark.parametrize("suspect", [False, True])
-def test_term_vote_and_suspicion_outlive_an_install(suspect: bool) -> None:
+def test_snapshot_install_keeps_the_term_vote_and_suspect_flag(suspect: bool) -> None:
     world, leader, _ = left_behind()
     head = parts_for(world, leader)[0]
     assert isinstance(head, SnapshotHead)
@@ -102,7 +102,7 @@ def test_term_vote_and_suspicion_outlive_an_install(suspect: bool) -> None:
     assert (new.hard_state, new.suspect, new.generation, new.installing) == (voted, suspect, 9, None)
 
 
-def test_the_configuration_is_that_of_the_last_entry_that_has_one() -> None:
+def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
     world, leader, _ = left_behind()
     head, *parts = parts_for(world, leader)
     assert isinstance(head, SnapshotHead)
@@ -131,16 +131,16 @@ def test_the_configuration_is_that_of_the_last_entry_that_has_one() -> None:
             snapshot.take(SnapshotEnd(bytes(16)))
 
 
-def test_a_generation_that_was_being_filled_is_not_used_again() -> None:
+def test_generation_of_an_unfinished_snapshot_is_not_reused() -> None:
     row = fresh_row(GROUP, Generation(3), Membership(frozenset()), None)
     assert next_generation([replace(row, installing=Generation(8))]) == 9
     assert next_generation([replace(row, generation=Generation(8), installing=Generation(3))]) == 9
 
 
-def test_it_is_in_sync_afterwards_and_can_lead() -> None:
+def test_replica_is_in_sync_and_can_lead_after_a_snapshot() -> None:
     world, leader, down = left_behind()
     world.restart(down)
-    comes_back(world)
+    assert_replicas_converge(world)
     world.run(3_000)
     answers = world.produce(leader, b"x")
     assert world.run(3_000, lambda: bool(answers))
@@ -151,20 +151,20 @@ def test_it_is_in_sync_afterwards_and_can_lead() -> None:
     assert world.run(5_000, lambda: world.leaders() == [down])
     world.elect()
     fill(world, down, 3)
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-def test_it_comes_back_under_load() -> None:
+def test_replica_catches_up_by_snapshot_under_load() -> None:
     world, leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
     for _ in range(80):  # for longer than it takes until the order is repeated
         fill(world, leader, 2)
     assert world.fetches
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-def test_what_producers_have_sent_is_known_afterwards() -> None:
+def test_snapshot_preserves_idempotent_producer_state() -> None:
     world = World().create_group()
     leader = world.elect()
     down = next(n for n in (1, 2, 3) if n != leader)
@@ -176,7 +176,7 @@ def test_what_producers_have_sent_is_known_afterwards() -> None:
     fill(world, leader, 40)
     world.run(2 * TRIM_INTERVAL)
     world.restart(down)
-    comes_back(world)
+    assert_replicas_converge(world)
     assert world.fetches
     world.run(3_000)
     world.group(leader).node.transfer_leadership(world.nodes[NodeId(down)].replica, world.time.tick())
@@ -189,7 +189,7 @@ def test_what_producers_have_sent_is_known_afterwards() -> None:
     assert (again[0].duplicate, again[0].base_offset) == (True, 0)
 
 
-def test_a_fetch_that_is_cut_goes_on_where_it_stopped() -> None:
+def test_interrupted_snapshot_fetch_resumes_where_it_stopped() -> None:
     world, _leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -199,13 +199,13 @@ def test_a_fetch_that_is_cut_goes_on_where_it_stopped() -> None:
         world.cut_off(down)
         world.run(500)
         world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
     wanted = [order.from_index for order in world.fetches]
     assert wanted == sorted(wanted)
     assert len(set(wanted)) >= 3, wanted
 
 
-def test_a_fetch_that_stopped_before_entries_that_are_gone_since_starts_over() -> None:
+def test_snapshot_fetch_restarts_if_its_resume_point_was_trimmed() -> None:
     world, leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -217,11 +217,11 @@ def test_a_fetch_that_stopped_before_entries_that_are_gone_since_starts_over() -
     fill(world, leader, 60)
     world.run(2 * TRIM_INTERVAL)
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
     assert world.group(down).generation > half
 
 
-def test_an_order_that_is_lost_is_repeated_by_a_leader_that_waits_for_nobody_else() -> None:
+def test_sole_voter_repeats_a_lost_snapshot_request_to_its_learner() -> None:
     """It is the only voter, and has no other deadline."""
     world = World(nodes=2, seed=4, held_bytes_max=0)
     one, two = (world.nodes[NodeId(number)] for number in (1, 2))
@@ -250,23 +250,23 @@ def _is_fetching(world: World, member: ReplicaId) -> bool:
     return member in peers and peers[member].state == "snapshot"
 
 
-def test_two_snapshots_in_a_row() -> None:
+def test_replica_installs_several_snapshots_in_a_row() -> None:
     world, leader, down = left_behind()
     for _ in range(2):
         world.restart(down)
-        comes_back(world)
+        assert_replicas_converge(world)
         world.crash(down)
         world.run(WAITED_FOR)
         fill(world, leader, 60)
         world.run(2 * TRIM_INTERVAL)
     world.restart(down)
-    comes_back(world)
+    assert_replicas_converge(world)
     assert len([order for order in world.fetches if order.from_index == 0]) >= 3
 
 
 @pytest.mark.parametrize("parts", [1, 2, 8, 20])
 @pytest.mark.parametrize("keep_unsynced", [False, True])
-def test_a_receiver_that_dies_midway_starts_over(parts: int, keep_unsynced: bool) -> None:
+def test_snapshot_receiver_starts_over_after_a_crash(parts: int, keep_unsynced: bool) -> None:
     world, _leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -279,11 +279,11 @@ def test_a_receiver_that_dies_midway_starts_over(parts: int, keep_unsynced: bool
     world.run(10)
     assert half not in generations(world, down), "nothing is left of it, though the next one may have begun"
     assert world.group(down).end_chain == before
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
 @pytest.mark.parametrize("delay", range(0, 60, 3))
-def test_a_receiver_that_dies_around_the_switch_is_the_old_replica_or_the_new_one(delay: int) -> None:
+def test_snapshot_install_is_atomic_across_a_crash(delay: int) -> None:
     world, leader, down = left_behind(seed=delay)
     world.restart(down)
     old = world.group(down).machine.applied_index
@@ -293,10 +293,10 @@ def test_a_receiver_that_dies_around_the_switch_is_the_old_replica_or_the_new_on
     world.restart(down)
     applied = world.group(down).machine.applied_index
     assert applied == old or applied >= world.group(leader).row.raft_start
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-def test_a_source_that_dies_is_replaced_by_the_next_leader() -> None:
+def test_next_leader_resumes_a_snapshot_after_its_source_crashes() -> None:
     world, leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -304,14 +304,14 @@ def test_a_source_that_dies_is_replaced_by_the_next_leader() -> None:
     world.crash(leader)
     world.run(10_000)
     world.restart(leader)
-    comes_back(world)
+    assert_replicas_converge(world)
     sources = {order.node for order in world.fetches}
     assert len(sources) == 2, "another node went on"
     assert any(order.from_index > 0 for order in world.fetches), "where the first one stopped"
 
 
-def test_entries_are_kept_for_a_replica_that_is_fetching() -> None:
-    """What is appended meanwhile must still be there when the snapshot is installed, or it would never end."""
+def test_leader_does_not_trim_its_log_during_a_snapshot_transfer() -> None:
+    """Entries appended meanwhile must still exist after the install, or the replica would never catch up."""
     world, leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -321,11 +321,11 @@ def test_entries_are_kept_for_a_replica_that_is_fetching() -> None:
     while world.group(down).row.installing is not None:
         fill(world, leader, 1)
         assert world.group(leader).row.raft_start == start
-    comes_back(world)
+    assert_replicas_converge(world)
     assert world.fetches[0] == first
 
 
-def test_a_snapshot_that_leads_nowhere_is_not_even_begun() -> None:
+def test_up_to_date_replica_does_not_start_a_snapshot_install() -> None:
     world, _leader, follower, parts = lagging()
     world.heal()
     assert world.run(20_000, world.equal)
@@ -333,8 +333,8 @@ def test_a_snapshot_that_leads_nowhere_is_not_even_begun() -> None:
     assert world.group(follower).row.installing is None
 
 
-def test_a_snapshot_that_came_too_late_is_dropped() -> None:
-    """By the time it is whole the log may have caught up; it must not be thrown away, nor taken back."""
+def test_snapshot_is_dropped_if_the_log_catches_up_first() -> None:
+    """The log may have caught up by the time the snapshot is complete, and must not be discarded or rolled back."""
     world, leader, follower, parts = lagging()
     installs = world.nodes[NodeId(follower)].replicas.installer
     installs._fetching.add(GROUP)
@@ -346,24 +346,24 @@ def test_a_snapshot_that_came_too_late_is_dropped() -> None:
     assert generations(world, follower) > {before}
     give(world, follower, parts[-1:])
     installs.ended(GROUP)
-    comes_back(world)
+    assert_replicas_converge(world)
     assert world.group(follower).generation == before
     assert world.group(follower).machine.next_offset == 13
 
 
-def test_half_a_snapshot_is_swept_away_when_the_replica_has_caught_up_by_itself() -> None:
+def test_partial_snapshot_is_deleted_when_the_replica_catches_up_by_appends() -> None:
     world, _leader, follower, parts = lagging()
     before = world.group(follower).generation
     give(world, follower, parts[:-1])
     assert world.group(follower).row.installing is not None
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
     assert world.group(follower).generation == before
 
 
 @pytest.mark.parametrize("as_leader", [False, True])
-def test_an_install_enters_the_term_of_its_snapshot(as_leader: bool) -> None:
-    """A source may be ahead of everything that the receiver has heard, and even have replaced it as the leader."""
+def test_snapshot_install_adopts_the_snapshots_term(as_leader: bool) -> None:
+    """The source may be in a later term than the receiver has seen, and may even have replaced it as the leader."""
     world = World().create_group()
     old = world.elect()
     fill(world, old, 3)
@@ -390,11 +390,11 @@ def test_an_install_enters_the_term_of_its_snapshot(as_leader: bool) -> None:
     assert world.group(down).node.term == term
     assert world.group(down).machine.next_offset == 6
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-def test_rows_that_wait_to_be_written_keep_their_order() -> None:
-    """Derived state is flushed, and a snapshot begins, before the next round: the row of the former is the older."""
+def test_state_flush_does_not_overwrite_the_row_of_a_starting_snapshot() -> None:
+    """A state flush and the start of a snapshot both precede the next round, and the flush has the older row."""
     world, _leader, follower, parts = lagging()
     node = world.nodes[NodeId(follower)]
     applied = world.group(follower).machine.applied_index
@@ -406,7 +406,7 @@ def test_rows_that_wait_to_be_written_keep_their_order() -> None:
     assert [row.installing for row in node.store.replicas()] == [world.group(follower).row.installing] != [None]
 
 
-def test_the_state_of_an_interrupted_stream_is_discarded() -> None:
+def test_state_from_an_interrupted_snapshot_stream_is_discarded() -> None:
     world, _leader, follower, (head, *entries, state, end) = lagging()
     assert isinstance(head, SnapshotHead)
     assert isinstance(state, SnapshotState)
@@ -420,7 +420,7 @@ def test_the_state_of_an_interrupted_stream_is_discarded() -> None:
 
 
 def switching() -> tuple[World, int, int]:
-    """A world in which a replica's switch is on its way to the disk: (.., leader, the node of that replica)."""
+    """Return the world, the leader, and a follower whose switch to a snapshot is not durable yet."""
     world, leader, follower, parts = lagging()
     give(world, follower, parts[:-1])
     world.nodes[NodeId(follower)].replicas.installer.take(GROUP, parts[-1], lambda: None)
@@ -428,7 +428,7 @@ def switching() -> tuple[World, int, int]:
     return world, leader, follower
 
 
-def test_nothing_is_flushed_between_two_generations() -> None:
+def test_state_flush_during_a_snapshot_switch_does_not_break_catch_up() -> None:
     world, _leader, follower = switching()
     replicas = world.nodes[NodeId(follower)].replicas
     replicas.maintenance._unflushed.add(GROUP)
@@ -436,10 +436,10 @@ def test_nothing_is_flushed_between_two_generations() -> None:
     machine._taken_index = LogIndex(0)  # type: ignore[attr-defined]
     replicas.flush_state()
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-def test_a_recreated_replica_knows_nothing_of_the_earlier_switch() -> None:
+def test_recreated_replica_ignores_its_predecessors_snapshot_switch() -> None:
     world, _leader, follower = switching()
     node = world.nodes[NodeId(follower)]
     membership = world.group(follower).node.membership
@@ -451,7 +451,7 @@ def test_a_recreated_replica_knows_nothing_of_the_earlier_switch() -> None:
     assert [row.generation for row in node.store.replicas()] == [created.generation]
 
 
-def test_what_is_not_what_it_should_be_is_refused_and_nothing_of_it_is_kept() -> None:
+def test_malformed_snapshot_is_rejected_and_leaves_no_data() -> None:
     world, leader, down = left_behind()
     world.cut = {(NodeId(a), NodeId(down)) for a in (1, 2, 3)}
     world.restart(down)
@@ -482,10 +482,10 @@ def test_what_is_not_what_it_should_be_is_refused_and_nothing_of_it_is_kept() ->
     give(world, down, good)
     assert world.group(down).machine.applied_index == head.meta.index
     world.heal()
-    comes_back(world)
+    assert_replicas_converge(world)
 
 
-def test_a_replica_that_is_dropped_while_it_fetches_leaves_nothing() -> None:
+def test_replica_dropped_during_a_snapshot_fetch_leaves_no_data() -> None:
     world, _leader, down = left_behind()
     world.part_bytes = 1
     world.restart(down)
@@ -497,7 +497,7 @@ def test_a_replica_that_is_dropped_while_it_fetches_leaves_nothing() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_breaks_everybody_comes_back_equal(seed: int) -> None:
+def test_replicas_converge_by_snapshot_under_random_crashes_and_link_failures(seed: int) -> None:
     rng = Random(seed)
     world = World(seed=seed, held_bytes_max=rng.choice((0, 5 * BATCH, 1 << 40)))
     world.part_bytes = rng.choice((1, 30_000, 1 << 20))
@@ -527,4 +527,4 @@ def test_whatever_breaks_everybody_comes_back_equal(seed: int) -> None:
                     fill(world, leader, rng.randint(1, 5))
         world.heal()  # reports the new connections to the restarted node, as the transport would
         leader = world.elect()
-    comes_back(world)
+    assert_replicas_converge(world)

@@ -41,7 +41,7 @@ def test_the_state_of_a_quiet_partition_is_written_only_after_the_maximum_delay(
 
 
 @pytest.mark.parametrize(("count", "size"), [(SUMMARY_EVERY_ENTRIES, 1), (4, FLUSH_BYTES // 4)])
-def test_many_entries_or_bytes_are_flushed_at_the_next_check(world: World, count: int, size: int) -> None:
+def test_state_is_flushed_at_the_next_check_after_many_entries_or_bytes(world: World, count: int, size: int) -> None:
     produce(world, count, size)
     world.run(CHECK_MS + 10)
     assert unflushed(world) < count // 2

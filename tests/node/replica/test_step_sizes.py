@@ -195,20 +195,22 @@ def steps() -> Iterator[dict[int, dict[str, LongestStep]]]:
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_the_longest_step_does_not_grow_with_the_state(
+def test_longest_event_loop_step_does_not_grow_with_the_state(
     steps: dict[int, dict[str, LongestStep]], operation: str
 ) -> None:
     small, large = steps[SMALL][operation], steps[LARGE][operation]
     assert 0 < large.lines <= GROWTH_MAX * small.lines, large.function
 
 
-def test_a_start_loads_pages_and_not_their_items(steps: dict[int, dict[str, LongestStep]]) -> None:
+def test_startup_loads_state_pages_without_decoding_their_items(steps: dict[int, dict[str, LongestStep]]) -> None:
     """A node loads its state on a thread, so only the total work matters."""
     items = 5 * (LARGE - SMALL)  # ids, dead letters, delayed messages, and the held records of the last two
     assert steps[LARGE]["start"].lines - steps[SMALL]["start"].lines < items
 
 
-def test_a_lower_backlog_limit_costs_a_step_one_entry_per_slice(steps: dict[int, dict[str, LongestStep]]) -> None:
+def test_lowering_the_depth_limit_costs_a_step_bounded_work_per_trim_slice(
+    steps: dict[int, dict[str, LongestStep]],
+) -> None:
     """The trims are proposed together, because the batch must follow them. They are applied one in each round."""
     slices = (LARGE - SMALL) // state_machine.TRIMMED_MAX
     assert steps[LARGE]["lower backlog limit"].lines - steps[SMALL]["lower backlog limit"].lines < slices * ENTRY_LINES

@@ -58,7 +58,7 @@ class Time:
 
 @dataclass
 class Node:
-    """One node's process and disk. ``up`` False: killed."""
+    """One node's process and disk. ``up`` is false once it has been killed."""
 
     number: NodeId
     store: MemoryStore
@@ -81,7 +81,7 @@ class Node:
 
 
 class Link:
-    """``interfaces.Transport`` of one node, into the world."""
+    """One node's ``interfaces.Transport``, which sends into the world."""
 
     def __init__(self, world: World, node: NodeId) -> None:
         self._world, self._node = world, node
@@ -94,7 +94,7 @@ class Link:
 
 
 class Events(ReplicaEvents):
-    """Has snapshots fetched, and bases brought forward."""
+    """Start the snapshot fetches and compaction slices that replicas request."""
 
     def __init__(self, world: World, node: Node) -> None:
         self._world, self._node = world, node
@@ -196,13 +196,13 @@ class World:
         return self
 
     def retain(self, retention: Retention) -> None:
-        """What the group keeps from now on."""
+        """Set the group's retention."""
         self._retention = retention
         for node in self.nodes.values():
             node.replicas.maintenance.apply_settings({GROUP: retention}, {}, self._compaction)
 
     def compact(self, compaction: Compaction) -> None:
-        """The group keeps the newest record of each key alone from now on."""
+        """Turn on log compaction for the group."""
         self._compaction = {GROUP: compaction}
         self.retain(self._retention)
 
@@ -290,7 +290,7 @@ class World:
         node.replicas.persisted(made)
 
     def fold(self, node: Node, replica: Replica) -> None:
-        """What ``compaction_state.Folder`` does: one slice, which others may overtake."""
+        """Compact one slice as a node does in the background. Other events may overtake it."""
 
         def begin() -> None:
             order = replica.compaction_state.order(replica)
@@ -312,7 +312,7 @@ class World:
         self._at(self.rng.randint(0, self.fold_delay), node, begin)
 
     def fetch(self, target: Node, order: SnapshotFetch) -> None:
-        """Carry a snapshot to `target`, part by part, until something breaks."""
+        """Transfer a snapshot to `target` in parts, until it is complete or a node or link fails."""
         self.fetches.append(order)
         source = self.nodes[order.node]
         parts: list[Iterator[SnapshotPart]] = []
@@ -487,7 +487,7 @@ class World:
 
 
 def _record(value: bytes, key: bytes | None) -> types_pb2.Record:
-    """With a key: an empty value is none."""
+    """Build a record. With a key, an empty value makes a tombstone."""
     return types_pb2.Record(key=key, value=value if key is None else value or None)
 
 

@@ -1,4 +1,4 @@
-"""The memory of a node: what is left to calls, and when they are refused."""
+"""A node's memory budget: how much is available to calls, and when they are rejected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.clock import LoopClock
 MIB = 1024 * 1024
 
 
-def test_what_is_fixed_leaves_less_to_calls() -> None:
+def test_resident_memory_reduces_the_budget_available_to_calls() -> None:
     budget = MemoryBudget(100 * MIB)
     budget.take(10 * MIB)
     budget.observe(70 * MIB)
@@ -32,7 +32,7 @@ def test_what_is_fixed_leaves_less_to_calls() -> None:
     budget.check(90 * MIB)
 
 
-def test_what_others_hold_counts() -> None:
+def test_externally_held_bytes_count_toward_the_memory_budget() -> None:
     held = [0]
     budget = MemoryBudget(100 * MIB, lambda: held[0])
     budget.check(200 * MIB)
@@ -41,7 +41,7 @@ def test_what_others_hold_counts() -> None:
         budget.check(100 * MIB)
 
 
-def test_without_a_limit_nothing_is_refused() -> None:
+def test_memory_budget_without_a_limit_rejects_nothing() -> None:
     budget = MemoryBudget(0)
     budget.take(1 << 50)
     budget.observe(1 << 50)
@@ -50,7 +50,7 @@ def test_without_a_limit_nothing_is_refused() -> None:
     assert budget.refused == 0
 
 
-def test_a_process_that_becomes_tight_says_so_once() -> None:
+def test_memory_watch_marks_the_budget_tight_only_near_the_limit() -> None:
     readings = iter([10, 90, 95, 40])
     budget = MemoryBudget(100)
     watch = MemoryWatch(budget, lambda: next(readings), lambda: None)
@@ -61,7 +61,7 @@ def test_a_process_that_becomes_tight_says_so_once() -> None:
     assert tight == [False, True, True, False]
 
 
-async def test_a_process_that_is_tight_gives_back_what_was_freed() -> None:
+async def test_memory_watch_releases_freed_memory_when_the_budget_is_tight() -> None:
     clock, given_back = LoopClock(), threading.Event()
     budget = MemoryBudget(100)
     watch = MemoryWatch(budget, lambda: 30 if given_back.is_set() else 90, given_back.set)
@@ -79,7 +79,7 @@ async def test_a_process_that_is_tight_gives_back_what_was_freed() -> None:
     resident=st.integers(0, 1 << 41),
     steps=st.lists(st.integers(0, 1 << 36), max_size=40),
 )
-def test_what_is_admitted_stays_within_the_limit_and_something_always_is(
+def test_memory_budget_stays_within_its_limit_but_always_admits_one_call(
     limit: int, resident: int, steps: list[int]
 ) -> None:
     budget = MemoryBudget(limit)
@@ -96,5 +96,5 @@ def test_what_is_admitted_stays_within_the_limit_and_something_always_is(
     budget.check(1 << 41)
 
 
-def test_the_process_knows_its_size() -> None:
+def test_resident_bytes_reports_a_plausible_process_size() -> None:
     assert 5 * MIB < resident_bytes() < 1 << 40

@@ -1,4 +1,4 @@
-"""What the clients of each protocol notice of a busy node, and what they cost it. All sleeps are in virtual time."""
+"""How a busy node treats the clients of each protocol, and what they cost it. All sleeps are in virtual time."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def joined(kafka, topic: str) -> ShareMember:
     return await ShareMember(kafka, "workers", topic).join()
 
 
-def test_the_consumers_of_a_stream_share_one_fetch(cluster: FrontEndCluster, monkeypatch) -> None:
+def test_amqp_consumers_of_a_stream_share_one_fetch(cluster: FrontEndCluster, monkeypatch) -> None:
     async def follow() -> None:
         async with cluster.amqp(1) as amqp:
             await amqp.declare("prices", x_queue_type="stream")
@@ -84,7 +84,7 @@ def test_a_share_fetch_does_not_poll_idle_partitions(cluster: FrontEndCluster, m
     cluster.run(receive())
 
 
-def test_a_late_node_keeps_the_members_of_a_share_group(cluster: FrontEndCluster) -> None:
+def test_overloaded_node_extends_the_sessions_of_share_group_members(cluster: FrontEndCluster) -> None:
     heartbeats = cluster.sim.assemblies[0].replicas.heartbeats
 
     async def stay_silent() -> None:
@@ -99,7 +99,7 @@ def test_a_late_node_keeps_the_members_of_a_share_group(cluster: FrontEndCluster
     cluster.run(stay_silent())
 
 
-def test_a_kafka_client_that_had_to_wait_is_asked_to_slow_down(cluster: FrontEndCluster, monkeypatch) -> None:
+def test_delayed_kafka_fetch_returns_a_throttle_time(cluster: FrontEndCluster, monkeypatch) -> None:
     async def fetch_twice() -> None:
         topic = await new_topic(cluster, 1)
         async with cluster.kafka_requests(1) as kafka:
@@ -111,7 +111,7 @@ def test_a_kafka_client_that_had_to_wait_is_asked_to_slow_down(cluster: FrontEnd
     cluster.run(fetch_twice())
 
 
-def test_transactions_that_exceed_the_memory_get_an_error_and_block_nobody(cluster: FrontEndCluster) -> None:
+def test_amqp_transaction_over_the_memory_limit_fails_without_blocking_others(cluster: FrontEndCluster) -> None:
     budget = cluster.sim.assemblies[0].local_partitions.budget
     budget.limit = budget.capacity = 16 * MB
     body = bytes(100_000)
@@ -138,7 +138,7 @@ def test_transactions_that_exceed_the_memory_get_an_error_and_block_nobody(clust
     assert not any(budget.by_purpose.values())
 
 
-def test_a_blocked_publisher_counts_as_waiting_until_its_connection_is_closed(cluster: FrontEndCluster) -> None:
+def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(cluster: FrontEndCluster) -> None:
     budget = cluster.sim.assemblies[0].local_partitions.budget
     budget.limit = budget.capacity = 16 * MB
 

@@ -30,13 +30,13 @@ def fill(budget: MemoryBudget, user: str) -> list[Reservation]:
     return [one for _ in range(1_000) if (one := reservation(budget, user)).try_resize(MB)]
 
 
-def test_each_user_leaves_room_for_the_next() -> None:
+def test_each_user_may_reserve_only_half_of_the_remaining_memory() -> None:
     budget = unlimited()
     assert [len(fill(budget, user)) for user in ("ann", "bob", "eve")] == [128, 64, 32]
     assert budget.used == budget.by_purpose[Purpose.RESPONSES] == 224 * MB
 
 
-def test_reads_get_smaller_when_memory_is_short() -> None:
+def test_reads_shrink_for_a_user_who_is_short_of_memory() -> None:
     budget = unlimited()
     assert reservation(budget, "ann").affordable(8 * MB) == 8 * MB
     fill(budget, "ann")
@@ -44,7 +44,7 @@ def test_reads_get_smaller_when_memory_is_short() -> None:
     assert reservation(budget, "bob").affordable(8 * MB) == 8 * MB
 
 
-def test_without_a_configured_limit_nothing_is_rejected() -> None:
+def test_memory_without_a_configured_limit_delays_requests_but_rejects_none() -> None:
     budget = unlimited()
     budget.take(2 * CAPACITY)
     budget.check(MB)
@@ -52,20 +52,20 @@ def test_without_a_configured_limit_nothing_is_rejected() -> None:
     assert not reservation(budget, "ann", Purpose.REQUESTS).fits(MB)
 
 
-def test_a_connection_always_gets_a_little_and_only_once() -> None:
+def test_each_connection_always_gets_one_small_memory_reservation() -> None:
     budget, flow = unlimited(), Flow(Scheduler(), "ann", "connection")
     fill(budget, "ann")
     assert Reservation(budget, Purpose.RESPONSES, flow).try_resize(SMALL_BYTES)
     assert not Reservation(budget, Purpose.RESPONSES, flow).try_resize(1)
 
 
-def test_a_message_larger_than_the_memory_goes_alone() -> None:
+def test_reservation_larger_than_the_memory_budget_is_admitted_alone() -> None:
     budget = unlimited()
     assert reservation(budget, "ann").try_resize(CAPACITY)
     assert not reservation(budget, "bob").try_resize(MB)
 
 
-async def test_waiting_reservations_are_served_in_order_and_a_cancelled_one_holds_nothing() -> None:
+async def test_memory_reservations_are_served_in_order_and_cancelled_ones_skipped() -> None:
     budget, served = unlimited(), []
     held = fill(budget, "ann")
 
@@ -108,7 +108,7 @@ def test_caches_shrink_only_while_memory_is_low() -> None:
         ("5:cpu:/other\n4:memory:/broker", {"memory/broker/memory.limit_in_bytes": "268435456"}),
     ],
 )
-def test_the_capacity_is_the_lowest_limit_of_the_cgroups(tmp_path: Path, cgroup: str, files: dict[str, str]) -> None:
+def test_memory_capacity_is_the_lowest_cgroup_limit(tmp_path: Path, cgroup: str, files: dict[str, str]) -> None:
     machine = system_bytes(tmp_path)
     for name, text in {"proc/self/cgroup": cgroup, **{f"sys/fs/cgroup/{n}": text for n, text in files.items()}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -116,7 +116,7 @@ def test_the_capacity_is_the_lowest_limit_of_the_cgroups(tmp_path: Path, cgroup:
     assert system_bytes(tmp_path) == 256 * MB < machine
 
 
-def test_a_user_who_holds_little_gets_memory_when_the_others_have_used_it_up() -> None:
+def test_light_user_gets_reserve_memory_when_others_have_exhausted_the_budget() -> None:
     budget = unlimited()
     reservation(budget, "ann").resize(budget.allowed)
     assert not reservation(budget, "ann").fits(MB)

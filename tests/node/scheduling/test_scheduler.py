@@ -68,13 +68,13 @@ async def node():
     await asyncio.gather(*node.tasks, return_exceptions=True)
 
 
-async def test_an_idle_node_runs_a_step_at_once(node: Node) -> None:
+async def test_idle_scheduler_runs_a_step_at_once(node: Node) -> None:
     node.flow("ann").call(lambda: node.spend("ann"))
     assert node.used["ann"] == 1
     assert not node.scheduler.is_busy
 
 
-async def test_a_pass_takes_one_budget_however_many_clients_there_are(node: Node) -> None:
+async def test_scheduler_pass_stays_within_its_time_budget_with_many_clients(node: Node) -> None:
     for number in range(1_000):
         node.keep_busy(node.flow(f"user-{number}"), "busy")
     for _ in range(200):
@@ -85,7 +85,7 @@ async def test_a_pass_takes_one_budget_however_many_clients_there_are(node: Node
 
 
 @pytest.mark.parametrize(("connections", "tasks", "steps"), [(50, 1, 1), (1, 50, 1), (1, 10, 30)])
-async def test_a_user_gains_nothing_from_more_connections_more_tasks_or_longer_steps(
+async def test_user_gains_no_cpu_share_from_more_connections_tasks_or_longer_steps(
     node: Node, connections: int, tasks: int, steps: int
 ) -> None:
     for number in range(connections):
@@ -99,7 +99,7 @@ async def test_a_user_gains_nothing_from_more_connections_more_tasks_or_longer_s
     assert node.share("modest") == pytest.approx(0.5, abs=0.05)
 
 
-async def test_the_connections_of_one_user_share_its_turns(node: Node) -> None:
+async def test_connections_of_one_user_share_cpu_time_equally(node: Node) -> None:
     for name, tasks in (("first", 200), ("second", 20)):
         flow = node.flow("ann", name)
         for _ in range(tasks):
@@ -108,7 +108,7 @@ async def test_the_connections_of_one_user_share_its_turns(node: Node) -> None:
     assert node.share("second") == pytest.approx(0.5, abs=0.05)
 
 
-async def test_a_quiet_client_does_not_wait_for_the_busy_ones(node: Node) -> None:
+async def test_scheduler_does_not_queue_a_quiet_client_behind_busy_ones(node: Node) -> None:
     for number in range(1_000):
         node.keep_busy(node.flow("busy", str(number)), "busy")
     await node.run_for(1)
@@ -123,7 +123,7 @@ async def test_a_quiet_client_does_not_wait_for_the_busy_ones(node: Node) -> Non
     assert node.now_s - began_s <= 15 * BUDGET_S
 
 
-async def test_releasing_work_goes_first_and_cannot_starve_new_work(node: Node) -> None:
+async def test_scheduler_prefers_acks_without_starving_new_work(node: Node) -> None:
     for _ in range(50):
         node.keep_busy(node.flow("ann"), "acknowledgements", work_class=WorkClass.RELEASING)
         node.keep_busy(node.flow("ann"), "new")
@@ -131,7 +131,7 @@ async def test_releasing_work_goes_first_and_cannot_starve_new_work(node: Node) 
     assert NEW_SHARE <= node.share("new") <= 2 * NEW_SHARE
 
 
-async def test_the_steps_of_a_connection_keep_their_order(node: Node) -> None:
+async def test_scheduler_runs_a_connections_steps_in_order(node: Node) -> None:
     flow, seen = node.flow("ann"), []
 
     def step(number: int) -> None:
@@ -146,7 +146,7 @@ async def test_the_steps_of_a_connection_keep_their_order(node: Node) -> None:
     assert seen == list(range(100))
 
 
-async def test_a_task_inherits_the_flow_of_the_step_that_creates_it(node: Node) -> None:
+async def test_task_inherits_the_scheduler_flow_of_its_parent(node: Node) -> None:
     async def child() -> Flow | None:
         return current_flow()
 
@@ -158,7 +158,7 @@ async def test_a_task_inherits_the_flow_of_the_step_that_creates_it(node: Node) 
     assert await parent() is None
 
 
-async def test_the_waiting_work_of_a_client_that_has_gone_does_not_run(node: Node) -> None:
+async def test_scheduler_does_not_run_the_queued_work_of_cancelled_tasks(node: Node) -> None:
     flow = node.flow("gone")
     for _ in range(100):
         node.keep_busy(flow, "gone")
@@ -171,7 +171,7 @@ async def test_the_waiting_work_of_a_client_that_has_gone_does_not_run(node: Nod
     assert all(task.cancelled() for task in node.tasks)
 
 
-async def test_a_long_loop_pauses_only_when_the_budget_is_used_up(node: Node) -> None:
+async def test_long_loop_yields_only_when_the_time_budget_is_used_up(node: Node) -> None:
     async def work() -> None:
         for _ in range(100):
             node.spend("ann")
@@ -184,7 +184,7 @@ async def test_a_long_loop_pauses_only_when_the_budget_is_used_up(node: Node) ->
     assert 9 <= passes <= 13
 
 
-async def test_a_failing_step_does_not_stop_the_others(node: Node) -> None:
+async def test_failing_step_does_not_stop_the_scheduler(node: Node) -> None:
     errors, flow = [], node.flow("ann")
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
     flow.defer(lambda: 1 / 0)
@@ -209,7 +209,7 @@ async def test_only_the_client_that_overloads_the_node_is_rejected_and_named(nod
     assert max(used_s, key=used_s.get) == Client("flood", "grpc 10.0.0.1:5")
 
 
-async def test_a_node_is_saturated_while_work_keeps_waiting(node: Node) -> None:
+async def test_scheduler_reports_saturation_only_under_a_sustained_backlog(node: Node) -> None:
     history, flow = node.scheduler.history, node.flow("ann")
     for _ in range(100):
         node.keep_busy(flow, "ann", steps=10)
@@ -220,7 +220,7 @@ async def test_a_node_is_saturated_while_work_keeps_waiting(node: Node) -> None:
     assert not history.is_saturated(node.now_s + 10)
 
 
-async def test_no_step_runs_while_calls_are_accepted_in_a_row_until_their_time_is_up(node):
+async def test_scheduler_defers_steps_while_accepting_calls_up_to_a_time_limit(node):
     node.keep_busy(node.flow("busy"), "busy")
     await node.run_for(2 * BUDGET_S)
     used, accepted = node.used["busy"], 0
@@ -233,7 +233,7 @@ async def test_no_step_runs_while_calls_are_accepted_in_a_row_until_their_time_i
 
 
 @pytest.mark.parametrize(("share", "is_loaded"), [(LOADED_SHARE * 0.8, False), (LOADED_SHARE * 1.2, True)])
-async def test_a_node_is_loaded_while_steps_take_enough_of_its_time(node, monkeypatch, share, is_loaded):
+async def test_scheduler_reports_load_while_steps_exceed_a_share_of_its_time(node, monkeypatch, share, is_loaded):
     flow = node.flow("steady")
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "time", lambda: node.now_s)

@@ -138,11 +138,11 @@ def run(scenario: Callable[[FrontEndCluster], Awaitable[Load]]) -> None:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_no_callback_and_no_pass_does_unbounded_work(scenario) -> None:
+def test_event_loop_work_is_bounded_under_overload_from_each_protocol(scenario) -> None:
     run(scenario)
 
 
-def test_work_that_takes_no_turns_fails_with_its_name(monkeypatch) -> None:
+def test_work_bound_check_fails_and_names_the_unscheduled_work(monkeypatch) -> None:
     monkeypatch.setattr(scheduler, "BUDGET_S", 1e9)
     with pytest.raises(AssertionError, match=r"one (pass|callback) made \d+ calls.*Most came from \w+"):
         run(amqp_consumers_replay_a_stream)

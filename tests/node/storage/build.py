@@ -39,8 +39,8 @@ MEMBERS = Membership(frozenset(replica_id(node) for node in (1, 2, 3)))
 
 
 def sealed(before: LogEntry | None = None, **fields: Any) -> LogEntry:
-    """The entry after `before`, or the first one of a log: a record without content, but for the `fields` of ``seal``
-    that matter."""
+    """Build the entry after `before`, or a log's first entry. It has one empty record, unless `fields` override the
+    arguments of ``seal``."""
     follows = {
         "previous_chain": CHAIN_START if before is None else before.chain,
         "index": 1 if before is None else before.index + 1,
@@ -76,14 +76,14 @@ class LogBuilder:
         return self._seal(EntryKind.NOOP, 0, b"", term, max(wall_ms, before))
 
     def cut(self, index: int) -> TruncateFrom:
-        """Forget the entries from `index` on, and how to truncate a store alike."""
+        """Remove the entries from `index` on, and return the operation that truncates a store in the same way."""
         at = index - self._first
         offset = self.entries[at].base_offset if at < len(self.entries) else self.next_offset
         del self.entries[at:]
         return TruncateFrom(GENERATION, LogIndex(index), Offset(offset))
 
     def start(self, index: int) -> TrimPoint:
-        """The log's beginning if it began with the entry at `index`."""
+        """Return the trim point at which the log would begin with the entry at `index`."""
         at = index - self._first
         before = self.entries[at - 1] if at else None
         if before is None:
@@ -91,7 +91,7 @@ class LogBuilder:
         return TrimPoint(LogIndex(index), before.next_offset, before.wall_ms)
 
     def trimmed(self, end: int, begin: int = 1) -> TrimBefore:
-        """How to trim a store that begins with the entry `begin`. The entries stay here."""
+        """Return the operation that trims a store from entry `begin` up to `end`. The builder keeps its entries."""
         return TrimBefore(GENERATION, self.start(begin), self.start(end))
 
     def _seal(self, kind: EntryKind, count: int, payload: bytes, term: int, wall_ms: int) -> LogEntry:
@@ -146,7 +146,7 @@ def drop(group: int = GROUP, generation: int = GENERATION) -> DropReplica:
 
 
 def write_past_stalls(store: Store, ops: Sequence[WriteOp]) -> None:
-    """As a node does. Small tables are full sooner than a busy machine writes them to files."""
+    """Retry stalled writes, as a node does. Small memtables fill faster than a busy machine flushes them."""
     while True:
         try:
             return store.write(ops)

@@ -1,4 +1,4 @@
-"""What every store must do, run on each of them: the fake is trusted because it passes."""
+"""The conformance suite that every store must pass. The in-memory fake is trusted because it passes too."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.node.storage.build import (
 
 
 class Harness(Protocol):
-    """One disk, and the ways in which a process on it ends."""
+    """A store on one disk, with methods that end its process and reopen it."""
 
     store: Store
 
@@ -41,7 +41,7 @@ class Harness(Protocol):
 
 
 def read_all(store: Store, first: int = 1, generation: int = GENERATION) -> list[LogEntry]:
-    """The whole log by its headers' length."""
+    """Read the whole log, using a header scan to find its end."""
     indexes = [entry.index for entry in store.scan_headers(Generation(generation), LogIndex(first))]
     if not indexes:
         return []
@@ -67,21 +67,21 @@ class StoreConformance:
 
     # -- entries ---------------------------------------------------------------------------------------------------
 
-    def test_an_empty_store_has_nothing(self, store: Store) -> None:
+    def test_empty_store_has_no_replicas_entries_or_state(self, store: Store) -> None:
         assert store.replicas() == []
         assert list(store.scan_headers(GENERATION, LogIndex(1))) == []
         assert store.read_batches(GENERATION, Offset(0), Offset(10), EVERYTHING) == []
         assert list(store.state(GENERATION, StateKind.APPLIED)) == []
         assert store.node_value("cluster") is None
 
-    def test_entries_come_back_as_they_were_put(self, store: Store) -> None:
+    def test_log_entries_are_read_back_unchanged(self, store: Store) -> None:
         log = mixed_log(10)
         store.write([put(log.entries)])
         assert store.read_entries(GENERATION, LogIndex(1), LogIndex(10), EVERYTHING) == log.entries
         assert store.read_entries(GENERATION, LogIndex(4), LogIndex(6), EVERYTHING) == log.entries[3:6]
         assert store.read_entries(GENERATION, LogIndex(4), LogIndex(3), EVERYTHING) == []
 
-    def test_an_empty_payload_is_a_payload(self, store: Store) -> None:
+    def test_log_entry_with_an_empty_payload_is_read_back(self, store: Store) -> None:
         log = LogBuilder()
         log.data(payload=b"")
         store.write([put(log.entries)])
@@ -89,19 +89,19 @@ class StoreConformance:
         (batch,) = store.read_batches(GENERATION, Offset(0), Offset(3), EVERYTHING)
         assert batch.payload == b""
 
-    def test_a_log_may_start_anywhere(self, store: Store) -> None:
+    def test_stored_log_may_start_at_any_index_and_offset(self, store: Store) -> None:
         log = mixed_log(5, first=1000, offset=50_000)
         store.write([put(log.entries)])
         assert read_all(store, 1000) == log.entries
         assert offsets(store, 50_000) == [50_000, 50_003, 50_006]
 
-    def test_entries_of_several_writes_make_one_log(self, store: Store) -> None:
+    def test_entries_from_several_writes_form_one_log(self, store: Store) -> None:
         log = mixed_log(10)
         for at in range(0, 10, 2):
             store.write([put(log.entries[at : at + 2])])
         assert read_all(store) == log.entries
 
-    def test_reading_stops_at_max_bytes_but_never_returns_nothing(self, store: Store) -> None:
+    def test_read_entries_respects_max_bytes_but_returns_at_least_one(self, store: Store) -> None:
         log = LogBuilder()
         for _ in range(4):
             log.data(payload=bytes(1000))
@@ -117,31 +117,31 @@ class StoreConformance:
         assert indexes(4 * size) == [1, 2, 3, 4]
 
     @pytest.mark.parametrize("first, last", [(1, 6), (6, 6), (0, 3), (7, 9)])
-    def test_a_missing_entry_is_an_error(self, store: Store, first: int, last: int) -> None:
+    def test_reading_a_missing_log_entry_raises_storage_error(self, store: Store, first: int, last: int) -> None:
         store.write([put(mixed_log(5).entries)])
         with pytest.raises(StorageError):
             store.read_entries(GENERATION, LogIndex(first), LogIndex(last), EVERYTHING)
 
-    def test_a_gap_or_an_overlap_is_a_bug_of_the_caller(self, store: Store) -> None:
+    def test_appending_entries_with_a_gap_or_overlap_fails_an_assertion(self, store: Store) -> None:
         log = mixed_log(6)
         store.write([put(log.entries[:3])])
         for entries in (log.entries[4:], log.entries[2:4], [log.entries[3], log.entries[5]]):
             with pytest.raises(AssertionError):
                 store.write([put(entries)])
 
-    def test_headers_have_no_payload(self, store: Store) -> None:
+    def test_header_scan_omits_payloads(self, store: Store) -> None:
         log = mixed_log(10)
         store.write([put(log.entries)])
         assert list(store.scan_headers(GENERATION, LogIndex(1))) == headers(log.entries)
         assert list(store.scan_headers(GENERATION, LogIndex(8))) == headers(log.entries[7:])
         assert list(store.scan_headers(GENERATION, LogIndex(11))) == []
 
-    def test_a_scan_that_would_start_behind_a_gap_is_an_error(self, store: Store) -> None:
+    def test_header_scan_from_before_the_first_entry_raises_storage_error(self, store: Store) -> None:
         store.write([put(mixed_log(3, first=5).entries)])
         with pytest.raises(StorageError, match="entry 5 where 4 should be"):
             list(store.scan_headers(GENERATION, LogIndex(4)))
 
-    def test_a_broken_chain_is_detected(self, store: Store) -> None:
+    def test_broken_hash_chain_is_detected_on_read(self, store: Store) -> None:
         log = mixed_log(4)
         outsider = mixed_log(3)
         outsider.noop(term=9)
@@ -152,7 +152,7 @@ class StoreConformance:
         with pytest.raises(StorageError, match=r"running checksum .* does not match at entry 5"):
             store.read_entries(GENERATION, LogIndex(4), LogIndex(5), EVERYTHING)
 
-    def test_a_scan_sees_the_log_as_it_was_when_it_was_asked_for(self, store: Store) -> None:
+    def test_log_and_state_scans_do_not_see_later_writes(self, store: Store) -> None:
         log = mixed_log(6)
         store.write([put(log.entries[:4]), put_state(b"a", b"1")])
         entries = store.scan_headers(GENERATION, LogIndex(1))
@@ -163,7 +163,7 @@ class StoreConformance:
 
     # -- truncation ------------------------------------------------------------------------------------------------
 
-    def test_truncation_then_other_entries(self, store: Store) -> None:
+    def test_truncated_suffix_can_be_replaced_in_the_same_write(self, store: Store) -> None:
         log = mixed_log(10)
         store.write([put(log.entries), put_row()])
         op = log.cut(6)
@@ -174,7 +174,7 @@ class StoreConformance:
         assert offsets(store, 0) == [e.base_offset for e in log.entries if e.count]
         assert [b.term for b in store.read_batches(GENERATION, Offset(9), Offset(99), EVERYTHING)] == [2]
 
-    def test_truncation_to_nothing(self, store: Store) -> None:
+    def test_log_can_be_truncated_to_empty_and_refilled(self, store: Store) -> None:
         log = mixed_log(5)
         store.write([put(log.entries)])
         store.write([TruncateFrom(GENERATION, LogIndex(1), Offset(0))])
@@ -183,7 +183,7 @@ class StoreConformance:
         store.write([put(log.entries)])
         assert read_all(store) == log.entries
 
-    def test_truncation_behind_the_end_does_nothing(self, store: Store) -> None:
+    def test_truncation_past_the_log_end_does_nothing(self, store: Store) -> None:
         log = mixed_log(5)
         store.write([put(log.entries), log.cut(6)])
         store.write([log.cut(6)])
@@ -192,7 +192,7 @@ class StoreConformance:
         store.write([put(log.entries[5:])])
         assert read_all(store) == log.entries
 
-    def test_a_batch_may_append_truncate_and_append_again(self, store: Store) -> None:
+    def test_write_batch_may_append_truncate_and_append_again(self, store: Store) -> None:
         log = mixed_log(4)
         store.write([put(log.entries)])
         log.data(term=2)
@@ -208,7 +208,7 @@ class StoreConformance:
         assert read_all(store) == log.entries
         assert offsets(store, 0) == [e.base_offset for e in log.entries if e.count]
 
-    def test_truncation_of_one_log_leaves_its_neighbours_alone(self, store: Store) -> None:
+    def test_truncating_one_log_does_not_affect_other_logs(self, store: Store) -> None:
         logs = {generation: mixed_log(6) for generation in (6, 7, 8)}
         store.write([put(log.entries, generation) for generation, log in logs.items()])
         store.write([logs[7].cut(2)])
@@ -217,7 +217,7 @@ class StoreConformance:
 
     # -- batches ---------------------------------------------------------------------------------------------------
 
-    def test_batches_have_what_a_reader_needs(self, store: Store) -> None:
+    def test_stored_batch_has_its_offsets_term_timestamp_and_payload(self, store: Store) -> None:
         log = LogBuilder()
         log.noop(term=3)
         entry = log.data(count=5, term=3, wall_ms=1234, payload=b"records")
@@ -228,18 +228,20 @@ class StoreConformance:
         assert (batch.header, batch.payload) == (entry.inline, b"records")
 
     @pytest.mark.parametrize("offset, found", [(0, [0, 3, 6]), (2, [0, 3, 6]), (3, [3, 6]), (8, [6]), (9, [])])
-    def test_reading_starts_with_the_batch_that_holds_the_offset(
+    def test_read_batches_starts_with_the_batch_containing_the_offset(
         self, store: Store, offset: int, found: list[int]
     ) -> None:
         store.write([put(mixed_log(4).entries)])
         assert offsets(store, offset) == found
 
     @pytest.mark.parametrize("end, found", [(0, []), (2, []), (3, [0]), (8, [0, 3]), (9, [0, 3, 6])])
-    def test_no_batch_reaches_past_the_end(self, store: Store, end: int, found: list[int]) -> None:
+    def test_read_batches_returns_no_batch_that_crosses_the_end_offset(
+        self, store: Store, end: int, found: list[int]
+    ) -> None:
         store.write([put(mixed_log(4).entries)])
         assert offsets(store, 0, end) == found
 
-    def test_batches_stop_at_max_bytes_but_one_always_comes(self, store: Store) -> None:
+    def test_read_batches_respects_max_bytes_but_returns_at_least_one(self, store: Store) -> None:
         log = LogBuilder()
         for _ in range(3):
             log.data(payload=bytes(1000))
@@ -256,7 +258,7 @@ class StoreConformance:
             (9000, 12), (9001, 15), (9002, None), (2**50, None),
         ],
     )  # fmt: skip
-    def test_a_time_leads_to_the_first_batch_appended_then_or_later(
+    def test_time_lookup_finds_the_first_batch_appended_at_or_after_the_time(
         self, store: Store, wall_ms: int, found: int | None
     ) -> None:
         log = LogBuilder()
@@ -269,28 +271,28 @@ class StoreConformance:
         store.write([put(log.entries[2:])])
         assert store.offset_at(GENERATION, wall_ms) == found
 
-    def test_batches_of_the_same_millisecond_are_not_skipped(self, store: Store) -> None:
+    def test_time_lookup_finds_the_first_of_batches_with_equal_timestamps(self, store: Store) -> None:
         log = LogBuilder()
         for _ in range(4):
             log.data(wall_ms=5000)
         store.write([put(log.entries)])
         assert store.offset_at(GENERATION, 5000) == 0
 
-    def test_a_time_leads_nowhere_in_a_log_without_records(self, store: Store) -> None:
+    def test_time_lookup_returns_none_in_a_log_without_records(self, store: Store) -> None:
         log = LogBuilder()
         log.noop(wall_ms=5000)
         store.write([put(log.entries)])
         assert store.offset_at(GENERATION, 0) is None
         assert store.offset_at(Generation(99), 0) is None
 
-    def test_batches_below_the_first_are_not_skipped_silently(self, store: Store) -> None:
+    def test_reading_before_the_first_stored_offset_raises_storage_error(self, store: Store) -> None:
         store.write([put(mixed_log(5, offset=100).entries)])
         with pytest.raises(StorageError, match="no batch holds offset 99"):
             offsets(store, 99)
 
     # -- generations and replicas ----------------------------------------------------------------------------------
 
-    def test_generations_never_mix(self, store: Store) -> None:
+    def test_logs_of_different_generations_are_isolated(self, store: Store) -> None:
         logs = {generation: mixed_log(8, offset=generation) for generation in (0, 1, 255, 256, 2**63 - 1)}
         for generation, log in logs.items():
             store.write([put(log.entries, generation)])
@@ -299,7 +301,7 @@ class StoreConformance:
             batches = store.read_batches(Generation(generation), Offset(generation), Offset(2**63 + 99), EVERYTHING)
             assert [b.payload for b in batches] == [e.payload for e in log.entries if e.count]
 
-    def test_replica_rows_come_by_group(self, store: Store) -> None:
+    def test_replica_rows_are_sorted_by_group_and_can_be_overwritten(self, store: Store) -> None:
         rows = [row(group, group + 10, term=group + 1) for group in (300, 0, 2, 256)]
         store.write([PutReplica(r) for r in rows])
         assert store.replicas() == sorted(rows, key=lambda r: r.group)
@@ -316,7 +318,7 @@ class StoreConformance:
         store.write([PutReplica(changed)])
         assert store.replicas()[0] == changed
 
-    def test_a_dropped_replica_leaves_nothing(self, store: Store) -> None:
+    def test_dropping_a_replica_deletes_its_row_log_and_state(self, store: Store) -> None:
         log = mixed_log(8)
         store.write([put_row(), put(log.entries), put_state(b"p", b"1")])
         store.write([put_row(6, 8), put(log.entries, 8)])
@@ -334,7 +336,7 @@ class StoreConformance:
         assert [r.generation for r in store.replicas()] == [9]
         assert len(read_all(store, generation=9)) == 4
 
-    def test_a_batch_may_drop_what_it_put_and_put_again(self, store: Store) -> None:
+    def test_write_batch_may_drop_and_recreate_a_replica(self, store: Store) -> None:
         log = mixed_log(6)
         store.write([put_row(), put(log.entries[:2]), put_state(b"old", b"1")])
         store.write([put(log.entries[2:]), drop(), put_row(term=4), put(log.entries[:3]), put_state(b"new", b"2")])
@@ -344,14 +346,14 @@ class StoreConformance:
 
     # -- derived state ---------------------------------------------------------------------------------------------
 
-    def test_state_rows_come_by_key_and_kind(self, store: Store) -> None:
+    def test_state_rows_are_separated_by_kind_and_sorted_by_key(self, store: Store) -> None:
         store.write([put_state(key, key * 2) for key in (b"b", b"", b"a\xff", b"a")])
         store.write([put_state(b"a", b"applied", StateKind.APPLIED)])
         rows = [(b"", b""), (b"a", b"aa"), (b"a\xff", b"a\xffa\xff"), (b"b", b"bb")]
         assert list(store.state(GENERATION, StateKind.PRODUCER)) == rows
         assert list(store.state(GENERATION, StateKind.APPLIED)) == [(b"a", b"applied")]
 
-    def test_the_last_of_several_changes_of_a_row_wins(self, store: Store) -> None:
+    def test_last_change_to_a_state_row_in_a_write_batch_wins(self, store: Store) -> None:
         store.write([put_state(b"k", b"1"), put_state(b"k", None), put_state(b"k", b"2"), put_state(b"x", None)])
         assert list(store.state(GENERATION, StateKind.PRODUCER)) == [(b"k", b"2")]
         store.write([put_state(b"k", b"3"), put_state(b"k", None)])
@@ -359,7 +361,7 @@ class StoreConformance:
 
     # -- held rows -------------------------------------------------------------------------------------------------
 
-    def test_held_rows_come_by_key_within_their_range(self, store: Store) -> None:
+    def test_held_rows_are_read_by_key_range_and_by_key(self, store: Store) -> None:
         store.write([held((b"b", b"1"), (b"a", b""), (b"b\0", b"2"), (b"c", b"3"), (b"gone", b"4"), (b"gone", None))])
         assert list(store.held(GENERATION, b"a", b"c")) == [(b"a", b""), (b"b", b"1"), (b"b\0", b"2")]
         assert list(store.held(GENERATION, b"b\0", b"\xff")) == [(b"b\0", b"2"), (b"c", b"3")]
@@ -367,14 +369,14 @@ class StoreConformance:
         assert store.held_values(GENERATION, [b"c", b"gone", b"a", b"c"]) == [b"3", None, b"", b"3"]
         assert store.held_values(GENERATION, []) == []
 
-    def test_a_scan_of_held_rows_is_of_the_moment_at_which_it_was_asked_for(self, store: Store) -> None:
+    def test_held_row_scan_does_not_see_later_writes(self, store: Store) -> None:
         store.write([held((b"a", b"1"), (b"b", b"2"))])
         found = store.held(GENERATION, b"a", b"c")
         store.write([held((b"a", b"3"), (b"b", None), (b"bb", b"4"))])
         assert list(found) == [(b"a", b"1"), (b"b", b"2")]
         assert list(store.held(GENERATION, b"a", b"c")) == [(b"a", b"3"), (b"bb", b"4")]
 
-    def test_held_rows_outlive_the_log_and_go_with_their_replica(self, harness: Harness) -> None:
+    def test_held_rows_survive_a_trim_and_are_dropped_with_their_replica(self, harness: Harness) -> None:
         log, store = mixed_log(9), harness.store
         store.write([put_row(), put(log.entries), held((b"k", b"v")), held((b"k", b"other"), generation=8)])
         store.write([log.trimmed(9)])
@@ -387,7 +389,7 @@ class StoreConformance:
 
     # -- node rows -------------------------------------------------------------------------------------------------
 
-    def test_node_rows(self, store: Store) -> None:
+    def test_node_rows_can_be_overwritten_but_the_identity_row_is_reserved(self, store: Store) -> None:
         store.write([PutNode("cluster", b"one"), PutNode("formation", b"")])
         store.write([PutNode("cluster", b"two")])
         assert store.node_value("cluster") == b"two"
@@ -397,7 +399,7 @@ class StoreConformance:
 
     # -- the life of a process -------------------------------------------------------------------------------------
 
-    def test_everything_is_there_after_a_restart(self, harness: Harness) -> None:
+    def test_synced_data_survives_a_restart_and_a_kill(self, harness: Harness) -> None:
         log = mixed_log(9)
         harness.store.write([put_row(), put(log.entries), put_state(b"k", b"v"), PutNode("cluster", b"x")])
         harness.store.sync()
@@ -412,7 +414,7 @@ class StoreConformance:
         harness.store.write([put(log.entries[9:])])
         assert read_all(harness.store) == log.entries
 
-    def test_a_restart_keeps_the_disk_and_counts_the_boot(self, harness: Harness) -> None:
+    def test_restart_keeps_the_store_id_and_increments_the_boot_count(self, harness: Harness) -> None:
         first = harness.store.identity
         assert (first.boot_count, first.suspect, first.lost) == (1, False, None)
         assert 0 < first.store_id < 2**63
@@ -423,7 +425,7 @@ class StoreConformance:
         assert not second.suspect
         assert not third.suspect
 
-    def test_a_truncated_log_goes_on_after_a_restart(self, harness: Harness) -> None:
+    def test_truncated_log_accepts_appends_after_a_restart(self, harness: Harness) -> None:
         log = mixed_log(6)
         harness.store.write([put(log.entries)])
         harness.store.write([log.cut(4)])
@@ -436,7 +438,7 @@ class StoreConformance:
     # -- trimming --------------------------------------------------------------------------------------------------
 
     @pytest.mark.parametrize("kept_from", range(1, 12))
-    def test_a_trimmed_log_has_its_end_only(self, harness: Harness, kept_from: int) -> None:
+    def test_trimmed_log_keeps_only_its_suffix_across_a_restart(self, harness: Harness, kept_from: int) -> None:
         log = mixed_log(11)
         harness.store.write([put(log.entries)])
         harness.store.write([log.trimmed(kept_from)])
@@ -451,14 +453,14 @@ class StoreConformance:
                 with pytest.raises(StorageError):
                     store.read_entries(GENERATION, LogIndex(index), LogIndex(11), EVERYTHING)
 
-    def test_a_read_below_what_is_trimmed_is_an_error_and_never_a_jump(self, store: Store) -> None:
+    def test_reading_a_trimmed_offset_raises_instead_of_skipping_ahead(self, store: Store) -> None:
         log = mixed_log(11)
         store.write([put(log.entries), put_row()])
         store.write([log.trimmed(7)])
         with pytest.raises(StorageError):
             offsets(store, log.start(7).offset - 1)
 
-    def test_trims_follow_each_other_and_a_trimmed_log_goes_on(self, harness: Harness) -> None:
+    def test_log_accepts_appends_and_truncation_after_repeated_trims(self, harness: Harness) -> None:
         log = mixed_log(11)
         store = harness.store
         store.write([put(log.entries)])
@@ -481,7 +483,7 @@ class StoreConformance:
             assert read_all(store, 1, generation) == log.entries
         assert list(store.state(GENERATION, StateKind.PRODUCER)) == [(b"k", b"v")]
 
-    def test_nothing_works_after_close(self, harness: Harness) -> None:
+    def test_closed_store_raises_storage_error_on_every_call(self, harness: Harness) -> None:
         store = harness.store
         store.write([put(mixed_log(3).entries)])
         store.close()
@@ -511,7 +513,7 @@ class StoreConformance:
 
     # -- a disk that was put back --------------------------------------------------------------------------------------
 
-    def test_a_disk_that_forgot_its_promises_is_suspect_above_them(self, harness: Harness) -> None:
+    def test_suspect_all_durably_marks_replicas_suspect_in_a_higher_term(self, harness: Harness) -> None:
         harness.store.write([put_row(term=3), put_row(group=8, generation=9, term=5)])
         harness.store.sync()
         store = harness.restart()

@@ -10,7 +10,7 @@ import pytest
 from raftmq.node.storage.atomic_file import atomic_file
 
 
-def test_the_content_is_synced_before_the_rename_and_the_directory_after_it(
+def test_atomic_file_syncs_its_content_before_the_rename_and_the_directory_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, synced = tmp_path / "saved", []
@@ -24,7 +24,7 @@ def test_the_content_is_synced_before_the_rename_and_the_directory_after_it(
     assert (synced[0][0].st_size, path.stat().st_mode & 0o777) == (5, 0o600)
 
 
-def test_an_interrupted_file_does_not_get_its_name(tmp_path: Path) -> None:
+def test_interrupted_atomic_file_is_not_renamed_into_place(tmp_path: Path) -> None:
     with pytest.raises(InterruptedError), atomic_file(tmp_path / "saved"):
         raise InterruptedError
     assert not (tmp_path / "saved").exists()

@@ -16,7 +16,7 @@ SKIPS_MAX = 16
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_every_live_row_is_found_between_runs_of_deleted_rows(
+def test_scan_finds_every_live_row_between_runs_of_deleted_rows(
     store: RocksStore, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(bounded_scan, "SKIPS_MAX", SKIPS_MAX)
@@ -35,7 +35,9 @@ def test_every_live_row_is_found_between_runs_of_deleted_rows(
         assert list(store.held(GENERATION, begin, end)) == [(key, key) for key in sorted(live) if begin <= key < end]
 
 
-def test_no_step_passes_a_long_run_of_deleted_rows(store: RocksStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_skips_a_long_run_of_deleted_rows_in_bounded_steps(
+    store: RocksStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     count = 5 * bounded_scan.SKIPS_MAX
     store.write([held(*((record_key(at), b"old") for at in range(count)))])
     store.write([held(*((record_key(at), None) for at in range(count)), (record_key(count), b"new"))])

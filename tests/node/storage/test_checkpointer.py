@@ -1,4 +1,5 @@
-"""Checkpoints on a real disk: what is written, what is returned, and the migration of a disk without segment files."""
+"""Checkpoints on a real disk: what they write, the space that they free, and the migration of a disk without segment
+files."""
 
 from __future__ import annotations
 
@@ -104,7 +105,7 @@ def old_node(path):
     node.store.close()
 
 
-def test_payloads_reach_their_segment_files_without_passing_through_the_files_of_rocksdb(node):
+def test_checkpoint_moves_payloads_to_segments_without_flushing_them_to_rocksdb(node):
     node.fill([1, 2, 3], 400)
     node.checkpointer.give_back()
     assert 400 * 50_000 < node.size("*.seg") < 400 * 50_000 * 1.02
@@ -125,13 +126,13 @@ def test_idle_segment_files_are_closed_although_nothing_is_written(node, monkeyp
         assert bool(node.store.reader._opened) is are_open
 
 
-def test_a_checkpoint_releases_the_write_ahead_log_so_that_an_open_replays_little(node):
+def test_checkpoints_keep_the_write_ahead_log_small(node):
     for _ in range(400):
         node.fill([1], 1)
         assert node.size("0*.log") < TUNING.checkpoint_bytes + MB // 4
 
 
-def test_quiet_logs_have_no_files_and_keep_no_space_of_a_busy_one(node):
+def test_quiet_logs_get_no_segment_files_and_do_not_pin_a_busy_logs_space(node):
     for generation in range(10, 110):
         node.append(generation, 2_000)
         node.fill([1], 3)
@@ -149,7 +150,7 @@ def test_quiet_logs_have_no_files_and_keep_no_space_of_a_busy_one(node):
     node.expect_whole()
 
 
-def test_a_log_that_is_dropped_during_a_checkpoint_or_a_read_leaves_nothing_in_memory(node):
+def test_log_dropped_during_a_checkpoint_leaves_no_catalog_entry(node):
     node.checkpointer.work()
     for generation, size in ((1, 50_000), (2, 50_000), (3, 100)):
         node.append(generation, size)
@@ -164,7 +165,7 @@ def test_a_log_that_is_dropped_during_a_checkpoint_or_a_read_leaves_nothing_in_m
     assert node.store.catalog.logs == {3: ()}
 
 
-def test_nothing_changes_on_the_disk_until_the_cluster_version_allows_it(old_node):
+def test_disk_format_is_unchanged_until_the_cluster_version_allows_segments(old_node):
     assert not (old_node.path / "db" / "segments").exists()
     assert old_node.store.database._database.get(Family.NODE, IDENTITY_KEY)[:2] == b"\0\1"
     old_node.is_upgraded = True
@@ -172,14 +173,14 @@ def test_nothing_changes_on_the_disk_until_the_cluster_version_allows_it(old_nod
     assert old_node.store.database._database.get(Family.NODE, IDENTITY_KEY)[:2] == b"\0\2"
 
 
-def test_deleted_logs_return_their_space_before_the_cluster_version_has_risen(old_node):
+def test_deleted_logs_free_their_space_before_the_segment_migration(old_node):
     old_node.store.write([drop(generation, generation) for generation in (1, 2, 3)])
     old_node.checkpointer.work()
     assert old_node.size("*.blob") < MB
     assert read_all(old_node.store, generation=9) == old_node.logs[9].entries
 
 
-def test_a_migration_needs_little_spare_space_and_leaves_no_old_copies(old_node):
+def test_segment_migration_needs_little_spare_space_and_leaves_no_old_copies(old_node):
     before, sizes, sync_names = old_node.size("*.blob"), [], old_node.store.files.sync_names
     old_node.store.files.sync_names = lambda: (sync_names(), sizes.append(old_node.size("*.blob", "*.seg")))
     old_node.is_upgraded = True
@@ -189,7 +190,7 @@ def test_a_migration_needs_little_spare_space_and_leaves_no_old_copies(old_node)
     old_node.expect_whole()
 
 
-def test_a_migration_rewrites_small_entries_about_once(node):
+def test_segment_migration_rewrites_small_entries_about_once(node):
     node.is_upgraded = False
     for number in range(20_000):
         node.append(1 + number % 3, 900)
@@ -197,7 +198,7 @@ def test_a_migration_rewrites_small_entries_about_once(node):
     node.expect_whole()
 
 
-def test_a_migration_copies_payloads_few_times_if_logs_of_different_ages_share_their_files(node):
+def test_segment_migration_of_mixed_age_logs_has_low_write_amplification(node):
     node.is_upgraded, node.spare = False, 16 * MB
     for number in range(1_200):  # Replicas that move to a node arrive like this.
         node.append(1 + number % 4, newer_by_ms=number % 4 * 3_600_000)
@@ -209,7 +210,7 @@ def test_a_migration_copies_payloads_few_times_if_logs_of_different_ages_share_t
     node.expect_whole()
 
 
-def test_a_migration_that_is_killed_again_and_again_ends_with_every_entry(old_node):
+def test_segment_migration_keeps_every_entry_across_repeated_kills(old_node):
     old_node.is_upgraded, kills = True, 0
     while old_node.size("*.blob") > 2 * MB:
         kills += 1
@@ -236,7 +237,7 @@ def test_a_full_disk_postpones_the_checkpoint(node):
     node.expect_whole()
 
 
-def test_the_reserve_is_refilled_only_while_the_node_has_data_and_accepts_records(node, monkeypatch):
+def test_space_reserve_is_refilled_only_on_a_node_with_data_and_spare_space(node, monkeypatch):
     monkeypatch.setattr(module, "CLOSE_IDLE_EVERY_S", 0)
     node.checkpointer.work()
     assert node.store.database.reserve.missing_bytes == TUNING.wal_total
@@ -247,7 +248,7 @@ def test_the_reserve_is_refilled_only_while_the_node_has_data_and_accepts_record
         assert node.store.database.reserve.missing_bytes == missing
 
 
-def test_a_dropped_log_returns_the_files_that_an_open_wrote_after_a_crash(node, monkeypatch):
+def test_dropping_a_log_frees_blob_files_written_by_crash_recovery(node, monkeypatch):
     monkeypatch.setattr(module, "UNEXPLAINED_BYTES", 64 * MB)
     node.fill([1], 1)
     for _ in range(30):
@@ -261,7 +262,7 @@ def test_a_dropped_log_returns_the_files_that_an_open_wrote_after_a_crash(node, 
     assert node.size("*.blob") == 0
 
 
-def test_short_tails_are_not_compacted_until_they_are_removed(node, monkeypatch):
+def test_rocksdb_compaction_of_short_log_tails_waits_until_most_are_trimmed(node, monkeypatch):
     for generation in range(1, 301):
         node.append(generation, 15_000)
     node.checkpointer.work()
@@ -288,7 +289,7 @@ def test_a_failed_sync_of_a_segment_file_stops_the_store(node, monkeypatch):
         node.store.write([PutReplica(row())])
 
 
-def test_readers_and_writers_do_not_notice_the_thread_that_moves_their_entries(node):
+def test_concurrent_reads_and_writes_are_correct_during_checkpoints(node):
     node.append(1)
     log, written, wrong, is_done = node.logs[1], [1], [], threading.Event()
 

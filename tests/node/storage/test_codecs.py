@@ -1,4 +1,4 @@
-"""Keys and rows: round trips, order, and decoders that meet strange bytes."""
+"""The codecs of keys and rows: round trips, ordering and malformed input."""
 
 from __future__ import annotations
 
@@ -59,19 +59,23 @@ ROWS = st.builds(
 
 
 @given(GENERATIONS, U63, GENERATIONS, U63)
-def test_pair_keys_are_ordered_like_their_numbers(a: Generation, x: int, b: Generation, y: int) -> None:
+def test_storage_keys_sort_by_generation_and_then_by_number(a: Generation, x: int, b: Generation, y: int) -> None:
     assert (keys.pair_key(a, x) < keys.pair_key(b, y)) == ((a, x) < (b, y))
     assert keys.pair_number(keys.pair_key(a, x), a) == x
 
 
 @given(GENERATIONS, GENERATIONS, st.integers(0, 2**64 - 1))
-def test_a_generation_is_one_range(generation: Generation, other: Generation, number: int) -> None:
+def test_generation_key_range_contains_exactly_that_generation(
+    generation: Generation, other: Generation, number: int
+) -> None:
     begin, end = keys.generation_range(generation)
     assert (begin <= keys.pair_key(other, number) < end) == (other == generation)
 
 
 @given(GENERATIONS, st.sampled_from(StateKind), st.sampled_from(StateKind), st.binary(max_size=20))
-def test_a_kind_of_state_is_one_range(generation: Generation, kind: StateKind, other: StateKind, key: bytes) -> None:
+def test_state_key_range_contains_exactly_one_state_kind(
+    generation: Generation, kind: StateKind, other: StateKind, key: bytes
+) -> None:
     begin, end = keys.state_range(generation, kind)
     encoded = keys.state_key(generation, other, key)
     assert (begin <= encoded < end) == (kind == other)
@@ -81,20 +85,20 @@ def test_a_kind_of_state_is_one_range(generation: Generation, kind: StateKind, o
 
 
 @given(U63)
-def test_group_keys_and_numbers(number: int) -> None:
+def test_group_keys_and_number_values_round_trip(number: int) -> None:
     assert keys.key_group(keys.group_key(GroupId(number))) == number
     assert keys.value_number(keys.number_value(number)) == number
 
 
 @pytest.mark.parametrize("key", [b"", b"\0" * 15, b"\0" * 17])
-def test_a_key_of_another_length_is_refused(key: bytes) -> None:
+def test_storage_key_of_the_wrong_length_is_rejected(key: bytes) -> None:
     with pytest.raises(StorageError):
         keys.pair_number(key, Generation(0))
     with pytest.raises(StorageError):
         keys.value_number(key)
 
 
-def test_a_key_of_another_generation_is_refused() -> None:
+def test_storage_key_of_another_generation_is_rejected() -> None:
     with pytest.raises(StorageError, match=message("scan-of-generation-returned-key", generation=3, found=4)):
         keys.pair_number(keys.pair_key(Generation(4), 1), Generation(3))
     with pytest.raises(StorageError, match=message("scan-of-generation", generation=3)):
@@ -102,16 +106,16 @@ def test_a_key_of_another_generation_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "\0identity", "é", "a\n", "\x7f"])
-def test_names_that_cannot_name_a_row(name: str) -> None:
+def test_node_key_rejects_empty_non_ascii_and_control_character_names(name: str) -> None:
     with pytest.raises(AssertionError):
         keys.node_key(name)
 
 
-def test_no_name_reaches_the_identity() -> None:
+def test_node_key_named_identity_does_not_collide_with_the_identity_key() -> None:
     assert keys.node_key("identity") != keys.IDENTITY_KEY
 
 
-def test_the_last_generation_has_an_end() -> None:
+def test_maximum_generation_has_a_valid_key_range() -> None:
     assert keys.generation_range(Generation(keys.GENERATION_MAX))[1] > keys.pair_key(
         Generation(keys.GENERATION_MAX), 2**64 - 1
     )
@@ -123,12 +127,12 @@ def test_the_last_generation_has_an_end() -> None:
 
 
 @given(ROWS)
-def test_replica_rows_survive_encoding(row: ReplicaRow) -> None:
+def test_replica_row_round_trips_through_its_encoding(row: ReplicaRow) -> None:
     assert decode_replica(encode_replica(row)) == row
 
 
 @given(st.permutations([ReplicaId(NodeId(n), StoreId(9)) for n in range(1, 6)]))
-def test_equal_replica_rows_have_equal_bytes(members: list[ReplicaId]) -> None:
+def test_replica_row_encoding_is_independent_of_member_order(members: list[ReplicaId]) -> None:
     shuffled = replace(row(), memberships=((LogIndex(0), Membership(frozenset(members))),))
     ordered = replace(row(), memberships=((LogIndex(0), Membership(frozenset(sorted(members)))),))
     assert encode_replica(shuffled) == encode_replica(ordered)
@@ -149,7 +153,7 @@ def test_a_replica_row_with_an_unknown_field_is_refused() -> None:
         decode_replica(encode_replica(row()) + b"\xa0\x06\x01")
 
 
-def test_a_learner_that_votes_is_refused() -> None:
+def test_replica_row_with_a_member_as_both_voter_and_learner_is_rejected() -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.memberships[0].membership.learners.add(node=1, store=1001)
     with pytest.raises(StorageError, match=messages.message("invalid-raft-configuration")):
@@ -157,7 +161,7 @@ def test_a_learner_that_votes_is_refused() -> None:
 
 
 @given(st.integers(1, 2**32 - 1), st.binary(max_size=50), U63, U63)
-def test_offset_rows_survive_encoding(count: int, payload: bytes, term: int, wall_ms: int) -> None:
+def test_offset_index_row_round_trips_through_its_encoding(count: int, payload: bytes, term: int, wall_ms: int) -> None:
     entry = LogBuilder(first=12, offset=34).data(count, payload=payload, term=term, wall_ms=wall_ms)
     found = decode_offset(encode_offset(entry))
     assert (found.index, found.count, found.term, found.wall_ms) == (12, count, term, wall_ms)
@@ -175,12 +179,12 @@ IDENTITIES = st.builds(
 
 
 @given(IDENTITIES)
-def test_identities_survive_encoding(identity: DiskIdentity) -> None:
+def test_disk_identity_round_trips_through_its_encoding(identity: DiskIdentity) -> None:
     assert decode_identity(encode_identity(identity)) == identity
 
 
 @given(st.binary(max_size=200))
-def test_decoders_of_random_bytes_raise_storage_error_or_nothing(value: bytes) -> None:
+def test_row_decoders_raise_only_storage_error_on_random_bytes(value: bytes) -> None:
     for decoder in (decode_offset, decode_identity):
         with pytest.raises(StorageError):
             decoder(value)
@@ -194,8 +198,10 @@ def test_decoders_of_random_bytes_raise_storage_error_or_nothing(value: bytes) -
 
 
 @given(ROWS, st.data())
-def test_a_damaged_replica_row_is_refused_or_still_a_row(row: ReplicaRow, data: st.DataObject) -> None:
-    """The row has no checksum of its own (RocksDB has one a block): damage must at least not surprise the decoder."""
+def test_corrupt_replica_row_raises_storage_error_or_decodes_to_a_valid_row(
+    row: ReplicaRow, data: st.DataObject
+) -> None:
+    """The row has no checksum of its own (RocksDB has one per block), so damage must at least not crash the decoder."""
     value = bytearray(encode_replica(row))
     value[data.draw(st.integers(0, len(value) - 1))] = data.draw(st.integers(0, 255))
     try:

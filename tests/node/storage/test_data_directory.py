@@ -31,8 +31,8 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "deep" / "data"
 
 
-def opened(path: Path) -> StoreId:
-    """Open the directory once; whose it is."""
+def open_once(path: Path) -> StoreId:
+    """Open and close the directory, and return its store id."""
     store = RocksStore(path, node=NODE)
     store.close()
     assert not store.identity.suspect
@@ -44,7 +44,7 @@ def mode(path: Path) -> int:
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o022, 0o277])
-def test_the_directory_is_private_whatever_the_umask(path: Path, umask: int) -> None:
+def test_data_directory_is_private_regardless_of_the_umask(path: Path, umask: int) -> None:
     before = os.umask(umask)
     try:
         RocksStore(path, node=NODE).close()
@@ -54,7 +54,7 @@ def test_the_directory_is_private_whatever_the_umask(path: Path, umask: int) -> 
     assert mode(path / "marker") & 0o077 == 0
 
 
-def test_an_empty_directory_is_taken_and_made_private(path: Path) -> None:
+def test_empty_data_directory_is_accepted_and_made_private(path: Path) -> None:
     path.mkdir(parents=True)
     path.chmod(0o755)
     (path / "lost+found").mkdir()
@@ -63,42 +63,42 @@ def test_an_empty_directory_is_taken_and_made_private(path: Path) -> None:
 
 
 @pytest.mark.parametrize("given", [0o755, 0o750, 0o2770, 0o777, 0o500, 0o600])
-def test_a_directory_whose_mode_was_changed_is_closed_again(path: Path, given: int) -> None:
-    """As systemd does to the directory of `StateDirectory=` before each start, and others do by mistake."""
-    identity = opened(path)
+def test_data_directory_mode_is_reset_to_0700_on_open(path: Path, given: int) -> None:
+    """systemd changes the mode of its `StateDirectory=` before each start, and users do so by mistake."""
+    identity = open_once(path)
     for _ in range(2):
         path.chmod(given)
         with capture_logs() as lines:
-            assert opened(path) == identity
+            assert open_once(path) == identity
         assert path.stat().st_mode & 0o7777 == 0o700
         warned = [line["mode"] for line in lines if line["log_level"] == "warning"]
         assert warned == ([f"{given:04o}"] if given & 0o077 else [])
 
 
-def test_a_volume_that_was_given_to_a_group_opens_again(path: Path) -> None:
-    """As Kubernetes does for `fsGroup` before each start."""
-    identity = opened(path)
+def test_data_directory_opens_after_being_made_group_writable(path: Path) -> None:
+    """Kubernetes does this for `fsGroup` before each start."""
+    identity = open_once(path)
     for child in [path, *path.rglob("*")]:
         child.chmod(child.stat().st_mode | (0o2770 if child.is_dir() else 0o660))
-    assert opened(path) == identity
+    assert open_once(path) == identity
 
 
-def test_what_lost_the_mode_bits_of_its_owner_gets_them_back(path: Path) -> None:
-    identity = opened(path)
+def test_data_files_get_their_owner_permissions_back_on_open(path: Path) -> None:
+    identity = open_once(path)
     for child in reversed([path, *sorted(path.rglob("*"))]):
         child.chmod(0)
-    assert opened(path) == identity
+    assert open_once(path) == identity
     assert all(child.stat().st_mode & 0o600 == 0o600 for child in path.rglob("*"))
 
 
-def test_a_file_system_without_modes_is_no_reason_to_start_only_once(
+def test_data_directory_reopens_on_a_file_system_that_ignores_chmod(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    identity = opened(path)
+    identity = open_once(path)
     path.chmod(0o777)
     monkeypatch.setattr(os, "fchmod", lambda *_: None)
     with capture_logs() as lines:
-        assert opened(path) == identity
+        assert open_once(path) == identity
     assert [(line["mode"], line["now"]) for line in lines] == [("0777", "0777")]
 
 
@@ -107,28 +107,28 @@ OTHER_USER = 12_345
 
 @pytest.fixture
 def owners(monkeypatch: pytest.MonkeyPatch) -> dict[Path, int]:
-    """Give paths to other users here: only root could really do so."""
+    """Fake the owners of paths, because only root could really change them."""
     given: dict[Path, int] = {}
     monkeypatch.setattr(data_directory, "_owner", lambda path: given.get(path, os.lstat(path).st_uid))
     return given
 
 
-def test_a_volume_whose_root_belongs_to_another_user_is_worked_in(path: Path, owners: dict[Path, int]) -> None:
+def test_volume_owned_by_another_user_gets_a_private_data_subdirectory(path: Path, owners: dict[Path, int]) -> None:
     (path / "lost+found").mkdir(parents=True)
     path.chmod(0o2775)
     owners[path] = OTHER_USER
-    identity = opened(path)
-    assert opened(path) == identity
+    identity = open_once(path)
+    assert open_once(path) == identity
     assert path.stat().st_mode & 0o7777 == 0o2775
     assert mode(path / "data") == 0o700
     assert {child.name for child in path.iterdir()} == {"lost+found", "data"}
-    assert opened(path / "data") == identity, "whoever names the directory inside gets the same one"
+    assert open_once(path / "data") == identity, "whoever names the directory inside gets the same one"
     assert verify(path).identity is not None
     del owners[path]
-    assert opened(path) == identity, "the volume has got another owner meanwhile"
+    assert open_once(path) == identity, "the volume has got another owner meanwhile"
 
 
-def test_a_place_of_somebody_else_is_no_volume(path: Path, owners: dict[Path, int]) -> None:
+def test_non_empty_directory_of_another_user_is_rejected(path: Path, owners: dict[Path, int]) -> None:
     path.mkdir(parents=True)
     path.chmod(0o777)
     (path / "thesis.tex").write_text("do not touch")
@@ -138,10 +138,10 @@ def test_a_place_of_somebody_else_is_no_volume(path: Path, owners: dict[Path, in
     assert [child.name for child in path.iterdir()] == ["thesis.tex"]
 
 
-def test_a_data_directory_of_another_user_is_not_passed_over_for_an_empty_one(
+def test_data_directory_of_another_user_is_rejected_instead_of_bypassed(
     path: Path, owners: dict[Path, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    opened(path)
+    open_once(path)
     path.chmod(0o777)
     owners[path] = OTHER_USER
     monkeypatch.setattr(os, "geteuid", lambda: OTHER_USER + 1)
@@ -150,8 +150,8 @@ def test_a_data_directory_of_another_user_is_not_passed_over_for_an_empty_one(
     assert not (path / "data").exists()
 
 
-def test_what_others_put_into_an_open_directory_is_refused(path: Path, owners: dict[Path, int]) -> None:
-    opened(path)
+def test_world_writable_data_directory_with_another_users_file_is_rejected(path: Path, owners: dict[Path, int]) -> None:
+    open_once(path)
     path.chmod(0o777)
     planted = path / "db" / "CURRENT"
     owners[planted] = OTHER_USER
@@ -159,7 +159,7 @@ def test_what_others_put_into_an_open_directory_is_refused(path: Path, owners: d
         RocksStore(path, node=NODE)
 
 
-def test_a_directory_with_something_else_in_it_is_refused_and_left_alone(path: Path) -> None:
+def test_data_directory_with_foreign_files_is_rejected_and_left_unchanged(path: Path) -> None:
     path.mkdir(parents=True)
     (path / "thesis.tex").write_text("do not touch")
     with pytest.raises(StorageRefused, match=r"thesis\.tex"):
@@ -167,7 +167,7 @@ def test_a_directory_with_something_else_in_it_is_refused_and_left_alone(path: P
     assert [child.name for child in path.iterdir()] == ["thesis.tex"]
 
 
-def test_links_are_refused(path: Path, tmp_path: Path) -> None:
+def test_symlinked_data_directory_or_database_is_rejected(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     link = tmp_path / "link"
     link.symlink_to(path)
@@ -179,13 +179,13 @@ def test_links_are_refused(path: Path, tmp_path: Path) -> None:
         RocksStore(path, node=NODE)
 
 
-def test_a_file_is_refused(tmp_path: Path) -> None:
+def test_regular_file_is_rejected_as_a_data_directory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
         RocksStore(tmp_path / "file", node=NODE)
 
 
-def test_the_directory_of_another_node_is_refused(path: Path) -> None:
+def test_data_directory_of_another_node_is_rejected(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     store.close()
     with pytest.raises(StorageRefused, match=message("data-directory-of-node-not", node=1, node2=2)):
@@ -195,7 +195,7 @@ def test_the_directory_of_another_node_is_refused(path: Path) -> None:
     again.close()
 
 
-def test_a_directory_in_use_is_refused(path: Path) -> None:
+def test_data_directory_in_use_is_rejected(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     with pytest.raises(StorageRefused, match=message("in-use-by-running-process")):
         RocksStore(path, node=NODE)
@@ -217,7 +217,7 @@ def edit_identity(path: Path, value: bytes | None) -> None:
     database.close()
 
 
-def test_another_format_is_refused(path: Path) -> None:
+def test_data_directory_with_a_newer_format_is_rejected(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, b"\0\3 something newer")
     with pytest.raises(
@@ -227,7 +227,7 @@ def test_another_format_is_refused(path: Path) -> None:
         RocksStore(path, node=NODE)
 
 
-def test_a_replica_whose_promises_cannot_be_read_keeps_the_node_from_starting(path: Path) -> None:
+def test_unreadable_replica_row_prevents_startup(path: Path) -> None:
     """The error names the group and the remedy. Nothing is changed, so the row can still be repaired."""
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(row())])
@@ -243,14 +243,14 @@ def test_a_replica_whose_promises_cannot_be_read_keeps_the_node_from_starting(pa
             RocksStore(path, node=NODE)
 
 
-def test_a_database_that_forgot_its_name_is_refused(path: Path) -> None:
+def test_database_without_a_node_identity_is_rejected(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     edit_identity(path, None)
     with pytest.raises(StorageRefused, match=message("has-no-node-identity")):
         RocksStore(path, node=NODE)
 
 
-def test_a_marker_without_a_database_is_refused(path: Path, tmp_path: Path) -> None:
+def test_sync_checkpoint_without_a_database_is_rejected(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "db").rename(tmp_path / "gone")
     with pytest.raises(StorageRefused, match=message("has-sync-checkpoint-file")):
@@ -258,13 +258,13 @@ def test_a_marker_without_a_database_is_refused(path: Path, tmp_path: Path) -> N
     assert not (path / "db").exists()
 
 
-def test_a_database_that_has_lost_only_its_current_file_opens_whole(path: Path) -> None:
-    identity = opened(path)
+def test_database_opens_after_losing_only_its_rocksdb_current_file(path: Path) -> None:
+    identity = open_once(path)
     (path / "db" / "CURRENT").unlink()
-    assert opened(path) == identity
+    assert open_once(path) == identity
 
 
-def test_a_database_without_its_current_file_and_manifest_is_rejected_and_not_recreated(path: Path) -> None:
+def test_database_without_current_and_manifest_is_rejected_and_not_recreated(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     for file in [path / "db" / "CURRENT", *path.glob("db/MANIFEST-*")]:
         file.unlink()
@@ -282,7 +282,9 @@ def crash(*_: object, **__: object) -> None:
 
 
 @pytest.mark.parametrize("step", ["Database", "read_replicas", "first_mark"])
-def test_a_first_open_that_was_cut_short_goes_on(path: Path, step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_first_open_resumes_with_the_same_store_id(
+    path: Path, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(startup_verification, step, crash)
         with pytest.raises(Crash):
@@ -295,7 +297,7 @@ def test_a_first_open_that_was_cut_short_goes_on(path: Path, step: str, monkeypa
     store.close()
 
 
-def test_a_refused_open_leaves_the_directory_unlocked(path: Path) -> None:
+def test_rejected_open_releases_the_data_directory_lock(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     for _ in range(3):
         with pytest.raises(StorageRefused):
@@ -303,7 +305,7 @@ def test_a_refused_open_leaves_the_directory_unlocked(path: Path) -> None:
     RocksStore(path, node=NODE).close()
 
 
-def test_the_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> None:
+def test_disk_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     identity = store.identity
     abandon(store)
@@ -315,7 +317,7 @@ def test_the_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> No
     again.close()
 
 
-def test_a_partly_written_marker_is_not_a_foreign_file(path: Path) -> None:
+def test_partly_written_sync_checkpoint_is_removed_on_open(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "marker.new").write_bytes(b"half")
     RocksStore(path, node=NODE).close()

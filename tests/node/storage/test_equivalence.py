@@ -22,7 +22,7 @@ GENERATIONS = st.integers(0, 2)
 
 
 class Equivalence(RuleBasedStateMachine):
-    """Batches are gathered by rules and written together, so that operations meet inside one batch too."""
+    """Rules collect operations into one batch, so that operations also interact within a batch."""
 
     @initialize()
     def open(self) -> None:

@@ -1,4 +1,4 @@
-"""Storage has the files that it needs, however many clients there are."""
+"""Storage keeps enough file descriptors, however many clients connect."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ FILES = 150
 
 @pytest.mark.parametrize("limit", [256, 1_024, 65_536, 1 << 20])
 @pytest.mark.parametrize("peers", [0, 2, 4])
-def test_the_shares_are_no_more_than_there_is(limit: int, peers: int) -> None:
+def test_file_descriptor_budgets_fit_within_the_limit(limit: int, peers: int) -> None:
     clients = for_clients(limit, peers)
     assert clients >= CLIENTS_MIN
     assert clients + for_store(limit) + for_segments(limit) + BESIDE + ITSELF + for_peers(peers) <= limit
     assert clients > limit // 2 or limit < 1_024
 
 
-def test_the_limit_is_raised_as_far_as_the_system_allows() -> None:
+def test_open_file_limit_is_raised_as_far_as_the_system_allows() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 1_024) // 2, hard))
     try:
@@ -47,7 +47,7 @@ def test_the_limit_is_raised_as_far_as_the_system_allows() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_descriptors_do_not_grow_with_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_file_count_does_not_grow_with_the_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_descriptors, "limit", lambda: 200)
     before = len(os.listdir("/proc/self/fd"))
     store, log, rng = RocksStore(tmp_path / "data", node=NODE, tuning=Tuning()), LogBuilder(), Random(1)

@@ -47,7 +47,7 @@ def append(store: MemoryStore, log: LogBuilder) -> None:
     store.write([put([log.data()])])
 
 
-def test_a_power_cut_loses_what_was_not_synced(store: MemoryStore) -> None:
+def test_power_cut_loses_unsynced_writes(store: MemoryStore) -> None:
     log = mixed_log(5)
     store.write([put(log.entries), put_row(term=3)])
     store.sync()
@@ -77,7 +77,7 @@ def test_a_power_cut_may_leave_any_prefix_of_unsynced_batches() -> None:
     assert found == {1, 2, 3, 4}
 
 
-def test_the_same_seed_loses_the_same() -> None:
+def test_simulated_crash_loses_the_same_writes_for_the_same_seed() -> None:
     def lengths() -> list[int]:
         rng = Random(5)
         store = MemoryStore(node=NODE, store_id=StoreId(77))
@@ -95,7 +95,7 @@ def test_the_same_seed_loses_the_same() -> None:
     assert lengths() == lengths()
 
 
-def test_more_syncs_than_are_kept_change_nothing(store: MemoryStore) -> None:
+def test_memory_store_keeps_synced_writes_beyond_its_sync_history(store: MemoryStore) -> None:
     log = LogBuilder()
     for _ in range(200):
         append(store, log)
@@ -126,7 +126,7 @@ def test_losing_synced_batches_makes_the_disk_suspect(store: MemoryStore) -> Non
     assert later.replicas() == [row]
 
 
-def test_a_loss_inside_the_last_round_is_not_noticed_until_the_marker_is_settled(store: MemoryStore) -> None:
+def test_loss_of_the_last_sync_is_detected_only_after_the_checkpoint_settles(store: MemoryStore) -> None:
     log = LogBuilder()
     for settled in (False, True):
         append(store, log)
@@ -139,7 +139,7 @@ def test_a_loss_inside_the_last_round_is_not_noticed_until_the_marker_is_settled
         log.cut(len(read_all(store)) + 1)
 
 
-def test_a_lost_boot_is_counted_all_the_same(store: MemoryStore) -> None:
+def test_boot_count_increases_even_if_the_last_boot_was_lost(store: MemoryStore) -> None:
     store.close()
     second = store.reopen()
     second.crash(lose_synced=64)
@@ -148,8 +148,8 @@ def test_a_lost_boot_is_counted_all_the_same(store: MemoryStore) -> None:
     assert third.identity.boot_count == 3
 
 
-def test_the_ceilings_cover_the_round_that_was_lost(store: MemoryStore) -> None:
-    """The vote of the very last sync may have been answered: the raised term must be above it."""
+def test_term_after_lost_writes_exceeds_the_term_of_the_last_sync(store: MemoryStore) -> None:
+    """A vote in the very last sync may have been sent, so the raised term must be above it."""
     store.write([put_row(term=3)])
     store.sync()
     store.write([put_row(group=9, generation=8, term=12)])
@@ -161,7 +161,7 @@ def test_the_ceilings_cover_the_round_that_was_lost(store: MemoryStore) -> None:
     assert again.identity.lost.group == 9
 
 
-def test_the_ceilings_of_the_first_round_are_durable_with_it(store: MemoryStore) -> None:
+def test_sync_checkpoint_covers_the_term_and_group_of_the_first_sync(store: MemoryStore) -> None:
     store.write([put_row(term=12)])
     store.sync()
     store.crash(lose_synced=2)
@@ -170,7 +170,7 @@ def test_the_ceilings_of_the_first_round_are_durable_with_it(store: MemoryStore)
     assert (lost.group, lost.term) == (5, 13)
 
 
-def test_a_stalled_write_applies_nothing(store: MemoryStore) -> None:
+def test_stalled_memory_store_write_applies_nothing(store: MemoryStore) -> None:
     log = mixed_log(3)
     store.stall_next_write()
     with pytest.raises(StorageStalled):
@@ -180,7 +180,7 @@ def test_a_stalled_write_applies_nothing(store: MemoryStore) -> None:
     assert read_all(store) == log.entries
 
 
-def test_a_failed_write_is_final(store: MemoryStore) -> None:
+def test_memory_store_rejects_all_calls_after_a_failed_write(store: MemoryStore) -> None:
     store.fail_next_write()
     with pytest.raises(StorageError):
         store.write([put(mixed_log(3).entries)])
@@ -192,7 +192,7 @@ def test_a_failed_write_is_final(store: MemoryStore) -> None:
     assert read_all(store.reopen()) == []
 
 
-def test_a_failed_sync_is_final_and_promises_nothing(store: MemoryStore) -> None:
+def test_failed_sync_stops_the_memory_store_and_persists_nothing(store: MemoryStore) -> None:
     store.write([put(mixed_log(3).entries)])
     store.fail_next_sync()
     with pytest.raises(StorageError):
@@ -203,12 +203,12 @@ def test_a_failed_sync_is_final_and_promises_nothing(store: MemoryStore) -> None
     assert read_all(store.reopen()) == []
 
 
-def test_a_disk_in_use_cannot_be_opened_again(store: MemoryStore) -> None:
+def test_memory_store_in_use_cannot_be_reopened(store: MemoryStore) -> None:
     with pytest.raises(StorageRefused):
         store.reopen()
 
 
-def test_numbers_of_the_loss_are_typed(store: MemoryStore) -> None:
+def test_lost_writes_are_recorded_with_their_group_and_the_next_term(store: MemoryStore) -> None:
     store.write([put_row(group=2, generation=3, term=4)])
     store.sync()
     store.settle()
@@ -219,7 +219,7 @@ def test_numbers_of_the_loss_are_typed(store: MemoryStore) -> None:
     assert list(store.reopen().scan_headers(Generation(GENERATION), LogIndex(1))) == []
 
 
-def test_a_loss_is_noticed_from_one_batch_behind_the_marker_on() -> None:
+def test_disk_is_suspect_only_if_it_lost_writes_covered_by_the_sync_checkpoint() -> None:
     for lost_behind in (0, 1):
         store = MemoryStore(node=NODE, store_id=StoreId(7))
         for number in range(5):

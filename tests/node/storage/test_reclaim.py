@@ -1,4 +1,4 @@
-"""What was removed gives its room back when it is asked for, not only when later writes happen to."""
+"""Deleted data frees its space on request, not only as a side effect of later writes."""
 
 from __future__ import annotations
 
@@ -55,9 +55,7 @@ def blobs(tmp_path: Path) -> int:
     return sum(path.stat().st_size for path in tmp_path.rglob("*.blob"))
 
 
-def test_what_lies_between_live_values_comes_back_where_copying_them_can_be_afforded(
-    store: RocksStore, tmp_path: Path
-) -> None:
+def test_reclaim_rewrites_partly_live_blob_files_only_with_spare_space(store: RocksStore, tmp_path: Path) -> None:
     whole = blobs(tmp_path)
     assert whole > 2 * ENTRIES * SIZE
     store.write([drop(GROUP + 1, GENERATION + 1)])
@@ -70,7 +68,7 @@ def test_what_lies_between_live_values_comes_back_where_copying_them_can_be_affo
     assert len(kept) == ENTRIES
 
 
-def test_files_without_a_live_value_go_at_no_cost(store: RocksStore, tmp_path: Path) -> None:
+def test_reclaim_deletes_dead_blob_files_without_spare_space(store: RocksStore, tmp_path: Path) -> None:
     store.write([drop(GROUP + number, GENERATION + number) for number in range(2)])
     store.sync()
     store.reclaim(0)
@@ -93,8 +91,8 @@ def test_a_large_compacted_segment_is_rewritten_in_small_steps(tmp_path: Path) -
     assert sum(path.stat().st_size for path in tmp_path.rglob("*.sst")) < 6_500_000
 
 
-def test_a_damaged_table_that_has_to_be_rewritten_ends_the_store_which_says_what_to_do(tmp_path: Path) -> None:
-    """Reads would cost one replica. But RocksDB merges files automatically, on every start."""
+def test_compacting_a_corrupt_sst_file_stops_the_store_with_repair_advice(tmp_path: Path) -> None:
+    """A failed read would affect only one replica, but RocksDB compacts files automatically on every start."""
     path, log = tmp_path / "data", LogBuilder()
     for _ in range(2_000):
         log.data()
@@ -112,7 +110,7 @@ def test_a_damaged_table_that_has_to_be_rewritten_ends_the_store_which_says_what
     store.close()
 
 
-def test_what_is_in_memory_is_written_to_files_and_stays_readable(tmp_path: Path) -> None:
+def test_flush_empties_the_memtables_and_keeps_entries_readable(tmp_path: Path) -> None:
     log = LogBuilder()
     for _ in range(ENTRIES):
         log.data(payload=bytes(SIZE))
@@ -140,7 +138,7 @@ def test_loading_a_large_state_leaves_nothing_in_the_block_cache(tmp_path: Path)
         store.close()
 
 
-def test_what_was_read_is_given_back_as_well_as_what_was_written(tmp_path: Path) -> None:
+def test_releasing_store_memory_clears_memtables_and_the_block_cache(tmp_path: Path) -> None:
     log = LogBuilder()
     for _ in range(4_000):
         log.data(payload=bytes(1_000))  # too small for blob files, which have no cache

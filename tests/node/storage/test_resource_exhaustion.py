@@ -1,4 +1,5 @@
-"""What runs out is not broken: writes wait for room, and what else fails for it may be tried again by a new process."""
+"""Resource exhaustion is not damage: writes wait for space, and a new process may retry other operations
+that failed."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ SHORT = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 class FileSystem:
-    """In place of ``os.statvfs``: as real, but for what the test says."""
+    """A replacement for ``os.statvfs`` that returns the real values, except those that the test overrides."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.blocks: int | None = None
@@ -53,7 +54,7 @@ def store(tmp_path: Path) -> Iterator[RocksStore]:
 
 
 @pytest.mark.parametrize("number", SHORT, ids=errno.errorcode.get)
-def test_what_ran_out_is_told_from_damage_and_says_what_to_do(number: int) -> None:
+def test_resource_exhaustion_errors_are_classified_and_name_a_remedy(number: int) -> None:
     of_rocksdb = RuntimeError(f"IO error: {os.strerror(number)}: While appending to file: /data/db/000004.log")
     for error in (of_rocksdb, OSError(number, os.strerror(number))):
         assert resource_exhaustion.is_shortage(error)
@@ -62,13 +63,13 @@ def test_what_ran_out_is_told_from_damage_and_says_what_to_do(number: int) -> No
         assert " free " in str(told) or " raise " in str(told)
 
 
-def test_a_broken_disk_is_broken() -> None:
+def test_io_error_is_reported_as_a_storage_error() -> None:
     told = resource_exhaustion.storage_error("a sync failed", OSError(errno.EIO, os.strerror(errno.EIO)))
     assert isinstance(told, StorageError)
 
 
 @pytest.mark.parametrize("lacks", ["blocks", "inodes"])
-def test_without_room_a_write_is_not_even_tried_and_goes_on_with_it(
+def test_write_stalls_without_disk_space_and_succeeds_once_there_is_some(
     store: RocksStore, system: FileSystem, lacks: str
 ) -> None:
     log = mixed_log(4)
@@ -87,7 +88,9 @@ def test_without_room_a_write_is_not_even_tried_and_goes_on_with_it(
 
 
 @pytest.mark.parametrize("lacks", ["blocks", "inodes"])
-def test_a_full_disk_is_not_opened_and_not_touched(tmp_path: Path, system: FileSystem, lacks: str) -> None:
+def test_store_on_a_full_disk_fails_to_open_and_changes_no_files(
+    tmp_path: Path, system: FileSystem, lacks: str
+) -> None:
     path = tmp_path / "data"
     RocksStore(path, node=NODE).close()
     before = sorted(path.rglob("*"))
@@ -101,7 +104,7 @@ def test_a_full_disk_is_not_opened_and_not_touched(tmp_path: Path, system: FileS
     again.close()
 
 
-def test_a_write_that_met_a_full_disk_is_final_and_the_next_process_goes_on(
+def test_enospc_during_a_sync_stops_the_store_and_a_reopen_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "data"
@@ -126,8 +129,8 @@ def test_a_write_that_met_a_full_disk_is_final_and_the_next_process_goes_on(
     again.close()
 
 
-def test_a_marker_without_a_descriptor_to_read_it_is_not_lost(tmp_path: Path) -> None:
-    """A disk without a marker has to catch up before it votes."""
+def test_sync_checkpoint_is_not_reported_lost_when_descriptors_run_out(tmp_path: Path) -> None:
+    """A disk without a sync checkpoint has to catch up before it votes."""
     path = tmp_path / "data"
     RocksStore(path, node=NODE).close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -141,7 +144,7 @@ def test_a_marker_without_a_descriptor_to_read_it_is_not_lost(tmp_path: Path) ->
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_on_a_small_disk_memory_and_write_ahead_logs_leave_room_for_records() -> None:
+def test_rocksdb_memtables_and_wal_are_scaled_down_for_a_small_disk() -> None:
     small = Tuning.of(400 * MIB)
     most = 2 * small.data_memtables * small.data_memtable + small.wal_total
     assert most < 100 * MIB

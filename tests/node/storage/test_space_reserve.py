@@ -52,7 +52,7 @@ def data(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_store_opens_and_deletes_without_a_free_byte(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_opens_and_deletes_on_a_full_disk_using_its_reserve(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(data, monkeypatch)
     with opened(data) as store:
         assert read_all(store) == LOG.entries
@@ -65,7 +65,9 @@ def test_a_store_opens_and_deletes_without_a_free_byte(data: Path, monkeypatch: 
         assert reserved(data) >= TUNING.wal_total
 
 
-def test_a_write_releases_only_what_it_needs(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_on_a_full_disk_releases_only_the_reserve_that_it_needs(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with opened(data) as store:
         assert store.reserve.missing_bytes == 0
         fill(data, monkeypatch)
@@ -78,7 +80,7 @@ def test_a_write_releases_only_what_it_needs(data: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(("number", "missing"), [(errno.EOPNOTSUPP, 0), (errno.ENOSPC, MIB)])
-def test_a_failed_allocation_is_repeated_only_if_space_was_short(
+def test_space_reserve_retries_a_failed_allocation_only_after_enospc(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, missing: int
 ) -> None:
     def allocate(*_: object) -> None:
@@ -90,16 +92,16 @@ def test_a_failed_allocation_is_repeated_only_if_space_was_short(
     assert reserve.missing_bytes == missing
 
 
-def test_a_file_system_whose_allocations_reserve_nothing_gets_no_reserve(tmp_path: Path, monkeypatch) -> None:
-    """ZFS is one."""
+def test_space_reserve_is_skipped_where_fallocate_reserves_nothing(tmp_path: Path, monkeypatch) -> None:
+    """ZFS is such a file system."""
     monkeypatch.setattr(space_reserve.ctypes, "CDLL", lambda *_, **__: SimpleNamespace(fallocate=lambda *_: 0))
     with capture_logs() as lines:
         SpaceReserve(tmp_path, TUNING.wal_total).refill()
     assert [line["event"] for line in lines] == ["no disk space can be reserved"]
 
 
-def test_a_release_stops_early_although_removed_files_are_freed_late(data: Path, monkeypatch) -> None:
-    """XFS frees them in the background."""
+def test_space_reserve_does_not_release_extra_when_unlink_frees_space_late(data: Path, monkeypatch) -> None:
+    """XFS frees removed files in the background."""
     fill(data, monkeypatch)
     monkeypatch.setattr(Path, "unlink", lambda _: None)
     reserve = SpaceReserve(data / "db", TUNING.wal_total)

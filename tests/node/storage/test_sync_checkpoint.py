@@ -1,4 +1,4 @@
-"""The marker file: which mark is read back after which crash."""
+"""The sync checkpoint file: which record is read back after each kind of crash."""
 
 from __future__ import annotations
 
@@ -39,19 +39,21 @@ def tear(path: Path, slot: int) -> None:
 
 
 @given(U64, U64, U64, U64, U64)
-def test_marks_survive_encoding(store: int, boot: int, sequence: int, term: int, groups: int) -> None:
+def test_sync_checkpoint_record_round_trips_through_its_encoding(
+    store: int, boot: int, sequence: int, term: int, groups: int
+) -> None:
     mark = MarkerRecord(BootCount(boot), sequence, Term(term), groups)
     assert decode_mark(encode_mark(StoreId(store), mark)) == (store, mark)
 
 
 @given(st.binary(max_size=80))
-def test_other_bytes_are_no_mark(slot: bytes) -> None:
+def test_random_bytes_are_rejected_as_a_sync_checkpoint(slot: bytes) -> None:
     with pytest.raises(MarkerLost):
         decode_mark(slot)
 
 
 @given(st.data())
-def test_a_flipped_bit_is_noticed(data: st.DataObject) -> None:
+def test_flipped_bit_in_a_sync_checkpoint_is_detected(data: st.DataObject) -> None:
     slot = bytearray(encode_mark(STORE, mark(5)))
     bit = data.draw(st.integers(0, len(slot) * 8 - 1))
     slot[bit // 8] ^= 1 << bit % 8
@@ -59,7 +61,7 @@ def test_a_flipped_bit_is_noticed(data: st.DataObject) -> None:
         decode_mark(bytes(slot))
 
 
-def test_the_newest_note_is_read(path: Path) -> None:
+def test_sync_checkpoint_returns_its_newest_record(path: Path) -> None:
     marker = Marker(path, STORE, mark(0))
     for sequence in range(1, 8):
         marker.note(mark(sequence))
@@ -70,7 +72,7 @@ def test_the_newest_note_is_read(path: Path) -> None:
 
 
 @pytest.mark.parametrize("settled", [1, 2, 3])
-def test_a_torn_note_leaves_the_last_settled_mark(path: Path, settled: int) -> None:
+def test_torn_sync_checkpoint_write_falls_back_to_the_last_settled_record(path: Path, settled: int) -> None:
     marker = Marker(path, STORE, mark(0))
     for sequence in range(1, settled + 1):
         marker.note(mark(sequence))
@@ -82,7 +84,7 @@ def test_a_torn_note_leaves_the_last_settled_mark(path: Path, settled: int) -> N
     marker.close()
 
 
-def test_two_torn_slots_are_no_marker(path: Path) -> None:
+def test_sync_checkpoint_survives_one_torn_slot_but_not_two(path: Path) -> None:
     Marker(path, STORE, mark(3)).close()
     tear(path, 0)
     assert read_marker(path)[1] == mark(3)
@@ -91,14 +93,14 @@ def test_two_torn_slots_are_no_marker(path: Path) -> None:
         read_marker(path)
 
 
-def test_a_new_boot_is_later_than_any_sequence_of_the_one_before(path: Path) -> None:
+def test_sync_checkpoint_orders_records_by_boot_count_before_sequence(path: Path) -> None:
     Marker(path, STORE, mark(1000, boot=4)).close()
     Marker(path, STORE, mark(10, boot=5)).close()
     assert read_marker(path)[1] == mark(10, boot=5)
     assert mark(10, boot=5) > mark(1000, boot=4)
 
 
-def test_a_mark_never_goes_back(path: Path) -> None:
+def test_sync_checkpoint_never_moves_backwards(path: Path) -> None:
     marker = Marker(path, STORE, mark(5, term=3))
     for earlier in (mark(4, term=3), mark(5, term=2), mark(9, boot=0)):
         with pytest.raises(AssertionError):
@@ -106,7 +108,7 @@ def test_a_mark_never_goes_back(path: Path) -> None:
     marker.close()
 
 
-def test_the_ceilings() -> None:
+def test_sync_checkpoint_covers_terms_and_groups_up_to_its_ceilings() -> None:
     ceiling = MarkerRecord(BootCount(1), 5, Term(7), 3)
     assert ceiling.last_group == GroupId(2)
     assert mark(5).last_group is None
@@ -115,6 +117,6 @@ def test_the_ceilings() -> None:
     assert not ceiling.covers(Term(7), 4)
 
 
-def test_a_missing_file_says_so(path: Path) -> None:
+def test_missing_sync_checkpoint_file_is_reported_as_lost(path: Path) -> None:
     with pytest.raises(MarkerLost, match="No such file"):
         read_marker(path)

@@ -18,7 +18,7 @@ def rows(store: RocksStore) -> list[tuple[int, int]]:
 
 
 def expected(log: LogBuilder) -> list[tuple[int, int]]:
-    """By the definition: each second's first offset."""
+    """Return each second's first offset, computed from the log."""
     first: dict[int, int] = {}
     for entry in log.entries:
         if entry.count:
@@ -34,7 +34,7 @@ def timed(*walls: int) -> LogBuilder:
     return log
 
 
-def test_a_row_for_each_new_second(store: RocksStore) -> None:
+def test_time_index_has_one_row_per_second_with_appends(store: RocksStore) -> None:
     log = timed(5000, 5400, 5999, 6000, 9000, 9001)
     store.write([put(log.entries[:3])])
     store.write([put(log.entries[3:])])
@@ -43,7 +43,7 @@ def test_a_row_for_each_new_second(store: RocksStore) -> None:
 
 @pytest.mark.parametrize("index", range(1, 9))
 @pytest.mark.parametrize("again", [5000, 5999, 6500, 9000, 12_000])
-def test_truncation_takes_the_rows_of_what_is_gone(store: RocksStore, index: int, again: int) -> None:
+def test_truncation_removes_the_time_index_rows_of_removed_entries(store: RocksStore, index: int, again: int) -> None:
     log = timed(5000, 5400, 5999, 6000, 9000, 9001)
     store.write([put(log.entries)])
     store.write([log.cut(index)])
@@ -54,7 +54,7 @@ def test_truncation_takes_the_rows_of_what_is_gone(store: RocksStore, index: int
         assert rows(store) == expected(log)
 
 
-def test_append_truncate_and_append_in_one_batch(store: RocksStore) -> None:
+def test_time_index_is_correct_after_appends_and_truncations_in_one_batch(store: RocksStore) -> None:
     log = timed(5000, 6000)
     store.write([put(log.entries)])
     first = [log.data(wall_ms=7000), log.data(wall_ms=8000)]
@@ -66,7 +66,7 @@ def test_append_truncate_and_append_in_one_batch(store: RocksStore) -> None:
     assert rows(store) == expected(log) == [(5, 0), (8, 6)]
 
 
-def test_the_newest_second_is_known_after_a_restart(path: Path) -> None:
+def test_time_index_does_not_overwrite_its_newest_second_after_a_restart(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     log = timed(5000)
     store.write([put(log.entries)])
@@ -80,14 +80,14 @@ def test_the_newest_second_is_known_after_a_restart(path: Path) -> None:
     store.close()
 
 
-def test_a_dropped_replica_has_no_times(store: RocksStore) -> None:
+def test_dropping_a_replica_clears_its_time_index(store: RocksStore) -> None:
     log = timed(5000, 6000)
     store.write([put(log.entries)])
     store.write([drop(), put(log.entries[:2])])
     assert rows(store) == [(5, 0)]
 
 
-def test_records_of_a_second_whose_row_was_trimmed_are_found(store: RocksStore) -> None:
+def test_time_lookup_finds_records_of_a_partly_trimmed_second(store: RocksStore) -> None:
     """A trim inside a second takes the second's row along with the batch that it names, and leaves later batches."""
     log = timed(5000, 5400, 5999, 6000, 9000)
     store.write([put(log.entries)])
@@ -99,9 +99,7 @@ def test_records_of_a_second_whose_row_was_trimmed_are_found(store: RocksStore) 
 
 
 @pytest.mark.parametrize("kept_from", range(1, 9))
-def test_a_look_up_after_a_trim_finds_what_it_found_before_clipped_to_the_start(
-    store: RocksStore, kept_from: int
-) -> None:
+def test_time_lookup_after_a_trim_is_clamped_to_the_log_start(store: RocksStore, kept_from: int) -> None:
     log = timed(5000, 5400, 5999, 6000, 9000, 9001, 12_000)
     store.write([put(log.entries)])
     instants = [at for second in range(4, 14) for at in (1000 * second, 1000 * second + 1, 1000 * second + 400)]

@@ -1,4 +1,4 @@
-"""What is whole is called whole, and every bit that matters is missed when it is another one."""
+"""``raftmq verify`` passes an intact data directory and detects every flipped bit that affects data."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def notes(report: Report) -> list[str]:
 
 
 @pytest.mark.parametrize("state", ["flushed", "killed"])
-def test_a_whole_disk_is_called_whole_and_left_as_it_is(
+def test_verify_passes_an_intact_disk_and_leaves_it_unchanged(
     state: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     path = copied(request.getfixturevalue(state), tmp_path)
@@ -77,15 +77,15 @@ def test_a_whole_disk_is_called_whole_and_left_as_it_is(
     ]
 
 
-def test_a_disk_that_may_be_read_and_not_written_is_judged_as_any_other(flushed: Path, tmp_path: Path) -> None:
-    """As on a read-only mount: whoever writes there, be it the same bytes, fails."""
+def test_verify_does_not_write_to_the_data_directory(flushed: Path, tmp_path: Path) -> None:
+    """On a read-only mount any write fails, even one of the same bytes."""
     path = copied(flushed, tmp_path)
     before = {file: file.stat().st_mtime_ns for file in path.rglob("*")}
     assert verify(path).is_sound
     assert {file: file.stat().st_mtime_ns for file in path.rglob("*")} == before
 
 
-def test_what_cannot_be_read_is_not_called_damaged(
+def test_verify_reports_permission_denied_as_a_refusal_instead_of_damage(
     flushed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path, mode: str) -> None:
@@ -96,7 +96,7 @@ def test_what_cannot_be_read_is_not_called_damaged(
         verify(copied(flushed, tmp_path))
 
 
-def test_a_killed_node_with_half_a_record_at_its_end_is_whole(killed: Path, tmp_path: Path) -> None:
+def test_verify_accepts_a_torn_record_at_the_end_of_the_wal(killed: Path, tmp_path: Path) -> None:
     path = copied(killed, tmp_path)
     wal = largest(path, "*.log")
     content = wal.read_bytes().rstrip(b"\0")
@@ -106,7 +106,7 @@ def test_a_killed_node_with_half_a_record_at_its_end_is_whole(killed: Path, tmp_
     assert any(says(note, "does-not-end-with-whole-record") for note in notes(report))
 
 
-def test_what_is_left_over_is_noted(flushed: Path, tmp_path: Path) -> None:
+def test_verify_notes_leftover_data_of_an_orphaned_generation(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     write(path, PutEntries(Generation(9), tuple(real_log(3))))
     report = verify(path)
@@ -116,7 +116,7 @@ def test_what_is_left_over_is_noted(flushed: Path, tmp_path: Path) -> None:
     )
 
 
-def test_half_a_snapshot_is_nobodys_damage(flushed: Path, tmp_path: Path) -> None:
+def test_verify_accepts_a_partly_received_snapshot(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     store = RocksStore(path, node=NODE)
     row = replace(store.replicas()[-1], installing=Generation(9))
@@ -128,7 +128,7 @@ def test_half_a_snapshot_is_nobodys_damage(flushed: Path, tmp_path: Path) -> Non
     assert not any("belongs to no replica" in note for note in notes(report))
 
 
-def test_others_may_not_read_it_and_that_is_noted(flushed: Path, tmp_path: Path) -> None:
+def test_verify_notes_loose_permissions_and_foreign_files(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     path.chmod(0o755)
     (path / "thesis.tex").write_text("a copy may hold more")
@@ -140,7 +140,7 @@ def test_others_may_not_read_it_and_that_is_noted(flushed: Path, tmp_path: Path)
 # -- refused -----------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_no_data_directory_is_refused(tmp_path: Path) -> None:
+def test_verify_rejects_a_path_that_is_not_a_data_directory(tmp_path: Path) -> None:
     with pytest.raises(StorageRefused, match=message("there-is-no-directory")):
         verify(tmp_path / "nothing")
     file = tmp_path / "file"
@@ -152,13 +152,13 @@ def test_what_is_no_data_directory_is_refused(tmp_path: Path) -> None:
     assert sorted(child.name for child in tmp_path.iterdir()) == ["file"]
 
 
-def test_a_link_is_refused(flushed: Path, tmp_path: Path) -> None:
+def test_verify_rejects_a_symbolic_link(flushed: Path, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(flushed)
     with pytest.raises(StorageRefused, match=message("not-symbolic-link")):
         verify(tmp_path / "link")
 
 
-def test_the_disk_of_a_running_node_is_refused(tmp_path: Path) -> None:
+def test_verify_rejects_the_data_directory_of_a_running_node(tmp_path: Path) -> None:
     store = RocksStore(tmp_path / "data", node=NODE)
     try:
         with pytest.raises(StorageRefused, match=message("in-use-by-running-process")):
@@ -169,7 +169,7 @@ def test_the_disk_of_a_running_node_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["STORE_FORMAT", "REPLICA_FORMAT"])
-def test_a_later_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+def test_verify_rejects_a_newer_storage_format(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
     with monkeypatch.context() as later:
         later.setattr(rows, what, 9)
         make_disk(tmp_path / "data")
@@ -185,7 +185,7 @@ def largest(path: Path, pattern: str) -> Path:
 
 
 def tamper(path: Path, change: Callable[[RocksStore, Any], object]) -> None:
-    """Change rows behind the store's back."""
+    """Change rows directly in the database, bypassing the store."""
     store = RocksStore(path, node=NODE)
     batch = store._database.batch()
     change(store, batch)
@@ -198,10 +198,11 @@ SLICES = 6
 
 @pytest.mark.parametrize("part", range(SLICES))
 @pytest.mark.parametrize("pattern", ["*.sst", "*.blob"])
-def test_a_flipped_bit_in_any_table_or_blob_file_is_found(
+def test_verify_detects_a_flipped_bit_in_any_sst_or_blob_file(
     flushed: Path, tmp_path: Path, pattern: str, part: int
 ) -> None:
-    """In each file at another place; the footers and indexes at its end make the whole file unreadable."""
+    """Each case flips a bit at another position. Damage to the footer or index at the end makes the whole file
+    unreadable."""
     for file in sorted(path.relative_to(flushed) for path in flushed.rglob(pattern)):
         path = copied(flushed, tmp_path / file.name)
         size = (path / file).stat().st_size
@@ -209,11 +210,11 @@ def test_a_flipped_bit_in_any_table_or_blob_file_is_found(
         report = verify(path)
         if report.is_sound:
             # Properties and statistics of a table may differ without anything being lost.
-            assert everything(path) == everything(flushed), f"{file} was changed, and nobody noticed"
+            assert all_rows(path) == all_rows(flushed), f"{file} was changed, and nobody noticed"
 
 
-def everything(path: Path) -> list[tuple[str, bytes, bytes]]:
-    """Every row of every family."""
+def all_rows(path: Path) -> list[tuple[str, bytes, bytes]]:
+    """Return every row of every column family."""
     from raftmq.node.storage.rocksdb_wrapper import Database
 
     database = Database(path / "db", Tuning(), create=False, read_only=True)
@@ -228,7 +229,7 @@ def everything(path: Path) -> list[tuple[str, bytes, bytes]]:
 
 
 @pytest.mark.parametrize("part", range(SLICES))
-def test_a_flipped_bit_in_the_write_ahead_log_is_found(killed: Path, tmp_path: Path, part: int) -> None:
+def test_verify_detects_a_flipped_bit_in_the_write_ahead_log(killed: Path, tmp_path: Path, part: int) -> None:
     path = copied(killed, tmp_path)
     wal = largest(path, "*.log")
     written = len(wal.read_bytes().rstrip(b"\0"))
@@ -237,7 +238,7 @@ def test_a_flipped_bit_in_the_write_ahead_log_is_found(killed: Path, tmp_path: P
     assert any(says(error, "synced-writes-are-missing") for error in errors(report)), errors(report)
 
 
-def test_a_write_ahead_log_that_was_cut_or_is_gone_is_found(killed: Path, tmp_path: Path) -> None:
+def test_verify_detects_a_truncated_or_missing_write_ahead_log(killed: Path, tmp_path: Path) -> None:
     path = copied(killed, tmp_path)
     wal = largest(path, "*.log")
     wal.write_bytes(wal.read_bytes()[: wal.stat().st_size // 2])
@@ -247,7 +248,9 @@ def test_a_write_ahead_log_that_was_cut_or_is_gone_is_found(killed: Path, tmp_pa
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-*[0-9]", "marker"])
-def test_a_file_that_is_gone_is_found(flushed: Path, tmp_path: Path, name: str) -> None:
+def test_verify_detects_a_missing_current_manifest_or_sync_checkpoint_file(
+    flushed: Path, tmp_path: Path, name: str
+) -> None:
     path = copied(flushed, tmp_path)
     largest(path, name).unlink()
     report = verify(path)
@@ -255,7 +258,7 @@ def test_a_file_that_is_gone_is_found(flushed: Path, tmp_path: Path, name: str) 
     assert errors(report)[0].startswith("marker" if name == "marker" else "database")
 
 
-def test_one_slot_of_the_marker_may_be_torn_and_not_both(flushed: Path, tmp_path: Path) -> None:
+def test_verify_accepts_one_torn_sync_checkpoint_slot_but_not_two(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     flip(path / "marker", 4096 + 20)
     assert verify(path).is_sound
@@ -264,7 +267,7 @@ def test_one_slot_of_the_marker_may_be_torn_and_not_both(flushed: Path, tmp_path
     assert any(says(error, "cannot-check-whether-synced-writes") for error in errors(verify(path)))
 
 
-def test_the_marker_of_another_disk_is_found(flushed: Path, killed: Path, tmp_path: Path) -> None:
+def test_verify_detects_the_sync_checkpoint_of_another_disk(flushed: Path, killed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     shutil.copy(killed / "marker", path / "marker")
     assert any(says(error, "belongs-to-store") for error in errors(verify(path)))
@@ -329,7 +332,7 @@ def _producers(store: RocksStore) -> list[bytes]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_each_kind_of_damage_has_its_words(flushed: Path, tmp_path: Path, name: str) -> None:
+def test_verify_reports_each_kind_of_row_damage_specifically(flushed: Path, tmp_path: Path, name: str) -> None:
     change, words = CASES[name]
     path = copied(flushed, tmp_path)
     tamper(path, change)
@@ -337,7 +340,7 @@ def test_each_kind_of_damage_has_its_words(flushed: Path, tmp_path: Path, name: 
     assert any(words in error for error in found), found
 
 
-def test_a_row_that_does_not_fit_its_log_is_found(flushed: Path, tmp_path: Path) -> None:
+def test_verify_detects_a_term_or_commit_index_that_contradicts_the_log(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     store = RocksStore(path, node=NODE)
     row = store.replicas()[1]
@@ -348,7 +351,7 @@ def test_a_row_that_does_not_fit_its_log_is_found(flushed: Path, tmp_path: Path)
     assert any(says(error, "entries-up-to-were-committed", commit_index=99, index=40) for error in found)
 
 
-def test_an_anchor_that_the_log_does_not_follow_is_found(flushed: Path, tmp_path: Path) -> None:
+def test_verify_detects_a_log_that_does_not_continue_its_snapshot_anchor(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(replace(store.replicas()[2], anchor=Anchor(offset=Offset(1))))])
@@ -356,13 +359,13 @@ def test_an_anchor_that_the_log_does_not_follow_is_found(flushed: Path, tmp_path
     assert any(says(error, "checksum-of-log-does-not-match", index=TRIMMED_TO) for error in errors(verify(path)))
 
 
-def test_state_of_a_later_entry_than_the_stored_producers_is_found(flushed: Path, tmp_path: Path) -> None:
+def test_verify_detects_undecodable_producer_state(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     write(path, PutState(GENERATION, StateKind.PRODUCER, b"short", b"\xff\xff"))
     assert any(says(error, "derived-state-cannot-be-read") for error in errors(verify(path)))
 
 
-def test_a_damaged_file_does_not_drown_the_rest(flushed: Path, tmp_path: Path) -> None:
+def test_verify_caps_the_errors_reported_per_replica(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     tamper(path, lambda _, b: [b.put(Family.LOG, pair_key(GENERATION, n), b"junk") for n in range(1, 41)])
     report = verify(path)

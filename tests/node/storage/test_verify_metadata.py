@@ -48,7 +48,7 @@ def make_disk(path: Path, *, is_truncated: bool) -> list[bytes]:
         (True, b"", "there is no derived state, and the log begins at entry 22"),
     ],
 )
-def test_lost_rows_of_the_metadata_are_found(tmp_path: Path, is_truncated: bool, lost: bytes, problem: str) -> None:
+def test_verify_detects_lost_metadata_rows(tmp_path: Path, is_truncated: bool, lost: bytes, problem: str) -> None:
     path = tmp_path / "data"
     keys = make_disk(path, is_truncated=is_truncated)
     assert errors(verify(path)) == []

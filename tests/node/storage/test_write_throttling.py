@@ -1,4 +1,4 @@
-"""While RocksDB slows writes down, records go on at the rate that it allows."""
+"""While RocksDB throttles writes, the store keeps writing at the allowed rate."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SIZE = 250_000
 
 
 class Controller:
-    """RocksDB's WriteController, as of 10.4: what it does with a question that comes too early is the point."""
+    """A model of RocksDB 10.4's WriteController, including its penalty for a write that is retried too early."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -51,7 +51,7 @@ class Controller:
 
 
 def run(controller: Controller, seconds: float, sizes: Iterator[int]) -> int:
-    """Write as fast as the pace allows; how often that was refused."""
+    """Write as fast as the pacer allows, and return the number of refused writes."""
     pace = Pace(lambda: controller.rate, lambda: controller.now)
     end, refused, size = controller.now + seconds, 0, next(sizes)
     while controller.now < end:
@@ -67,8 +67,8 @@ def run(controller: Controller, seconds: float, sizes: Iterator[int]) -> int:
     return refused
 
 
-def test_whoever_asks_every_few_milliseconds_is_never_let_in() -> None:
-    """What the pace is there for."""
+def test_rocksdb_throttling_starves_a_writer_that_retries_too_often() -> None:
+    """This is why writes are paced."""
     controller = Controller()
     for _ in range(10_000):
         controller.takes(SIZE)
@@ -77,14 +77,14 @@ def test_whoever_asks_every_few_milliseconds_is_never_let_in() -> None:
 
 
 @pytest.mark.parametrize("sizes", [(100,), (SIZE,), (4_000_000,), (300, 4_000_000), (4_000_000, 300, 300)])
-def test_nearly_all_that_the_rate_allows_is_written(sizes: tuple[int, ...]) -> None:
+def test_paced_writes_reach_most_of_the_throttled_rate(sizes: tuple[int, ...]) -> None:
     controller = Controller()
     refused = run(controller, 100.0, cycle(sizes))
     assert controller.written + 2 * max(sizes) >= 0.8 * 100 * RATE
     assert refused <= 2
 
 
-def test_a_rate_that_falls_is_followed_and_its_end_noticed_at_once() -> None:
+def test_write_pacer_follows_a_lower_rate_and_stops_when_throttling_ends() -> None:
     controller = Controller()
     pace = Pace(lambda: controller.rate, lambda: controller.now)
     pace.taken(SIZE)
@@ -96,7 +96,7 @@ def test_a_rate_that_falls_is_followed_and_its_end_noticed_at_once() -> None:
     assert pace.wait_s() == 0
 
 
-def test_a_database_that_slows_down_takes_every_batch_of_whoever_waits_as_told(tmp_path: Path) -> None:
+def test_throttled_rocksdb_accepts_every_batch_after_the_advised_pause(tmp_path: Path) -> None:
     database = Database(tmp_path / "db", Tuning(), create=True)
     table = database._tables[Family.STATE]
     table.set_options({"level0_file_num_compaction_trigger": "1000", "level0_slowdown_writes_trigger": "1"})

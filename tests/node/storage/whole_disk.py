@@ -82,7 +82,7 @@ def replica(group: GroupId, generation: Generation, entries: list[LogEntry]) -> 
 
 
 def trimmed(group: GroupId, generation: Generation, entries: list[LogEntry]) -> list[WriteOp]:
-    """What trims a replica of ``replica`` to begin with entry TRIMMED_TO."""
+    """Return the operations that trim a replica built by ``replica`` to start at entry TRIMMED_TO."""
     last = entries[TRIMMED_TO - 2]
     anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
     row = ReplicaRow(
@@ -100,7 +100,8 @@ def controller() -> list[WriteOp]:
 
 
 def make_disk(path: Path, *, flushed: bool = True, tuning: Tuning | None = None) -> None:
-    """`flushed`: everything lies in tables and blob files, as after an orderly end; else in the write-ahead log."""
+    """Write a data directory. With `flushed`, all data is in tables and blob files, as after a clean shutdown;
+    otherwise it is in the write-ahead log."""
     store = RocksStore(path, node=NODE, tuning=tuning)
     store.write(controller())
     for position, group in enumerate(GROUPS, start=2):

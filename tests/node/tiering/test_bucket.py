@@ -16,7 +16,7 @@ from raftmq.testing.sim.world.object_store import SimObjectStore
 GROUP, BLOCKS, BLOCK_BYTES, AHEAD = GroupId(1), 16, 10_000, 6
 
 
-async def at_once(work):
+async def run_inline(work):
     return work()
 
 
@@ -35,7 +35,7 @@ async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
     patch.setattr(segment_object, "BLOCK_BYTES", 1)
     patch.setattr("raftmq.node.tiering.bucket.AHEAD", AHEAD)
     store = SimObjectStore(Random(0))
-    bucket, segments = Bucket(store, "c", at_once, cache_bytes), []
+    bucket, segments = Bucket(store, "c", run_inline, cache_bytes), []
     for first in (0, BLOCKS):
         segment, content = segment_object.encode(Anchor(), entries_from(first), (), bytes(8))
         await bucket.put(GROUP, segment, content)
@@ -50,7 +50,7 @@ async def filled(cache_bytes: int, patch: pytest.MonkeyPatch):
     return store, bucket, read
 
 
-async def test_a_sequential_reader_finds_its_blocks_loaded_and_gets_each_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sequential_tiered_read_prefetches_and_downloads_each_block_once(monkeypatch: pytest.MonkeyPatch) -> None:
     store, bucket, read = await filled(30 * BLOCK_BYTES, monkeypatch)
     for offset in range(2 * BLOCKS):
         await read(offset, 1_000)
@@ -59,16 +59,16 @@ async def test_a_sequential_reader_finds_its_blocks_loaded_and_gets_each_once(mo
         assert bucket.cached_bytes <= 30 * BLOCK_BYTES
 
 
-async def test_read_ahead_does_not_push_itself_out_of_a_small_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tiered_read_ahead_does_not_evict_itself_from_a_small_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     store, _, read = await filled(7 * BLOCK_BYTES, monkeypatch)
     for offset in range(2 * BLOCKS):
         await read(offset, 1_000)
     assert store.requests["get"] <= 2 * BLOCKS + 2
 
 
-async def test_many_partitions_download_their_blocks_about_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tiered_reads_of_many_partitions_download_each_block_about_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftmq.node.tiering.bucket.PIECE_BYTES_MIN", 1)
-    bucket, groups = Bucket(SimObjectStore(Random(0)), "c", at_once, 80 * BLOCK_BYTES), [*map(GroupId, range(1, 21))]
+    bucket, groups = Bucket(SimObjectStore(Random(0)), "c", run_inline, 80 * BLOCK_BYTES), [*map(GroupId, range(1, 21))]
     segment, content = segment_object.encode(Anchor(), entries_from(0), (), bytes(8))
     for group in groups:
         await bucket.put(group, segment, content)
@@ -80,7 +80,7 @@ async def test_many_partitions_download_their_blocks_about_once(monkeypatch: pyt
     assert bucket.read_bytes < 1.5 * len(groups) * len(content)
 
 
-async def test_readers_of_one_record_share_one_load(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_readers_of_a_tiered_record_share_one_download(monkeypatch: pytest.MonkeyPatch) -> None:
     store, _, read = await filled(30 * BLOCK_BYTES, monkeypatch)
     await asyncio.gather(*(read(3, 1) for _ in range(5)))
     assert store.requests["get"] == 2

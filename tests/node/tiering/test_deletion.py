@@ -1,4 +1,4 @@
-"""What is deleted from the bucket, and when."""
+"""When objects are deleted from the tiered storage bucket, and which are kept."""
 
 import asyncio
 from itertools import pairwise
@@ -28,7 +28,7 @@ def fill(one: TieredCluster) -> set[str]:
     return one.segments
 
 
-def test_retention_covers_both_tiers_and_objects_outlive_it_by_the_delay(one: TieredCluster) -> None:
+def test_retention_covers_both_tiers_and_deletes_objects_after_a_delay(one: TieredCluster) -> None:
     before = fill(one)
     one.do(one.client.admin.alter_topic("t", retention_bytes=5_000))
     one.until(lambda: one.leader.machine.log_start_offset)
@@ -41,7 +41,7 @@ def test_retention_covers_both_tiers_and_objects_outlive_it_by_the_delay(one: Ti
     assert one.read() == VALUES[start:]
 
 
-def test_the_objects_of_failed_uploads_are_deleted_and_foreign_ones_are_not(one: TieredCluster) -> None:
+def test_sweeper_deletes_objects_of_failed_uploads_but_not_foreign_ones(one: TieredCluster) -> None:
     one.create()
     folder = f"{one.client.cluster_id}/{one.group}"
     foreign = [f"{folder}/notes", f"{folder}/{10**9:020d}-{0:016x}", f"other/{one.group}/{1:020d}-{0:016x}"]
@@ -58,7 +58,7 @@ def test_the_objects_of_failed_uploads_are_deleted_and_foreign_ones_are_not(one:
     assert one.store.objects.keys() >= set(foreign)
 
 
-def test_a_sweep_spares_an_upload_that_is_not_listed_yet(one: TieredCluster, monkeypatch) -> None:
+def test_sweeper_keeps_an_upload_that_is_not_in_the_manifest_yet(one: TieredCluster, monkeypatch) -> None:
     get, held = one.store.get, list[str]()
 
     async def answer_the_first_read_back_after_a_sweep(key: str, *span: int) -> bytes:
@@ -76,7 +76,7 @@ def test_a_sweep_spares_an_upload_that_is_not_listed_yet(one: TieredCluster, mon
     assert one.read() == VALUES
 
 
-def test_the_objects_of_a_deleted_topic_go_after_the_delay_even_across_a_restart(one: TieredCluster) -> None:
+def test_deleted_topics_objects_are_removed_after_the_delay_across_a_restart(one: TieredCluster) -> None:
     old, old_folder = fill(one), f"{one.client.cluster_id}/{one.group}/"
     one.do(one.client.admin.delete_topic("t"))
     one.wait(2 * SWEEP_S)
@@ -87,7 +87,7 @@ def test_the_objects_of_a_deleted_topic_go_after_the_delay_even_across_a_restart
     assert one.read() == VALUES
 
 
-def test_a_sweep_goes_on_after_an_object_that_cannot_be_deleted_and_backs_off(one: TieredCluster, monkeypatch) -> None:
+def test_sweeper_skips_an_undeletable_object_and_retries_with_backoff(one: TieredCluster, monkeypatch) -> None:
     locked, delete, tried = min(fill(one)), one.store.delete, list[float]()
 
     async def delete_unless_locked(key: str) -> None:
@@ -109,7 +109,7 @@ def test_a_sweep_goes_on_after_an_object_that_cannot_be_deleted_and_backs_off(on
     one.until(lambda: not one.segments, 2 * SWEEP_S)
 
 
-def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster) -> None:
+def test_cloned_node_stops_object_deletion_until_an_operator_resumes_it(one: TieredCluster) -> None:
     before, (core,) = fill(one), one.cluster.assemblies
     (claim,) = layout.claims_in(one.store.objects)
     one.store.objects[layout.claim_key(one.client.cluster_id, claim._replace(boot_count=9))] = b""
@@ -122,7 +122,9 @@ def test_a_clone_stops_deletion_until_an_operator_resumes_it(one: TieredCluster)
 
 
 @pytest.mark.parametrize("faults", [StoreFaults(), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
-def test_a_recovery_stops_deletion_until_an_operator_resumes_it(three: TieredCluster, faults: StoreFaults) -> None:
+def test_quorum_recovery_stops_object_deletion_until_an_operator_resumes_it(
+    three: TieredCluster, faults: StoreFaults
+) -> None:
     fill(three)
     survivor, *lost = three.cluster.nodes.values()
     for node in lost:
@@ -145,7 +147,7 @@ def test_a_recovery_stops_deletion_until_an_operator_resumes_it(three: TieredClu
     three.until(lambda: of_the_majority not in three.store.objects)
 
 
-def test_a_sweep_finds_a_marker_that_was_stored_since_the_last_check(one: TieredCluster, monkeypatch) -> None:
+def test_sweeper_honours_a_conflict_marker_stored_since_its_last_check(one: TieredCluster, monkeypatch) -> None:
     fill(one)
     cluster_id, list_objects = one.client.cluster_id, one.store.list
     unlisted = layout.segment_key(cluster_id, one.group, f"{2:020d}-{0:016x}")
@@ -162,7 +164,7 @@ def test_a_sweep_finds_a_marker_that_was_stored_since_the_last_check(one: Tiered
 
 
 @pytest.mark.parametrize("boots", [(5, 6), (6, 6), (7, 6)])
-def test_neither_copy_of_a_disk_may_delete(boots: tuple[int, int]) -> None:
+def test_neither_copy_of_a_cloned_disk_may_delete_tiered_objects(boots: tuple[int, int]) -> None:
     async def run() -> None:
         store = SimObjectStore(Random(0))
         original = Ownership(store, "c", Claim(1, boots[0], "a" * 16), grace_s=0)
@@ -177,7 +179,7 @@ def test_neither_copy_of_a_disk_may_delete(boots: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("log_start", [0, 10])
-def test_a_backup_has_the_evicted_records_and_its_restore_shares_the_bucket_safely(
+def test_backup_has_tiered_records_and_its_restore_shares_the_bucket_safely(
     one: TieredCluster, start, tmp_path: Path, log_start: int
 ) -> None:
     original = fill(one)

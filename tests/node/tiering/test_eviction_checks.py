@@ -6,7 +6,7 @@ from raftmq.node.tiering import layout
 from tests.support.tiering import VALUES, TieredCluster
 
 
-def test_a_partition_that_lost_all_its_objects_relies_on_those_of_others(one: TieredCluster) -> None:
+def test_eviction_continues_after_a_partition_loses_all_its_objects(one: TieredCluster) -> None:
     for one.topic in ("other", "t"):
         one.create()
         one.write()

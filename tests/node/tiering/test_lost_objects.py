@@ -24,7 +24,7 @@ from tests.support.tiering import SWEEP_S, VALUES, TieredCluster
 
 @pytest.fixture
 def filled(one: TieredCluster) -> TieredCluster:
-    """Its queue has enqueued all messages."""
+    """A tiered topic whose queue has enqueued all messages."""
     one.create(queue_groups={"q": QueueSettings(at_expiry="park", message_ttl_ms=10**9)})
     one.write()
     one.until_evicted()
@@ -49,7 +49,7 @@ def take(one: TieredCluster, bucket: Bucket, backup: ContinuousBackup) -> Taken:
     return one.do(backup.take())
 
 
-def test_a_sweep_notices_a_lost_object_and_its_return(filled: TieredCluster) -> None:
+def test_sweeper_notices_a_lost_tiered_object_and_its_return(filled: TieredCluster) -> None:
     segment, removed = lose(filled)
     assert lost_offsets(filled) == [range(segment.first_offset, segment.next_offset)]
     explained = filled.do(filled.client.monitoring.explain_queue("t", "q"))
@@ -61,7 +61,9 @@ def test_a_sweep_notices_a_lost_object_and_its_return(filled: TieredCluster) -> 
     assert lost_offsets(filled) == []
 
 
-def test_a_changed_byte_is_found_without_a_reader(filled: TieredCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auditor_finds_a_corrupt_tiered_object_without_a_reader(
+    filled: TieredCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftmq.node.tiering.auditor.SAMPLE_EVERY_S", 0)
     key = next(key for key in filled.store.objects if key.endswith(min(filled.listed)))
     filled.store.objects[key] = filled.store.objects[key].replace(b"0" * 100, b"1" * 100, 1)
@@ -69,7 +71,7 @@ def test_a_changed_byte_is_found_without_a_reader(filled: TieredCluster, monkeyp
     assert lost_offsets(filled)[0].start == 0
 
 
-def test_nothing_is_evicted_to_another_store_and_its_uploads_are_stored_again(filled: TieredCluster) -> None:
+def test_tiering_evicts_nothing_to_a_wrong_bucket_and_uploads_again_later(filled: TieredCluster) -> None:
     filled.wait(3)
     right, filled.store.objects, before = filled.store.objects, {}, filled.leader.evicted_below
     filled.write()
@@ -81,7 +83,9 @@ def test_nothing_is_evicted_to_another_store_and_its_uploads_are_stored_again(fi
     assert filled.read() == VALUES * 2
 
 
-def test_a_backup_without_the_lost_records_restores_all_others(filled: TieredCluster, start, tmp_path: Path) -> None:
+def test_backup_with_a_lost_tiered_object_restores_all_other_records(
+    filled: TieredCluster, start, tmp_path: Path
+) -> None:
     segment, _ = lose(filled)
     job = BackupJob(filled.client.backups, tmp_path, lambda: filled.leader.machine.wall_ms)
     manifest = filled.do(job.run("sim", filled.client.cluster_id))
@@ -105,7 +109,9 @@ def test_a_backup_without_the_lost_records_restores_all_others(filled: TieredClu
     assert received == [*others, b"new"]
 
 
-def test_a_chain_stores_a_log_with_a_gap_once_and_fills_it_when_it_can(filled: TieredCluster, tmp_path: Path) -> None:
+def test_backup_chain_stores_a_log_with_a_gap_once_and_fills_the_gap_later(
+    filled: TieredCluster, tmp_path: Path
+) -> None:
     bucket, (_, removed) = Bucket(tmp_path), lose(filled)
     first, second = (take(filled, bucket, bucket.process(filled.client.backups)) for _ in range(2))
     assert first.manifest.lost == second.manifest.lost != ()
@@ -115,7 +121,7 @@ def test_a_chain_stores_a_log_with_a_gap_once_and_fills_it_when_it_can(filled: T
     assert take(filled, bucket, bucket.process(filled.client.backups)).manifest.lost == ()
 
 
-def test_a_new_chain_salvages_lost_records_and_can_store_their_object_again(
+def test_new_backup_chain_salvages_lost_records_and_can_repair_their_object(
     filled: TieredCluster, tmp_path: Path
 ) -> None:
     async def at_once(work):
@@ -135,7 +141,9 @@ def test_a_new_chain_salvages_lost_records_and_can_store_their_object_again(
     assert removed.items() <= filled.store.objects.items()
 
 
-def test_the_last_chain_with_lost_records_does_not_expire(filled: TieredCluster, tmp_path: Path, monkeypatch) -> None:
+def test_last_backup_chain_with_a_copy_of_lost_records_does_not_expire(
+    filled: TieredCluster, tmp_path: Path, monkeypatch
+) -> None:
     async def nothing(*_: object) -> tuple[()]:
         return ()
 
@@ -150,7 +158,7 @@ def test_the_last_chain_with_lost_records_does_not_expire(filled: TieredCluster,
     assert filled.do(bucket.points()) == [whole.point, last.point]
 
 
-def test_a_full_backup_downloads_the_tier_once(three: TieredCluster, tmp_path: Path, monkeypatch) -> None:
+def test_full_backup_downloads_each_tiered_object_once(three: TieredCluster, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("raftmq.node.broker.cluster_operations.PART_BYTES", 1)
     three.create()
     three.write()
@@ -159,7 +167,7 @@ def test_a_full_backup_downloads_the_tier_once(three: TieredCluster, tmp_path: P
     assert 0 < sum(core.tiering.bucket.read_bytes for core in three.cluster.assemblies) <= three.leader.remote_bytes
 
 
-def test_a_tail_follows_a_gap_and_postponed_expiry_times(
+def test_restore_keeps_a_late_commit_after_a_gap_and_extends_its_expiry(
     filled: TieredCluster, start, tmp_path: Path, monkeypatch
 ) -> None:
     """A transaction commits after the partition's state was read, so the backup needs the entries that follow it."""

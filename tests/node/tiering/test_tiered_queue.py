@@ -1,4 +1,4 @@
-"""Queues whose backlog is in a store that is slow, down or wrong."""
+"""Queues whose backlog is in an object store that is slow, down or returns corrupt data."""
 
 import asyncio
 from collections.abc import Callable
@@ -53,7 +53,7 @@ def drain(one: TieredCluster, **options: Any) -> asyncio.Task[list[tuple[bytes, 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_messages_are_loaded_from_a_slow_store_before_they_are_leased(one: TieredCluster, kind: str) -> None:
+def test_tiered_messages_are_loaded_from_a_slow_store_before_they_are_leased(one: TieredCluster, kind: str) -> None:
     cold_queue(one, *KINDS[kind])
     one.store.latency_s = 6 if kind == "plain" else 1
     draining = drain(one, prefetch=4)
@@ -66,7 +66,7 @@ def test_messages_are_loaded_from_a_slow_store_before_they_are_leased(one: Tiere
     ("faults", "seconds"),
     [(StoreFaults(is_down=True), 600), (StoreFaults(hangs=1.0), 20), (StoreFaults(altered_reads=1.0), 20)],
 )
-def test_an_outage_costs_no_delivery_attempt(one: TieredCluster, faults: StoreFaults, seconds: int) -> None:
+def test_object_store_outage_uses_up_no_delivery_attempt(one: TieredCluster, faults: StoreFaults, seconds: int) -> None:
     cold_queue(one, *KINDS["plain"])
     one.store.faults = faults
     draining = drain(one)
@@ -78,7 +78,7 @@ def test_an_outage_costs_no_delivery_attempt(one: TieredCluster, faults: StoreFa
     assert draining.result() == [(value, 1) for value in VALUES]
 
 
-def test_a_lease_with_an_unforeseen_record_is_given_back_as_undelivered(one: TieredCluster) -> None:
+def test_lease_of_a_tiered_message_not_yet_loaded_is_released_as_undelivered(one: TieredCluster) -> None:
     cold_queue(one, {"ordered_by_key": True}, lambda _: {"key": b"k"})
     one.store.latency_s = 1
     draining = drain(one, key_run_max=10, prefetch=10)
@@ -87,7 +87,7 @@ def test_a_lease_with_an_unforeseen_record_is_given_back_as_undelivered(one: Tie
     assert state_of(one).counters[QueueCounter.RELEASED]
 
 
-def test_the_age_of_an_evicted_message_is_known_while_the_store_hangs(one: TieredCluster) -> None:
+def test_age_of_a_tiered_message_is_known_while_the_object_store_hangs(one: TieredCluster) -> None:
     cold_queue(one, *KINDS["plain"])
     one.store.faults = StoreFaults(hangs=1.0)
     (node,), segment = one.cluster.nodes.values(), one.leader.manifest.holding(15)
@@ -98,14 +98,14 @@ def test_the_age_of_an_evicted_message_is_known_while_the_store_hangs(one: Tiere
     assert 60_000 <= ages.age_ms(key, backlog, wall_ms) <= wall_ms - segment.first_wall_ms
 
 
-def test_the_objects_of_a_consumed_backlog_are_deleted(one: TieredCluster) -> None:
+def test_tiered_objects_of_a_consumed_backlog_are_deleted(one: TieredCluster) -> None:
     cold_queue(one, {"retention": "delete_on_ack"}, lambda _: {})
     assert one.segments
     one.until(drain(one).done)
     one.until(lambda: not one.segments)
 
 
-def test_what_was_read_ahead_for_a_slow_worker_is_not_downloaded_again(start, monkeypatch) -> None:
+def test_tiered_read_ahead_for_a_slow_worker_is_not_downloaded_again(start, monkeypatch) -> None:
     monkeypatch.setattr("raftmq.node.replica.queues.record_cache.IDLE_S", 1)
     one = start(new_cluster(1, CONFIG.model_copy(update={"cache_bytes": 0})))
     one.create()

@@ -33,7 +33,7 @@ def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredC
     assert 0 < size.local_bytes < sizes[0]
 
 
-def test_a_restart_keeps_the_size_of_a_log_whose_extents_were_merged(one: TieredCluster) -> None:
+def test_restart_keeps_the_size_of_a_tiered_log_with_merged_extents(one: TieredCluster) -> None:
     one.create(local_retention_bytes=40_000)
     one.write(VALUES * 12)
     one.until_evicted(150)
@@ -45,7 +45,7 @@ def test_a_restart_keeps_the_size_of_a_log_whose_extents_were_merged(one: Tiered
 
 
 @pytest.mark.parametrize("faults", [StoreFaults(is_down=True), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
-def test_nothing_leaves_the_disks_while_uploads_fail(three: TieredCluster, faults: StoreFaults) -> None:
+def test_tiering_evicts_nothing_while_uploads_fail(three: TieredCluster, faults: StoreFaults) -> None:
     three.create()
     three.store.faults, term = faults, three.leader.node.term
     three.write()
@@ -56,7 +56,7 @@ def test_nothing_leaves_the_disks_while_uploads_fail(three: TieredCluster, fault
     three.until_evicted()
 
 
-def test_nothing_leaves_the_disks_while_the_store_alters_a_block(one: TieredCluster, monkeypatch) -> None:
+def test_tiering_evicts_nothing_while_the_store_corrupts_uploads(one: TieredCluster, monkeypatch) -> None:
     one.create()
     put = one.store.put
     with monkeypatch.context() as patch:
@@ -86,7 +86,7 @@ def test_an_upload_that_cannot_read_the_disk_is_logged_and_counted(one: TieredCl
 
 
 @pytest.mark.parametrize("cause", ["missing", "damaged"])
-def test_a_reader_waits_at_a_bad_object_and_skips_nothing(one: TieredCluster, cause: str) -> None:
+def test_consumer_waits_at_a_missing_or_corrupt_object_and_skips_nothing(one: TieredCluster, cause: str) -> None:
     one.create()
     one.write()
     one.until_evicted()
@@ -104,7 +104,7 @@ def test_a_reader_waits_at_a_bad_object_and_skips_nothing(one: TieredCluster, ca
     assert (reading.result(), core.elections.started_over) == (VALUES, 0)
 
 
-def test_a_new_replica_copies_no_history(start) -> None:
+def test_new_replica_of_a_tiered_topic_does_not_copy_evicted_records(start) -> None:
     four = start(new_cluster(4))
     four.create()
     four.write(VALUES * 3)
@@ -124,7 +124,7 @@ def test_a_new_replica_copies_no_history(start) -> None:
     assert core.tiering.bucket.read_bytes
 
 
-def test_a_snapshot_summarizes_the_manifest_in_steps_and_a_start_does_not_repeat_that(
+def test_tier_manifest_is_summarized_in_bounded_steps_and_not_again_on_restart(
     three: TieredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     three.create()
@@ -161,7 +161,7 @@ def test_a_snapshot_summarizes_the_manifest_in_steps_and_a_start_does_not_repeat
     assert [replica.extents.record_bytes for replica in three.replicas] == sizes
 
 
-def test_uploads_and_reads_go_on_with_the_leader_down(three: TieredCluster) -> None:
+def test_tiered_uploads_and_reads_continue_after_the_leader_fails(three: TieredCluster) -> None:
     three.create()
     three.write()
     three.until_evicted()
@@ -186,7 +186,7 @@ def test_several_processes_tier_a_topic_of_a_virtual_host(start) -> None:
     assert not any(core.tiering.ownership.has_conflict for core in several.cluster.assemblies)
 
 
-def test_an_open_transaction_stays_on_the_disks_and_an_aborted_one_stays_hidden(one: TieredCluster) -> None:
+def test_open_transaction_is_not_tiered_and_an_aborted_one_stays_hidden(one: TieredCluster) -> None:
     one.create()
 
     async def abort() -> None:
@@ -220,7 +220,7 @@ def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
         assert found.offset_appended_at == max(10, sum(time < wall_ms for time in times))
 
 
-def test_uploads_begin_at_a_log_start_that_is_far_inside_an_extent(one: TieredCluster) -> None:
+def test_tiering_starts_at_a_log_start_offset_inside_an_extent(one: TieredCluster) -> None:
     one.create(tiered=False)
     one.write(VALUES * 12)
     extent = one.leader.extents[1]
@@ -243,7 +243,7 @@ def test_turning_tiering_off_stops_uploads_and_keeps_segments_readable(one: Tier
     assert (one.segments, one.read()) == (before, VALUES * 2)
 
 
-def test_compaction_and_tiering_exclude_each_other_for_good(one: TieredCluster) -> None:
+def test_topic_that_was_ever_compacted_cannot_be_tiered_and_vice_versa(one: TieredCluster) -> None:
     admin = one.client.admin
     with pytest.raises(InvalidArgument):
         one.create(cleanup_policy="compact")
@@ -257,7 +257,7 @@ def test_compaction_and_tiering_exclude_each_other_for_good(one: TieredCluster) 
         assert refused.value.field in change
 
 
-def test_a_topic_is_not_tiered_without_a_store_that_works(one: TieredCluster, start) -> None:
+def test_creating_a_tiered_topic_requires_a_working_object_store(one: TieredCluster, start) -> None:
     one.store.faults = StoreFaults(denies_access=True)
     for cluster in (one, start(new_cluster(1, None))):
         with pytest.raises(PreconditionFailed) as refused:
@@ -265,7 +265,7 @@ def test_a_topic_is_not_tiered_without_a_store_that_works(one: TieredCluster, st
         assert refused.value.field == "tiered"
 
 
-def test_only_turning_tiering_on_needs_the_store(one: TieredCluster) -> None:
+def test_only_enabling_tiering_checks_the_object_store(one: TieredCluster) -> None:
     admin = one.client.admin
     one.create()
     one.do(admin.create_topic("local"))

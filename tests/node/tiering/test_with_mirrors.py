@@ -10,7 +10,7 @@ from tests.support.mirrors import TOPIC, read, records_at
 from tests.support.tiering import VALUES, new_cluster
 
 
-def test_a_mirror_waits_for_the_store_and_skips_no_evicted_record(start):
+def test_mirror_waits_for_the_object_store_and_skips_no_evicted_record(start):
     source = start(new_cluster(1), TOPIC)
     source.create()
     source.write()
@@ -33,7 +33,7 @@ def test_a_mirror_waits_for_the_store_and_skips_no_evicted_record(start):
     assert not source.do(client.admin.describe_topic(COPY)).tiered
 
 
-def test_a_tiered_copy_keeps_its_gaps_through_eviction_and_promotion(start):
+def test_tiered_mirror_keeps_its_offset_gaps_through_promotion_and_eviction(start):
     standby = start(new_cluster(1), COPY)
     client, offsets = standby.client, range(5, 900, 3)
     topic = standby.do(mirrored_topic(client, records_at(*offsets, end=1_000)))

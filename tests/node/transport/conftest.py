@@ -1,4 +1,4 @@
-"""Two nodes, the first of which knows the second."""
+"""Fixtures for two nodes, where the first knows the address of the second."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .nodes import TIMEOUT_S, Node
 
 
 @pytest.fixture(autouse=True)
-def patient_calls(monkeypatch):
+def long_connect_timeout(monkeypatch):
     """These tests do not retry a call as a node would, so a stall of the machine must not time out its connection."""
     monkeypatch.setattr(peer_rpc_client, "CONNECT_TIMEOUT_S", TIMEOUT_S)
 

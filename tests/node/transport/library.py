@@ -1,4 +1,4 @@
-"""A node whose end of the wire is gRPC's own library, as that of earlier releases is."""
+"""A peer that uses the grpcio library, as nodes of earlier releases do."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ OPTIONS = (
 REJECTION = OffsetOutOfRange("100 % too far: häkeln", field="offset", outcome=Outcome.APPLIED, metadata={"next": "4"})
 
 
-class LibraryServer:
-    """Node 2, in its boot 7. A forwarded request is echoed, unless it says "refuse" or "hang"."""
+class GrpcioServer:
+    """Node 2, with boot count 7. It echoes forwarded requests, except for "refuse" and "hang"."""
 
     def __init__(self, credentials: grpc.ServerCredentials | None = None) -> None:
         self.recorder = Recorder()

@@ -1,4 +1,4 @@
-"""Nodes with a real listener and real links, and what they heard."""
+"""Nodes with a real listener and real links, which record what they receive."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def hello(
     version: int = 1,
     store: int | None = None,
 ) -> bytes:
-    """A stream's first message, as right or wrong as wanted."""
+    """Build the first message of a stream. The arguments can make it invalid."""
     message = peer_pb2.Hello(
         cluster_id=cluster_id,
         boot_count=boot,
@@ -192,6 +192,6 @@ RawCall = aio.StreamUnaryCall[bytes, bytes]
 
 
 def open_stream(channel: aio.Channel) -> RawCall:
-    """A stream of bytes, for peers that do not behave."""
+    """Open a stream of raw bytes, to act as a misbehaving peer."""
     call: RawCall = channel.stream_unary("/raftmq.internal.v1.Peer/Send", None, None)(None)
     return call

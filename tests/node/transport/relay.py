@@ -10,7 +10,8 @@ from .nodes import TIMEOUT_S
 
 
 class Relay:
-    """Forwards connections, until told otherwise. ``forward`` and ``backward`` hold bytes back when cleared."""
+    """A proxy that forwards connections. Clearing ``forward`` or ``backward`` holds back the bytes in that
+    direction."""
 
     def __init__(self, upstream_port: int) -> None:
         self._upstream_port = upstream_port
@@ -28,7 +29,7 @@ class Relay:
 
     @property
     def open_ends(self) -> int:
-        """Directions of connections in which bytes may still come."""
+        """The number of connection directions that are still open."""
         return len(self._tasks)
 
     async def start(self) -> Relay:
@@ -49,7 +50,7 @@ class Relay:
             writer.transport.abort()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for something that a connection that comes or goes or passing bytes make true."""
+        """Wait for a condition, which is checked when a connection opens or closes or bytes pass."""
         async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 self._changed.clear()

@@ -1,4 +1,4 @@
-"""What goes in comes out; the pieces of a frame may be joined."""
+"""Peer frames survive encoding and decoding, and their pieces can be concatenated."""
 
 from __future__ import annotations
 
@@ -114,14 +114,14 @@ def in_lane_order(frame: Frame) -> Frame:
 
 @given(frames)
 @settings(max_examples=150, deadline=None)
-def test_a_frame_survives_the_wire(frame: Frame) -> None:
+def test_peer_frame_round_trips_through_the_codec(frame: Frame) -> None:
     pieces = encode_frame(frame)
     assert decoded(b"".join(piece.data for piece in pieces)) == Decoded(in_lane_order(frame))
 
 
 @given(frames, frames)
 @settings(max_examples=50, deadline=None)
-def test_equal_frames_have_equal_bytes_and_joined_messages_add_up(first: Frame, second: Frame) -> None:
+def test_frame_encoding_is_deterministic_and_pieces_can_be_concatenated(first: Frame, second: Frame) -> None:
     assert encode_frame(first) == encode_frame(first)
     data = [piece for frame in (first, second) for piece in encode_frame(frame) if piece.lane >= Lane.CONTROL]
     whole = decoded(b"".join(piece.data for piece in data)).frame
@@ -130,12 +130,12 @@ def test_equal_frames_have_equal_bytes_and_joined_messages_add_up(first: Frame, 
     assert whole.notices == tuple(notice for part in parts for notice in part.notices)
 
 
-def test_an_empty_frame_has_no_pieces() -> None:
+def test_empty_peer_frame_encodes_to_nothing() -> None:
     assert encode_frame(Frame()) == []
 
 
-def test_zeros_are_not_absence() -> None:
-    """Every body and both heartbeats are there with nothing but default values in them."""
+def test_peer_messages_with_only_zero_fields_round_trip() -> None:
+    """The frame has several kinds of Raft message, a heartbeat and its acknowledgement, all with default values."""
     zero = (PEER, ME, Term(0))
     frame = Frame(
         NodeHeartbeat(0, 0, LedSet(0, {})),
@@ -153,12 +153,12 @@ def test_zeros_are_not_absence() -> None:
     assert decoded(b"".join(piece.data for piece in encode_frame(frame))) == Decoded(frame)
 
 
-def test_an_absent_led_set_is_not_an_empty_one() -> None:
+def test_heartbeat_without_a_leader_set_decodes_to_none() -> None:
     (piece,) = encode_frame(Frame(NodeHeartbeat(1, 5, None)))
     assert decoded(piece.data).frame.heartbeat == NodeHeartbeat(1, 5, None)
 
 
-def test_each_part_of_a_frame_has_its_lane() -> None:
+def test_frame_pieces_are_assigned_to_their_send_lanes() -> None:
     zero = (PEER, ME, Term(1))
     probe = AppendEntries(*zero, LogIndex(0), Term(0), (), LogIndex(0))
     frame = Frame(

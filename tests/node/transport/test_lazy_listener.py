@@ -27,7 +27,7 @@ class Greeter(PortListener):
         writer.close()
 
 
-async def visit(port: int) -> bytes:
+async def read_greeting(port: int) -> bytes:
     reader, writer = await asyncio.open_connection(HOST, port)
     with contextlib.closing(writer), contextlib.suppress(ConnectionResetError):
         return await reader.read()
@@ -35,7 +35,7 @@ async def visit(port: int) -> bytes:
 
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_the_port_is_taken_at_once_and_all_who_wait_get_the_one_server(
+def test_lazy_listener_binds_immediately_and_creates_one_server(
     loop: Callable[[], asyncio.AbstractEventLoop],
 ) -> None:
     made = []
@@ -51,17 +51,17 @@ def test_the_port_is_taken_at_once_and_all_who_wait_get_the_one_server(
             await LazyListener(make).start(HOST, port)
         await listener.renew()
         assert made == []
-        assert await asyncio.gather(*(visit(port) for _ in range(5))) == [b"hello"] * 5
-        assert (await visit(port), len(made)) == (b"hello", 1)
+        assert await asyncio.gather(*(read_greeting(port) for _ in range(5))) == [b"hello"] * 5
+        assert (await read_greeting(port), len(made)) == (b"hello", 1)
         await listener.close()
         with pytest.raises(ConnectionRefusedError):
-            await visit(port)
+            await read_greeting(port)
 
     with asyncio.Runner(loop_factory=loop) as runner:
         runner.run(run())
 
 
-async def test_a_server_that_cannot_be_made_turns_its_visitor_away_and_is_tried_again(
+async def test_lazy_listener_retries_after_server_creation_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(lazy_listener, "AGAIN_S", 0)
@@ -75,12 +75,12 @@ async def test_a_server_that_cannot_be_made_turns_its_visitor_away_and_is_tried_
     listener = LazyListener(make)
     port = await listener.start(HOST, 0)
     with capture_logs() as logs:
-        assert [await visit(port), await visit(port)] == [b"", b"hello"]
+        assert [await read_greeting(port), await read_greeting(port)] == [b"", b"hello"]
     assert [(line["event"], line["port"]) for line in logs] == [("a port cannot be served", port)]
     await listener.close()
 
 
-async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
+async def test_lazy_listener_closes_without_waiting_for_server_creation() -> None:
     asked = asyncio.Event()
 
     async def make() -> Greeter:
@@ -89,7 +89,7 @@ async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
 
     listener = LazyListener(make)
     port = await listener.start(HOST, 0)
-    visitor = asyncio.create_task(visit(port))
+    visitor = asyncio.create_task(read_greeting(port))
     await asked.wait()
     await listener.close()
     await listener.close()
@@ -97,7 +97,7 @@ async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
 
 
 @pytest.mark.parametrize("turns", range(8))
-async def test_closing_at_any_moment_after_the_first_connection_frees_the_port(turns: int) -> None:
+async def test_lazy_listener_frees_its_port_whenever_it_is_closed(turns: int) -> None:
     async def make() -> Greeter:
         return Greeter()
 
@@ -108,4 +108,4 @@ async def test_closing_at_any_moment_after_the_first_connection_frees_the_port(t
             await asyncio.sleep(0)
         await listener.close()
         with pytest.raises(ConnectionRefusedError):
-            await visit(port)
+            await read_greeting(port)

@@ -1,4 +1,4 @@
-"""What proves that a process is gone, and what does not. Real sockets."""
+"""Which probe results prove that a process is gone, tested on real sockets."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ async def listen(handler: Handler) -> tuple[asyncio.Server, int]:
     return server, server.sockets[0].getsockname()[1]
 
 
-async def test_a_grpc_server_is_alive(node: Node) -> None:
+async def test_probe_reports_a_running_node_as_alive(node: Node) -> None:
     assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
-async def test_a_name_is_alive_when_one_of_its_addresses_is(node: Node) -> None:
+async def test_probe_reports_a_host_alive_if_any_of_its_addresses_answers(node: Node) -> None:
     """``localhost`` may be two addresses, of which the node listens on one."""
     assert await probe("localhost", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
-async def test_a_refused_connection_is_proof(node: Node) -> None:
+async def test_probe_reports_gone_on_a_refused_connection(node: Node) -> None:
     await node.stop()
     assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.GONE
     assert await probe("localhost", node.port, TIMEOUT_S) is ProbeResult.GONE
 
 
-async def test_a_connection_closed_before_the_greeting_is_proof() -> None:
-    """So does a proxy whose upstream refuses."""
+async def test_probe_reports_gone_if_closed_before_the_http2_greeting() -> None:
+    """A proxy does this when its upstream refuses the connection."""
 
     async def close(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
@@ -52,7 +52,7 @@ async def test_a_connection_closed_before_the_greeting_is_proof() -> None:
     server.close()
 
 
-async def test_a_connection_reset_before_the_greeting_is_proof() -> None:
+async def test_probe_reports_gone_if_reset_before_the_http2_greeting() -> None:
     async def reset(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
@@ -61,7 +61,7 @@ async def test_a_connection_reset_before_the_greeting_is_proof() -> None:
     server.close()
 
 
-async def test_silence_is_no_proof() -> None:
+async def test_probe_reports_unknown_for_a_silent_server() -> None:
     began, ended = asyncio.Event(), asyncio.Event()
 
     async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -77,5 +77,5 @@ async def test_silence_is_no_proof() -> None:
     server.close()
 
 
-async def test_an_unknown_name_is_no_proof() -> None:
+async def test_probe_reports_unknown_for_an_unresolvable_host() -> None:
     assert await probe("no-such-host.invalid", 1, TIMEOUT_S) is ProbeResult.UNKNOWN

@@ -1,4 +1,4 @@
-"""Forwarded calls, and the question who somebody is."""
+"""The Forward and Identify calls between nodes."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ TWO = NodeId(2)
 REQUEST = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1, request=b"question")
 
 
-async def test_a_forwarded_call_is_answered(pair: tuple[Node, Node]) -> None:
+async def test_forwarded_call_returns_the_peers_response(pair: tuple[Node, Node]) -> None:
     response = await pair[0].transport.forward(TWO, REQUEST, TIMEOUT_S)
     assert response.response == b"question"
 
 
-async def test_a_node_without_an_address_gets_nothing(pair: tuple[Node, Node]) -> None:
+async def test_forward_to_an_unknown_node_is_unavailable_and_not_applied(pair: tuple[Node, Node]) -> None:
     with pytest.raises(Unavailable) as raised:
         await pair[0].transport.forward(NodeId(9), REQUEST, TIMEOUT_S)
     assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_without_a_connection_the_call_surely_did_nothing(pair: tuple[Node, Node]) -> None:
+async def test_forward_to_a_stopped_node_is_not_applied(pair: tuple[Node, Node]) -> None:
     one, two = pair
     await two.stop()
     with pytest.raises(Unavailable) as raised:
@@ -39,8 +39,8 @@ async def test_without_a_connection_the_call_surely_did_nothing(pair: tuple[Node
     assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
-async def test_calls_work_again_after_the_peer_restarted(pair: tuple[Node, Node]) -> None:
-    """What fails meanwhile fails as NOT_APPLIED, or as UNKNOWN where the end was not noticed yet."""
+async def test_forwarding_resumes_after_the_peer_restarts(pair: tuple[Node, Node]) -> None:
+    """Calls in between fail as NOT_APPLIED, or as UNKNOWN if the disconnect has not been noticed yet."""
     one, two = pair
     await one.transport.forward(TWO, REQUEST, TIMEOUT_S)
     await two.stop()
@@ -57,7 +57,7 @@ async def test_calls_work_again_after_the_peer_restarted(pair: tuple[Node, Node]
     assert response.response == b"question"
 
 
-async def test_a_silent_address_is_unavailable_in_time(pair: tuple[Node, Node]) -> None:
+async def test_forward_to_a_silent_address_times_out_as_not_applied(pair: tuple[Node, Node]) -> None:
     one, two = pair
     relay = await Relay(two.port).start()
     relay.backward.clear()
@@ -86,8 +86,8 @@ async def test_a_call_for_another_cluster_is_refused(pair: tuple[Node, Node]) ->
     assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
-async def stubborn(request: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
-    """Refuses, never answers, or answers: as the request wants."""
+async def scripted_forward(request: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
+    """Raise an error, hang or respond, depending on the request."""
     if request.request == b"refuse":
         raise OffsetOutOfRange("too far", field="offset")
     if request.request == b"hang":
@@ -95,15 +95,17 @@ async def stubborn(request: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse
     return peer_pb2.ForwardResponse()
 
 
-async def test_the_answer_of_the_other_node_comes_as_it_is() -> None:
-    """Its trailers say what became of the request, and without them nobody knows; this layer does not judge."""
+async def test_forward_keeps_the_peers_outcome_or_else_reports_unknown() -> None:
+    """The response's trailers give the outcome, which is unknown without them. This layer does not infer it."""
 
     def ask(what: bytes, timeout_s: float) -> Awaitable[peer_pb2.ForwardResponse]:
         request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, request=what)
         return one.transport.forward(TWO, request, timeout_s)
 
     one = await Node(1).start()
-    server = PeerServer("127.0.0.1:0", info(2), CLUSTER, one.recorder, stubborn, one.identify, one.send_snapshot)
+    server = PeerServer(
+        "127.0.0.1:0", info(2), CLUSTER, one.recorder, scripted_forward, one.identify, one.send_snapshot
+    )
     one.transport.set_peers({TWO: ("127.0.0.1", await server.start())})
     with pytest.raises(OffsetOutOfRange) as refused:
         await ask(b"refuse", TIMEOUT_S)
@@ -121,14 +123,14 @@ async def test_the_answer_of_the_other_node_comes_as_it_is() -> None:
     await one.stop()
 
 
-async def test_a_node_says_who_it_is(pair: tuple[Node, Node]) -> None:
+async def test_identify_returns_the_node_id(pair: tuple[Node, Node]) -> None:
     one, two = pair
     request = peer_pb2.IdentifyRequest(cluster_name="any", seed_digest=b"digest")
     response = await one.transport.identify("127.0.0.1", two.port, request, TIMEOUT_S)
     assert (response.me.node, response.seed_digest) == (2, b"digest")
 
 
-async def test_nobody_there_is_unavailable(pair: tuple[Node, Node]) -> None:
+async def test_identify_on_a_stopped_node_is_unavailable(pair: tuple[Node, Node]) -> None:
     one, two = pair
     await two.stop()
     with pytest.raises(Unavailable, match=f"127.0.0.1:{two.port}"):

@@ -1,4 +1,4 @@
-"""Links over real sockets: restarts, cuts, black holes, and the proof that a process is gone."""
+"""Peer links over real sockets: restarts, cut connections, black holes, and the detection of a dead process."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def linked(limits: OutboxLimits | None = None) -> AsyncIterator[Link]:
     await relay.close()
 
 
-async def logged(logs: Sequence[Mapping[str, Any]], **fields: object) -> Mapping[str, Any]:
+async def wait_for_log(logs: Sequence[Mapping[str, Any]], **fields: object) -> Mapping[str, Any]:
     """Wait for the first log line that has these fields."""
     async with asyncio.timeout(TIMEOUT_S):
         while not (found := [log for log in logs if fields.items() <= log.items()]):  # noqa: ASYNC110  nobody would tell
@@ -72,7 +72,7 @@ async def logged(logs: Sequence[Mapping[str, Any]], **fields: object) -> Mapping
 
 @pytest.fixture
 def patient_probe(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that wait for a proof: a busy machine must not turn it into "don't know"."""
+    """Raise the probe timeout, so that a busy machine does not turn GONE into UNKNOWN."""
     monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
 
 
@@ -82,7 +82,7 @@ async def link() -> AsyncIterator[Link]:
         yield link
 
 
-async def test_a_link_comes_back_after_the_peer_restarted(link: Link) -> None:
+async def test_peer_link_reconnects_after_the_peer_restarts(link: Link) -> None:
     await link.carries(1)
     await link.two.stop()
     await link.two.start()
@@ -91,9 +91,7 @@ async def test_a_link_comes_back_after_the_peer_restarted(link: Link) -> None:
     assert link.stats().connects == 2
 
 
-async def test_an_error_that_nobody_expected_costs_a_stream_and_not_the_peer(
-    link: Link, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unexpected_send_error_only_restarts_the_peer_stream(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     real, failed = Call.send, asyncio.Event()
 
     def send(call: Call, message: bytes) -> None:
@@ -110,8 +108,8 @@ async def test_an_error_that_nobody_expected_costs_a_stream_and_not_the_peer(
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_a_killed_process_is_lost_once_and_named_by_its_boot(link: Link) -> None:
-    """The proxy accepts and closes, as one does whose upstream refuses."""
+async def test_killed_peer_is_reported_lost_once_with_its_boot_count(link: Link) -> None:
+    """The proxy accepts and then closes, as it does when its upstream refuses."""
     link.two.boot = 4
     await link.two.stop()
     await link.one.recorder.until(lambda: link.one.recorder.losses == [(TWO, 1)])
@@ -122,17 +120,17 @@ async def test_a_killed_process_is_lost_once_and_named_by_its_boot(link: Link) -
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_a_proxy_that_restarts_is_not_a_lost_node(link: Link) -> None:
+async def test_peer_is_not_reported_lost_when_its_proxy_restarts(link: Link) -> None:
     await link.relay.refuse()
     with capture_logs() as logs:
-        await logged(logs, event="peer stream refused", channel="RAFT")  # The probe comes before this redial.
+        await wait_for_log(logs, event="peer stream refused", channel="RAFT")  # The probe comes before this redial.
     await link.relay.start()
     await link.up(times=2)
     assert link.one.recorder.losses == []
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_a_refused_connection_without_a_proxy_is_a_lost_node(pair: tuple[Node, Node]) -> None:
+async def test_peer_is_reported_lost_on_a_refused_direct_connection(pair: tuple[Node, Node]) -> None:
     one, two = pair
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
     await two.stop()
@@ -150,23 +148,23 @@ async def test_a_node_that_was_wrongly_reported_lost_is_reported_again_when_it_d
     await link.one.recorder.until(lambda: link.one.recorder.losses == [(TWO, 1), (TWO, 1)])
 
 
-async def test_a_rejection_carries_the_message_of_the_rejecting_node(link: Link) -> None:
-    """And not as a call that this side has cancelled."""
+async def test_refused_peer_stream_logs_the_peers_status(link: Link) -> None:
+    """It must not be logged as a call that this side cancelled."""
     with capture_logs() as logs:
         link.one.transport.set_peers({NodeId(3): ("127.0.0.1", link.relay.port)})  # it is node 2 that answers there
-        said = await logged(logs, node=3)
+        said = await wait_for_log(logs, node=3)
     assert said["event"] == "peer stream refused"
     assert "FAILED_PRECONDITION" in said["reason"]
 
 
-async def test_a_redial_that_succeeds_is_no_loss(link: Link) -> None:
+async def test_peer_is_not_reported_lost_if_the_redial_succeeds(link: Link) -> None:
     link.relay.cut()
     await link.up(times=2)
     await link.carries(1)
     assert link.one.recorder.losses == []
 
 
-async def test_silence_after_a_cut_is_no_proof(link: Link) -> None:
+async def test_silent_peer_is_not_reported_lost_after_a_cut_connection(link: Link) -> None:
     """New connections are accepted, but nothing comes through: the network may be at fault."""
     link.relay.forward.clear()
     link.relay.backward.clear()
@@ -186,10 +184,10 @@ def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
-async def test_a_black_hole_in_one_direction_is_noticed_and_the_other_link_lives(
+async def test_one_way_black_hole_is_detected_and_spares_the_reverse_link(
     quick_pings: None, link: Link, direction: str
 ) -> None:
-    """No byte tells of it: only the unanswered ping does. Node 2's own streams do not go through this relay."""
+    """Only the unanswered ping reveals it. Node 2's own streams do not go through this relay."""
     link.two.transport.set_peers({ONE: ("127.0.0.1", link.one.port)})
     await link.two.recorder.until(lambda: (ONE, Channel.RAFT) in link.two.recorder.ups)
     connections, chunks = link.relay.connections, link.relay.chunks
@@ -205,8 +203,8 @@ async def test_a_black_hole_in_one_direction_is_noticed_and_the_other_link_lives
     assert link.one.recorder.losses == []
 
 
-async def test_the_listener_lets_go_of_a_peer_that_has_vanished(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Half open: its end of the connection is there, and nothing will ever come."""
+async def test_peer_listener_closes_a_half_open_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The listener's end of the connection is still open, but nothing will ever arrive."""
     monkeypatch.setattr(serving, "PINGS", Pings(0.02, 20))
     async with linked() as link:
         connections = [stream.connection for stream in link.two.server._streams.values()]
@@ -215,8 +213,8 @@ async def test_the_listener_lets_go_of_a_peer_that_has_vanished(monkeypatch: pyt
             assert says(await asyncio.wait_for(connection.ended, TIMEOUT_S), "ping-was-not-answered")
 
 
-async def test_an_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ends ping while nothing is said."""
+async def test_idle_peer_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both ends send pings while there is no data."""
     for module, name in ((peer_stream, "PINGS"), (peer_stream, "BULK_PINGS"), (serving, "PINGS")):
         monkeypatch.setattr(module, name, Pings(0.01, 20))
     async with linked() as link:
@@ -225,7 +223,7 @@ async def test_an_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [link.stats(channel).connects for channel in Channel] == [1, 1]
 
 
-async def test_a_peer_that_reads_nothing_costs_bounded_memory_and_a_restart() -> None:
+async def test_stalled_peer_overflows_the_send_queue_and_restarts_the_stream() -> None:
     async with linked(OutboxLimits(max_bytes=1_000_000)) as link:
         link.relay.forward.clear()
         sent = 0
@@ -247,7 +245,7 @@ async def test_a_peer_that_reads_nothing_costs_bounded_memory_and_a_restart() ->
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_frames_for_a_peer_that_is_away_are_dropped_not_kept(link: Link) -> None:
+async def test_frames_for_an_offline_peer_are_dropped(link: Link) -> None:
     await link.two.stop()
     await link.one.recorder.until(lambda: bool(link.one.recorder.losses))
     link.one.transport.send(TWO, Channel.RAFT, heartbeat(1))
@@ -258,8 +256,8 @@ async def test_frames_for_a_peer_that_is_away_are_dropped_not_kept(link: Link) -
     assert link.two.recorder.beats == [2]
 
 
-async def test_what_is_sent_from_on_peer_up_arrives(link: Link) -> None:
-    """A leader answers the news of a stream with a probe, at once."""
+async def test_frames_sent_from_on_peer_up_are_delivered(link: Link) -> None:
+    """A leader sends a probe as soon as it learns of a new stream."""
     recorder = link.one.recorder
     remember = recorder.on_peer_up
 
@@ -273,7 +271,7 @@ async def test_what_is_sent_from_on_peer_up_arrives(link: Link) -> None:
     assert [frame for _, frame in link.two.recorder.frames] == [reply(9), reply(9)]
 
 
-async def test_a_changed_address_makes_new_links_and_a_removed_peer_has_none(link: Link) -> None:
+async def test_set_peers_redials_a_changed_address_and_drops_removed_peers(link: Link) -> None:
     link.one.transport.set_peers({TWO: ("127.0.0.1", link.two.port)})
     await link.relay.close()  # nothing goes through it any more
     assert not link.one.transport.is_connected(TWO)
@@ -293,7 +291,7 @@ async def test_setting_the_same_peers_changes_nothing(link: Link) -> None:
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_redialling_at_once_ends_the_back_off(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redial_now_skips_the_backoff(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_stream, "BACKOFF_MIN_S", 10_000.0)
     monkeypatch.setattr(peer_stream, "BACKOFF_MAX_S", 10_000.0)
     await link.two.stop()
@@ -303,9 +301,9 @@ async def test_redialling_at_once_ends_the_back_off(link: Link, monkeypatch: pyt
     await link.up(times=2)
 
 
-async def test_a_peer_that_refuses_costs_no_connection_a_dial(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node without its disk refuses the others for as long as nobody repairs it. They must not need the garbage
-    collector to close what they opened: in an idle node it hardly ever runs."""
+async def test_refused_dials_do_not_leak_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that has lost its disk refuses its peers until it is repaired. They must close their connections without
+    the garbage collector, which rarely runs on an idle node."""
     monkeypatch.setattr(peer_stream, "BACKOFF_MAX_S", 0.01)
     one, two = await Node(1).start(), await Node(2, cluster_id="another").start()
     relay = await Relay(two.port).start()
@@ -321,7 +319,7 @@ async def test_a_peer_that_refuses_costs_no_connection_a_dial(monkeypatch: pytes
         await relay.close()
 
 
-async def test_closing_calls_nobody_back(link: Link) -> None:
+async def test_closed_transport_makes_no_more_callbacks(link: Link) -> None:
     await link.one.transport.close()
     heard = list(link.one.recorder.log)
     await link.two.stop()
@@ -329,7 +327,7 @@ async def test_closing_calls_nobody_back(link: Link) -> None:
     assert link.one.recorder.log == heard
 
 
-async def test_closing_does_not_wait_for_a_peer_that_reads_nothing(link: Link) -> None:
+async def test_transport_close_does_not_wait_for_a_stalled_peer(link: Link) -> None:
     link.relay.forward.clear()
     async with asyncio.timeout(TIMEOUT_S):
         while link.stats(Channel.BULK).overflows == 0:
@@ -341,14 +339,14 @@ async def test_closing_does_not_wait_for_a_peer_that_reads_nothing(link: Link) -
         await link.one.transport.close()
 
 
-async def test_each_channel_has_a_connection_of_its_own(link: Link) -> None:
-    """A snapshot or a forwarded call never stands in a heartbeat's way."""
+async def test_raft_bulk_and_forwarded_calls_use_separate_connections(link: Link) -> None:
+    """A snapshot or a forwarded call never delays a heartbeat."""
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER)
     await link.one.transport.forward(TWO, request, TIMEOUT_S)
     assert link.relay.connections == 3
 
 
-async def test_counters_tell_what_was_sent(link: Link) -> None:
+async def test_link_stats_count_frames_messages_and_bytes(link: Link) -> None:
     for sent in ([1], [1, 2]):
         link.one.transport.send(TWO, Channel.RAFT, heartbeat(sent[-1]))
         await link.two.recorder.until(lambda sent=sent: link.two.recorder.beats == sent)

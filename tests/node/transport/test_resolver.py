@@ -71,10 +71,10 @@ async def address(names: Resolver) -> str:
 
 
 @pytest.mark.parametrize("security", ["plain", "both"])
-async def test_one_late_answer_is_enough_for_streams_calls_and_probes(
+async def test_one_late_dns_answer_serves_streams_calls_and_probes(
     dns: NameServer, tmp_path: Path, security: str
 ) -> None:
-    """With "both", the dial also has to find out that the other node speaks only plain text."""
+    """With "both", the dial must also discover that the other node accepts only plaintext."""
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1, request=b"question")
     async with _nodes(tmp_path, security, "plain") as (one, two):
         one.transport.set_peers({TWO: (NAME, two.port)})
@@ -89,7 +89,7 @@ async def test_one_late_answer_is_enough_for_streams_calls_and_probes(
     assert dns.lookups <= 2
 
 
-async def test_a_caller_that_gives_up_does_not_cancel_the_lookup(
+async def test_cancelled_caller_does_not_cancel_a_shared_dns_lookup(
     dns: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resolver, "FIRST_WAIT_S", TIMEOUT_S)
@@ -102,14 +102,14 @@ async def test_a_caller_that_gives_up_does_not_cancel_the_lookup(
     assert (await second, dns.lookups) == ("127.0.0.1", 1)
 
 
-async def test_a_changed_address_is_used_by_the_next_dial(prompt_dns: NameServer) -> None:
+async def test_resolver_returns_a_changed_address_on_the_next_lookup(prompt_dns: NameServer) -> None:
     names = Resolver()
     assert await address(names) == "127.0.0.1"
     prompt_dns.result = "127.0.0.2"
     assert await address(names) == "127.0.0.2"
 
 
-async def test_an_address_outlives_a_server_failure_but_not_the_removal_of_its_name(prompt_dns: NameServer) -> None:
+async def test_cached_address_survives_a_dns_failure_but_not_name_removal(prompt_dns: NameServer) -> None:
     names = Resolver()
     await address(names)
     prompt_dns.result = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
@@ -119,6 +119,6 @@ async def test_an_address_outlives_a_server_failure_but_not_the_removal_of_its_n
         await address(names)
 
 
-async def test_an_invalid_name_is_unavailable(pair: tuple[Node, Node]) -> None:
+async def test_invalid_host_name_raises_unavailable(pair: tuple[Node, Node]) -> None:
     with pytest.raises(Unavailable, match=message("cannot-resolve")):
         await pair[0].transport.identify("a..b", 1, peer_pb2.IdentifyRequest(), TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Ports that accept TLS and plain text, while a cluster moves from one to the other. Real sockets and handshakes."""
+"""Ports that accept both TLS and plaintext while a cluster migrates, with real sockets and handshakes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LARGE = bytes(3_000_000)
 
 
 @pytest.mark.parametrize("kinds", [("plain", "both"), ("both", "both"), ("both", "tls")], ids="-".join)
-async def test_neighbours_of_a_move_understand_each_other(tmp_path: Path, kinds: tuple[str, str]) -> None:
+async def test_nodes_at_adjacent_tls_migration_steps_can_communicate(tmp_path: Path, kinds: tuple[str, str]) -> None:
     async with _nodes(tmp_path, *kinds) as (one, two):
         for here, there in ((one, two), (two, one)):
             here.transport.set_peers({there.id: ("127.0.0.1", there.port)})
@@ -37,7 +37,7 @@ async def test_neighbours_of_a_move_understand_each_other(tmp_path: Path, kinds:
             assert await probe("127.0.0.1", there.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
-async def test_what_a_port_accepts(tmp_path: Path) -> None:
+async def test_port_check_detects_tls_plaintext_or_both(tmp_path: Path) -> None:
     async with _nodes(tmp_path, "plain", "both", "tls") as nodes:
         found = [await accepted_at(f"127.0.0.1:{node.port}", TIMEOUT_S) for node in nodes]
     assert found == [Accepted(plain_text=True), Accepted(tls=True, plain_text=True), Accepted(tls=True)]
@@ -45,7 +45,7 @@ async def test_what_a_port_accepts(tmp_path: Path) -> None:
 
 
 def _config(nodes: list[Node], tls: str) -> NodeConfig:
-    """Node 3, which is about to start, and the others, which run."""
+    """Return the configuration of node 3, which is about to start while the other nodes run."""
     lines = [f"- {{id: {n.id}, client_port: 1, peer_port: {n.port}, http_port: 2, data: d{n.id}}}" for n in nodes]
     lines.append("- {id: 3, client_port: 3, peer_port: 4, http_port: 5, data: d3}")
     text = "\n".join([f"cluster: {CLUSTER}", "nodes:", *lines, tls])
@@ -63,7 +63,7 @@ def _config(nodes: list[Node], tls: str) -> NodeConfig:
         (("plain", "tls"), "tls:", False),  # a majority with node 2: without this node there would be none
     ],
 )
-async def test_a_node_that_would_be_cut_off_does_not_start(
+async def test_node_refuses_to_start_with_tls_settings_that_would_isolate_it(
     tmp_path: Path, kinds: tuple[str, str], tls: str, refused: bool
 ) -> None:
     async with _nodes(tmp_path, *kinds) as nodes:
@@ -75,7 +75,7 @@ async def test_a_node_that_would_be_cut_off_does_not_start(
             await check_encryption(config)
 
 
-def test_a_host_is_named_while_it_is_connected_and_for_an_hour() -> None:
+def test_plaintext_client_is_listed_while_connected_and_for_an_hour_after() -> None:
     now = 0.0
     clients = PlainTextClients(lambda: now)
     for host in ("10.0.0.7", "10.0.0.7", "10.0.0.8"):
@@ -90,7 +90,7 @@ def test_a_host_is_named_while_it_is_connected_and_for_an_hour() -> None:
     assert clients.hosts() == []
 
 
-async def test_clients_without_tls_are_remembered_by_host_and_silent_ones_are_not() -> None:
+async def test_shared_port_records_plaintext_hosts_but_not_silent_ones() -> None:
     clients, named, came_from = PlainTextClients(), list[str](), list[str]()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

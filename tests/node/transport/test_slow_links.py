@@ -45,7 +45,7 @@ async def test_a_stream_acknowledges_keepalives_and_the_progress_of_a_large_mess
     assert wire.take() == b"", "a fast link must not pay for an acknowledgement per read"
 
 
-async def test_an_older_node_gets_no_acknowledgements(pair: tuple[Node, Node]) -> None:
+async def test_older_peer_gets_no_keepalive_acks(pair: tuple[Node, Node]) -> None:
     """It expects one response, at the end of the stream."""
     wire = accepted_stream(pair[1])
     wire.connection.data_received(ACK + LARGE_FRAME[:10_000])
@@ -59,7 +59,7 @@ async def next_pass_of_timers() -> None:
     await due
 
 
-async def test_a_large_request_may_take_longer_than_the_arrival_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_large_request_does_not_time_out_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbound, "ARRIVAL_S", 0)
     wire = echoing()
     wire.connection.data_received(GREETING + opening(1) + LARGE_FRAME[: 2 * CREDIT_BYTES])
@@ -69,7 +69,7 @@ async def test_a_large_request_may_take_longer_than_the_arrival_timeout(monkeypa
     assert not wire.connection.calls, "nothing more has arrived"
 
 
-async def test_a_snapshot_part_may_take_longer_than_the_timeout_for_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_snapshot_part_does_not_time_out_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_rpc_client, "PART_TIMEOUT_S", 0)
     wire = dialled()
     call = OutboundCall(wire.connection, "/a/B")

@@ -1,4 +1,4 @@
-"""Nodes that know each other by certificates. Real sockets and handshakes."""
+"""Nodes that authenticate each other by certificate, with real sockets and handshakes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
     await two.stop()
 
 
-async def test_nodes_with_certificates_talk_and_are_alive(nodes: tuple[Node, Node]) -> None:
+async def test_peer_streams_calls_and_probes_work_over_tls(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == 2)
@@ -51,7 +51,7 @@ async def test_nodes_with_certificates_talk_and_are_alive(nodes: tuple[Node, Nod
     assert await probe("127.0.0.1", two.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
-async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tuple[Node, Node]) -> None:
+async def test_dial_fails_if_the_certificate_names_another_node(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     one.transport.set_peers({3: ("127.0.0.1", two.port)})
     with pytest.raises(Unavailable, match=r"node-3\S+, but the certificate at that address is issued for .*node-2"):
@@ -59,8 +59,8 @@ async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tup
     assert two.server.counts.snapshot() == {}
 
 
-async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, Node], tmp_path: Path) -> None:
-    """Though it has the right name, and would accept the caller."""
+async def test_dial_fails_if_the_peers_certificate_is_from_another_ca(nodes: tuple[Node, Node], tmp_path: Path) -> None:
+    """The peer has the right name, and would accept the caller."""
     impostor = await secured(tmp_path, 3, Authority.create("other")).start()
     with pytest.raises(Unavailable, match="certificate verify failed"):  # OpenSSL's text
         await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), TIMEOUT_S)
@@ -68,7 +68,7 @@ async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, N
 
 
 @pytest.mark.parametrize("accepts_both", [False, True])
-async def test_plain_text_is_served_only_where_it_is_allowed(nodes: tuple[Node, Node], accepts_both: bool) -> None:
+async def test_peer_port_serves_plaintext_only_if_allowed(nodes: tuple[Node, Node], accepts_both: bool) -> None:
     address = f"127.0.0.1:{nodes[1].port}"
     nodes[1].security.accepts_both = accepts_both
     assert await accepted_at(address, TIMEOUT_S) == Accepted(tls=True, plain_text=accepts_both)
@@ -77,8 +77,8 @@ async def test_plain_text_is_served_only_where_it_is_allowed(nodes: tuple[Node, 
     assert type(answer) is (peer_pb2.IdentifyResponse if accepts_both else Unavailable)
 
 
-async def test_a_caller_without_a_certificate_gets_no_connection(nodes: tuple[Node, Node]) -> None:
-    """Also where plain text would do."""
+async def test_peer_port_rejects_a_tls_client_without_a_certificate(nodes: tuple[Node, Node]) -> None:
+    """This holds even if the port also accepts plaintext."""
     two = nodes[1]
     two.security.accepts_both = True
     credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate)
@@ -96,8 +96,8 @@ def _channel(node: Node, name: str, *names: str, authority: Authority = AUTHORIT
     return aio.secure_channel(f"127.0.0.1:{node.port}", credentials)
 
 
-async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node]) -> None:
-    """A client's certificate opens no port for nodes, whatever its common name says."""
+async def test_peer_calls_require_the_certificate_of_the_calling_node(nodes: tuple[Node, Node]) -> None:
+    """A client certificate gives no access to the peer port, whatever its common name."""
     two = nodes[1]
     sender = {"from": peer_pb2.ReplicaId(node=1, store=1_000)}
     calls = {
@@ -119,8 +119,8 @@ async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node])
     assert two.recorder.frames == []
 
 
-async def test_a_node_that_was_removed_may_only_ask_who_is_there(nodes: tuple[Node, Node]) -> None:
-    """Whatever methods the port has. A certificate that nodes share belongs to those that are left."""
+async def test_removed_node_may_call_only_identify(nodes: tuple[Node, Node]) -> None:
+    """This covers every method of the port. A shared certificate stays valid for the remaining nodes."""
     two = nodes[1]
     two.removed.add(1)
     service = peer_pb2.DESCRIPTOR.services_by_name["Peer"]
@@ -137,7 +137,7 @@ async def test_a_node_that_was_removed_may_only_ask_who_is_there(nodes: tuple[No
         assert (await peer_pb2_grpc.PeerStub(channel).Forward(request, timeout=TIMEOUT_S)).response == b"x"
 
 
-async def test_another_authority_gets_no_connection(nodes: tuple[Node, Node]) -> None:
+async def test_peer_port_rejects_a_client_certificate_from_another_ca(nodes: tuple[Node, Node]) -> None:
     two = nodes[1]
     async with _channel(two, "x", node_name(1, CLUSTER), authority=Authority.create("other")) as channel:
         with pytest.raises(aio.AioRpcError) as error:
@@ -145,7 +145,7 @@ async def test_another_authority_gets_no_connection(nodes: tuple[Node, Node]) ->
     assert error.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_forwarding_goes_on_with_a_new_certificate(nodes: tuple[Node, Node], tmp_path: Path) -> None:
+async def test_forwarding_resumes_after_the_ca_is_replaced(nodes: tuple[Node, Node], tmp_path: Path) -> None:
     """The authority is replaced while a connection is down."""
     one, two = nodes
     one.transport.set_peers({two.id: ("127.0.0.1", two.port)})

@@ -1,4 +1,4 @@
-"""The loop that production uses does the same."""
+"""The transport also works on uvloop, the event loop used in production."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat
 TWO = NodeId(2)
 
 
-async def life_of_a_link() -> None:
-    """Up, data, a forwarded call, lost, up again."""
+async def exercise_link() -> None:
+    """Connect, send data, forward a call, lose the peer, and reconnect."""
     one, two = await Node(1).start(), await Node(2).start()
     one.transport.set_peers({TWO: ("localhost", two.port)})
     await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
@@ -35,7 +35,7 @@ async def life_of_a_link() -> None:
     await two.stop()
 
 
-def test_a_link_lives_on_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_link_works_on_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(life_of_a_link())
+        runner.run(exercise_link())

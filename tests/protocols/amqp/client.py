@@ -20,7 +20,7 @@ CAPABILITIES = dict.fromkeys(("consumer_cancel_notify", "connection.blocked", "a
 
 
 class Closed(Exception):
-    """By the node: the channel, or the connection."""
+    """The node closed the channel or the connection."""
 
     def __init__(self, code: int, text: str, *, connection: bool) -> None:
         super().__init__(f"{code} {text}")
@@ -103,7 +103,7 @@ class Client:
         return Message(found, head.properties, data[19:-1], bytes(content))
 
     async def expect(self, *kinds: type) -> Any:
-        """The first method of one of these kinds; if it carries a message, that."""
+        """Return the first method of one of these kinds, or its message if it carries one."""
         at = 0
         async with asyncio.timeout(TIMEOUT_S):
             while True:
@@ -123,7 +123,7 @@ class Client:
         return await self.expect(*(getattr(getattr(commands, group), name) for group, name in names))
 
     async def declare(self, name: str = "", *, lasts: bool = True, **more: Any) -> Any:
-        """Arguments whose names begin with x_ are those of the table."""
+        """Declare a queue. Keyword arguments that begin with x_ go into its arguments table."""
         table = {key.replace("_", "-"): more.pop(key) for key in list(more) if key.startswith("x_")}
         return await self.call(Queue.Declare(queue=name, durable=lasts, arguments=table, **more))
 
@@ -189,7 +189,8 @@ async def dialled(port: int, tls: ssl.SSLContext | None = None) -> AsyncIterator
 
 @asynccontextmanager
 async def connected(cluster: LocalCluster, node: int = 1, *, confirms: bool = True) -> AsyncIterator[Client]:
-    """It is closed in order, if it still can be: so its exclusive queues are gone before the next test begins."""
+    """Yield an open connection. It is closed gracefully if possible, so that its exclusive queues are gone before the
+    next test."""
     async with dialled(cluster.config.nodes[node - 1].amqp_port) as client:
         client.confirms = confirms
         await client.open("guest", "guest")

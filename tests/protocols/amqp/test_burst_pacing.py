@@ -40,19 +40,19 @@ async def test_a_burst_is_appended_as_the_consumers_make_room() -> None:
     assert await ShortQueue(speed=60).publish(250, capacity=100) == [100, 60, 60, 30]
 
 
-async def test_nothing_is_held_back_or_counted_for_consumers_without_credit() -> None:
+async def test_burst_is_not_paced_for_consumers_without_credit() -> None:
     queue = ShortQueue(speed=0, has_credit=False)
     assert (await queue.publish(250, capacity=100), queue.counts) == ([250], 0)
 
 
-async def test_a_generous_limit_is_counted_only_when_it_could_be_reached() -> None:
+async def test_burst_pacer_counts_a_queue_only_when_its_limit_is_near() -> None:
     queue = ShortQueue(speed=1_000)
     for _ in range(150):
         await queue.publish(10, capacity=1_000)
     assert queue.counts == 2
 
 
-async def test_consumers_that_fall_behind_are_not_waited_for_until_they_catch_up(
+async def test_burst_pacing_is_suspended_until_slow_consumers_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(burst_pacing, "ROOM_TIMEOUT_S", 0)

@@ -1,4 +1,4 @@
-"""What a client is told when it closes a channel, on simulated nodes."""
+"""Closing AMQP channels and losing connections, on simulated nodes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def redeliveries_after_a_lost_connection(cluster: FrontEndCluster, *, is_d
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-def test_requeued_messages_keep_their_order_if_the_receive_call_of_the_lost_consumer_ends_late(monkeypatch, is_durable):
+def test_requeued_messages_keep_order_if_a_lost_consumers_receive_ends_late(monkeypatch, is_durable):
     source = Topic if is_durable else RemoteQueue
     leave = source.leave
 

@@ -41,7 +41,7 @@ def record_of(envelope: Envelope, body: bytes = b"") -> types_pb2.Record:
 
 @pytest.mark.filterwarnings("ignore:This command is deprecated")
 @pytest.mark.parametrize("name", methods.METHODS)
-def test_every_method_is_written_as_pamqp_reads_it(name: str) -> None:
+def test_amqp_methods_are_encoded_as_pamqp_decodes_them(name: str) -> None:
     method = methods.METHODS[name]
     samples = {"s": "x", "r": b"y", "S": b"z", "F": {"k": 1}, "B": 2, "H": 3, "I": 4, "Q": 5}
     for parity in (0, 1):
@@ -61,19 +61,19 @@ def test_every_method_is_written_as_pamqp_reads_it(name: str) -> None:
 
 @SEEDED
 @given(TABLES)
-def test_tables_are_read_as_pamqp_writes_them_and_as_they_were_written(table: dict) -> None:
+def test_field_tables_round_trip_and_match_pamqp(table: dict) -> None:
     assert field_tables.table_of(encode.field_table(table)[4:]) == table
     assert field_tables.table_of(field_tables.table(table)) == table
 
 
-def test_values_that_python_has_no_plain_type_for() -> None:
+def test_timestamp_decimal_and_byte_array_fields_round_trip() -> None:
     table = {"at": datetime.fromtimestamp(1_700_000_000, UTC), "price": Decimal("4.99"), "raw": bytearray(b"\xff")}
     read = field_tables.table_of(encode.field_table(table)[4:])
     assert read == {"at": 1_700_000_000, "price": Decimal("4.99"), "raw": b"\xff"}
     assert field_tables.table(read) == encode.field_table(table)[4:]
 
 
-def test_tables_in_each_other_end_before_the_stack_does() -> None:
+def test_deeply_nested_field_table_is_rejected() -> None:
     table = b""
     for _ in range(5_000):
         table = b"\0F" + field_tables.long(table)
@@ -81,7 +81,7 @@ def test_tables_in_each_other_end_before_the_stack_does() -> None:
         field_tables.table_of(table)
 
 
-def test_a_text_is_cut_between_characters() -> None:
+def test_short_string_is_truncated_at_a_character_boundary() -> None:
     assert field_tables.short("é" * 200)[1:].decode() == "é" * 127
 
 
@@ -104,7 +104,7 @@ def damaged(draw: st.DrawFn, whole: st.SearchStrategy[bytes]) -> bytes:
         )
     )
 )
-def test_a_damaged_method_is_read_or_refused(payload: bytes) -> None:
+def test_corrupted_amqp_method_is_decoded_or_rejected(payload: bytes) -> None:
     with suppress(AmqpError):
         name, _ = methods.decode(payload)
         assert methods.METHODS[name].code == payload[:4]
@@ -122,7 +122,7 @@ def with_headers(table: dict) -> bytes:
 
 @settings(SEEDED, max_examples=300)
 @given(damaged(HEADERS.map(with_headers)))
-def test_properties_that_are_taken_can_be_stored_delivered_and_dead_lettered(properties: bytes) -> None:
+def test_accepted_amqp_properties_can_be_stored_delivered_and_dead_lettered(properties: bytes) -> None:
     try:
         envelope = Envelope(route_of("shop", b"\xff"), properties)
     except AmqpError:
@@ -134,13 +134,13 @@ def test_properties_that_are_taken_can_be_stored_delivered_and_dead_lettered(pro
     assert closes_cycle(letter, "q")
 
 
-def test_a_change_leaves_all_other_headers_byte_for_byte() -> None:
+def test_changing_one_amqp_header_preserves_the_bytes_of_the_others() -> None:
     narrow = b"\5smalls" + struct.pack(">h", 7) + b"\4halff" + struct.pack(">f", 0.1)
     envelope = Envelope(route_of("", "q"), write_properties({"headers": narrow + b"\3BCCA\0\0\0\0", "type": b"t"}))
     assert envelope.changed(headers={"BCC": None}).written == write_properties({"headers": narrow, "type": b"t"})
 
 
-def test_other_readers_get_headers_as_text() -> None:
+def test_amqp_headers_are_stored_as_text_for_other_protocols() -> None:
     headers = {"shop": "eu", "n": 3, "paid": True, "items": [1], "amqp": "mine", "": "nameless"}
     properties = written(
         headers=headers, content_type="text/plain", reply_to="back", timestamp=datetime.fromtimestamp(9, UTC)
@@ -159,7 +159,7 @@ def test_other_readers_get_headers_as_text() -> None:
     assert record.timestamp_ms == 9_000
 
 
-def test_properties_beyond_what_one_header_holds_come_back() -> None:
+def test_amqp_properties_larger_than_one_record_header_round_trip() -> None:
     envelope = Envelope(route_of("", "q"), written(headers={f"h{n}": "x" * 300 for n in range(400)}))
     record = record_of(envelope)
     check_records([record])
@@ -168,7 +168,7 @@ def test_properties_beyond_what_one_header_holds_come_back() -> None:
 
 @SEEDED
 @given(st.binary(max_size=40), st.integers(0, 6))
-def test_whatever_others_write_into_a_topic_is_a_message_that_clients_can_read(forged: bytes, large: int) -> None:
+def test_record_with_arbitrary_headers_becomes_a_valid_amqp_message(forged: bytes, large: int) -> None:
     headers = [
         {"name": "amqp", "value": forged},
         *({"name": f"h{n}", "value": b"\xff" * 60_000} for n in range(large)),
@@ -178,7 +178,7 @@ def test_whatever_others_write_into_a_topic_is_a_message_that_clients_can_read(f
     assert len(envelope.written) <= PROPERTIES_BYTES_MAX
 
 
-def test_a_body_is_cut_into_frames_that_the_client_takes() -> None:
+def test_message_body_is_split_by_the_clients_frame_max() -> None:
     data, parts = methods.content(1, methods.encode("basic.deliver"), written(), bytes(10_000), 4_096), []
     while data:
         size, _, part = frame.unmarshal(data)

@@ -20,9 +20,7 @@ def cluster() -> Iterator[FrontEndCluster]:
 
 
 @pytest.mark.parametrize("source", ["key", "header", "property"])
-def test_all_nodes_and_protocols_choose_the_same_durable_or_transient_queue(
-    cluster: FrontEndCluster, source: str
-) -> None:
+def test_consistent_hash_picks_the_same_queue_on_all_nodes_and_protocols(cluster: FrontEndCluster, source: str) -> None:
     arguments = {"key": {}, "header": {"hash-header": "tenant"}, "property": {"hash-property": "message_id"}}[source]
     queues = [f"{source}-{name}" for name in ("durable", "transient", "other")]
 
@@ -50,7 +48,7 @@ def test_all_nodes_and_protocols_choose_the_same_durable_or_transient_queue(
     cluster.run(scenario())
 
 
-def test_invalid_arguments_and_weights_are_rejected(cluster: FrontEndCluster) -> None:
+def test_consistent_hash_exchange_rejects_invalid_arguments_and_weights(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             for arguments in ({"hash-property": "type"}, {"hash-header": "a", "hash-property": "timestamp"}):

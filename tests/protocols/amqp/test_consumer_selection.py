@@ -58,7 +58,7 @@ def test_consumers_take_turns_within_the_highest_priority_that_has_credit() -> N
     assert deliver(rotation, 2) == [low, None]
 
 
-def test_a_message_does_not_look_at_the_consumers_that_are_at_work() -> None:
+def test_consumer_selection_does_not_scan_busy_consumers() -> None:
     consumers = [Consumer() for _ in range(3_000)]
     rotation = with_consumers(ConsumerRotation(), *consumers)
     deliver(rotation, len(consumers) + 1)
@@ -69,7 +69,7 @@ def test_a_message_does_not_look_at_the_consumers_that_are_at_work() -> None:
     assert sum(one.looked_at for one in consumers) - before <= SAMPLE + 3
 
 
-def test_the_highest_priority_takes_over_when_the_active_consumer_leaves() -> None:
+def test_highest_priority_consumer_succeeds_the_single_active_consumer() -> None:
     active, low, high, later = Consumer(9), Consumer(9), Consumer(9, priority=5), Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=False), active, low, high, later)
     assert deliver(rotation, 2) == [active, active]
@@ -77,7 +77,7 @@ def test_the_highest_priority_takes_over_when_the_active_consumer_leaves() -> No
     assert deliver(rotation, 2) == [high, high]
 
 
-def test_in_a_quorum_queue_a_higher_priority_takes_over_once_the_active_consumer_has_settled() -> None:
+def test_higher_priority_consumer_preempts_in_a_quorum_queue_after_acks() -> None:
     active, high = Consumer(9), Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=True), active)
     assert deliver(rotation, 1) == [active]

@@ -1,4 +1,4 @@
-"""Names, arguments and bindings, and what they are in raftmq's terms; and the story that a dead letter tells."""
+"""How AMQP names, arguments and bindings map to raftmq, and the ``x-death`` history of a dead letter."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_pro
 from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
 
 
-def lasting(**arguments: object) -> Declaration:
+def durable_declaration(**arguments: object) -> Declaration:
     return declared_queue("q", True, False, False, {name.replace("_", "-"): one for name, one in arguments.items()})
 
 
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(st.text(min_size=1, max_size=255) | st.sampled_from([".", "..", "__groups", "__raftmq_x", "@" * 255]))
-def test_every_name_has_one_that_raftmq_takes(name: str) -> None:
+def test_every_amqp_name_maps_to_a_valid_topic_name(name: str) -> None:
     check_name(own_name(name))
     assert own_name(own_name(name)) == own_name(name)
 
 
-def test_names_that_differ_stay_apart() -> None:
+def test_different_amqp_names_map_to_different_topic_names() -> None:
     assert (own_name("orders.eu-1"), own_name("w1@host")) == ("orders.eu-1", "w1_x40_host")
     assert own_name("@" * 254 + "a") != own_name("@" * 254 + "b")
 
 
-def test_a_topic_whose_name_begins_with_two_underscores_is_the_queue_of_that_name() -> None:
+def test_queue_name_with_two_leading_underscores_is_not_escaped() -> None:
     assert own_name("__schemas") == "__schemas"
 
 
@@ -54,9 +54,9 @@ def test_a_topic_whose_name_begins_with_two_underscores_is_the_queue_of_that_nam
         {"x_dead_letter_exchange": ["a"]},
     ],
 )  # fmt: skip
-def test_what_cannot_be_followed_is_refused_by_its_name(arguments: dict) -> None:
+def test_invalid_queue_argument_is_rejected_by_name(arguments: dict) -> None:
     with pytest.raises(AmqpError, match=f"invalid arg '{next(iter(arguments)).replace('_', '-')}'"):
-        lasting(**arguments)
+        durable_declaration(**arguments)
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_what_cannot_be_followed_is_refused_by_its_name(arguments: dict) -> None
         {"x_dead_letter_exchange": "a b", "x_dead_letter_routing_key": "k" * 255, "x_single_active_consumer": True},
     ],
 )  # fmt: skip
-def test_what_is_taken_makes_a_group_that_the_cluster_takes_and_is_remembered(arguments: dict) -> None:
-    declared = lasting(**arguments)
+def test_valid_queue_arguments_give_valid_settings_and_round_trip(arguments: dict) -> None:
+    declared = durable_declaration(**arguments)
     check_settings(group_settings(declared))
     assert from_label(declared.label) == declared
 
@@ -79,19 +79,21 @@ def test_what_is_taken_makes_a_group_that_the_cluster_takes_and_is_remembered(ar
      '{"name": "x", "type": "mine"}', '{"name": "x", "type": "x-delayed-message"}'],
     ids=range(8),
 )  # fmt: skip
-def test_a_label_that_somebody_else_has_written_is_none(label: str) -> None:
+def test_invalid_stored_declaration_is_ignored(label: str) -> None:
     assert from_label(label) is None
 
 
-def test_a_declaration_has_to_agree_but_for_what_makes_no_difference() -> None:
-    declarations.expect_same(lasting(x_queue_type="quorum", x_queue_mode="lazy", mine=1), lasting())
+def test_queue_redeclaration_must_match_in_all_relevant_arguments() -> None:
+    declarations.expect_same(
+        durable_declaration(x_queue_type="quorum", x_queue_mode="lazy", mine=1), durable_declaration()
+    )
     with pytest.raises(AmqpError, match=r"inequivalent arg 'x-message-ttl' .* received '6' but current is '5'"):
-        declarations.expect_same(lasting(x_message_ttl=5), lasting(x_message_ttl=6))
+        declarations.expect_same(durable_declaration(x_message_ttl=5), durable_declaration(x_message_ttl=6))
 
 
 @pytest.mark.parametrize("most", [0, 1, 5, 9, 10, 255])
-def test_priorities_keep_their_order(most: int) -> None:
-    declared = lasting(x_max_priority=most)
+def test_amqp_priorities_are_capped_and_keep_their_order(most: int) -> None:
+    declared = durable_declaration(x_max_priority=most)
     assert [declared.priority(asked) for asked in range(256)] == [min(asked, most) for asked in range(256)]
     priorities = [declared.priority(asked, highest=9) for asked in range(256)]  # before cluster version 13
     assert priorities == sorted(priorities)
@@ -103,20 +105,20 @@ def test_a_new_queue_takes_the_largest_batches_that_the_cluster_version_allows(c
     assert batch_bytes_max(cluster_version) == mib * 2**20
 
 
-def test_unknown_arguments_are_ignored() -> None:
+def test_unknown_amqp_arguments_are_ignored() -> None:
     unknown = {"x-description": "orders", "x-max-retries": 3}
-    assert declared_queue("q", True, False, False, unknown) == lasting()
+    assert declared_queue("q", True, False, False, unknown) == durable_declaration()
     assert declarations.declared_exchange("x", "topic", True, False, False, unknown).arguments == {}
     assert declarations.consumer_priority(unknown, "q") == 0
 
 
-def test_bindings_differ_in_what_their_exchange_does_not_look_at() -> None:
+def test_fanout_bindings_with_different_routing_keys_stay_distinct() -> None:
     keyed = [binding_of(ExchangeKind.FANOUT, key, {}, topic="q") for key in ("", "a", "b")]
     assert len(set(keyed)) == 3
     assert {binding.routing_key for binding in keyed} == {""}
 
 
-def test_a_dead_letter_counts_its_deaths_and_loses_its_expiration() -> None:
+def test_dead_lettering_updates_x_death_and_removes_the_expiration() -> None:
     letter = Envelope(route_of("shop", "k"), write_properties({"expiration": b"50"}))
     for _ in range(2):
         letter, _ = dead_letter_envelope(letter, "work", "rejected", "retry", None)
@@ -130,7 +132,7 @@ def test_a_dead_letter_counts_its_deaths_and_loses_its_expiration() -> None:
     assert not closes_cycle(letter, "work"), "somebody has rejected it there, and may stop doing so"
 
 
-def test_the_manual_names_every_argument() -> None:
+def test_rabbitmq_docs_list_every_supported_argument() -> None:
     manual = (Path(__file__).parents[3] / "docs" / "rabbitmq.md").read_text(encoding="utf-8")
     known = {*declarations._OF_QUEUES, *declarations._OF_HASH_EXCHANGES, *declarations._OF_CONSUMERS}
     known.update(declarations._OF_STREAMS)

@@ -27,7 +27,7 @@ async def delayed_exchange(amqp: Client, name: str, kind: str = "fanout") -> Non
     await amqp.exchange(name, "x-delayed-message", arguments={"x-delayed-type": kind})
 
 
-def test_a_message_follows_the_bindings_of_the_moment_when_it_is_due(cluster: FrontEndCluster) -> None:
+def test_delayed_message_is_routed_by_the_bindings_at_its_due_time(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.amqp(2) as service:
             await delayed_exchange(amqp, "later", "direct")
@@ -55,7 +55,7 @@ def test_a_message_follows_the_bindings_of_the_moment_when_it_is_due(cluster: Fr
     cluster.run(scenario())
 
 
-def test_a_message_waits_in_its_queue_while_older_nodes_may_run(
+def test_delayed_message_is_routed_at_publish_on_an_older_cluster_version(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(delayed_messages, "LATE_ROUTING", CLUSTER_VERSION + 1)
@@ -74,7 +74,7 @@ def test_a_message_waits_in_its_queue_while_older_nodes_may_run(
     cluster.run(scenario())
 
 
-def test_a_full_queue_gets_its_message_later_and_the_others_get_it_once(cluster: FrontEndCluster) -> None:
+def test_delayed_message_is_retried_for_a_full_queue_without_duplicates(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp:
             await delayed_exchange(amqp, "both")
@@ -92,7 +92,7 @@ def test_a_full_queue_gets_its_message_later_and_the_others_get_it_once(cluster:
     cluster.run(scenario())
 
 
-def test_a_delayed_dead_letter_keeps_its_history(cluster: FrontEndCluster) -> None:
+def test_delayed_dead_letter_keeps_its_x_death_history(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp:
             await delayed_exchange(amqp, "retry")
@@ -109,7 +109,7 @@ def test_a_delayed_dead_letter_keeps_its_history(cluster: FrontEndCluster) -> No
     cluster.run(scenario())
 
 
-def test_waiting_messages_escape_policies_and_end_with_their_virtual_host(cluster: FrontEndCluster) -> None:
+def test_delayed_messages_ignore_policies_and_are_deleted_with_their_vhost(cluster: FrontEndCluster) -> None:
     async def publish(body: bytes) -> list[bytes]:
         async with cluster.amqp(2, "tenant") as amqp:
             await delayed_exchange(amqp, "later")
@@ -135,7 +135,7 @@ def test_waiting_messages_escape_policies_and_end_with_their_virtual_host(cluste
     cluster.run(scenario())
 
 
-def test_a_message_that_waits_for_its_holding_queue_does_not_reach_the_next_tenant(
+def test_delayed_publish_in_flight_does_not_reach_a_recreated_vhost(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = delayed_messages.DelayedMessages._create
@@ -167,7 +167,7 @@ def test_a_message_that_waits_for_its_holding_queue_does_not_reach_the_next_tena
 
 
 @pytest.mark.parametrize("failing", NODES)
-def test_a_message_arrives_although_a_node_fails(failing: int) -> None:
+def test_delayed_message_survives_a_node_failure(failing: int) -> None:
     survivor = failing % len(NODES) + 1
 
     async def publish() -> None:

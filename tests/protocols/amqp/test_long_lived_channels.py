@@ -1,4 +1,4 @@
-"""What a channel keeps of the queues that it has used, on simulated nodes."""
+"""A long-lived channel drops its references to deleted queues, on simulated nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def queues_kept_after_many_replies(cluster: FrontEndCluster) -> tuple[int,
         return len(connection.channels[1].subscriber.touched), len(connection._queues)
 
 
-def test_a_channel_that_never_acknowledges_forgets_deleted_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_ack_channel_drops_references_to_deleted_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_set, "PRUNE_FROM", PRUNE_FROM)
     with front_end_cluster() as cluster:
         assert max(cluster.run(queues_kept_after_many_replies(cluster))) <= PRUNE_FROM + 2

@@ -1,4 +1,4 @@
-"""The delay that a message asks for."""
+"""Parsing the ``x-delay`` header of a message."""
 
 from __future__ import annotations
 
@@ -21,5 +21,5 @@ from raftmq.settings import DELAY_MS_MAX
     ],
     ids=lambda value: repr(value)[:20],
 )
-def test_a_delay_may_be_any_kind_of_number(given: object, delay_ms: int) -> None:
+def test_x_delay_header_accepts_any_numeric_type(given: object, delay_ms: int) -> None:
     assert Route((), may_delay=True).delay_ms(NO_ENVELOPE.changed(headers={"x-delay": given})) == delay_ms

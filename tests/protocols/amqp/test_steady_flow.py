@@ -38,7 +38,7 @@ def leading(cluster, queue="jobs"):
 
 @pytest.mark.parametrize("node", [1, 2])
 @pytest.mark.parametrize("prefetch", [1, 200])
-def test_a_message_of_a_steady_flow_takes_one_entry_besides_its_own(node, prefetch):
+def test_steady_flow_needs_one_log_entry_per_message_for_delivery_and_ack(node, prefetch):
     async def scenario():
         async with cluster.amqp(3) as publisher, cluster.amqp(node) as consumer:
             await publisher.declare("jobs")
@@ -96,7 +96,7 @@ def test_the_acknowledgements_of_quiet_queues_are_committed_together():
         cluster.run(scenario())
 
 
-def test_no_acknowledgement_waits_longer_than_the_interval_at_any_rate():
+def test_amqp_ack_is_committed_within_the_ack_interval_at_any_rate():
     async def check_later(count):
         await asyncio.sleep(ACK_INTERVAL_MS / 1000 + 0.03)
         assert acked(cluster) >= count
@@ -116,7 +116,7 @@ def test_no_acknowledgement_waits_longer_than_the_interval_at_any_rate():
         cluster.run(scenario())
 
 
-def test_an_acknowledgement_that_something_waits_for_is_not_delayed():
+def test_amqp_ack_is_flushed_when_a_request_or_limit_depends_on_it():
     async def scenario():
         cases = {
             "close": ({}, Channel.Close(200, "", 0, 0)),
@@ -143,7 +143,7 @@ def test_an_acknowledgement_that_something_waits_for_is_not_delayed():
 
 
 @pytest.mark.parametrize("retention", ["delete_on_ack", "all_groups"])
-def test_followers_learn_of_a_commit_late_only_if_the_partition_is_a_pure_queue(retention):
+def test_commit_notice_to_followers_is_delayed_only_for_pure_queues(retention):
     def have_followers_applied_all():
         leader = leading(cluster)[0]
         applied = {core.replicas.group(leader.id).machine.applied_index for core in cluster.sim.assemblies}
@@ -164,7 +164,7 @@ def test_followers_learn_of_a_commit_late_only_if_the_partition_is_a_pure_queue(
         cluster.run(scenario())
 
 
-def test_only_publishes_to_another_node_than_the_leader_make_a_produce_call(monkeypatch):
+def test_amqp_publish_on_the_leader_skips_the_produce_call(monkeypatch):
     call, methods = ClientContext.call, []
 
     def noted(context, method, *more, **options):
@@ -186,7 +186,7 @@ def test_only_publishes_to_another_node_than_the_leader_make_a_produce_call(monk
 
 
 @pytest.mark.parametrize("is_overloaded", [True, False])
-def test_a_lease_that_is_not_extended_survives_only_on_an_overloaded_cluster(monkeypatch, is_overloaded):
+def test_unextended_lease_gets_a_grace_period_only_under_overload(monkeypatch, is_overloaded):
     async def never(*_):
         await asyncio.Event().wait()
 
@@ -212,7 +212,7 @@ def test_a_lease_that_is_not_extended_survives_only_on_an_overloaded_cluster(mon
         cluster.run(scenario())
 
 
-def test_overload_does_not_keep_the_leases_of_a_node_that_is_gone(monkeypatch):
+def test_leases_of_a_dead_node_expire_despite_overload(monkeypatch):
     monkeypatch.setattr(lease_grace, "LATE_MS", 0)
 
     async def scenario():
@@ -232,7 +232,7 @@ def test_overload_does_not_keep_the_leases_of_a_node_that_is_gone(monkeypatch):
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_a_workers_name_earns_a_grace_period_only_for_the_amqp_consumers_of_an_older_node(monkeypatch, is_upgraded):
+def test_worker_name_implies_lease_grace_only_for_amqp_on_older_nodes(monkeypatch, is_upgraded):
     monkeypatch.setattr(receive, "LEASE_GRACE_FLAG", CLUSTER_VERSION + (not is_upgraded))
 
     async def create():
@@ -279,7 +279,7 @@ async def flow_slowly(amqp, count, queue="jobs", pause_s=0.4):
 
 @pytest.mark.usefixtures("loaded")
 @pytest.mark.parametrize("pause_s", [0.11, 0.4, 1.9])
-def test_on_a_loaded_node_a_message_of_a_quiet_queue_takes_one_entry_besides_its_own(pause_s):
+def test_loaded_node_needs_one_entry_per_quiet_delivery_and_ack(pause_s):
     async def scenario():
         async with cluster.amqp(1) as amqp:
             amqp.send(Basic.Ack(await deliver_slowly(amqp)))
@@ -294,7 +294,7 @@ def test_on_a_loaded_node_a_message_of_a_quiet_queue_takes_one_entry_besides_its
 
 
 @pytest.mark.usefixtures("loaded")
-def test_on_a_loaded_node_no_acknowledgement_waits_longer_than_four_seconds_at_any_rate():
+def test_loaded_node_commits_acks_within_four_seconds_at_any_rate():
     async def check_later(count):
         await asyncio.sleep(2 * RIDE_ALONG_MS / 1000 + 0.03)
         assert acked(cluster) >= count
@@ -318,7 +318,7 @@ def test_on_a_loaded_node_no_acknowledgement_waits_longer_than_four_seconds_at_a
 @pytest.mark.usefixtures("loaded")
 @pytest.mark.parametrize("node", [1, 2])
 @pytest.mark.parametrize("has_ridden", [False, True])
-def test_on_a_loaded_node_nothing_waits_for_the_acknowledgements_that_ride_along(node, has_ridden):
+def test_piggybacked_acks_do_not_delay_close_count_cancel_or_nack(node, has_ridden):
     async def scenario():
         requests = {
             "close": lambda _: Channel.Close(200, "", 0, 0),

@@ -61,7 +61,7 @@ async def read_bodies(amqp: Client, stream: str, start: Any = "first", **more: A
     return [message.body for message in await read(amqp, stream, start, **more)]
 
 
-def test_every_consumer_gets_every_message_from_its_own_start(cluster: FrontEndCluster) -> None:
+def test_stream_consumer_starts_at_its_x_stream_offset(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as writer, cluster.amqp(2) as reader, cluster.grpc() as client:
             await writer.declare("log", **STREAM)
@@ -86,7 +86,7 @@ def test_every_consumer_gets_every_message_from_its_own_start(cluster: FrontEndC
 
 
 @pytest.mark.parametrize("pause_s", [0, 2 * stream_delivery.KEEP_S])
-def test_any_settlement_only_returns_credit(cluster: FrontEndCluster, pause_s: float) -> None:
+def test_ack_nack_and_reject_on_a_stream_only_return_credit(cluster: FrontEndCluster, pause_s: float) -> None:
     name = f"credit-{pause_s}"
 
     async def scenario() -> None:
@@ -107,7 +107,7 @@ def test_any_settlement_only_returns_credit(cluster: FrontEndCluster, pause_s: f
     cluster.run(scenario())
 
 
-def test_filters_select_messages_by_their_filter_value(cluster: FrontEndCluster) -> None:
+def test_stream_filter_selects_messages_by_their_filter_value(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp:
             await amqp.declare("regions", **STREAM)
@@ -121,7 +121,9 @@ def test_filters_select_messages_by_their_filter_value(cluster: FrontEndCluster)
     cluster.run(scenario())
 
 
-def test_a_filter_converts_no_record_that_it_skips(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_filter_does_not_convert_skipped_records(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(stream_delivery, "envelope_of", convert := Mock(wraps=envelope_of))
 
     async def scenario() -> None:
@@ -135,7 +137,7 @@ def test_a_filter_converts_no_record_that_it_skips(cluster: FrontEndCluster, mon
     cluster.run(scenario())
 
 
-def test_consumers_at_one_offset_with_different_filters_each_get_their_messages(cluster: FrontEndCluster) -> None:
+def test_stream_consumers_at_one_offset_apply_their_own_filters(cluster: FrontEndCluster) -> None:
     crowded = {f"h{number}": "" for number in range(230)}
     values: list[tuple[bytes, dict[str, Any]]] = [
         (b"us", {"x-stream-filter-value": "us"}),
@@ -166,7 +168,7 @@ def test_consumers_at_one_offset_with_different_filters_each_get_their_messages(
     cluster.run(scenario())
 
 
-def test_what_a_stream_cannot_do_is_rejected(cluster: FrontEndCluster) -> None:
+def test_unsupported_stream_arguments_and_operations_are_rejected(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await amqp.declare("strict", x_max_age="7D", **STREAM)
@@ -200,7 +202,7 @@ def test_what_a_stream_cannot_do_is_rejected(cluster: FrontEndCluster) -> None:
     cluster.run(scenario())
 
 
-def test_all_protocols_share_the_records_and_none_removes_them(cluster: FrontEndCluster) -> None:
+def test_stream_records_are_shared_by_all_protocols_and_never_consumed_away(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client, cluster.sqs(3) as sqs:
             await amqp.declare("shared", **STREAM)
@@ -222,7 +224,7 @@ def test_all_protocols_share_the_records_and_none_removes_them(cluster: FrontEnd
     cluster.run(scenario(), 300)
 
 
-def test_deleting_a_stream_cancels_its_consumers_and_starts_over(cluster: FrontEndCluster) -> None:
+def test_deleting_a_stream_cancels_its_consumers_and_resets_its_offsets(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as owner, cluster.amqp(2) as reader:
             await owner.declare("brief", **STREAM)
@@ -239,7 +241,7 @@ def test_deleting_a_stream_cancels_its_consumers_and_starts_over(cluster: FrontE
     cluster.run(scenario())
 
 
-def test_an_existing_topic_becomes_a_stream_and_outlives_it(cluster: FrontEndCluster) -> None:
+def test_topic_declared_as_a_stream_survives_the_streams_deletion(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await client.policies.set("tiny", "^events$", {"max-length-bytes": 1}, apply_to="streams")
@@ -275,7 +277,7 @@ def test_a_deleted_stream_keeps_its_topic_for_a_queue_group(cluster: FrontEndClu
     cluster.run(scenario())
 
 
-def test_retention_follows_the_arguments_unless_a_policy_overrides_them(cluster: FrontEndCluster) -> None:
+def test_stream_retention_follows_its_arguments_unless_a_policy_overrides(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.amqp(2) as slow, cluster.grpc() as client:
             await client.policies.set("long", "^aged-long", {"max-age": "1D"})
@@ -298,7 +300,7 @@ def test_retention_follows_the_arguments_unless_a_policy_overrides_them(cluster:
     cluster.run(scenario(), 300)
 
 
-def test_consumers_see_only_committed_transactions(cluster: FrontEndCluster) -> None:
+def test_stream_consumers_see_only_committed_transactions(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await amqp.declare("ledger", **STREAM)
@@ -349,7 +351,7 @@ def test_streams_stay_in_their_virtual_host(cluster: FrontEndCluster) -> None:
     cluster.run(scenario(), 600)
 
 
-def test_a_consumer_continues_without_a_gap_or_a_duplicate_when_the_leader_dies() -> None:
+def test_stream_consumer_survives_leader_failure_without_gaps_or_duplicates() -> None:
     async def declare() -> int:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await amqp.declare("orders", **STREAM)

@@ -72,7 +72,7 @@ def test_queues_exchanges_and_dead_letters_stay_in_their_virtual_host(cluster: F
     cluster.run(scenario())
 
 
-def test_replies_and_generated_names_do_not_cross(cluster: FrontEndCluster) -> None:
+def test_reply_to_and_generated_queue_names_do_not_cross_virtual_hosts(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1, LIVE) as caller, cluster.amqp(2, LIVE) as server, cluster.amqp(2) as outsider:
             requests = (await server.declare(lasts=False, exclusive=True)).queue
@@ -90,7 +90,7 @@ def test_replies_and_generated_names_do_not_cross(cluster: FrontEndCluster) -> N
     cluster.run(scenario())
 
 
-def test_only_other_protocols_can_spell_the_prefix(cluster: FrontEndCluster) -> None:
+def test_vhost_prefix_addresses_a_queue_over_grpc_but_not_over_amqp(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1, LIVE) as live, cluster.amqp(2) as default, cluster.grpc() as client:
             await live.declare("jobs")
@@ -223,7 +223,7 @@ def test_a_recreated_exchange_has_no_bindings_of_transient_queues(cluster: Front
 
 
 @pytest.mark.parametrize("action", ["publish", "get", "purge"])
-def test_a_node_with_old_metadata_does_not_reach_the_next_tenant(
+def test_node_with_stale_metadata_cannot_access_a_recreated_vhost(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     vhost, (first, _, late) = f"late-{action}", cluster.sim.assemblies

@@ -29,13 +29,13 @@ def task() -> Envelope:
     return expired(expired(Envelope(route_of("", "upper"), write_properties({})), "upper", "lower"), "lower", "tasks")
 
 
-def test_the_history_grows_while_the_broker_moves_the_message(task: Envelope) -> None:
+def test_x_death_grows_with_each_dead_lettering(task: Envelope) -> None:
     again = expired(task, "tasks", "upper")
     assert (history(again), closes_cycle(again, "upper")) == (["tasks", "lower", "upper"], True)
 
 
 @pytest.mark.parametrize("claim", [None, "tasks"])
-def test_a_published_history_is_delivered_unchanged_and_then_replaced(task: Envelope, claim: str | None) -> None:
+def test_client_supplied_x_death_is_delivered_unchanged_and_later_replaced(task: Envelope, claim: str | None) -> None:
     received = for_client(task)
     stored = from_client(received.changed(headers={VALID_IN: claim}))
     assert VALID_IN not in received.headers
@@ -45,9 +45,9 @@ def test_a_published_history_is_delivered_unchanged_and_then_replaced(task: Enve
     assert again.headers["x-first-death-queue"] == "tasks"
 
 
-def test_a_record_that_another_protocol_copies_to_another_queue_starts_again(task: Envelope) -> None:
+def test_x_death_restarts_for_a_record_copied_to_another_queue(task: Envelope) -> None:
     assert history(expired(task, "upper", "lower")) == ["upper"]
 
 
-def test_a_dead_letter_of_an_earlier_release_keeps_its_history(task: Envelope) -> None:
+def test_x_death_written_by_an_earlier_release_is_kept(task: Envelope) -> None:
     assert history(expired(for_client(task), "tasks", "upper")) == ["tasks", "lower", "upper"]

@@ -29,7 +29,7 @@ READ = AclBinding(
     ("resource", "name"),
     [(Resource.TOPIC, "orders"), (Resource.TOPIC, "orders.*"), (Resource.GROUP, "*"), (Resource.CLUSTER, "*")],
 )
-def test_the_bindings_of_a_rule_add_up_to_exactly_that_rule(resource, name):
+def test_acl_rule_round_trips_through_kafka_acl_bindings(resource, name):
     for allow in range(ALL_OPERATIONS + 1):
         rule = Rule("billing", resource, name, allow, ALL_OPERATIONS & ~allow)
         allowed = denied = 0
@@ -39,11 +39,11 @@ def test_the_bindings_of_a_rule_add_up_to_exactly_that_rule(resource, name):
         assert (allowed, denied) == (rule.allow, rule.deny)
 
 
-def test_each_operation_of_a_complete_rule_can_be_found_and_revoked():
+def test_all_operations_rule_lists_read_as_its_own_kafka_acl():
     assert READ in set(bindings_of(Rule("billing", Resource.TOPIC, "orders", ALL_OPERATIONS)))
 
 
-def test_rules_about_exchanges_are_not_shown():
+def test_exchange_rules_are_not_listed_as_kafka_acls():
     assert list(bindings_of(Rule("billing", Resource.EXCHANGE, "events", Operation.WRITE))) == []
 
 
@@ -63,7 +63,7 @@ def test_rules_about_exchanges_are_not_shown():
         ({"resource_type": ResourceType.TRANSACTIONAL_ID, "permission_type": PermissionType.DENY}, "resource"),
     ],
 )
-def test_a_binding_without_an_equal_rule_is_rejected(changes, message):
+def test_kafka_acl_without_an_equivalent_rule_is_rejected(changes, message):
     with pytest.raises(InvalidArgument, match=message):
         rule_of(READ._replace(**changes))
 
@@ -78,7 +78,7 @@ def test_a_binding_without_an_equal_rule_is_rejected(changes, message):
         (ANY, "ord", {"ord"}),
     ],
 )
-def test_filters_match_names_as_in_kafka(pattern_type, name, expected):
+def test_acl_filters_match_names_as_in_kafka(pattern_type, name, expected):
     rules = [Rule("billing", Resource.TOPIC, name, Operation.READ) for name in ("orders", "ord*", "pay*", "*")]
     wanted = SimpleNamespace(
         resource_type_filter=ANY,
@@ -101,7 +101,7 @@ def test_filters_match_names_as_in_kafka(pattern_type, name, expected):
         ("User:billing", set()),
     ],
 )
-def test_a_principal_that_would_never_match_is_rejected(principal, rejected):
+def test_acl_for_a_principal_that_it_cannot_affect_is_rejected(principal, rejected):
     for permission in PermissionType:
         rule = rule_of(READ._replace(principal=principal, permission_type=permission))
         with pytest.raises(InvalidArgument) if permission in rejected else nullcontext():

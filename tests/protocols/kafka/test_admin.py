@@ -1,4 +1,4 @@
-"""What tools ask is answered out of calls of raftmq, which are written down here."""
+"""Kafka admin requests and the raftmq calls that they make, recorded by a fake session."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def deletion(offset: int) -> SimpleNamespace:
     return SimpleNamespace(topics=[SimpleNamespace(name="t", partitions=[partition])], timeout_ms=5_000)
 
 
-async def test_records_are_deleted_up_to_the_end(handlers: AdminHandlers) -> None:
+async def test_delete_records_with_offset_minus_one_uses_the_high_watermark(handlers: AdminHandlers) -> None:
     bounds = broker_pb2.PartitionOffsets(partition=2, high_watermark=9)
     session: Any = FakeSession(
         ListOffsets=broker_pb2.ListOffsetsResponse(partitions=[bounds]),
@@ -46,13 +46,15 @@ async def test_records_are_deleted_up_to_the_end(handlers: AdminHandlers) -> Non
         (PreconditionFailed("a queue needs them", field="before_offset"), ErrorCode.POLICY_VIOLATION),
     ],
 )
-async def test_why_records_are_not_deleted(handlers: AdminHandlers, error: RaftmqError, code: ErrorCode) -> None:
+async def test_delete_records_maps_errors_to_kafka_codes(
+    handlers: AdminHandlers, error: RaftmqError, code: ErrorCode
+) -> None:
     session: Any = FakeSession(DeleteRecords=error)
     answer = await handlers.delete_records(deletion(3), 2, session)
     assert answer["topics"][0]["partitions"][0]["error_code"] is code
 
 
-async def test_sizes_are_those_of_the_partitions_that_were_asked_for(handlers: AdminHandlers, tmp_path: Path) -> None:
+async def test_describe_log_dirs_reports_only_the_requested_partitions(handlers: AdminHandlers, tmp_path: Path) -> None:
     replicas = [cluster_pb2.ReplicaState(topic="t", partition=number, log_bytes=10 + number) for number in range(3)]
     session: Any = FakeSession(ListReplicas=cluster_pb2.ListReplicasResponse(replicas=replicas))
     wanted = SimpleNamespace(topics=[SimpleNamespace(topic="t", partitions=[1])])
@@ -64,7 +66,7 @@ async def test_sizes_are_those_of_the_partitions_that_were_asked_for(handlers: A
     assert found["total_bytes"] >= found["usable_bytes"] > 0
 
 
-async def test_fenced_nodes_are_told_of_only_on_request(handlers: AdminHandlers) -> None:
+async def test_describe_cluster_includes_fenced_brokers_only_on_request(handlers: AdminHandlers) -> None:
     nodes = [broker_pb2.NodeInfo(node_id=number, fenced=number == 2) for number in (1, 2, 3)]
     session: Any = FakeSession(GetMetadata=broker_pb2.GetMetadataResponse(nodes=nodes, controller_node_id=2))
     for fenced, expected in ((False, [1]), (True, [1, 2])):
@@ -78,7 +80,7 @@ async def test_fenced_nodes_are_told_of_only_on_request(handlers: AdminHandlers)
     assert answer["error_code"] is ErrorCode.UNSUPPORTED_ENDPOINT_TYPE
 
 
-async def test_offsets_of_a_group_with_members_stay(handlers: AdminHandlers) -> None:
+async def test_offset_delete_fails_for_a_group_with_members(handlers: AdminHandlers) -> None:
     session: Any = FakeSession(DeleteOffsets=GroupNotEmpty("it has members"))
     topics = [SimpleNamespace(name="t", partitions=[SimpleNamespace(partition_index=1)])]
     answer = await handlers.offset_delete(SimpleNamespace(group_id="g", topics=topics), 0, session)

@@ -11,7 +11,7 @@ from raftmq.common.auth.principals import Caller
 from raftmq.protocols.kafka.authorized_operations import NOT_REQUESTED, AclOperation, authorized_operations
 
 
-def test_a_reader_is_told_that_it_may_read_and_describe() -> None:
+def test_read_acl_is_reported_as_read_and_describe_operations() -> None:
     rules = with_rules({}, [Rule("billing", Resource.TOPIC, "orders", allow=Operation.READ)])
     calls = SimpleNamespace(authorizer=SimpleNamespace(permissions=Permissions([], lambda: rules)))
     session: Any = SimpleNamespace(calls=calls, caller=Caller.user("billing"))

@@ -1,4 +1,4 @@
-"""Kafka's batches in raftmq's form and back."""
+"""Converting Kafka record batches to raftmq's format and back."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ with warnings.catch_warnings():
 
 
 def stored(batch: types_pb2.RecordBatch, base_offset: int = 0) -> types_pb2.StoredBatch:
-    """As it is read from the log."""
+    """Return the batch as it is read from the log."""
     checked = check_batch(batch, max_batch_bytes=2**20)
     found = types_pb2.StoredBatch(base_offset=base_offset, leader_epoch=3, append_time_ms=1, records=checked.payload)
     merge_header(checked.header_bytes, into=found.header)
@@ -48,7 +48,7 @@ EXPECTED = [(5 + n, 1_700_000_000_000 + n, *record) for n, record in enumerate(R
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_batch_is_stored_as_it_came_and_read_by_both(codec):
+def test_kafka_batch_is_stored_unchanged_and_readable_by_kafka_and_grpc(codec):
     sent = batch_of(codec)
     kept = stored(kafka_batch.read_batch(sent), base_offset=5)
     assert kept.records == sent[kafka_batch.PREFIX_BYTES :]
@@ -61,7 +61,7 @@ def test_a_batch_is_stored_as_it_came_and_read_by_both(codec):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_the_first_record_without_a_key_is_found(codec):
+def test_first_keyless_record_of_a_kafka_batch_is_found(codec):
     batch = kafka_batch.read_batch(batch_of(codec))
     assert first_without_key(batch.header, batch.records) == 1
     keyed = [(b"k" * n, b"text " * n, headers) for n, (_, _, headers) in enumerate(RECORDS)]
@@ -72,7 +72,7 @@ def test_the_first_record_without_a_key_is_found(codec):
         first_without_key(batch.header, batch.records)
 
 
-def test_a_batch_of_grpc_is_read_by_kafka():
+def test_grpc_batch_is_readable_by_a_kafka_client():
     made = make_batch(
         [
             types_pb2.Record(
@@ -90,13 +90,13 @@ def test_a_batch_of_grpc_is_read_by_kafka():
     assert read_by_kafka(kafka_batch.write_batch(kept, record_set)) == EXPECTED
 
 
-def test_a_producer_is_known_by_its_numbers():
+def test_kafka_batch_header_keeps_producer_id_epoch_and_sequence():
     header = kafka_batch.read_batch(batch_of(id=7, epoch=2, sequence=40)).header
     assert (header.producer_id, header.producer_epoch, header.first_sequence, header.count) == (7, 2, 40, 4)
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_kafka_reads_whose_transaction_ends_and_how(commit):
+def test_transaction_marker_is_a_valid_kafka_control_batch(commit):
     end = transaction_end(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
     found = types_pb2.StoredBatch(base_offset=9, leader_epoch=3, append_time_ms=1, records=end.payload)
     merge_header(end.header_bytes, into=found.header)
@@ -110,14 +110,14 @@ def test_kafka_reads_whose_transaction_ends_and_how(commit):
 
 
 def changed(data: bytes, at: int, value: int) -> bytes:
-    """With a byte of the payload changed, and the CRC made right again."""
+    """Return the batch with one payload byte changed and its CRC recomputed."""
     payload = bytearray(data[kafka_batch.PREFIX_BYTES :])
     payload[at] = value
     crc = kafka_batch.crc32c(bytes(payload)).to_bytes(4, "big")
     return data[: kafka_batch.PREFIX_BYTES - 4] + crc + bytes(payload)
 
 
-def test_what_is_refused():
+def test_corrupt_control_and_old_format_kafka_batches_are_rejected():
     sent = batch_of()
     with pytest.raises(CorruptBatch, match="CRC"):
         kafka_batch.read_batch(sent[:-1] + b"?")
@@ -133,8 +133,8 @@ def test_what_is_refused():
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_whatever_bytes_come_are_records_or_refused(codec):
-    """Readers get an error of raftmq, and hold no more than they may, whatever a producer has sent."""
+def test_fuzzed_kafka_batch_is_decoded_or_rejected(codec):
+    """For any bytes from a producer, readers get records or a raftmq error, within their memory limit."""
     rng, sent = Random(codec), batch_of(codec)
     size = len(sent) - kafka_batch.PREFIX_BYTES
     for _ in range(300):
@@ -149,15 +149,15 @@ def test_whatever_bytes_come_are_records_or_refused(codec):
 
 
 @pytest.mark.parametrize("codec", ["gzip", "lz4", "zstd", "snappy"])
-def test_a_small_batch_that_inflates_to_gigabytes_is_refused(codec, monkeypatch):
+def test_decompression_bomb_in_a_kafka_batch_is_rejected(codec, monkeypatch):
     monkeypatch.setattr(kafka_batch, "RAW_SIZE_MAX", 10_000)
     batch = kafka_batch.read_batch(batch_of(codec, records=[(None, bytes(20_000), [])]))
     with pytest.raises(CorruptBatch, match="decompress"):
         decode_records(batch.header, batch.records)
 
 
-def test_what_fits_kafkas_limit_fits_here():
-    """Its default for whole batches is 1,048,588 bytes."""
+def test_default_batch_size_limit_matches_kafkas():
+    """Kafka's default for a whole batch is 1,048,588 bytes."""
     overhead = len(batch_of(records=[(None, bytes(1_000_000), [])])) - 1_000_000
     largest = batch_of(records=[(None, bytes(1_048_588 - overhead), [])])
     assert len(largest) == 1_048_588
@@ -166,7 +166,7 @@ def test_what_fits_kafkas_limit_fits_here():
         stored(kafka_batch.read_batch(batch_of(records=[(None, bytes(1_048_589 - overhead), [])])))
 
 
-def test_records_have_the_time_of_their_append_where_the_topic_says_so():
+def test_log_append_time_replaces_record_timestamps():
     for batch in (kafka_batch.read_batch(batch_of("lz4")), make_batch([types_pb2.Record(value=b"v", timestamp_ms=5)])):
         found = stored(batch)
         records = (

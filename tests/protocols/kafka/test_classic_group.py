@@ -1,4 +1,4 @@
-"""One consumer group of Kafka's classic protocol, with a clock of its own."""
+"""One consumer group of Kafka's classic protocol, with the time passed in by the tests."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def join(group: ClassicGroup, joining: ClassicMember, now: float) -> asyncio.Fut
     return group.join(joining, "consumer", now)
 
 
-async def settled(group: ClassicGroup, *names: str) -> float:
-    """All have joined at 0, and the first has assigned to each its own name."""
+async def form_stable_group(group: ClassicGroup, *names: str) -> float:
+    """Join all members at time 0, and let the first assign each member its own name. Return the time afterwards."""
     joined = [join(group, member(name), 0.0) for name in names]
     group.advance(FIRST_JOIN_S)
     answers = [await answer for answer in joined]
@@ -44,9 +44,9 @@ def rejection(call, *arguments) -> ErrorCode:
     return caught.value.code
 
 
-async def test_a_member_that_comes_has_all_join_again():
+async def test_new_member_triggers_a_rebalance():
     group = ClassicGroup()
-    now = await settled(group, "a")
+    now = await form_stable_group(group, "a")
     second = join(group, member("b"), now)
     assert rejection(group.heartbeat, "a", None, 1, now) is ErrorCode.REBALANCE_IN_PROGRESS
     assert not second.done()
@@ -56,9 +56,9 @@ async def test_a_member_that_comes_has_all_join_again():
     assert rejection(group.heartbeat, "a", None, 1, now) is ErrorCode.ILLEGAL_GENERATION
 
 
-async def test_who_is_silent_or_does_not_join_again_is_left_out():
+async def test_members_that_time_out_or_do_not_rejoin_are_removed():
     group = ClassicGroup()
-    now = await settled(group, "a", "b", "c")
+    now = await form_stable_group(group, "a", "b", "c")
     group.heartbeat("a", None, 1, now + SESSION_S - 1)
     group.heartbeat("b", None, 1, now + SESSION_S - 1)
     now = group.deadline()
@@ -70,7 +70,7 @@ async def test_who_is_silent_or_does_not_join_again_is_left_out():
     assert ((await first).members, group.members.keys()) == ((("a", None, b"orders"),), {"a"})
 
 
-async def test_a_member_that_was_restarted_under_its_instance_id_goes_on():
+async def test_restarted_static_member_keeps_its_assignment_without_a_rebalance():
     group = ClassicGroup()
     joined = join(group, member("old", instance="i"), 0.0)
     group.advance(FIRST_JOIN_S)
@@ -115,10 +115,10 @@ async def test_the_assignor_is_the_one_that_most_members_prefer():
     assert group.protocol == "sticky"
 
 
-async def test_what_is_refused():
+async def test_classic_group_rejects_unknown_members_and_inconsistent_protocols():
     group = ClassicGroup()
     assert rejection(group.join, member("unknown"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
-    now = await settled(group, "a")
+    now = await form_stable_group(group, "a")
     group.promise("b", now, SESSION_S)
     other = member("b", now, roundrobin=b"orders")
     assert rejection(group.join, other, "consumer", now) is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
@@ -127,9 +127,9 @@ async def test_what_is_refused():
     assert (group.state, group.members) == (State.EMPTY, {})
 
 
-async def test_the_next_coordinator_reads_it_from_the_log():
+async def test_classic_group_is_restored_from_the_log():
     group = ClassicGroup()
-    await settled(group, "a", "b")
+    await form_stable_group(group, "a", "b")
     again = from_log(to_log(group), now=100.0)
     again.heartbeat("b", None, 1, 101.0)
     assert await again.sync("a", None, 1, {}, 101.0) == b"a"

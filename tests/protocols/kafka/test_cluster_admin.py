@@ -26,7 +26,7 @@ async def quotas(kafka, *components):
     return {entry.entity[0].entity_name: {one.key: one.value for one in entry.values} for entry in response.entries}
 
 
-def test_quotas_are_changed_rate_by_rate_through_any_node(cluster):
+def test_alter_client_quotas_changes_single_rates_through_any_node(cluster):
     async def scenario():
         async with cluster.kafka_requests(1) as one, cluster.kafka_requests(2) as two:
             await alter_quota(one, "loader", producer_byte_rate=1_000_000)

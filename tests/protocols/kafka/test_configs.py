@@ -37,7 +37,7 @@ def alteration(*configs: SimpleNamespace, kind: int = TOPIC) -> SimpleNamespace:
     return SimpleNamespace(resources=[resource], validate_only=False)
 
 
-async def test_what_is_not_named_gets_its_default_unless_the_change_is_incremental(handlers: ConfigHandlers) -> None:
+async def test_alter_configs_resets_omitted_configs_unless_incremental(handlers: ConfigHandlers) -> None:
     session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=TOPIC_T)
     (answer,) = (await handlers.alter_configs(alteration(config("retention.ms", "5000")), 2, session))["responses"]
     assert "error_code" not in answer
@@ -53,7 +53,7 @@ async def test_what_is_not_named_gets_its_default_unless_the_change_is_increment
     )  # fmt: skip
 
 
-async def test_what_others_have_set_stays_beside_a_change(handlers: ConfigHandlers) -> None:
+async def test_incremental_alter_configs_keeps_the_other_stored_configs(handlers: ConfigHandlers) -> None:
     session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=TOPIC_T)
     changes = alteration(config("segment.ms", "7"), config("flush.ms", None, DELETE))
     await handlers.incremental_alter_configs(changes, 1, session)
@@ -72,7 +72,7 @@ async def test_what_others_have_set_stays_beside_a_change(handlers: ConfigHandle
         (alteration(config("log.retention.ms", "1"), kind=BROKER), "cluster.yml"),
     ],
 )
-async def test_what_means_nothing_here_is_refused_by_name(
+async def test_invalid_or_unsupported_config_change_is_rejected_by_name(
     handlers: ConfigHandlers, request_: SimpleNamespace, named: str
 ) -> None:
     session: Any = FakeSession(DescribeTopic=TOPIC_T)
@@ -90,7 +90,7 @@ async def altered(handlers: ConfigHandlers, topic: broker_pb2.TopicInfo, *config
     return TOPIC_SETTINGS.given(session.calls[-1])
 
 
-async def test_replacing_configs_keeps_what_kafka_does_not_know(handlers: ConfigHandlers) -> None:
+async def test_alter_configs_keeps_settings_that_kafka_does_not_know(handlers: ConfigHandlers) -> None:
     topic = broker_pb2.TopicInfo(name="t", replication_factor=3)
     changed = await altered(handlers, topic, config("retention.ms", "5"), replace=True)
     assert changed.keys() == set(NAMES.values())
@@ -98,7 +98,7 @@ async def test_replacing_configs_keeps_what_kafka_does_not_know(handlers: Config
     assert await altered(handlers, topic, config("retention.ms", "5"), replace=True) == {"retention_ms": 5}
 
 
-async def test_items_are_added_to_a_list_and_removed(handlers: ConfigHandlers) -> None:
+async def test_append_and_subtract_modify_a_list_config(handlers: ConfigHandlers) -> None:
     topic = broker_pb2.TopicInfo(name="t", replication_factor=3)
     appended = await altered(handlers, topic, config("cleanup.policy", "compact,delete", APPEND))
     assert appended["cleanup_policy"] == "compact_delete"
@@ -106,7 +106,7 @@ async def test_items_are_added_to_a_list_and_removed(handlers: ConfigHandlers) -
     assert (await altered(handlers, topic, config("cleanup.policy", "delete", SUBTRACT)))["cleanup_policy"] == "compact"
 
 
-async def test_a_change_that_was_computed_from_stale_metadata_is_repeated(handlers: ConfigHandlers) -> None:
+async def test_config_change_is_retried_after_a_version_conflict(handlers: ConfigHandlers) -> None:
     answers = [UnexpectedVersion("another change came first"), admin_pb2.AlterTopicResponse()]
     session: Any = FakeSession(AlterTopic=answers, DescribeTopic=TOPIC_T)
     request = alteration(config("segment.ms", "7"), config("no.such.config", None, DELETE))
@@ -115,7 +115,9 @@ async def test_a_change_that_was_computed_from_stale_metadata_is_repeated(handle
 
 
 @pytest.mark.parametrize("names", [None, []])
-async def test_no_names_mean_all_configs(handlers: ConfigHandlers, names: list[str] | None) -> None:
+async def test_describe_configs_without_keys_returns_all_configs(
+    handlers: ConfigHandlers, names: list[str] | None
+) -> None:
     resource = SimpleNamespace(resource_type=TOPIC, resource_name="t", configuration_keys=names)
     request = SimpleNamespace(resources=[resource], include_synonyms=True, include_documentation=False)
     session: Any = FakeSession(DescribeTopic=TOPIC_T)

@@ -1,4 +1,4 @@
-"""Members of the protocol in which the coordinator assigns (KIP-848), on a node whose Raft groups are fakes."""
+"""Kafka's consumer group protocol with server-side assignment (KIP-848), on a node whose Raft groups are fakes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TOPIC_ID = UUID(int=ORDERS.topic_id)
 
 
 class Clients:
-    """What Kafka's clients send to one node, and what they are answered."""
+    """Sends the requests of Kafka clients to one node, and returns the responses."""
 
     def __init__(self, node: Node) -> None:
         view = MetadataView(node.host, node.cluster, FakeQueues())
@@ -87,7 +87,7 @@ class Clients:
         assert "error_code" not in (await self.classic.leave_group(leave, 4, self.session))["members"][0]
 
     async def join_classic(self, protocol_type: str = "consumer") -> str:
-        """As the only member of the classic protocol. Returns its id."""
+        """Join as the only member of the classic protocol, and return the member id."""
         joined = await self.join_group(protocol_type=protocol_type)
         member_id: str = joined["member_id"]
         share = SimpleNamespace(member_id=member_id, assignment=b"all")
@@ -109,7 +109,8 @@ class Clients:
         }
 
     async def commit(self, member: str, epoch: int, metadata: str | None = None, **offsets: int) -> dict[str, int]:
-        """By the partition, written "p0". Returns the codes. `metadata`: of the first one."""
+        """Commit offsets by partition, written as "p0", and return the error codes. `metadata` goes with the first
+        offset."""
         partitions = [
             SimpleNamespace(
                 partition_index=int(name[1:]), committed_offset=offset, committed_leader_epoch=-1,
@@ -137,7 +138,7 @@ async def clients(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clients]:
         yield clients
 
 
-async def test_a_partition_moves_once_its_owner_has_given_it_up(clients: Clients) -> None:
+async def test_partition_is_reassigned_only_after_its_owner_revokes_it(clients: Clients) -> None:
     first = await clients.beat("a")
     assert (first.code, first.assigned) == (0, [0, 1, 2])
     second = await clients.beat("b+/==")  # as clients make their ids
@@ -155,7 +156,7 @@ async def test_a_partition_moves_once_its_owner_has_given_it_up(clients: Clients
     assert await committed(clients.node) == {("orders", moving): 7, ("orders", told.assigned[0]): 3}
 
 
-async def test_members_of_both_protocols_share_a_group(clients: Clients) -> None:
+async def test_kafka_and_grpc_consumers_share_a_group(clients: Clients) -> None:
     grpc = await join(clients.node, "grpc")
     kafka = await clients.beat("kafka")
     owned = (await join(clients.node, "grpc", member_epoch=grpc.member_epoch)).assigned
@@ -174,7 +175,7 @@ async def test_members_of_both_protocols_share_a_group(clients: Clients) -> None
     assert hosts == {"grpc": "/", "kafka": "/10.0.0.1"}
 
 
-async def test_a_member_that_is_gone_leaves_its_partitions(clients: Clients) -> None:
+async def test_leaving_member_frees_its_partitions_and_a_silent_one_expires(clients: Clients) -> None:
     first = await clients.beat("a")
     await clients.beat("b")
     left = await clients.beat("a", LEAVE)
@@ -186,7 +187,7 @@ async def test_a_member_that_is_gone_leaves_its_partitions(clients: Clients) -> 
     assert (await clients.beat("b", 3)).code in (ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID)
 
 
-async def test_a_static_member_comes_back_to_what_it_had(clients: Clients) -> None:
+async def test_returning_static_member_gets_its_previous_assignment(clients: Clients) -> None:
     await clients.beat("a", instance_id="i")
     await clients.beat("b")
     told = await clients.beat("a", 2)
@@ -195,7 +196,7 @@ async def test_a_static_member_comes_back_to_what_it_had(clients: Clients) -> No
     assert (await clients.beat("a", 2)).code == ErrorCode.FENCED_INSTANCE_ID, "it is not to join again"
 
 
-async def test_members_subscribe_by_a_pattern(clients: Clients) -> None:
+async def test_regex_subscription_matches_existing_and_new_topics(clients: Clients) -> None:
     def both(answer: SimpleNamespace) -> list[tuple[int, list[int]]]:
         topics = answer.answer["assignment"]["topic_partitions"]
         return [(topic["topic_id"].int, list(topic["partitions"])) for topic in topics]
@@ -210,7 +211,7 @@ async def test_members_subscribe_by_a_pattern(clients: Clients) -> None:
     assert (await clients.beat("c", subscribed_topic_regex="(")).code == ErrorCode.INVALID_REGULAR_EXPRESSION
 
 
-async def test_what_is_refused(clients: Clients) -> None:
+async def test_invalid_consumer_heartbeats_and_commits_get_kafka_error_codes(clients: Clients) -> None:
     assert (await clients.beat("a", 5)).code == ErrorCode.UNKNOWN_MEMBER_ID
     assert (await clients.beat("a", server_assignor="other")).code == ErrorCode.UNSUPPORTED_ASSIGNOR
     joined = await clients.beat("a")
@@ -220,7 +221,7 @@ async def test_what_is_refused(clients: Clients) -> None:
     assert (await clients.beat("a", joined.epoch)).code == ErrorCode.NOT_COORDINATOR
 
 
-async def test_new_members_wait_for_the_other_protocol_and_former_ones_are_fenced(clients: Clients) -> None:
+async def test_group_switches_protocol_only_when_empty_and_fences_former_members(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     classic = await clients.join_classic()
     assert (await clients.beat("new")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -253,14 +254,14 @@ async def test_a_superseded_classic_member_that_still_runs_is_fenced(clients: Cl
     assert (await clients.join_group(classic))["error_code"] == ErrorCode.FENCED_INSTANCE_ID
 
 
-async def test_a_visitor_does_not_change_the_assignor_of_the_majority(clients: Clients) -> None:
+async def test_new_member_does_not_change_the_majoritys_assignor(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=ASSIGNOR_VOTES)
     for member, assignor in (("a", "range"), ("b", "range"), ("visitor", "uniform")):
         assert (await clients.beat(member, server_assignor=assignor)).code == 0
     assert clients.coordinators.known(GroupName(GROUP)).assignor is Assignor.RANGE
 
 
-async def test_consumers_and_connect_workers_do_not_wait_for_each_other(clients: Clients) -> None:
+async def test_consumers_and_connect_workers_cannot_share_a_group(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     worker = await clients.join_classic("connect")
     assert (await clients.beat("a")).code == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
@@ -269,7 +270,7 @@ async def test_consumers_and_connect_workers_do_not_wait_for_each_other(clients:
     assert (await clients.join_group(protocol_type="connect"))["error_code"] == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
 
 
-async def test_a_join_that_a_classic_member_overtakes_is_retried(clients: Clients) -> None:
+async def test_consumer_join_that_loses_a_race_to_a_classic_member_is_retriable(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     call = clients.session.call
 
@@ -281,7 +282,7 @@ async def test_a_join_that_a_classic_member_overtakes_is_retried(clients: Client
     assert (await clients.beat("a")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
 
 
-async def test_a_first_classic_rebalance_that_was_overtaken_leaves_no_members_behind(clients: Clients) -> None:
+async def test_classic_join_that_loses_a_race_to_a_new_consumer_leaves_no_member(clients: Clients) -> None:
     overtaken = (await clients.join_group())["member_id"]
     assert (await clients.beat("a")).assigned == [0, 1, 2]
     assert (await clients.join_group(overtaken))["error_code"] == ErrorCode.UNKNOWN_MEMBER_ID
@@ -294,7 +295,7 @@ async def test_the_range_assignor_needs_its_cluster_version(clients: Clients) ->
         assert (await clients.beat("a", server_assignor="range")).code == code
 
 
-async def test_a_group_that_nobody_reads_is_none_of_this_protocol(clients: Clients) -> None:
+async def test_consumer_group_describe_does_not_find_a_group_without_members(clients: Clients) -> None:
     await clients.node.groups.CommitOffsets(commit(("orders", 0, 5)))
     described = await clients.tools.consumer_group_describe(
         SimpleNamespace(group_ids=[GROUP], include_authorized_operations=False), 1, clients.session
@@ -304,7 +305,7 @@ async def test_a_group_that_nobody_reads_is_none_of_this_protocol(clients: Clien
 
 @pytest.mark.parametrize("seed", range(5))
 async def test_no_two_members_ever_read_one_partition(clients: Clients, seed: int) -> None:
-    """Members come, go, give up late and lose answers. Each reads what it was told, until it has given it up."""
+    """Members join, leave, revoke late and lose responses. Each reads its assigned partitions until it revokes them."""
     rng = Random(seed)
     reads: dict[str, set[int]] = {}
     epochs: dict[str, int] = {}
@@ -334,13 +335,13 @@ async def test_no_two_members_ever_read_one_partition(clients: Clients, seed: in
     assert sorted(partition for partitions in reads.values() for partition in partitions) == [0, 1, 2]
 
 
-async def test_long_metadata_is_refused_by_its_own_name_and_alone(clients: Clients) -> None:
+async def test_oversize_offset_metadata_fails_only_its_partition(clients: Clients) -> None:
     codes = await clients.commit("", -1, metadata="ü" * 2_049, p0=1, p1=2)
     assert codes == {"p0": ErrorCode.OFFSET_METADATA_TOO_LARGE, "p1": 0}
     assert await committed(clients.node) == {("orders", 1): 2}
 
 
-async def test_a_member_that_has_heard_that_it_left_is_gone_for_everybody(clients: Clients) -> None:
+async def test_classic_group_is_gone_once_its_last_members_leave_is_confirmed(clients: Clients) -> None:
     await clients.leave_classic(await clients.join_classic())
     deleted = await clients.tools.delete_groups(SimpleNamespace(groups_names=[GROUP]), 2, clients.session)
     assert deleted["results"] == [{"group_id": GROUP, "error_code": ErrorCode.GROUP_ID_NOT_FOUND}], (
@@ -348,16 +349,16 @@ async def test_a_member_that_has_heard_that_it_left_is_gone_for_everybody(client
     )
 
 
-async def test_who_was_forgotten_as_a_member_joins_again(clients: Clients) -> None:
-    """It commits without its id, while the log of the coordinators still has it."""
+async def test_commit_from_a_forgotten_classic_member_gets_unknown_member_id(clients: Clients) -> None:
+    """It commits without its member id, while the coordinator's log still lists it."""
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     await clients.join_classic()
     clients.classic.group(GroupName(GROUP)).members.clear()
     assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
 
 
-async def test_offsets_of_an_open_transaction_are_in_doubt_and_no_others(clients: Clients) -> None:
-    """Older producers do not say for which member they commit."""
+async def test_require_stable_fetch_fails_only_for_pending_transactional_offsets(clients: Clients) -> None:
+    """Older producers do not name the member for which they commit."""
     clients.node.view.transactions = FakeTransactions()
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     member_id = await clients.join_classic()

@@ -59,7 +59,7 @@ STEPS = st.tuples(
 
 @settings(max_examples=30, deadline=None)
 @given(steps=st.lists(STEPS, min_size=10, max_size=30), version=st.sampled_from([7, 11, 12]))
-def test_a_session_shows_what_full_fetches_do(
+def test_incremental_fetch_session_matches_full_fetches(
     cluster: FrontEndCluster, steps: list[tuple[str, int, int]], version: int
 ) -> None:
     def state(partition: Any) -> tuple[int, ...]:
@@ -107,7 +107,7 @@ def test_a_session_shows_what_full_fetches_do(
     cluster.run(scenario())
 
 
-def test_a_session_has_an_id_an_epoch_and_a_connection(cluster: FrontEndCluster) -> None:
+def test_fetch_session_is_bound_to_its_id_epoch_and_connection(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic, budget = await new_topic(cluster, 1), cluster.sim.assemblies[0].local_partitions.budget
 
@@ -136,7 +136,7 @@ def test_a_session_has_an_id_an_epoch_and_a_connection(cluster: FrontEndCluster)
     cluster.run(scenario())
 
 
-def test_partitions_take_turns_in_small_responses(cluster: FrontEndCluster) -> None:
+def test_fetch_session_rotates_partitions_when_responses_are_small(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic, served = await new_topic(cluster, 3), []
         changed, session_id = dict.fromkeys(range(3), 0), 0
@@ -156,7 +156,7 @@ def test_partitions_take_turns_in_small_responses(cluster: FrontEndCluster) -> N
     cluster.run(scenario())
 
 
-def test_a_revoked_permission_applies_to_an_open_session(
+def test_revoked_acl_applies_to_an_open_fetch_session(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -178,7 +178,7 @@ def test_a_revoked_permission_applies_to_an_open_session(
     cluster.run(scenario())
 
 
-def test_a_new_quota_applies_to_an_open_session(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_quota_applies_to_an_open_fetch_session(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
         monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
@@ -205,7 +205,7 @@ def open_session(cache: FetchSessions, count: int, now_s: float = 0) -> Any:
     return cache.open("ann", partitions, update(partitions, request(count)), now_s)
 
 
-def test_a_session_serves_only_its_principal_and_its_epoch_wraps_around() -> None:
+def test_fetch_session_checks_its_principal_and_wraps_its_epoch() -> None:
     cache = FetchSessions(MemoryBudget(0))
     session = open_session(cache, 1)
     session.epoch = INT32_MAX
@@ -217,7 +217,7 @@ def test_a_session_serves_only_its_principal_and_its_epoch_wraps_around() -> Non
     ("age_s", "unused_s", "partitions", "is_evicted"),
     [(EVICTION_S, 0, 9, False), (EVICTION_S + 1, 0, 2, False), (EVICTION_S + 1, 0, 3, True), (200, 150, 1, True)],
 )
-def test_a_session_gives_way_if_it_is_unused_or_old_and_smaller(
+def test_fetch_session_is_evicted_if_unused_or_old_and_smaller(
     monkeypatch: pytest.MonkeyPatch, age_s: float, unused_s: float, partitions: int, is_evicted: bool
 ) -> None:
     monkeypatch.setattr(fetch_sessions, "SESSIONS_MAX", 1)
@@ -229,7 +229,7 @@ def test_a_session_gives_way_if_it_is_unused_or_old_and_smaller(
 
 
 @given(st.lists(st.tuples(st.sampled_from(["open", "grow", "close"]), st.integers(1, 30), st.integers(0, 100))))
-def test_sessions_stay_within_their_share_of_the_memory(steps: list[tuple[str, int, int]]) -> None:
+def test_fetch_sessions_stay_within_their_memory_share(steps: list[tuple[str, int, int]]) -> None:
     limit = 40 * PARTITION_BYTES
     budget = MemoryBudget(limit * BUDGET_SHARE)
     cache, sessions, now_s = FetchSessions(budget), [], 0

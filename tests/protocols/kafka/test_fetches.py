@@ -79,7 +79,7 @@ def slow_reads(cluster: FrontEndCluster, patch: pytest.MonkeyPatch, delays_s: di
     ("present", "least", "most", "returned", "seconds"),
     [(0, 1, 100, 1, 1), (0, 3, 100, 3, 3), (4, 3, 100, 4, 0), (0, 50, 100, 5, 10), (4, 50, 2, 2, 0), (4, 1, 0, 1, 0)],
 )
-def test_a_response_waits_until_there_is_as_much_as_the_client_asks_for(
+def test_kafka_fetch_waits_for_min_bytes_or_max_wait(
     cluster: FrontEndCluster, records: bytes, present: int, least: int, most: int, returned: int, seconds: int
 ) -> None:
     """`least` and `most` are numbers of batches. Five more arrive, one in each second."""
@@ -105,7 +105,7 @@ def test_a_response_waits_until_there_is_as_much_as_the_client_asks_for(
     cluster.run(scenario())
 
 
-def test_idle_partitions_cost_a_comparison_of_offsets(cluster: FrontEndCluster) -> None:
+def test_idle_partitions_in_a_fetch_need_no_reads(cluster: FrontEndCluster) -> None:
     async def steps(partitions: int) -> int:
         topic = await new_topic(cluster, partitions)
         async with cluster.kafka_requests(1) as kafka:
@@ -135,7 +135,7 @@ def test_stored_batches_are_sent_without_a_copy(cluster: FrontEndCluster) -> Non
     cluster.run(scenario())
 
 
-def test_a_long_conversion_leaves_the_event_loop_to_others(cluster: FrontEndCluster) -> None:
+def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluster) -> None:
     local = cluster.sim.assemblies[0].local_partitions
 
     async def scenario() -> None:
@@ -156,7 +156,7 @@ def test_a_long_conversion_leaves_the_event_loop_to_others(cluster: FrontEndClus
     cluster.run(scenario())
 
 
-def test_a_slow_read_delays_no_other_partition_and_is_not_repeated(
+def test_slow_read_delays_no_other_partition_and_is_not_repeated(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -176,7 +176,7 @@ def test_a_slow_read_delays_no_other_partition_and_is_not_repeated(
     cluster.run(scenario())
 
 
-def test_slow_reads_do_not_keep_the_space_of_a_response(
+def test_slow_read_does_not_use_up_the_fetch_response_size(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -192,7 +192,7 @@ def test_slow_reads_do_not_keep_the_space_of_a_response(
     cluster.run(scenario())
 
 
-def test_a_session_stops_waiting_for_a_partition_that_was_slow(
+def test_fetch_session_stops_waiting_for_a_slow_partition(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -211,9 +211,7 @@ def test_a_session_stops_waiting_for_a_partition_that_was_slow(
     cluster.run(scenario())
 
 
-def test_pipelined_fetches_leave_the_event_loop_to_others(
-    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pipelined_fetches_yield_to_the_event_loop(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     local, events = cluster.sim.assemblies[0].local_partitions, list[str]()
     offsets = local.offsets
 
@@ -238,7 +236,7 @@ def test_pipelined_fetches_leave_the_event_loop_to_others(
 
 
 @pytest.mark.parametrize("ending", ["seek", "silence", "disconnect"])
-def test_an_uncollected_read_gives_its_memory_back(
+def test_abandoned_fetch_read_releases_its_memory(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     async def scenario() -> None:
@@ -260,7 +258,9 @@ def test_an_uncollected_read_gives_its_memory_back(
     cluster.run(scenario())
 
 
-def test_reads_beyond_the_limit_wait_for_their_turn(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fetch_reads_above_the_concurrency_limit_are_deferred(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario() -> None:
         topic, positions = await new_topic(cluster, 6), dict.fromkeys(range(6), 0)
         reads = slow_reads(cluster, monkeypatch, {group_of(cluster, topic, index): 0.04 for index in positions})
@@ -280,7 +280,7 @@ def test_reads_beyond_the_limit_wait_for_their_turn(cluster: FrontEndCluster, mo
 @pytest.mark.parametrize("is_on_disk", [False, True])
 @pytest.mark.parametrize("records", [SMALL, LARGE], ids=["converted", "stored"])
 @pytest.mark.parametrize(("batches", "returned"), [(0.5, 1), (1.5, 1), (2.5, 2), (3.5, 3)])
-def test_only_the_first_batch_of_a_response_exceeds_its_limit(
+def test_only_the_first_batch_may_exceed_fetch_max_bytes(
     cluster: FrontEndCluster,
     monkeypatch: pytest.MonkeyPatch,
     is_on_disk: bool,
@@ -306,7 +306,7 @@ def test_only_the_first_batch_of_a_response_exceeds_its_limit(
     cluster.run(scenario())
 
 
-def test_each_partition_has_its_own_error(cluster: FrontEndCluster) -> None:
+def test_kafka_fetch_reports_errors_per_partition(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 4)
         async with cluster.kafka_requests(1) as kafka:
@@ -342,7 +342,9 @@ def test_a_long_poll_ends_when_its_topic_can_no_longer_be_read(
     cluster.run(scenario())
 
 
-def test_a_fetch_is_counted_and_charged(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kafka_fetch_counts_in_stats_and_against_the_quota(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario() -> None:
         topic, core = await new_topic(cluster, 2), cluster.sim.assemblies[0]
         monkeypatch.setattr(core.dispatcher.quotas, "_now", asyncio.get_running_loop().time)
@@ -362,7 +364,9 @@ def test_a_fetch_is_counted_and_charged(cluster: FrontEndCluster, monkeypatch: p
     cluster.run(scenario())
 
 
-def test_only_a_silent_connection_is_closed(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kafka_idle_timeout_closes_only_silent_connections(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(frames, "IDLE_S", 4)
 
     async def scenario() -> None:

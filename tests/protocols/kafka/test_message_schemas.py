@@ -1,4 +1,4 @@
-"""The messages in all versions that are offered, against the schemas of Kafka itself as the package kio has them."""
+"""Every offered version of every message, checked against Kafka's own schemas from the kio package."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ def values_of(fields: tuple[Field, ...], version: int, rng: Random) -> dict[str,
 
 
 def plain(message: object) -> object:
-    """What a reader has made, as it was given to the writer."""
+    """Convert a decoded message back into the form that the writer takes."""
     if isinstance(message, list):
         return [plain(item) for item in message]
     return {name: plain(item) for name, item in vars(message).items()} if hasattr(message, "__dict__") else message
 
 
 @pytest.mark.parametrize(("key", "version"), VERSIONS, ids=lambda value: getattr(value, "name", str(value)))
-def test_bytes_are_those_of_kafka(key, version):
+def test_message_encoding_matches_kafkas_schemas_in_every_version(key, version):
     api, rng = APIS[key], Random(f"{key}/{version}")
     flexible = api.is_flexible(version)
     for kind, fields in zip((EntityType.request, EntityType.response), api.fields, strict=True):
@@ -101,7 +101,7 @@ def test_bytes_are_those_of_kafka(key, version):
             assert b"".join(again) == data, "nothing was read wrongly"
 
 
-async def test_producers_are_told_to_speak_the_newer_protocol_of_transactions():
+async def test_api_versions_advertises_transaction_version_2():
     handler, session = RequestHandler({}, None), SimpleNamespace(speaks_sasl=False, client_id="", flow=None)
     frame = await handler.handle(struct.pack(">hhih3x", ApiKey.API_VERSIONS, 3, 1, 0) + b"\0", session)
     read = entity_reader(load_payload_module(ApiKey.API_VERSIONS, 3, EntityType.response).ApiVersionsResponse)
@@ -118,8 +118,8 @@ class Buffer:
 
 
 @pytest.mark.parametrize("key", APIS, ids=lambda key: ApiKey(key).name)
-def test_whatever_comes_is_read_or_refused(key):
-    """Messages that were cut or changed are read, or refused by the errors that end a connection."""
+def test_fuzzed_kafka_request_is_parsed_or_rejected(key):
+    """A truncated or changed message is parsed, or raises one of the errors that close a connection."""
     api, rng = APIS[key], Random(key)
     for version in range(api.first, api.last + 1):
         flexible = api.is_flexible(version)

@@ -1,4 +1,5 @@
-"""Kafka's Produce on a simulated cluster: the direct way to the partition, and the call that replaces it."""
+"""Kafka's Produce on a simulated cluster: the direct append to a partition, and the dispatcher call that is its
+fallback."""
 
 from __future__ import annotations
 
@@ -43,7 +44,7 @@ async def results(kafka: Connection) -> dict[int, Any]:
 
 
 @pytest.mark.parametrize("value", [b"small", b"large" * 4_000])
-def test_batches_reach_their_partitions_without_a_call(
+def test_kafka_produce_appends_directly_without_a_dispatcher_call(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
     async def scenario() -> None:
@@ -59,7 +60,7 @@ def test_batches_reach_their_partitions_without_a_call(
 
 
 @pytest.mark.parametrize("producer", [{}, {"id": 7, "epoch": 0}])
-def test_a_request_for_one_partition_overtakes_none_for_several(
+def test_single_partition_produce_does_not_overtake_a_multi_partition_one(
     cluster: FrontEndCluster, producer: dict[str, int]
 ) -> None:
     async def scenario() -> None:
@@ -73,7 +74,7 @@ def test_a_request_for_one_partition_overtakes_none_for_several(
     cluster.run(scenario())
 
 
-def test_a_direct_batch_overtakes_none_that_needs_a_call(
+def test_direct_append_does_not_overtake_a_dispatched_batch(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, begun = ClientContext.begin_append, count()
@@ -89,7 +90,7 @@ def test_a_direct_batch_overtakes_none_that_needs_a_call(
     cluster.run(scenario())
 
 
-def test_an_invalid_batch_fails_alone(cluster: FrontEndCluster) -> None:
+def test_invalid_kafka_batch_does_not_fail_other_batches(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         topic = await new_topic(cluster, 1)
         async with cluster.kafka_requests(1) as kafka:
@@ -120,7 +121,7 @@ def test_the_size_limit_applies_to_the_compressed_batch(cluster: FrontEndCluster
     cluster.run(scenario())
 
 
-def test_a_client_without_permission_learns_nothing_of_a_topic(
+def test_unauthorized_produce_reveals_nothing_about_the_topic(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -153,7 +154,7 @@ def test_a_revoked_permission_applies_to_the_next_batch(
     cluster.run(scenario())
 
 
-def test_direct_batches_use_up_a_quota_and_later_ones_wait_in_order(
+def test_throttled_kafka_batches_are_delayed_in_order(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -171,7 +172,7 @@ def test_direct_batches_use_up_a_quota_and_later_ones_wait_in_order(
     cluster.run(scenario())
 
 
-def test_any_front_end_can_append_checked_records(cluster: FrontEndCluster) -> None:
+def test_client_context_appends_checked_batches_and_plain_records(cluster: FrontEndCluster) -> None:
     core, counts = cluster.sim.assemblies[0], CallCounts()
     client = ClientContext(core.dispatcher, counts)
     checked = check_batch(make_batch([RECORD]), max_batch_bytes=1_000)

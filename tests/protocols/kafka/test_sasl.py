@@ -34,7 +34,7 @@ async def log_in(mechanism: str, *, verified: object = None, replayed: object = 
 
 
 @pytest.mark.parametrize("mechanism", MESSAGES)
-async def test_a_temporary_failure_closes_the_connection(mechanism: str) -> None:
+async def test_temporary_sasl_failure_closes_the_connection(mechanism: str) -> None:
     with pytest.raises(CloseConnection):
         await log_in(mechanism, verified=Unavailable("the issuer is down"), replayed=NotReady("the node is starting"))
 
@@ -49,6 +49,6 @@ async def test_a_wrong_credential_is_an_authentication_error(mechanism: str) -> 
     ("left_s", "lifetime_ms"),
     [(90, 90_000), (0, CLOCK_SKEW_S * 1000), (-10, (CLOCK_SKEW_S - 10) * 1000), (-CLOCK_SKEW_S, 1)],
 )
-async def test_the_session_lifetime_is_never_unlimited(left_s: int, lifetime_ms: int) -> None:
+async def test_oauth_session_lifetime_is_never_unlimited(left_s: int, lifetime_ms: int) -> None:
     response = await log_in("OAUTHBEARER", verified=Identity("ann", NOW_S + left_s))
     assert response["session_lifetime_ms"] == lifetime_ms

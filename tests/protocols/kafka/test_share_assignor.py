@@ -32,7 +32,7 @@ def assigned(partitions: Mapping[str, int], members: Mapping[str, str]) -> dict[
     }
 
 
-def test_equal_subscriptions_are_spread_evenly_with_as_little_sharing_as_possible() -> None:
+def test_share_assignor_spreads_partitions_evenly_with_minimal_sharing() -> None:
     for first, second, count in product(range(1, 5), range(1, 4), range(1, 12)):
         shares = assigned({"a": first, "b": second}, {f"m{number}": "ab" for number in range(count)}).values()
         sizes, readers = [len(set(share)) for share in shares], Counter(key for share in shares for key in set(share))
@@ -40,7 +40,7 @@ def test_equal_subscriptions_are_spread_evenly_with_as_little_sharing_as_possibl
         assert list(readers.values()) == [-(-count // (first + second))] * (first + second)
 
 
-def test_with_different_subscriptions_each_topic_is_spread_over_its_own_subscribers() -> None:
+def test_share_assignor_spreads_each_topic_over_its_own_subscribers() -> None:
     shares = assigned({"a": 2, "b": 2}, {"both": "ab", "one": "a"})
     assert sorted(shares["both"] + shares["one"]) == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
     assert len(shares["one"]) == 1

@@ -102,7 +102,7 @@ async def queue_of(cluster: FrontEndCluster, topic: str, group: str = "") -> tup
 
 
 @simulated
-async def test_records_are_accepted_released_and_rejected(cluster: FrontEndCluster) -> None:
+async def test_share_records_can_be_accepted_released_and_rejected(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 4) as member:
         assert await member.fetch() == [(0, offset, 1, b"%d" % offset) for offset in range(4)]
         assert await member.acknowledge(0, ACCEPT, RELEASE, REJECT, GAP) == 0
@@ -115,7 +115,7 @@ async def test_records_are_accepted_released_and_rejected(cluster: FrontEndClust
 
 
 @simulated
-async def test_a_fetch_takes_at_most_max_records_from_all_partitions_in_turn(cluster: FrontEndCluster) -> None:
+async def test_share_fetch_respects_max_records_and_rotates_partitions(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 4, partitions=3) as member:
         await asyncio.sleep(2)  # the partitions learn of the group
         first, second, third = [await member.fetch(3) for _ in range(3)]
@@ -136,7 +136,7 @@ async def test_a_backlog_does_not_hold_up_the_redeliveries_of_another_partition(
 
 
 @simulated
-async def test_a_waiting_fetch_returns_what_fits_and_leaves_the_rest_undelivered(cluster: FrontEndCluster) -> None:
+async def test_waiting_share_fetch_leaves_excess_records_undelivered(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 0, partitions=3) as member, cluster.kafka_requests(1) as producer:
         began, waiting = now(), asyncio.create_task(member.fetch(2, max_wait_ms=20_000))
         await asyncio.sleep(1)
@@ -163,7 +163,7 @@ async def test_a_waiting_fetch_returns_what_fits_and_leaves_the_rest_undelivered
     ids=["not acquired", "huge range", "overlap", "too many types", "unknown type", "renewal without its flag"],
 )
 @simulated
-async def test_one_invalid_acknowledgement_voids_those_of_its_partition(
+async def test_invalid_share_ack_voids_all_acks_of_its_partition(
     cluster: FrontEndCluster, invalid: dict[str, Any], code: ErrorCode
 ) -> None:
     async with joined(cluster, 3) as member:
@@ -175,7 +175,7 @@ async def test_one_invalid_acknowledgement_voids_those_of_its_partition(
 
 
 @simulated
-async def test_a_lock_expires_unless_it_is_renewed(cluster: FrontEndCluster) -> None:
+async def test_acquisition_lock_expires_unless_it_is_renewed(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 2, {LOCK_DURATION: "4000"}) as member:
         assert (await member.request(ApiKey.SHARE_FETCH, max_records=2)).acquisition_lock_timeout_ms == 4_000
         await asyncio.sleep(3)
@@ -186,7 +186,7 @@ async def test_a_lock_expires_unless_it_is_renewed(cluster: FrontEndCluster) -> 
 
 
 @simulated
-async def test_a_record_that_crashes_its_consumer_takes_no_others_with_it(cluster: FrontEndCluster) -> None:
+async def test_poison_record_does_not_use_up_the_deliveries_of_its_batch(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 4, {DELIVERY_LIMIT: "3"}) as first:
         accepted = []
         for life in range(7):
@@ -201,7 +201,7 @@ async def test_a_record_that_crashes_its_consumer_takes_no_others_with_it(cluste
 
 
 @simulated
-async def test_records_of_a_forgotten_partition_can_still_be_acknowledged(cluster: FrontEndCluster) -> None:
+async def test_share_records_can_be_acked_after_their_partition_leaves_the_session(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 1) as member:
         await member.fetch()
         await send(member.kafka, member.topic, 1)
@@ -212,7 +212,7 @@ async def test_records_of_a_forgotten_partition_can_still_be_acknowledged(cluste
 
 
 @simulated
-async def test_a_new_session_outlives_the_connection_of_the_old_one(cluster: FrontEndCluster) -> None:
+async def test_new_share_session_survives_the_close_of_the_old_connection(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 2) as member:
         lasting = member.kafka
         async with cluster.kafka_requests(1) as member.kafka:
@@ -224,7 +224,7 @@ async def test_a_new_session_outlives_the_connection_of_the_old_one(cluster: Fro
 
 
 @simulated
-async def test_a_session_that_ends_releases_its_records_and_its_memory(cluster: FrontEndCluster) -> None:
+async def test_closed_share_session_releases_its_records_and_memory(cluster: FrontEndCluster) -> None:
     budget = cluster.sim.assemblies[0].dispatcher.budget
     async with joined(cluster, 2) as member:
         await asyncio.sleep(1)
@@ -241,7 +241,9 @@ async def test_a_session_that_ends_releases_its_records_and_its_memory(cluster: 
 
 
 @simulated
-async def test_members_sessions_and_records_are_limited(cluster: FrontEndCluster, monkeypatch: Any) -> None:
+async def test_share_members_sessions_and_acquired_records_are_limited(
+    cluster: FrontEndCluster, monkeypatch: Any
+) -> None:
     monkeypatch.setattr(share_members, "MEMBERS_MAX", 1)
     monkeypatch.setattr(share_sessions, "SESSIONS_MAX", 1)
     monkeypatch.setattr(share_sessions, "RECORDS_MAX", 2)
@@ -255,7 +257,7 @@ async def test_members_sessions_and_records_are_limited(cluster: FrontEndCluster
 
 
 @simulated
-async def test_an_existing_queue_group_keeps_its_settings(cluster: FrontEndCluster) -> None:
+async def test_share_consumer_keeps_the_settings_of_an_existing_queue_group(cluster: FrontEndCluster) -> None:
     topic, own = await new_topic(cluster, 1), QueueSettings(lease_ms=7_000, paused=True)
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
         await client.queues.set_group(topic, topic, own)
@@ -271,7 +273,7 @@ async def test_an_existing_queue_group_keeps_its_settings(cluster: FrontEndClust
 
 
 @simulated
-async def test_a_quota_delays_fetches_but_lets_no_lock_expire(cluster: FrontEndCluster, monkeypatch: Any) -> None:
+async def test_quota_delays_share_fetches_without_expiring_locks(cluster: FrontEndCluster, monkeypatch: Any) -> None:
     monkeypatch.setattr(cluster.sim.assemblies[0].dispatcher.quotas, "_now", asyncio.get_running_loop().time)
     async with joined(cluster, 200, {LOCK_DURATION: "2000"}) as member, cluster.grpc() as client:
         await client.admin.set_quota("test", fetch_bytes_per_s=100)
@@ -289,7 +291,9 @@ async def test_a_quota_delays_fetches_but_lets_no_lock_expire(cluster: FrontEndC
 
 @pytest.mark.parametrize(("reset", "first"), [(None, 2), ("earliest", 0), ("by_duration:PT0M20.5S", 1)])
 @simulated
-async def test_a_group_starts_where_its_config_says(cluster: FrontEndCluster, reset: str | None, first: int) -> None:
+async def test_share_group_starts_at_its_configured_offset_reset(
+    cluster: FrontEndCluster, reset: str | None, first: int
+) -> None:
     topic = await new_topic(cluster, 1)
     async with cluster.kafka_requests(1) as kafka:
         assert (await configure(kafka, topic, {OFFSET_RESET: reset})).error_code == 0
@@ -315,7 +319,9 @@ async def test_a_group_starts_where_its_config_says(cluster: FrontEndCluster, re
     ],
 )
 @simulated
-async def test_an_unsupported_config_is_rejected_by_name(cluster: FrontEndCluster, name: str, value: str) -> None:
+async def test_unsupported_share_group_config_is_rejected_by_name(
+    cluster: FrontEndCluster, name: str, value: str
+) -> None:
     async with cluster.kafka_requests(1) as kafka:
         response = await configure(kafka, "unconfigured", {name: value, "share.session.timeout.ms": "50000"})
         assert (response.error_code, name in response.error_message or value in response.error_message) == (
@@ -357,7 +363,7 @@ async def test_deleted_records_are_neither_redelivered_nor_left_as_dead_letters(
 
 
 @simulated
-async def test_share_groups_read_what_compaction_leaves_and_queues_lose_nothing(cluster: FrontEndCluster) -> None:
+async def test_share_groups_skip_compacted_records_and_queues_keep_parked_ones(cluster: FrontEndCluster) -> None:
     topic = await new_topic(cluster, 1, cleanup_policy="compact", max_compaction_lag_ms=1_000)
     core = cluster.sim.assemblies[0]
     async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
@@ -386,7 +392,7 @@ async def test_share_groups_read_what_compaction_leaves_and_queues_lose_nothing(
 
 @pytest.mark.parametrize("kind", ["queue", "share"])
 @simulated
-async def test_a_topics_depth_limit_and_the_consoles_list_count_both_kinds(cluster: FrontEndCluster, kind: str) -> None:
+async def test_depth_limit_and_queue_list_cover_share_and_queue_groups(cluster: FrontEndCluster, kind: str) -> None:
     topic = await new_topic(cluster, 1, max_depth_records=2, overflow="reject")
     async with cluster.grpc() as client, client.producer(topic, delivery_timeout_ms=5_000) as producer:
         await client.queues.set_group(topic, topic, QueueSettings(kind=kind))
@@ -409,7 +415,7 @@ async def described(kafka: Connection, group: str) -> list[str]:
 
 
 @simulated
-async def test_releases_count_toward_the_attempts_of_an_operators_queue_group(cluster: FrontEndCluster) -> None:
+async def test_share_releases_count_toward_a_queue_groups_attempts_max(cluster: FrontEndCluster) -> None:
     topic = await new_topic(cluster, 1)
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
         await client.queues.set_group(topic, topic, QueueSettings(lease_ms=120_000, attempts_max=2))
@@ -424,7 +430,7 @@ async def test_releases_count_toward_the_attempts_of_an_operators_queue_group(cl
 
 
 @simulated
-async def test_configs_describe_and_alter_copied_groups_before_a_member_joins(cluster: FrontEndCluster) -> None:
+async def test_share_group_configs_work_before_any_member_joins(cluster: FrontEndCluster) -> None:
     topic, dead = await new_topic(cluster, 1), await new_topic(cluster, 1)
     copied = QueueSettings(lease_ms=7_000, deliveries_max=3, dead_letter_topic=dead, kind="share")
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
@@ -434,7 +440,7 @@ async def test_configs_describe_and_alter_copied_groups_before_a_member_joins(cl
 
 
 @simulated
-async def test_a_groups_name_can_have_a_colon(cluster: FrontEndCluster) -> None:
+async def test_share_group_name_can_contain_a_colon(cluster: FrontEndCluster) -> None:
     topic = await new_topic(cluster, 1)
     async with cluster.kafka_requests(1) as kafka:
         await send(kafka, topic, 1)
@@ -442,7 +448,7 @@ async def test_a_groups_name_can_have_a_colon(cluster: FrontEndCluster) -> None:
         assert counts(await (await ShareMember(kafka, "orders:prod", topic).join()).fetch()) == [(0, 1)]
 
 
-def test_the_clusters_lock_duration_applies_unless_a_group_sets_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_lock_duration_applies_unless_a_share_group_sets_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         await create_coordinators(cluster)
         async with joined(cluster, 0) as member:
@@ -459,7 +465,7 @@ def test_the_clusters_lock_duration_applies_unless_a_group_sets_its_own(monkeypa
 
 
 @simulated
-async def test_a_group_keeps_its_kind_if_a_request_names_none(cluster: FrontEndCluster) -> None:
+async def test_set_group_without_a_kind_keeps_a_share_group(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 0) as member, cluster.grpc() as client:
         request = queue_pb2.SetGroupRequest(topic=member.topic, group=member.topic)
         await client.queues._write(rpc_methods.SET_GROUP, request, 10_000)
@@ -467,7 +473,7 @@ async def test_a_group_keeps_its_kind_if_a_request_names_none(cluster: FrontEndC
 
 
 @simulated
-async def test_members_divide_the_partitions_and_take_over_those_of_a_member_that_left(
+async def test_share_members_split_partitions_and_take_over_after_a_leave(
     cluster: FrontEndCluster,
 ) -> None:
     async with joined(cluster, 0, partitions=4) as first:
@@ -479,7 +485,7 @@ async def test_members_divide_the_partitions_and_take_over_those_of_a_member_tha
         assert first.partitions == [0, 1, 2, 3]
 
 
-def test_only_a_group_without_members_workers_and_dead_letters_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_share_group_expires_only_without_members_workers_or_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         await create_coordinators(cluster)
         topic = await new_topic(cluster, 1)
@@ -527,7 +533,7 @@ async def test_dead_letters_do_not_leave_their_virtual_host(cluster: FrontEndClu
 
 @pytest.mark.parametrize("name", ["amqp", "sqs", "with space", "__own"])
 @simulated
-async def test_a_name_that_no_queue_group_can_have_is_rejected(cluster: FrontEndCluster, name: str) -> None:
+async def test_invalid_share_group_name_is_rejected(cluster: FrontEndCluster, name: str) -> None:
     async with cluster.kafka_requests(1) as kafka:
         member = ShareMember(kafka, name, "any")
         for response in (await member.heartbeat(), await member.request(ApiKey.SHARE_FETCH)):
@@ -535,7 +541,7 @@ async def test_a_name_that_no_queue_group_can_have_is_rejected(cluster: FrontEnd
 
 
 @simulated
-async def test_assignments_follow_the_topics_and_silent_members_expire(cluster: FrontEndCluster) -> None:
+async def test_share_assignments_follow_topic_changes_and_silent_members_expire(cluster: FrontEndCluster) -> None:
     async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
         member = await ShareMember(kafka, "early", "later").join()
         assert (member.partitions, (first := member.member_epoch)) == ((), 1)
@@ -553,7 +559,7 @@ async def test_assignments_follow_the_topics_and_silent_members_expire(cluster: 
 
 
 @simulated
-async def test_a_name_belongs_to_one_kind_of_group(cluster: FrontEndCluster) -> None:
+async def test_share_and_consumer_groups_cannot_have_the_same_name(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 1) as member, cluster.grpc() as client:
         kafka, name = member.kafka, member.topic
         offsets = [{"name": name, "partitions": [{"partition_index": 0, "committed_offset": 1}]}]
@@ -575,7 +581,7 @@ async def test_a_name_belongs_to_one_kind_of_group(cluster: FrontEndCluster) -> 
 
 
 @simulated
-async def test_offsets_are_described_reset_and_deleted(cluster: FrontEndCluster) -> None:
+async def test_share_group_offsets_can_be_described_altered_and_deleted(cluster: FrontEndCluster) -> None:
     async with joined(cluster, 3) as member:
         kafka, name = member.kafka, member.topic
         topics = [{"topic_name": name, "partitions": [{"partition_index": 0, "start_offset": 1}]}]
@@ -599,7 +605,7 @@ async def test_offsets_are_described_reset_and_deleted(cluster: FrontEndCluster)
 
 
 @simulated
-async def test_deleting_a_group_spares_queue_groups_on_topics_that_it_never_read(cluster: FrontEndCluster) -> None:
+async def test_deleting_a_share_group_keeps_queue_groups_on_other_topics(cluster: FrontEndCluster) -> None:
     other = await new_topic(cluster, 1)
     async with joined(cluster, 0) as member, cluster.grpc() as client:
         await client.queues.set_group(other, member.topic, QueueSettings())
@@ -609,7 +615,9 @@ async def test_deleting_a_group_spares_queue_groups_on_topics_that_it_never_read
 
 
 @simulated
-async def test_an_older_cluster_version_is_reported(cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_share_groups_are_unsupported_on_an_older_cluster_version(
+    cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(share_store, "SHARE_GROUPS", CLUSTER_VERSION + 1)
     async with cluster.kafka_requests(1) as kafka:
         responses = await ShareMember(kafka, "hasty", "any").heartbeat(), await configure(kafka, "hasty", EARLIEST)
@@ -617,8 +625,8 @@ async def test_an_older_cluster_version_is_reported(cluster: FrontEndCluster, mo
 
 
 @simulated
-async def test_a_queue_group_that_another_request_has_created_is_not_taken_for_new(cluster: FrontEndCluster) -> None:
-    """A new queue group may be sought, which would skip the records of this one."""
+async def test_share_group_update_fails_if_its_queue_group_was_created_meanwhile(cluster: FrontEndCluster) -> None:
+    """A new queue group may get a seek, which would skip the records of the existing one."""
     async with joined(cluster, 0) as member:
         image = cluster.sim.assemblies[0].controller.image
         group = image.share_groups[member.topic]
@@ -626,7 +634,7 @@ async def test_a_queue_group_that_another_request_has_created_is_not_taken_for_n
             share_groups.set_share_group(image, group, group, [SetQueueGroup(member.topic, group.name)])
 
 
-def test_the_record_of_a_group_needs_its_cluster_version_and_its_predecessor() -> None:
+def test_share_group_update_checks_cluster_version_and_previous_state() -> None:
     blank, group = share_groups.ShareGroupSet("billing"), share_groups.ShareGroupSet("billing", exists=True)
     (event,) = share_groups.set_share_group(MetadataImage(), blank, group, [])
     assert needed_for(event) == SHARE_GROUPS
@@ -645,7 +653,7 @@ async def grant(cluster: FrontEndCluster, resource: str, name: str, *allow: str,
 
 
 @simulated
-async def test_a_member_must_be_allowed_to_read_the_group_and_the_topic(
+async def test_share_member_needs_read_permission_on_group_and_topic(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with joined(cluster, 1) as first, AsyncExitStack() as stack:
@@ -702,7 +710,7 @@ async def test_a_dead_letter_config_copies_only_what_its_author_may_read(
 # -- several nodes -----------------------------------------------------------------------------------------------------
 
 
-def test_new_leaders_take_over_records_and_members() -> None:
+def test_share_group_survives_partition_leader_and_coordinator_changes() -> None:
     async def scenario() -> None:
         await create_coordinators(cluster)
         topic = await new_topic(cluster, 1)
@@ -737,7 +745,7 @@ def test_new_leaders_take_over_records_and_members() -> None:
         cluster.run(scenario())
 
 
-def test_the_next_leader_releases_the_records_of_a_crashed_one_without_counting_a_delivery() -> None:
+def test_failover_releases_acquired_records_without_counting_a_delivery() -> None:
     async def scenario() -> None:
         await create_coordinators(cluster)
         topic, core = await new_topic(cluster, 1), cluster.sim.assemblies[0]

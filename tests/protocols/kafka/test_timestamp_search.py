@@ -1,4 +1,4 @@
-"""Records are found by the time that they carry."""
+"""Finding records by their timestamp."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def log_of(times: Sequence[int], rng: Random, together: int = 5) -> list[BatchRo
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_the_first_that_is_as_late(seed: int) -> None:
+async def test_timestamp_search_finds_the_first_record_at_or_after_the_time(seed: int) -> None:
     rng = Random(seed)
     count = rng.choice([1, 7, 200])
     times = [1 + number * 500 + rng.randrange(500) for number in range(count)]
@@ -49,7 +49,7 @@ async def test_the_first_that_is_as_late(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_late_events_hide_no_record(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timestamp_search_handles_out_of_order_timestamps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftmq.protocols.kafka.timestamp_search.SPANS_MAX", 4)
     rng, index = Random(seed), TimeIndex()
     times = [max(1, offset + rng.choice([0, 0, 10, -100])) for offset in range(200)]  # the offset is the append time
@@ -70,7 +70,7 @@ async def test_late_events_hide_no_record(seed: int, monkeypatch: pytest.MonkeyP
         assert scans in expected_scans, "the second search reads nothing again"
 
 
-async def test_records_without_a_time_have_that_of_their_append() -> None:
+async def test_timestamp_search_uses_append_time_for_records_without_a_timestamp() -> None:
     rows = log_of([0] * 10, Random(1))
 
     async def read(offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
@@ -83,7 +83,7 @@ async def test_records_without_a_time_have_that_of_their_append() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_the_newest_record_is_found_wherever_it_is_and_each_batch_is_read_once(seed: int) -> None:
+async def test_max_timestamp_search_reads_each_batch_once(seed: int) -> None:
     rng = Random(seed)
     times = [rng.randrange(1, 50) for _ in range(200)]
     rows, newest, looked_at = log_of(times, rng, 1), NewestRecords(), 0
@@ -106,8 +106,10 @@ async def test_the_newest_record_is_found_wherever_it_is_and_each_batch_is_read_
 
 
 def compacted(times: Sequence[int], rng: Random) -> tuple[list[tuple[int, int]], Read]:
-    """(offset, time) of what is left of a log, and how it is read: what is gone leaves gaps, within batches and between
-    them. The last batch is there."""
+    """Return the (offset, time) pairs that remain of a compacted log, and a function that reads them.
+
+    Removed records leave gaps within and between batches. The last batch remains.
+    """
     left = [(offset, at) for offset, at in enumerate(times[:-1]) if rng.random() < 0.3] + [(len(times) - 1, times[-1])]
 
     async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
@@ -128,7 +130,7 @@ def compacted(times: Sequence[int], rng: Random) -> tuple[list[tuple[int, int]],
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_records_are_found_among_gaps(seed: int) -> None:
+async def test_timestamp_search_works_across_compaction_gaps(seed: int) -> None:
     rng = Random(seed)
     times = [1_000 + number * 300 for number in range(200)]
     left, read = compacted(times, rng)
@@ -143,7 +145,7 @@ async def test_records_are_found_among_gaps(seed: int) -> None:
     assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(200)) == left[-1]
 
 
-async def test_a_replaced_newest_record_is_looked_up_again() -> None:
+async def test_max_timestamp_is_recomputed_after_its_record_is_compacted() -> None:
     newest = NewestRecords()
     rows = log_of([10, 90, 20], Random(1), 1)
 
@@ -155,7 +157,7 @@ async def test_a_replaced_newest_record_is_looked_up_again() -> None:
     assert await newest.find(GroupId(7), read, Offset(0), Offset(3)) == (2, 20)
 
 
-async def test_the_first_record_is_the_newest_if_none_has_a_timestamp() -> None:
+async def test_max_timestamp_is_the_first_record_if_none_has_a_timestamp() -> None:
     batch = check_batch(make_batch([types_pb2.Record(kafka_timestamp_ms=-1)] * 2), max_batch_bytes=2**20)
 
     async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
@@ -164,7 +166,7 @@ async def test_the_first_record_is_the_newest_if_none_has_a_timestamp() -> None:
     assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(2)) == (0, -1)
 
 
-async def test_looking_ends_where_nothing_is_left() -> None:
+async def test_timestamp_search_returns_none_for_a_range_without_records() -> None:
     async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:
         return []
 

@@ -1,4 +1,4 @@
-"""Settings of topics by Kafka's names."""
+"""Topic settings under Kafka's config names."""
 
 from __future__ import annotations
 
@@ -47,23 +47,23 @@ def described(configs: dict[str, str], replicas: int = 3) -> dict[str, str]:
         {"message.timestamp.type": "LogAppendTime", "message.timestamp.after.max.ms": str(2**63 - 1)},
     ],
 )
-def test_a_tool_finds_what_it_has_set(configs: dict[str, str]) -> None:
+def test_topic_configs_are_described_as_they_were_set(configs: dict[str, str]) -> None:
     assert described(configs) == configs
 
 
-def test_values_outside_the_range_of_a_setting_become_the_nearest() -> None:
+def test_out_of_range_topic_configs_are_clamped() -> None:
     found = read([("retention.ms", "0"), ("max.message.bytes", "20971520"), ("min.insync.replicas", "4")], 3)
     assert (found["retention_ms"], found["max_batch_bytes"], found["min_in_sync_replicas"]) == (1, 17 * 2**20, 3)
 
 
 @pytest.mark.parametrize(("text", "value"), [("-1", AGE_MAX_MS), (str(2**63 - 1), AGE_MAX_MS), ("-2", 0), ("5", 5)])
-def test_unlimited_local_retention_is_not_the_default_of_one_day(text: str, value: int) -> None:
+def test_local_retention_config_distinguishes_unlimited_from_the_default(text: str, value: int) -> None:
     configs = {"local.retention.ms": text}
     assert read(configs.items(), 3)["local_retention_ms"] == value
     assert described(configs) == configs
 
 
-def test_a_setting_that_was_changed_by_other_means_is_shown_as_it_is() -> None:
+def test_setting_changed_outside_kafka_overrides_the_stored_config() -> None:
     topic = broker_pb2.TopicInfo(replication_factor=3, retention_bytes=7, kafka_settings="retention.bytes=-1")
     assert [config["value"] for config in describe(topic) if config["name"] == "retention.bytes"] == ["7"]
 
@@ -78,11 +78,11 @@ def test_a_setting_that_was_changed_by_other_means_is_shown_as_it_is() -> None:
         (None, "delete"),
     ],
 )
-def test_a_policy_as_tools_write_it(text: str | None, policy: str) -> None:
+def test_cleanup_policy_is_parsed_in_all_list_notations(text: str | None, policy: str) -> None:
     assert read([("cleanup.policy", text)], 3)["cleanup_policy"] == policy
 
 
-def test_what_was_kept_of_compaction_counts_once_the_topic_is_compacted() -> None:
+def test_stored_compaction_configs_apply_once_the_topic_is_compacted() -> None:
     before = "min.cleanable.dirty.ratio=0.1 min.compaction.lag.ms=5 segment.ms=1"
     topic = broker_pb2.TopicInfo(replication_factor=3, kafka_settings=before)
     found = {config["name"]: config["value"] for config in describe(topic)}
@@ -93,7 +93,7 @@ def test_what_was_kept_of_compaction_counts_once_the_topic_is_compacted() -> Non
     }  # fmt: skip
 
 
-def test_less_than_the_majority_is_the_majority() -> None:
+def test_min_insync_replicas_is_raised_to_the_majority() -> None:
     assert read([("min.insync.replicas", "2")], 5)["min_in_sync_replicas"] == 3
     assert read([("min.insync.replicas", "2")], 3, "min.insync.replicas=1") == {
         "min_in_sync_replicas": 2, "kafka_settings": "min.insync.replicas=2",
@@ -114,13 +114,13 @@ def test_less_than_the_majority_is_the_majority() -> None:
         ("kafka_settings", "a=b"),
     ],
 )
-def test_what_would_mislead_is_refused_by_name(name: str, value: str) -> None:
+def test_invalid_or_unsupported_topic_config_is_rejected_by_name(name: str, value: str) -> None:
     with pytest.raises(InvalidArgument, match=name):
         read([(name, value)], 3)
 
 
-class Old:
-    """A cluster that is at `version`."""
+class SessionAtClusterVersion:
+    """A fake session on a cluster at `version`."""
 
     def __init__(self, version: int) -> None:
         self._version = version
@@ -134,12 +134,12 @@ class Old:
         return given
 
 
-async def test_what_makes_no_difference_stops_nobody_during_an_upgrade() -> None:
+async def test_older_cluster_version_drops_only_configs_that_have_no_effect() -> None:
     stamped = "message.timestamp.type=LogAppendTime"
     assert has_time_of_append(stamped)
     request = admin_pb2.CreateTopicRequest(kafka_settings="segment.ms=1", min_dirty_percent=5)
     for version, kept in ((10, {"kafka_settings", "min_dirty_percent"}), (9, {"kafka_settings"}), (8, set())):
-        session: Any = Old(version)
+        session: Any = SessionAtClusterVersion(version)
         asked = admin_pb2.CreateTopicRequest.FromString(request.SerializeToString())
         assert (await write(session, "", asked)).keys() == kept
     for needed in ({"kafka_settings": stamped}, {"cleanup_policy": broker_pb2.CLEANUP_POLICY_COMPACT}):
@@ -151,4 +151,4 @@ async def test_what_makes_no_difference_stops_nobody_during_an_upgrade() -> None
 async def test_the_batch_size_limit_is_the_largest_that_the_cluster_version_allows(version: int, mib: int) -> None:
     request = admin_pb2.CreateTopicRequest()
     TOPIC_SETTINGS.write(read([("max.message.bytes", "20971520")], 3), request)
-    assert (await write(Old(version), "", request))["max_batch_bytes"] == mib * 2**20
+    assert (await write(SessionAtClusterVersion(version), "", request))["max_batch_bytes"] == mib * 2**20

@@ -1,4 +1,4 @@
-"""What tools are answered about topics."""
+"""Kafka's CreateTopics and Metadata responses."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from raftmq.v1 import admin_pb2, broker_pb2
 CALLS = SimpleNamespace(cluster_version=CLUSTER_VERSION)
 
 
-class Controller:
-    """Refuses each request for a topic, a bare one with `bare`."""
+class RejectingSession:
+    """Rejects every CreateTopic request. A validation with only the name raises `bare`."""
 
     calls = CALLS
 
@@ -35,7 +35,7 @@ class Controller:
     ("value", "assignments"),
     [("compacted", []), ("compact", []), ("delete", [SimpleNamespace(partition_index=1)]), ("delete", [])],
 )
-async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: str, assignments: list[Any]) -> None:
+async def test_topic_already_exists_takes_precedence_over_other_errors(value: str, assignments: list[Any]) -> None:
     topic = SimpleNamespace(
         name="orders", num_partitions=1, replication_factor=3, assignments=assignments,
         configs=[SimpleNamespace(name="cleanup.policy", value=value)],
@@ -43,13 +43,13 @@ async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: 
     handlers = TopicHandlers(lambda _: None, TopicPolicy(), creates=True)
     request = SimpleNamespace(topics=[topic], timeout_ms=1, validate_only=False)
     for bare, is_there in ((AlreadyExists("orders exists"), True), (PreconditionFailed("no room"), False)):
-        session: Any = Controller(bare)
+        session: Any = RejectingSession(bare)
         (answer,) = (await handlers.create_topics(request, 5, session))["topics"]
         assert (answer["error_code"] == ErrorCode.TOPIC_ALREADY_EXISTS) == is_there
         assert ("no room" in answer["error_message"]) is False, "the first error has the details"
 
 
-async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_again() -> None:
+async def test_create_topics_without_a_controller_returns_not_controller() -> None:
     class Nobody:
         calls = CALLS
 
@@ -65,8 +65,8 @@ async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_agai
     assert answer["error_code"] == ErrorCode.NOT_CONTROLLER
 
 
-async def test_a_client_is_never_told_that_there_are_no_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would ask again only after minutes."""
+async def test_metadata_waits_instead_of_returning_no_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that got no brokers would ask again only after minutes."""
     monkeypatch.setattr("raftmq.protocols.kafka.topics.POLL_S", 0)
     fenced, served = (broker_pb2.NodeInfo(node_id=1, fenced=is_fenced) for is_fenced in (True, False))
     answers = [broker_pb2.GetMetadataResponse(nodes=nodes) for nodes in ([], [fenced], [fenced], [served])]

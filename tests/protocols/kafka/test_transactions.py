@@ -1,4 +1,4 @@
-"""Transactions of Kafka's producers, and what tools ask about them, are calls of raftmq."""
+"""How the transaction requests of Kafka producers and admin tools map to raftmq calls."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ from tests.node.broker.fakes import FakeCluster, FakeHost, FakeQueues, image_of,
 
 
 class FakeSession:
-    """Answers each method with what a test has for it: a message, an error, or a function of the request. `forbidden`:
-    topics to which the client may not write."""
+    """Responds to each method with the given message, error, or function of the request.
+
+    `forbidden` lists the topics that the client may not write to.
+    """
 
     def __init__(self, *forbidden: str, **answers: Any) -> None:
         self._forbidden = forbidden
@@ -57,8 +59,8 @@ class FakeSession:
             raise PermissionDenied("no")
 
 
-def asked(key: ApiKey, **fields: Any) -> SimpleNamespace:
-    """A request of a producer, with what it says in all of them."""
+def producer_request(key: ApiKey, **fields: Any) -> SimpleNamespace:
+    """Build a producer's request, with the transactional id, producer id and epoch filled in."""
     known = {field.name: field.missing for field in APIS[key].fields[0]}
     named = {"transactional_id": "till", "producer_id": 7, "producer_epoch": 3}
     return SimpleNamespace(**{**known, **{name: value for name, value in named.items() if name in known}, **fields})
@@ -84,35 +86,37 @@ HANDLERS: dict[ApiKey, tuple[str, Callable[..., Any]]] = {
         (PermissionDenied("another's"), ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, None),
     ],
 )
-async def test_errors_have_the_codes_that_clients_act_on(
+async def test_transaction_errors_map_to_kafka_codes_by_api_version(
     key: ApiKey, error: RaftmqError, older: ErrorCode, newer: ErrorCode | None
 ) -> None:
     method, handler = HANDLERS[key]
     session: Any = FakeSession(**{method: error})
     for version, code in ((1, older), (4, newer or older)):
-        assert (await handler(asked(key), version, session))["error_code"] is code
+        assert (await handler(producer_request(key), version, session))["error_code"] is code
 
 
 @pytest.mark.parametrize(("timeout_ms", "granted_ms"), [(60_000, 60_000), (1, 1_000), (0, 0)])
-async def test_a_short_time_is_the_shortest_that_there_is(timeout_ms: int, granted_ms: int) -> None:
-    """Tools that end the transaction of a producer name a millisecond."""
+async def test_tiny_transaction_timeout_is_raised_to_the_minimum(timeout_ms: int, granted_ms: int) -> None:
+    """Tools that end a producer's transaction ask for one millisecond."""
     begun = transactions_pb2.BeginTransactionResponse(producer_id=7, producer_epoch=4)
     session: Any = FakeSession(BeginTransaction=begun)
-    request = asked(ApiKey.INIT_PRODUCER_ID, transaction_timeout_ms=timeout_ms, producer_id=-1, producer_epoch=-1)
+    request = producer_request(
+        ApiKey.INIT_PRODUCER_ID, transaction_timeout_ms=timeout_ms, producer_id=-1, producer_epoch=-1
+    )
     assert await HANDLERS[ApiKey.INIT_PRODUCER_ID][1](request, 4, session) == {"producer_id": 7, "producer_epoch": 4}
     (begin,) = session.calls
     assert (begin.id, begin.timeout.ToMilliseconds(), begin.producer_id) == ("till", granted_ms, 0)
 
 
-async def test_a_time_that_is_too_long_ends_the_producer_by_its_name() -> None:
+async def test_excessive_timeout_returns_invalid_transaction_timeout() -> None:
     session: Any = FakeSession(BeginTransaction=InvalidArgument("too long", field="timeout"))
-    answer = await HANDLERS[ApiKey.INIT_PRODUCER_ID][1](asked(ApiKey.INIT_PRODUCER_ID), 4, session)
+    answer = await HANDLERS[ApiKey.INIT_PRODUCER_ID][1](producer_request(ApiKey.INIT_PRODUCER_ID), 4, session)
     assert answer["error_code"] is ErrorCode.INVALID_TRANSACTION_TIMEOUT
 
 
-async def test_all_partitions_are_enlisted_or_none() -> None:
+async def test_add_partitions_to_txn_is_all_or_nothing() -> None:
     topics = [SimpleNamespace(name="a", partitions=[0, 1]), SimpleNamespace(name="b", partitions=[2])]
-    request = asked(ApiKey.ADD_PARTITIONS_TO_TXN, topics=topics)
+    request = producer_request(ApiKey.ADD_PARTITIONS_TO_TXN, topics=topics)
     for forbidden, codes in (
         ((), [ErrorCode.NONE] * 3),
         (("b",), [ErrorCode.OPERATION_NOT_ATTEMPTED] * 2 + [ErrorCode.TOPIC_AUTHORIZATION_FAILED]),
@@ -130,7 +134,7 @@ async def test_all_partitions_are_enlisted_or_none() -> None:
 
 @pytest.fixture
 def tools() -> TransactionToolHandlers:
-    """Of node 1, which coordinates half of all transactions, and leads the partition of "orders"."""
+    """Return the handlers of node 1, which coordinates half of all transactions and leads the partition of "orders"."""
     image = image_of(topic_record("orders", [1]), topic_record(TRANSACTIONS_TOPIC, [5, 6, 7, 8], topic_id=2))
     host: Any = FakeHost(1, {1: 1, 5: 1, 6: 2, 7: 1, 8: 2})
     cluster: Any = FakeCluster(1, image)
@@ -165,7 +169,7 @@ async def test_each_node_lists_the_transactions_that_it_coordinates(
         return transactions_pb2.ListTransactionsResponse(transactions=transactions)
 
     session: Any = FakeSession(ListTransactions=list_one)
-    answer = await tools.list_transactions(asked(ApiKey.LIST_TRANSACTIONS, **filters), 2, session)
+    answer = await tools.list_transactions(producer_request(ApiKey.LIST_TRANSACTIONS, **filters), 2, session)
     assert [one["transactional_id"] for one in answer["transaction_states"]] == found
     assert answer["unknown_state_filters"] == [name for name in filters.get("state_filters", ()) if name == "Lost"]
 
@@ -188,7 +192,7 @@ def markers(*, commit: bool = False) -> SimpleNamespace:
         (listing(1), True, ErrorCode.INVALID_REQUEST, ""),
     ],
 )
-async def test_a_transaction_that_hangs_is_aborted_where_it_is_known(
+async def test_write_txn_markers_aborts_at_the_coordinator_or_the_partition(
     tools: TransactionToolHandlers, known: Any, commit: bool, code: ErrorCode, ends: str
 ) -> None:
     producer = broker_pb2.ProducerInfo(producer_id=7, producer_epoch=3, transaction_first_offset=0)

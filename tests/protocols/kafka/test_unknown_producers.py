@@ -18,7 +18,7 @@ def attempt(producers: UnknownProducers, *sequences: int, now_s: float = 0.0, ke
     return allowed
 
 
-def test_only_the_retry_of_the_oldest_batch_resumes() -> None:
+def test_unknown_producer_resumes_only_with_a_retry_of_its_oldest_batch() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 10, 11, 12) == [False, False, False]
     assert attempt(producers, 10, 11, 12) == [True, False, False]
@@ -26,14 +26,14 @@ def test_only_the_retry_of_the_oldest_batch_resumes() -> None:
     assert attempt(producers, 10) == [False]
 
 
-def test_a_batch_that_overtook_an_older_one_does_not_resume() -> None:
+def test_unknown_producer_does_not_resume_with_a_reordered_batch() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 11) == [False], "batch 10 went to the previous leader"
     assert attempt(producers, 10, 11) == [False, False]
     assert attempt(producers, 10, 11) == [True, False]
 
 
-def test_a_batch_that_the_client_gave_up_does_not_block_it_for_ever() -> None:
+def test_abandoned_batch_does_not_block_an_unknown_producer_forever() -> None:
     producers = UnknownProducers()
     attempt(producers, 10)
     assert attempt(producers, 11, 11, now_s=ABANDONED_S - 1) == [False, False]
@@ -41,7 +41,7 @@ def test_a_batch_that_the_client_gave_up_does_not_block_it_for_ever() -> None:
     assert attempt(producers, 11, now_s=10 * ABANDONED_S) == [True]
 
 
-def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_producer_tracking_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unknown_producers, "PRODUCERS_MAX", 1)
     producers = UnknownProducers()
     attempt(producers, 10)

@@ -1,4 +1,4 @@
-"""boto3's clients of SQS and SNS at one node, for tests that run on an event loop."""
+"""boto3's SQS and SNS clients for one node, for tests that run on an event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _SESSION = boto3.Session("any", "thing", region_name="us-east-1")
 
 
 class Amazon:
-    """Has the methods of both clients, as coroutines. Nothing is repeated. `roots`: for TLS."""
+    """Offers the methods of both clients as coroutines, without retries. `roots` holds the CA certificates for TLS."""
 
     def __init__(self, port: int | None, key: tuple[str, str] = ("any", "thing"), roots: Path | None = None) -> None:
         self.endpoint = f"{'https' if roots else 'http'}://127.0.0.1:{port}"
@@ -44,13 +44,13 @@ class Amazon:
         return str((await self.create_topic(Name=name, Attributes=attributes))["TopicArn"])
 
     async def subscribed(self, topic: str, queue: str, **attributes: str) -> str:
-        """Makes the queue, too."""
+        """Create a queue, subscribe it to the topic, and return the subscription's ARN."""
         await self.create_queue(QueueName=queue, Attributes={"FifoQueue": "true"} if queue.endswith(".fifo") else {})
         answer = await self.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn(queue), Attributes=attributes)
         return str(answer["SubscriptionArn"])
 
     async def drained(self, queue: str) -> list[Any]:
-        """The messages that it has now."""
+        """Receive, delete and return the messages that the queue has now."""
         found: list[Any] = []
         asked = {"MaxNumberOfMessages": 10, "MessageAttributeNames": ["All"], "MessageSystemAttributeNames": ["All"]}
         while messages := (await self.receive_message(QueueUrl=queue, **asked)).get("Messages"):
@@ -68,7 +68,7 @@ def queue_arn(name: str) -> str:
 
 
 async def refused(call: Awaitable[Any]) -> str:
-    """The code of its error, and the text."""
+    """Return the code and message of the error that `call` raises."""
     with pytest.raises(ClientError) as raised:
         await call
     return "{Code}: {Message}".format(**raised.value.response["Error"])

@@ -1,4 +1,4 @@
-"""SQS's JSON protocol without an SDK: it repeats nothing, checks nothing, and costs little."""
+"""A lightweight client for SQS's JSON protocol, without an SDK, retries or validation."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def entries(rows: list[Json]) -> list[Json]:
     return [{"Id": str(number), **row} for number, row in enumerate(rows)]
 
 
-class Speaker:
+class SqsJsonClient:
     def __init__(self, session: aiohttp.ClientSession) -> None:
         self.session = session
 
@@ -60,7 +60,7 @@ class Speaker:
         return dict((await self.ask("GetQueueAttributes", queue, AttributeNames=["All"]))["Attributes"])
 
     async def counts(self, queue: str) -> tuple[int, ...]:
-        """Visible, in flight, delayed."""
+        """Return the numbers of visible, in-flight and delayed messages."""
         found = await self.attributes(queue)
         return tuple(int(found[f"ApproximateNumberOfMessages{kind}"]) for kind in ("", "NotVisible", "Delayed"))
 
@@ -91,14 +91,16 @@ class Speaker:
 
 
 @asynccontextmanager
-async def speaking(cluster: LocalCluster, node: int = 1, tls: ssl.SSLContext | None = None) -> AsyncIterator[Speaker]:
+async def sqs_json_client(
+    cluster: LocalCluster, node: int = 1, tls: ssl.SSLContext | None = None
+) -> AsyncIterator[SqsJsonClient]:
     address = f"{'https://localhost' if tls else 'http://127.0.0.1'}:{cluster.config.nodes[node - 1].sqs_port}"
     async with aiohttp.ClientSession(address, connector=aiohttp.TCPConnector(limit=0, ssl=tls or False)) as session:
-        yield Speaker(session)
+        yield SqsJsonClient(session)
 
 
 async def refused(answer: Awaitable[Any]) -> str:
-    """The name of the error."""
+    """Return the name of the error that `answer` raises."""
     try:
         found = await answer
     except Refused as error:

@@ -10,7 +10,7 @@ from raftmq.protocols.sqs import receive_and_delete
 from tests.support.protocols.simulated import front_end_cluster
 
 
-def test_messages_that_arrive_together_with_the_disconnect_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_received_as_an_sqs_client_disconnects_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     poll = receive_and_delete._poll
 
     async def poll_then_disconnect(session, *arguments, **options):

@@ -1,4 +1,4 @@
-"""Who gives way at a port that has as many connections as it may."""
+"""Which connections are closed when the SQS port is at its connection limit."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftmq.protocols.sqs.http_server import Connection, HttpServer
 REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
-async def test_silent_connections_give_way_to_new_ones_and_busy_ones_do_not() -> None:
+async def test_connection_limit_evicts_silent_connections_but_not_busy_ones() -> None:
     context: Any = SimpleNamespace(is_closing=False, calls=SimpleNamespace(scheduler=Scheduler()))
     asked, may_answer, writers = asyncio.Semaphore(0), asyncio.Event(), []
 

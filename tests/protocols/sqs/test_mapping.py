@@ -1,4 +1,4 @@
-"""Attributes as settings and messages as records, there and back; and whatever others may have written there."""
+"""Mapping SQS attributes to settings and messages to records and back, including data written by other protocols."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def with_attributes(given: dict[str, str], *, is_fifo: bool = False) -> dict[str
     return attributes.describe(settings, label_of(label.text), arn)
 
 
-def test_attributes_are_told_as_they_were_set() -> None:
+def test_sqs_queue_attributes_are_returned_as_they_were_set() -> None:
     wanted = {
         "VisibilityTimeout": "0", "MessageRetentionPeriod": "1209600", "DelaySeconds": "900", "FifoQueue": "true",
         "ReceiveMessageWaitTimeSeconds": "20", "MaximumMessageSize": "1024", "RedrivePolicy": redrive("dead", 1_000),
@@ -66,14 +66,14 @@ def test_attributes_are_told_as_they_were_set() -> None:
         ("QueueArn", arn("q"), "InvalidAttributeName"),
     ],
 )
-def test_what_would_not_be_done_is_refused_by_name(name: str, value: str, error: str) -> None:
+def test_invalid_or_unsupported_sqs_attribute_is_rejected_by_name(name: str, value: str, error: str) -> None:
     with pytest.raises(SqsError, match=name) as rejection:
         with_attributes({name: value})
     assert rejection.value.name == error
 
 
 @given(st.sampled_from(sorted(attributes.NAMES)), WORDS | ANY_JSON.map(json.dumps), st.booleans())
-def test_what_a_queue_tells_can_be_set_again(name: str, value: str, is_fifo: bool) -> None:
+def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo: bool) -> None:
     try:
         told = with_attributes({name: value}, is_fifo=is_fifo)
     except SqsError:
@@ -81,7 +81,7 @@ def test_what_a_queue_tells_can_be_set_again(name: str, value: str, is_fifo: boo
     assert with_attributes(told, is_fifo=is_fifo) == told
 
 
-def test_a_delay_moves_from_the_label_to_the_group_once_the_cluster_supports_that() -> None:
+def test_delay_seconds_moves_to_the_queue_group_on_a_newer_cluster_version() -> None:
     first = attributes.first_settings(is_fifo=True, is_own=True)
     settings, label = attributes.changed(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
     assert (QUEUE_GROUP_SETTINGS.since(settings), label.delay_s) == (11, 5)
@@ -92,13 +92,13 @@ def test_a_delay_moves_from_the_label_to_the_group_once_the_cluster_supports_tha
 
 
 @given(ANY_JSON)
-def test_any_label_is_read(written: Any) -> None:
+def test_any_stored_sqs_attributes_json_is_readable(written: Any) -> None:
     label = label_of(json.dumps(written))
     assert label_of(label.text) == label
 
 
 @given(ANY_JSON)
-def test_values_are_counted_before_they_are_made_and_strings_are_not(tricky: Any) -> None:
+def test_json_value_limit_ignores_the_contents_of_strings(tricky: Any) -> None:
     text = {"first": tricky, "body": '{"a":[1],\\' * request_parameters.VALUES_MAX}
     assert request_parameters.json_object(json.dumps(text)) == text
     assert request_parameters.json_object(json.dumps({**text, "many": [{}] * request_parameters.VALUES_MAX})) is None
@@ -111,7 +111,7 @@ def attributes_in(record: types_pb2.Record) -> record_mapping.Attributes:
     return record_mapping.attributes_in(record, record_mapping.system_headers(record, NO_SEALS, 0), {})
 
 
-def test_attributes_come_back_also_long_ones() -> None:
+def test_long_and_binary_message_attributes_round_trip() -> None:
     sent = {
         "long": {"DataType": "String", "StringValue": "€" * 50_000},
         "amqp": {"DataType": "String", "StringValue": "x"},
@@ -131,7 +131,7 @@ def test_attributes_come_back_also_long_ones() -> None:
         ("a", "String", "\ud800"), ("a", "Binary", "ä"),
     ],
 )  # fmt: skip
-def test_attributes_that_sqs_refuses(name: str, kind: str, value: str) -> None:
+def test_invalid_sqs_message_attribute_is_rejected(name: str, kind: str, value: str) -> None:
     with pytest.raises(SqsError):
         record_mapping.attributes_of(
             {"MessageAttributes": {name: {"DataType": kind, "StringValue": value, "BinaryValue": value}}}
@@ -144,7 +144,7 @@ HEADER_NAMES = st.sampled_from(
 
 
 @given(st.lists(st.tuples(HEADER_NAMES, st.binary(max_size=4) | ANY_JSON.map(lambda one: json.dumps(one).encode()))))
-def test_any_headers_make_a_message_that_keeps_its_id_when_it_is_moved(headers: list[tuple[str, bytes]]) -> None:
+def test_record_with_any_headers_is_a_valid_sqs_message_with_a_stable_id(headers: list[tuple[str, bytes]]) -> None:
     record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
     told = record_mapping.attributes_as_json(found := attributes_in(record))
     assert record_mapping.attributes_of({"MessageAttributes": told}) == found
@@ -154,7 +154,7 @@ def test_any_headers_make_a_message_that_keeps_its_id_when_it_is_moved(headers: 
     assert record_mapping.message_id(copy, {one.name: one.value for one in copy.headers}, b"there", 1, 8) == known_by
 
 
-def test_attributes_are_chosen_by_name_or_beginning() -> None:
+def test_message_attributes_are_selected_by_name_or_prefix() -> None:
     have: record_mapping.Attributes = dict.fromkeys(("shop", "shop.id", "size"), ("String", b"x"))
     chosen = [
         list(record_mapping.Selection(asked).of(have)) for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])
@@ -163,7 +163,7 @@ def test_attributes_are_chosen_by_name_or_beginning() -> None:
 
 
 @pytest.mark.parametrize("kind", [errors.NoLeader, errors.DeadlineExceeded, errors.QueueFull, errors.MemoryPressure])
-def test_what_may_pass_is_told_so_that_sdks_repeat_it(kind: type[errors.RaftmqError]) -> None:
+def test_transient_errors_map_to_sqs_errors_that_sdks_retry(kind: type[errors.RaftmqError]) -> None:
     error = to_sqs_error(kind("now"))
     assert (error.status >= 500 or error.code == "RequestThrottled", error.is_senders_fault) == (True, False)
 

@@ -1,4 +1,4 @@
-"""The query protocol: forms as SDKs write them, XML as parsers read it, and anything else."""
+"""The AWS query protocol: forms as SDKs write them, XML as parsers read it, and invalid input."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ COLOUR = {"colour": {"DataType": "String", "StringValue": "red"}}
         ),
     ],
 )
-def test_a_form_gets_the_shape_of_json(form: str, ask: Any) -> None:
+def test_query_form_is_parsed_into_the_json_request_shape(form: str, ask: Any) -> None:
     assert query_protocol.read(form.encode()) == ask
 
 
@@ -54,7 +54,7 @@ def test_a_form_gets_the_shape_of_json(form: str, ask: Any) -> None:
     ],
     ids=range(8),
 )  # fmt: skip
-def test_a_form_that_could_mean_two_things_or_none_is_refused(form: bytes) -> None:
+def test_ambiguous_or_malformed_query_form_is_rejected(form: bytes) -> None:
     with pytest.raises(SqsError, match="cannot be parsed"):
         query_protocol.read(form)
 
@@ -66,14 +66,14 @@ FORMS = st.lists(st.tuples(st.lists(PARTS, max_size=12).map(".".join), st.text(m
 
 
 @given(FORMS.map(str.encode) | st.binary())
-def test_any_form_is_read_or_refused(form: bytes) -> None:
+def test_fuzzed_query_form_is_parsed_or_rejected(form: bytes) -> None:
     try:
         assert isinstance(query_protocol.read(form), dict)
     except SqsError as error:
         assert error.name == "MalformedQueryString"  # noqa: PT017
 
 
-def test_a_name_of_any_depth_is_no_danger() -> None:
+def test_deeply_nested_query_parameter_name_is_parsed_safely() -> None:
     assert list(query_protocol.read(b"Entries.1." * 100_000 + b"=1")) == ["Entries"]
 
 
@@ -85,7 +85,7 @@ def parsed(document: bytes) -> ElementTree.Element:
 
 
 @given(st.text(st.characters() | st.sampled_from("<>&\r\n]\"'")))
-def test_a_text_stays_that_text(text: str) -> None:
+def test_any_text_survives_xml_encoding(text: str) -> None:
     result = {"Messages": [{"Body": text, "Attributes": {text: text}}]}
     kept = FORBIDDEN.sub("\ufffd", text)
     of_sqs = parsed(query_protocol.answer(query_protocol.SQS, "Receive", result, "1"))
@@ -98,7 +98,7 @@ def test_a_text_stays_that_text(text: str) -> None:
     )
 
 
-def test_batches_and_errors_have_the_names_that_older_sdks_know() -> None:
+def test_xml_batches_and_errors_use_the_names_of_older_sdks() -> None:
     result = {"Successful": [{"Id": "a"}, {"Id": "b"}], "Failed": [{"Id": "c", "SenderFault": True}]}
     told = parsed(query_protocol.answer(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
     assert [one.tag for one in told] == ["SendMessageBatchResultEntry"] * 2 + ["BatchResultErrorEntry"]

@@ -1,4 +1,4 @@
-"""Signatures against botocore's signer: what it signs is accepted, and nothing that was changed afterwards."""
+"""SigV4 verification against botocore's signer. What it signs is accepted, and any later change is rejected."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TARGET = {"X-Amz-Target": "AmazonSQS.SendMessage"}
 def signed(
     body: bytes = b"{}", headers: dict[str, str] = TARGET, target: str = "/", expires_s: int = 0, service: str = "sqs"
 ) -> Head:
-    """`expires_s`: of a presigned address."""
+    """Sign a request with botocore. A nonzero `expires_s` makes it a presigned URL."""
     request = AWSRequest("GET" if expires_s else "POST", f"http://{HOST}{target}", headers, body or None)
     scope = Credentials(KEY, SECRET), service, "eu-west-1"
     (SigV4QueryAuth(*scope, expires_s) if expires_s else SigV4Auth(*scope)).add_auth(request)
@@ -54,7 +54,7 @@ PATHS = st.from_regex(r"/|(/([a-z0-9_~-]|%20|%C3%BC|:){1,3}(\.fifo)?){1,2}/?", f
 
 
 @given(st.binary(max_size=20), HEADERS, PATHS, st.dictionaries(TEXT.filter(bool), TEXT, max_size=3), st.booleans())
-def test_what_botocore_signs_is_accepted_by_its_secret_and_with_its_body_only(
+def test_botocore_signature_verifies_only_with_its_secret_and_body(
     body: bytes, headers: dict[str, str], path: str, parameters: dict[str, str], is_presigned: bool
 ) -> None:
     body, query = b"" if is_presigned else body, percent_encode_sequence(parameters)
@@ -64,7 +64,7 @@ def test_what_botocore_signs_is_accepted_by_its_secret_and_with_its_body_only(
 
 
 @pytest.mark.parametrize("expires_s", [0, 60])
-def test_nothing_that_decides_can_be_changed(expires_s: int) -> None:
+def test_signature_covers_method_path_query_and_signed_headers(expires_s: int) -> None:
     head = signed(b"", target="/0/queue?Action=A%2BB", expires_s=expires_s)
     changed = [
         replace(head, method="PUT"), replace(head, path=b"/0/other"), replace(head, query=head.query + b"&Version=1"),
@@ -76,7 +76,7 @@ def test_nothing_that_decides_can_be_changed(expires_s: int) -> None:
     assert {verdict(one, b"") for one in changed} == {"wrong"}
 
 
-def test_host_operation_and_body_must_be_signed() -> None:
+def test_signature_must_cover_host_operation_and_body() -> None:
     head = signed()
     without_host = with_header(head, "authorization", head.header("authorization").replace("host;", ""))
     added_target = with_header(signed(headers={}), "x-amz-target", "AmazonSQS.PurgeQueue")
@@ -87,7 +87,7 @@ def test_host_operation_and_body_must_be_signed() -> None:
     assert verdict(signed(service="s3")) == "SignatureDoesNotMatch"
 
 
-def test_a_signature_holds_around_its_time_and_an_address_as_long_as_it_says() -> None:
+def test_signature_expires_by_clock_skew_or_presigned_url_lifetime() -> None:
     late, margin = "RequestExpired", 100
     moments = (-SKEW_S - margin, -SKEW_S + margin, SKEW_S - margin, SKEW_S + margin)
     for head in (signed(), signed(headers={"Date": "botocore fills it in"})):
@@ -98,7 +98,7 @@ def test_a_signature_holds_around_its_time_and_an_address_as_long_as_it_says() -
 
 
 @given(st.data(), st.sampled_from(["authorization", "x-amz-date", "date"]), st.text(max_size=3), st.binary(max_size=9))
-def test_any_damage_is_refused_without_an_exception(data: Any, name: str, put: str, query: bytes) -> None:
+def test_corrupted_signature_is_rejected_without_a_crash(data: Any, name: str, put: str, query: bytes) -> None:
     head = signed(headers={"Date": "now"} if name == "date" else TARGET)
     value = head.header(name)
     at = data.draw(st.integers(0, len(value)))
@@ -106,7 +106,7 @@ def test_any_damage_is_refused_without_an_exception(data: Any, name: str, put: s
     assert verdict(damaged) in ("wrong", "IncompleteSignature", "RequestExpired", "SignatureDoesNotMatch")
 
 
-def test_only_keys_that_have_signed_are_kept_and_not_all_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signing_key_cache_is_bounded_and_keeps_only_verified_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signatures, "KEYS_KEPT", 1)
     keys = SigningKeys()
     for service in ("sqs", "sns", "sns"):

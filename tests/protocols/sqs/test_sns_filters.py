@@ -1,4 +1,4 @@
-"""Filter policies: what each operator lets through, what is refused, and that nothing else goes wrong."""
+"""SNS filter policies: what each operator matches, which policies are rejected, and fuzzing."""
 
 from __future__ import annotations
 
@@ -41,13 +41,15 @@ def accepts(policy: Any, document: Any) -> bool:
         ({"exists": False}, [ABSENT], ["", None]),
     ],
 )
-def test_a_condition(condition: Any, fitting: list[Any], others: list[Any]) -> None:
+def test_each_sns_filter_operator_matches_the_expected_values(
+    condition: Any, fitting: list[Any], others: list[Any]
+) -> None:
     documents = [{"other": 1} | ({} if value is ABSENT else {"key": value}) for value in (*fitting, *others)]
     expected = [True] * len(fitting) + [False] * len(others)
     assert [accepts({"key": [condition]}, document) for document in documents] == expected
 
 
-def test_all_keys_must_fit_and_one_branch() -> None:
+def test_filter_policy_requires_all_keys_and_one_or_branch() -> None:
     policy = {"shop": ["a", "b"], "$or": [{"kind": ["sock"]}, {"order": {"price": [{"numeric": [">", 9]}]}}]}
     assert accepts(policy, {"shop": "b", "kind": "sock"})
     assert accepts(policy, {"shop": "a", "order": [{"price": 1}, {"price": 10}]})
@@ -55,7 +57,7 @@ def test_all_keys_must_fit_and_one_branch() -> None:
     assert not accepts(policy, {"kind": "sock"})
 
 
-def test_a_key_with_dots_is_a_path() -> None:
+def test_dotted_filter_key_matches_nested_objects() -> None:
     def spellings(value: Any) -> list[Any]:
         return [{"a.b.c": value}, {"a": {"b.c": value}}, {"a.b": {"c": value}}, {"a": {"b": {"c": value}}}]
 
@@ -67,12 +69,12 @@ def test_a_key_with_dots_is_a_path() -> None:
     assert accepts({"a." * 5_000: [1]}, {"a." * 5_000: 1})
 
 
-def test_only_an_empty_policy_takes_what_is_empty_or_no_object() -> None:
+def test_only_an_empty_filter_policy_matches_an_empty_or_non_object_body() -> None:
     for document in ({}, None, [{"a": 1}]):
         assert (accepts({}, document), accepts({"b": [{"exists": False}]}, document)) == (True, False)
 
 
-def test_attributes_are_seen_by_their_types() -> None:
+def test_filter_reads_message_attributes_by_their_data_type() -> None:
     kinds = {"a": ("String", "1"), "b": ("Number.int", "1"), "c": ("String.Array", '["x", 2]'), "d": ("Binary", "")}
     attributes = {name: {"DataType": kind, "StringValue": text} for name, (kind, text) in kinds.items()}
     assert of_attributes(attributes) == {"a": "1", "b": 1, "c": ["x", 2]}
@@ -94,12 +96,12 @@ CONDITIONS: list[Any] = [
         *({"a": [condition]} for condition in CONDITIONS),
     ],
 )  # fmt: skip
-def test_a_policy_that_is_refused(policy: Any) -> None:
+def test_invalid_filter_policy_is_rejected(policy: Any) -> None:
     with pytest.raises(BadPolicy):
         accepts(policy, {})
 
 
-def test_the_limits_may_be_reached_and_attributes_have_no_depth() -> None:
+def test_filter_policy_may_reach_its_size_limits_but_nesting_is_restricted() -> None:
     assert accepts({"a": list(range(150)), **{key: [1] for key in "bcde"}}, dict.fromkeys("abcde", 1))
     with pytest.raises(BadPolicy, match="MessageBody"):
         compiled('{"a": {"b": [1]}}', may_nest=False)
@@ -109,7 +111,7 @@ def test_the_limits_may_be_reached_and_attributes_have_no_depth() -> None:
 
 
 @given(st.lists(st.text("ab", min_size=1, max_size=2), max_size=2), st.text("ab", max_size=2), st.text("ab"))
-def test_a_wildcard_does_what_a_regular_expression_does(middle: list[str], ends: str, value: str) -> None:
+def test_filter_wildcard_matches_like_a_regular_expression(middle: list[str], ends: str, value: str) -> None:
     parts = [ends[:1], *middle, ends[1:]]
     assert accepts({"a": [{"wildcard": "*".join(parts)}]}, {"a": value}) == bool(re.fullmatch(".*".join(parts), value))
 
@@ -123,7 +125,7 @@ JSON = st.recursive(
 
 
 @given(st.dictionaries(WORDS, st.lists(JSON, max_size=2) | JSON, max_size=2), st.dictionaries(WORDS, JSON))
-def test_any_policy_is_refused_or_decides(policy: Any, document: Any) -> None:
+def test_fuzzed_filter_policy_is_rejected_or_evaluates(policy: Any, document: Any) -> None:
     try:
         decided = accepts(policy, document)
     except BadPolicy as error:

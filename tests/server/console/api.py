@@ -1,4 +1,4 @@
-"""A node's API over JSON, for tests that set the scene."""
+"""A client for a node's JSON API, with which tests set up their data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftmq.common.ids import NodeId
 
 
 class Refused(Exception):
-    """Its text is the reason, then the message."""
+    """An API error. Its text is the reason, followed by the message."""
 
 
 def b64(text: str) -> str:
@@ -32,7 +32,7 @@ class Api:
         return answer
 
     async def topic(self, name: str, *values: str, partitions: int = 1) -> None:
-        """A new one, with `values` in its first partition."""
+        """Create a topic, with `values` in its first partition."""
         await self("Admin.CreateTopic", name=name, partitions=partitions)
         if values:
             await self.produce(name, *values)
@@ -42,7 +42,7 @@ class Api:
         await self("Broker.Produce", topic=topic, partition=partition, records=records)
 
     async def park(self, topic: str, group: str, reason: str, error: str, count: int = 1) -> None:
-        """Make dead letters of the next messages."""
+        """Dead-letter the next `count` messages."""
         while count:
             got = await self("Queue.Receive", topic=topic, group=group, maxMessages=count, maxWait="30s", worker="w-7")
             tokens = [message["token"] for message in got["messages"]]
@@ -50,6 +50,6 @@ class Api:
             count -= len(tokens)
 
     async def causes(self, topic: str, group: str) -> dict[str, int]:
-        """How many dead letters there are, by "REASON: error"."""
+        """Return the number of dead letters by "REASON: error"."""
         counted = await self("Monitoring.CountDeadLetters", topic=topic, group=group)
         return {f"{cause['reason']}: {cause['error']}": int(cause["count"]) for cause in counted["causes"]}

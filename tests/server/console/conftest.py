@@ -1,4 +1,4 @@
-"""Real nodes, and one Chromium for all tests, in which each has a window of its own."""
+"""Real nodes, and one Chromium process in which each test has its own window."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def api(cluster: LocalCluster) -> Api:
 
 @pytest.fixture(scope="module")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Where it takes commands."""
+    """Start Chromium and yield its DevTools address."""
     if CHROMIUM is None:
         pytest.skip("needs Chromium: install it, or name it in CHROMIUM")
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []
@@ -57,7 +57,7 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 async def page(api: Api, chromium: str) -> AsyncIterator[Page]:
-    """For the console of node 1."""
+    """Yield a page for the console of node 1."""
     async with window(chromium, api.address) as page:
         yield page
 

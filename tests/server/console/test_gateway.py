@@ -1,4 +1,4 @@
-"""The console's API, for programs and against other sites."""
+"""The console's JSON API, which programs can use and other sites cannot."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 
 async def ask(url: str, body: object = None, **headers: str) -> tuple[int, Any]:
-    """Status and JSON of an answer."""
+    """Post a request, and return the status and JSON body of the response."""
     async with aiohttp.ClientSession() as session:
         data = body if isinstance(body, str) else json.dumps(body or {})
         headers = {"Content-Type": "application/json"} | {
@@ -25,7 +25,7 @@ async def ask(url: str, body: object = None, **headers: str) -> tuple[int, Any]:
             return answer.status, await answer.json()
 
 
-async def test_the_api_is_that_of_grpc_and_not_for_other_sites(api: Api) -> None:
+async def test_json_api_matches_grpc_and_rejects_cross_site_requests(api: Api) -> None:
     """Any program can call any method with JSON and gets the same errors as over gRPC.
 
     Other sites cannot change anything.

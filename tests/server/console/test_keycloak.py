@@ -118,7 +118,9 @@ def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ho
 @pytest.mark.parametrize(
     ("user", "outcome"), [("ada", "Logged in as corp:ada@example.com"), ("eve", message("email-address-is-unverified"))]
 )
-async def test_a_login_in_the_browser(home: Home, chromium: str, user: str, outcome: Any) -> None:
+async def test_keycloak_browser_login_requires_a_verified_email(
+    home: Home, chromium: str, user: str, outcome: Any
+) -> None:
     async with window(chromium, console(home)) as page:
         await page.goto("/")
         await page.get_by_role("button", name="Log in with").click()
@@ -129,7 +131,7 @@ async def test_a_login_in_the_browser(home: Home, chromium: str, user: str, outc
         await expect(page.get_by_role("heading", name="Nodes")).to_have_count(1 if user == "ada" else 0)
 
 
-async def test_a_service_with_many_groups_is_named_by_its_client_id(home: Home) -> None:
+async def test_keycloak_service_token_with_many_groups_is_named_by_client_id(home: Home) -> None:
     token = await asyncio.to_thread(access_token, home, "shop", grant_type="client_credentials")
     assert len(token) > 16_000
     async with raftmq.connect(home.addresses[0], tls=home.folder / "certs" / "ca.pem", token=token) as client:

@@ -1,4 +1,4 @@
-"""The console's requests to an OpenID provider, with answers that a real one would not give."""
+"""The console's requests to an OpenID provider, including responses that a real one would not give."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ async def scripted(tmp_path: Path) -> AsyncIterator[Scripted]:
 
 
 @pytest.mark.parametrize("claims", [{}, EMAIL, {"email": "ada@example.com"}, {"email": None, "groups": []}], ids=str)
-async def test_user_info_supplies_what_the_id_token_lacks(scripted: Scripted, claims: dict[str, Any]) -> None:
+async def test_openid_user_info_supplies_claims_missing_from_the_id_token(
+    scripted: Scripted, claims: dict[str, Any]
+) -> None:
     scripted.user_info = 200, {"sub": "1"} | COMPLETE
     identity = await finish(scripted, claims=claims)
     assert (identity.name, identity.groups, identity.warning) == ("ada@example.com", {GROUPS["platform"]}, "")
@@ -80,7 +82,7 @@ async def test_user_info_is_not_needed_for_a_complete_id_token_and_never_overrid
         (EMAIL | {"email_verified": None}, EMAIL, "email-address-is-unverified"),
     ],
 )
-async def test_user_info_that_does_not_vouch_for_the_user(
+async def test_login_fails_for_mismatched_or_unverified_user_info(
     scripted: Scripted, claims: dict[str, Any], user_info: dict[str, Any], reason: str
 ) -> None:
     scripted.user_info = 200, {"sub": "1"} | user_info
@@ -99,13 +101,13 @@ async def test_an_outage_of_user_info_fails_only_logins_that_need_it_for_the_nam
     assert (identity.name, identity.groups, "UserInfo" in identity.warning) == ("ada@example.com", set(), True)
 
 
-async def test_a_provider_need_not_have_user_info(scripted: Scripted) -> None:
+async def test_login_works_without_a_user_info_endpoint(scripted: Scripted) -> None:
     scripted.metadata["userinfo_endpoint"] = None
     identity = await finish(scripted, claims={"email": "ada@example.com"})
     assert (identity.name, identity.warning) == ("ada@example.com", "")
 
 
-async def test_the_browser_sees_neither_the_secret_nor_the_verifier_in_a_url(scripted: Scripted) -> None:
+async def test_authorization_url_contains_neither_secret_nor_pkce_verifier(scripted: Scripted) -> None:
     provider, attempt = client(scripted)
     url = await provider.authorization_url(attempt, must_prompt=False)
     assert url.startswith(f"{scripted.issuer}auth?tenant=1&")
@@ -113,7 +115,7 @@ async def test_the_browser_sees_neither_the_secret_nor_the_verifier_in_a_url(scr
     assert [part in url for part in (attempt.secret, attempt.code_verifier, "prompt")] == [False] * 3
 
 
-async def test_a_public_client_and_a_secret_in_the_body(scripted: Scripted, tmp_path: Path) -> None:
+async def test_token_request_supports_public_clients_and_client_secret_post(scripted: Scripted, tmp_path: Path) -> None:
     await finish(scripted)
     scripted.metadata["token_endpoint_auth_methods_supported"] = ["client_secret_post"]
     with pytest.raises(Unavailable):
@@ -124,7 +126,7 @@ async def test_a_public_client_and_a_secret_in_the_body(scripted: Scripted, tmp_
     assert sent == [("console", None), ("console", "s3")]
 
 
-async def test_the_code_of_another_login_or_issuer_is_not_sent_to_the_provider(scripted: Scripted) -> None:
+async def test_authorization_code_of_another_login_or_issuer_is_not_redeemed(scripted: Scripted) -> None:
     for given in ({"state": ""}, {"state": "ü"}, {"iss": "https://other.test/"}, {"code": ""}, {"error": "denied"}):
         with pytest.raises(Unauthenticated):
             await finish(scripted, **given)
@@ -134,7 +136,7 @@ async def test_the_code_of_another_login_or_issuer_is_not_sent_to_the_provider(s
     assert scripted.forms == []
 
 
-async def test_metadata_must_name_the_issuer_and_https_endpoints(scripted: Scripted) -> None:
+async def test_openid_metadata_must_have_the_right_issuer_and_https_endpoints(scripted: Scripted) -> None:
     wrong = {"issuer": "https://other.test/", "authorization_endpoint": "javascript:1", "token_endpoint": None}
     for scripted.metadata in (*({key: value} for key, value in wrong.items()), {"token_endpoint": "http://localhost"}):
         provider, attempt = client(scripted)
@@ -142,7 +144,7 @@ async def test_metadata_must_name_the_issuer_and_https_endpoints(scripted: Scrip
             await provider.authorization_url(attempt, must_prompt=False)
 
 
-async def test_a_rejection_differs_from_an_outage(scripted: Scripted) -> None:
+async def test_token_endpoint_rejection_is_distinguished_from_an_outage(scripted: Scripted) -> None:
     scripted.answer = 400, {"error": "invalid_grant"}
     with pytest.raises(Unauthenticated):
         await finish(scripted)
@@ -153,7 +155,7 @@ async def test_a_rejection_differs_from_an_outage(scripted: Scripted) -> None:
     assert len(scripted.forms) == 1 + len(outages)
 
 
-async def test_a_provider_that_hangs_holds_only_a_few_requests(scripted: Scripted) -> None:
+async def test_concurrent_logins_at_a_hanging_provider_are_limited(scripted: Scripted) -> None:
     provider, attempt = client(scripted)
     scripted.is_responsive.clear()
     logins = [
@@ -172,6 +174,6 @@ def test_a_login_returns_only_to_a_route_of_the_console(page: str) -> None:
 
 
 @pytest.mark.parametrize("cookie", ["", "ü", "A", "bnVsbA", "WzEsMiwzLDRd"])
-def test_a_damaged_cookie_is_no_login(cookie: str) -> None:
+def test_corrupt_login_cookie_is_rejected(cookie: str) -> None:
     with pytest.raises(Unauthenticated):
         Attempt.decode(cookie)

@@ -1,4 +1,4 @@
-"""Which pages of which sites may use the console's API."""
+"""Which origins may use the console's API."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ SAME, CROSS = {"Sec-Fetch-Site": "same-origin"}, {"Sec-Fetch-Site": "cross-site"
 JSON = {"Content-Type": "application/json"}
 
 
-async def answered(host: str, headers: dict[str, str]) -> str:
-    """Empty: it was let in; else why not."""
+async def rejection_text(host: str, headers: dict[str, str]) -> str:
+    """Return why the request was rejected, or an empty string if it was accepted."""
     observed: Any = SimpleNamespace(config=parse(NODE).node(1))
 
     async def page(_request: web.Request) -> web.Response:
@@ -46,6 +46,6 @@ async def answered(host: str, headers: dict[str, str]) -> str:
         ("mq1:3", {"Content-Type": "text/plain"}, "must be application/json"),
     ],
 )
-async def test_only_the_consoles_own_pages_are_let_in(host: str, headers: dict[str, str], refused: str) -> None:
-    said = await answered(host, headers)
+async def test_console_api_rejects_foreign_origins_and_hosts(host: str, headers: dict[str, str], refused: str) -> None:
+    said = await rejection_text(host, headers)
     assert refused in said if refused else not said

@@ -93,7 +93,7 @@ async def call(page: Page, url: str, method: str, cookie: str = "", **fields: An
     return (await page.request.post(f"{url}api/{method}", data=fields or "{}", headers=headers)).status
 
 
-async def test_a_login_spans_nodes_gives_roles_and_ends_with_a_logout(home: Home, page: Page) -> None:
+async def test_sso_session_works_on_all_nodes_with_its_roles_until_logout(home: Home, page: Page) -> None:
     async def to_node_2(route: Route) -> None:
         """Act as a load balancer."""
         headers = await route.request.all_headers() | {"sec-fetch-site": "same-origin"}
@@ -116,7 +116,7 @@ async def test_a_login_spans_nodes_gives_roles_and_ends_with_a_logout(home: Home
     assert await call(page, console(home, 1), "Access/WhoAmI", f"{session['name']}={session['value']}") == 401
 
 
-async def test_cookies_stay_on_https_behind_a_proxy_that_ends_tls(home: Home, page: Page) -> None:
+async def test_cookies_stay_secure_behind_a_tls_terminating_proxy(home: Home, page: Page) -> None:
     plain, are_secure = f"http://127.0.0.1:{home.config.nodes[2].listeners['proxy'].http_port}/", []
 
     async def without_tls(route: Route) -> None:
@@ -133,7 +133,7 @@ async def test_cookies_stay_on_https_behind_a_proxy_that_ends_tls(home: Home, pa
     assert are_secure == [True] * 3  # the attempt, the session, and the attempt's deletion
 
 
-async def test_a_consumer_starts_at_the_topics_and_sees_their_roles(home: Home, page: Page) -> None:
+async def test_consumer_role_lands_on_the_topics_page_and_sees_its_roles(home: Home, page: Page) -> None:
     await asyncio.to_thread(home.done, "acl", "allow", "corp:carol@example.com", "write", "--topic", "receipts")
     refused = []
     page.on("response", lambda response: refused.append(response.url) if response.status == 403 else None)
@@ -156,7 +156,7 @@ async def test_a_consumer_starts_at_the_topics_and_sees_their_roles(home: Home, 
     await expect(page.get_by_role("alert")).to_contain_text(re.compile("^corp:carol@"), use_inner_text=True)
 
 
-async def test_a_user_without_roles_is_told_whom_to_ask(page: Page) -> None:
+async def test_user_without_roles_is_shown_the_contact(page: Page) -> None:
     await page.goto("/#/nodes/2")
     await log_in(page, "bob")
     await page.get_by_role("heading", name="Your account").wait_for()

@@ -1,4 +1,4 @@
-"""Somebody at the console, whose clicks are counted."""
+"""A console user whose clicks are counted."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Visitor:
         await self.click(self.page.get_by_role("link", name=name, exact=True).first)
 
     async def find(self, text: str, heading: str) -> None:
-        """By the keyboard."""
+        """Search with the keyboard, and wait for the heading."""
         await self.page.keyboard.press("/")
         await self.page.keyboard.type(text)
         await self.page.keyboard.press("Enter")
@@ -34,7 +34,7 @@ class Visitor:
         await self.page.get_by_label(label, exact=True).fill(text)
 
     async def confirm(self, name: str) -> str:
-        """Say yes to the question that is open; returns what it said."""
+        """Accept the open confirmation, and return its text."""
         question = self.page.get_by_role("group", name=name, exact=True)
         said = await question.inner_text()
         await self.click(question.get_by_role("button", name=name, exact=True))
@@ -42,7 +42,7 @@ class Visitor:
         return said
 
     async def do(self, name: str, within: Locator | None = None) -> str:
-        """Ask, and say yes: two clicks."""
+        """Start an action and confirm it, which takes two clicks."""
         await self.click((within or self.page).get_by_role("button", name=f"{name} …", exact=True))
         return await self.confirm(name)
 
@@ -51,7 +51,8 @@ class Visitor:
 
     @asynccontextmanager
     async def job(self) -> AsyncIterator[None]:
-        """What is done from the first page on, in at most three clicks, fields aside."""
+        """Start on the home page, and assert that the block takes at most three clicks. Filling in fields does not
+        count."""
         await self.page.goto("/#/")
         await self.page.get_by_role("heading", name="Nodes").wait_for()
         self.clicks = 0

@@ -32,7 +32,7 @@ from raftmq.server.definitions.resource_loader import load_resources
         ("acls: [{user: ann, allow: [read]}]", "with the resources"),
     ],
 )
-def test_a_mistake_is_named_by_its_path(text: str, message: str, tmp_path: Path) -> None:
+def test_invalid_definitions_file_is_rejected_with_a_specific_message(text: str, message: str, tmp_path: Path) -> None:
     (file := tmp_path / "definitions.yml").write_text(text)
     with pytest.raises(ConfigError) as raised:
         load_resources(file)

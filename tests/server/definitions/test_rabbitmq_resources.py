@@ -58,7 +58,9 @@ def test_a_policy_that_would_change_an_existing_grpc_queue_is_not_created(
     assert states(cluster, tmp_path, {"policies": policies}, call, dry_run=True) == ["missing", "different"]
 
 
-def test_a_policy_waits_for_the_one_that_exempts_queues_from_it(cluster: FrontEndCluster, tmp_path: Path) -> None:
+def test_policy_import_fails_if_its_exempting_policy_could_not_be_created(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
     async def call(method: AnyMethod, request: Any) -> Any:
         if method is rpc_methods.SET_POLICY and request.policy.name == "keep":
             raise Unavailable("the controller has no leader")
@@ -98,7 +100,9 @@ def test_a_policy_that_dead_letters_to_the_default_exchange_works_for_the_import
     cluster.run(scenario())
 
 
-def test_a_file_sets_a_default_queue_type_but_never_changes_one(cluster: FrontEndCluster, tmp_path: Path) -> None:
+def test_definitions_file_sets_a_default_queue_type_but_never_changes_one(
+    cluster: FrontEndCluster, tmp_path: Path
+) -> None:
     call, file = broker(cluster), {"vhosts": {"typed": {"default_queue_type": "quorum"}}}
     assert states(cluster, tmp_path, file, call) == ["created", "created"]
     assert states(cluster, tmp_path, file, call) == ["unchanged", "unchanged"]

@@ -19,7 +19,7 @@ RULES = [
 ]
 
 
-def test_patterns_match_what_the_rules_of_their_virtual_host_allow() -> None:
+def test_rabbitmq_permission_patterns_match_the_acls_of_their_vhost() -> None:
     names = ["app.a", "appxa", "app.secret", "app.secrets", "amq.default", "shop", "shops", "orders"]
 
     def allowed(vhost: str) -> dict[str, list[str]]:

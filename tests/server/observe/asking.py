@@ -1,4 +1,4 @@
-"""A client for the http port, no cleverer than needed."""
+"""A minimal client for the HTTP port."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ def get(path: str, method: str = "GET") -> bytes:
 
 
 async def ask(port: int, request: bytes) -> bytes:
-    """All that comes back until the server ends the connection, in order or not."""
+    """Send a request, and return all bytes until the server closes or resets the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(request)
     try:
@@ -22,6 +22,6 @@ async def ask(port: int, request: bytes) -> bytes:
 
 
 async def page(port: int, path: str) -> tuple[int, str]:
-    """(status, body)."""
+    """Return the status and body of a page."""
     head, _, body = (await ask(port, get(path))).partition(b"\r\n\r\n")
     return int(head.split()[1]), body.decode()

@@ -31,7 +31,7 @@ def test_no_node_is_unready_merely_because_another_is_down():
         assert [behind(node, (1, 2), in_sync, down=[3]) for node in (1, 2)] == [0, 0]
 
 
-def test_a_partition_without_a_known_leader_counts_only_after_a_start():
+def test_leaderless_partition_affects_readiness_only_after_a_start():
     catch_up = CatchUp()
     assert behind(3, NODES, (), catch_up=catch_up) == 1
     assert behind(3, NODES, NODES, catch_up=catch_up) == 0

@@ -1,4 +1,4 @@
-"""The Grafana dashboard of the package: it has the shape that Grafana loads, and asks for what there is."""
+"""The packaged Grafana dashboard has the structure that Grafana loads, and queries only existing metrics."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUERIES: list[str] = [target["expr"] for panel in PANELS for target in panel["ta
 
 
 def exposed() -> dict[str, tuple[Kind, set[str]]]:
-    """Names of series as Prometheus stores them, with what kind they are and their labels."""
+    """Return the kind and labels of each series, by the name under which Prometheus stores it."""
     series: dict[str, tuple[Kind, set[str]]] = {name: (kind, set()) for name, kind in OF_THE_PROCESS.items()}
     for metric in CATALOGUE:
         labels = set(metric.labels)
@@ -36,11 +36,11 @@ def exposed() -> dict[str, tuple[Kind, set[str]]]:
 SERIES = exposed()
 
 
-def asked(query: str) -> list[str]:
+def metrics_in(query: str) -> list[str]:
     return re.findall(r"\b(?:raftmq|process)_\w+", query)
 
 
-def test_the_board_has_what_grafana_needs_to_load_it() -> None:
+def test_dashboard_has_the_fields_that_grafana_needs() -> None:
     assert BOARD["title"] == BOARD["uid"] == "raftmq"
     assert isinstance(BOARD["schemaVersion"], int)
     assert "id" not in BOARD, "an id belongs to one Grafana; an import makes its own"
@@ -50,7 +50,7 @@ def test_the_board_has_what_grafana_needs_to_load_it() -> None:
 
 
 @pytest.mark.parametrize("panel", PANELS, ids=lambda panel: str(panel["title"]))
-def test_a_panel_is_whole(panel: dict[str, Any]) -> None:
+def test_dashboard_panel_has_title_description_datasource_and_unit(panel: dict[str, Any]) -> None:
     assert panel["type"] in {"timeseries", "stat"}
     assert panel["title"]
     assert panel["description"].endswith(".")
@@ -60,7 +60,7 @@ def test_a_panel_is_whole(panel: dict[str, Any]) -> None:
     assert panel["fieldConfig"]["defaults"]["unit"]
 
 
-def test_panels_lie_side_by_side() -> None:
+def test_dashboard_panels_do_not_overlap() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in BOARD["panels"]:
         at = panel["gridPos"]
@@ -71,8 +71,8 @@ def test_panels_lie_side_by_side() -> None:
 
 
 @pytest.mark.parametrize("query", QUERIES)
-def test_a_query_asks_for_series_that_there_are_by_labels_that_they_have(query: str) -> None:
-    names = asked(query)
+def test_dashboard_query_uses_only_existing_metrics_and_labels(query: str) -> None:
+    names = metrics_in(query)
     assert names, "a query without a metric"
     assert [name for name in names if name not in SERIES] == []
     has = set.union(*(SERIES[name][1] for name in names)) | ALWAYS
@@ -84,16 +84,16 @@ def test_a_query_asks_for_series_that_there_are_by_labels_that_they_have(query: 
 
 
 @pytest.mark.parametrize("query", QUERIES)
-def test_counters_are_asked_for_their_rate_and_gauges_for_their_value(query: str) -> None:
+def test_dashboard_applies_rate_to_counters_and_not_to_gauges(query: str) -> None:
     rated = set(re.findall(r"rate\((\w+)", query))
-    for name in asked(query):
+    for name in metrics_in(query):
         assert (SERIES[name][0] is Kind.COUNTER) == (name in rated), name
 
 
-def test_every_legend_names_labels_that_its_query_leaves() -> None:
+def test_dashboard_legends_use_only_labels_that_their_query_keeps() -> None:
     for panel in PANELS:
         for target in panel["targets"]:
             wanted = set(re.findall(r"{{(\w+)}}", target["legendFormat"]))
             groups = re.findall(r"by \(([^)]*)\)", target["expr"])
-            left = set(re.split(r",\s*", groups[0])) if groups else SERIES[asked(target["expr"])[0]][1] | ALWAYS
+            left = set(re.split(r",\s*", groups[0])) if groups else SERIES[metrics_in(target["expr"])[0]][1] | ALWAYS
             assert wanted <= left, f"{panel['title']}: {wanted - left}"

@@ -1,4 +1,4 @@
-"""The http port of a node: while its cluster moves from plain text to TLS, and how much it takes."""
+"""A node's HTTP port during a migration from plaintext to TLS, and its request size limit."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_health_checks_work_with_and_without_tls(tmp_path: Path) -> None:
         await pages.close(0)
 
 
-async def test_a_body_has_as_much_as_a_large_record_needs_and_no_more(tmp_path: Path) -> None:
+async def test_http_request_body_above_the_limit_is_rejected(tmp_path: Path) -> None:
     async def size(request: web.Request) -> web.Response:
         return web.Response(text=str(len(await request.read())))
 

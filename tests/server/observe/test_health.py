@@ -1,4 +1,4 @@
-"""What a node says of its health at each step of its life, and why."""
+"""The liveness and readiness that a node reports in each state, and the reasons that it gives."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_node_that_serves_is_live_and_ready() -> None:
     )
 
 
-def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
+def test_starting_node_lists_every_reason_that_it_is_not_ready() -> None:
     assert live(NodeState()).is_well
     assert reasons(NodeState()) == [
         "disk: not open yet",
@@ -60,14 +60,14 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         ),
     ],
 )
-def test_each_reason_alone_is_enough_and_none_asks_for_a_restart(state: NodeState, reason: str) -> None:
+def test_each_problem_fails_readiness_but_not_liveness(state: NodeState, reason: str) -> None:
     assert reasons(state) == [reason]
     assert not ready(state).is_well
     assert live(state).is_well
     assert str(ready(state)).endswith("\nnot ok\n")
 
 
-def test_halted_replicas_are_told_with_what_to_do() -> None:
+def test_readiness_lists_halted_replicas_with_advice() -> None:
     halted = tuple((f"orders/{number}", "field 9 is not known to this version") for number in range(5))
     assert reasons(replace(WELL, halted=halted)) == [
         "replicas: halted: orders/0, orders/1, orders/2 and 2 more (field 9 is not known to this version). If data is "
@@ -80,13 +80,13 @@ def test_a_slow_sync_is_not_a_hanging_disk() -> None:
     assert ready(replace(WELL, busy_s=SYNC_TIMEOUT_S)).is_well
 
 
-def test_a_node_whose_disk_failed_is_neither() -> None:
+def test_node_with_a_failed_disk_is_neither_live_nor_ready() -> None:
     failed = replace(WELL, failure="a sync failed: Input/output error")
     assert not live(failed).is_well
     assert reasons(failed) == ["process: a sync failed: Input/output error"]
 
 
-def test_a_disk_that_runs_full_is_told_and_sends_no_reader_away() -> None:
+def test_full_disk_is_reported_but_keeps_the_node_ready() -> None:
     for level in (DiskLevel.LOW, DiskLevel.FULL):
         verdict = ready(replace(WELL, disk=level))
         assert verdict.is_well

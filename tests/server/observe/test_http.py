@@ -50,7 +50,7 @@ async def server() -> AsyncIterator[Listener]:
 
 
 @pytest.mark.parametrize("wildcard", ["::", "0.0.0.0", "*"])
-async def test_a_wildcard_of_either_family_listens_to_both(wildcard: str) -> None:
+async def test_wildcard_bind_listens_on_ipv4_and_ipv6(wildcard: str) -> None:
     server = serving()
     port = await server.start(wildcard, 0)
     families = ["127.0.0.1", "::1"] if socket.has_dualstack_ipv6() and _has_loopback_ipv6() else ["127.0.0.1"]
@@ -89,7 +89,9 @@ def _has_loopback_ipv6() -> bool:
         (b"x" * (4 * http.REQUEST_BYTES_MAX), b"400"),
     ],
 )
-async def test_status_lines(server: Listener, caplog: pytest.LogCaptureFixture, request_: bytes, status: bytes) -> None:
+async def test_http_requests_get_the_right_status_and_log_nothing(
+    server: Listener, caplog: pytest.LogCaptureFixture, request_: bytes, status: bytes
+) -> None:
     port = await server.start("127.0.0.1", 0)
     assert (await ask(port, request_)).split(b" ")[1] == status
     assert caplog.records == []  # or anybody could fill the node's log
@@ -97,13 +99,13 @@ async def test_status_lines(server: Listener, caplog: pytest.LogCaptureFixture, 
 
 
 @pytest.mark.parametrize("value", ["secret" * 12_000, "secret\0"], ids=["too long", "malformed"])
-async def test_an_error_does_not_quote_a_header(server: Listener, value: str) -> None:
+async def test_http_error_response_does_not_echo_a_header(server: Listener, value: str) -> None:
     port = await server.start("127.0.0.1", 0)
     answer = await ask(port, f"GET /page HTTP/1.1\r\nHost: a\r\nCookie: {value}\r\n\r\n".encode())
     assert (answer.split(b" ")[1], b"secret" in answer) == (b"400", False)
 
 
-async def test_headers_are_limited_together_but_bodies_and_earlier_requests_do_not_count() -> None:
+async def test_header_size_limit_applies_per_request_and_excludes_the_body() -> None:
     async def size(request: web.Request) -> web.Response:
         return web.Response(text=f"{len(await http.read_body(request, http.BODY_BYTES_MAX))}\n")
 
@@ -122,7 +124,7 @@ async def test_headers_are_limited_together_but_bodies_and_earlier_requests_do_n
         await server.close(0)
 
 
-async def test_a_page_that_fails_is_a_line_in_the_log_and_says_nothing_outside(server: Listener) -> None:
+async def test_failing_http_handler_is_logged_and_returns_a_bare_500(server: Listener) -> None:
     port = await server.start("127.0.0.1", 0)
     with capture_logs() as logs:
         answer = await ask(port, get("/broken"))
@@ -131,7 +133,7 @@ async def test_a_page_that_fails_is_a_line_in_the_log_and_says_nothing_outside(s
     assert [str(line["exc_info"]) for line in logs] == ["swordfish"]
 
 
-async def test_a_client_that_says_nothing_is_cut_off(server: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_http_request_times_out(server: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.01)
     port = await server.start("127.0.0.1", 0)
     assert await ask(port, b"GET /page HTTP/1.1\r\n") == b""
@@ -139,8 +141,8 @@ async def test_a_client_that_says_nothing_is_cut_off(server: Listener, monkeypat
     assert (await ask(port, get("/page"))).endswith(b"well\n")
 
 
-async def test_silent_connections_keep_nobody_from_being_answered(server: Listener) -> None:
-    """As when an orchestrator asks whether the node is well."""
+async def test_idle_http_connections_do_not_lock_out_new_requests(server: Listener) -> None:
+    """An orchestrator's health check must still get through."""
     port = await server.start("127.0.0.1", 0)
     silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX)]
     assert (await ask(port, get("/page"))).endswith(b"well\n")
@@ -153,7 +155,7 @@ async def test_silent_connections_keep_nobody_from_being_answered(server: Listen
         writer.close()
 
 
-async def test_a_request_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_http_request_above_the_concurrency_limit_gets_503(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "REQUESTS_MAX", 1)
     asked, may_answer = asyncio.Event(), asyncio.Event()
 
@@ -172,7 +174,7 @@ async def test_a_request_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     await server.close(0)
 
 
-async def test_close_cuts_what_is_open_and_frees_the_port(server: Listener) -> None:
+async def test_http_listener_close_drops_connections_and_frees_the_port(server: Listener) -> None:
     port = await server.start("127.0.0.1", 0)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     assert (await ask(port, get("/page"))).endswith(b"well\n")

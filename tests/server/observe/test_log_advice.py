@@ -1,4 +1,4 @@
-"""Whoever is woken by a line of the log reads in it what it means, and what to do."""
+"""Every warning and error in a node's log says what it means and what to do."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WORDS = {"full": {"partition is full", "queue group is full"}}
 
 
 def failures() -> Iterator[tuple[str, str]]:
-    """(where, event) of every line of a node that tells of a failure."""
+    """Yield (location, event) for every warning or error that a node can log."""
     for path in sorted(PACKAGE.rglob("*.py")):
         if path.relative_to(PACKAGE).parts[0] in NO_NODE:
             continue
@@ -32,7 +32,7 @@ def _is_failure(call: ast.Attribute) -> bool:
     return told and call.attr in ("warning", "error", "critical", "exception")
 
 
-def test_each_failure_says_what_it_means_and_what_to_do() -> None:
+def test_every_logged_warning_and_error_has_advice() -> None:
     found = list(failures())
     assert len(found) > 30
     assert [(where, event) for where, event in found if event not in ADVICE] == [], "say it in observe/log_advice.py"

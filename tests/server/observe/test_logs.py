@@ -1,4 +1,4 @@
-"""Log lines through a real pipe: in order while somebody reads, dropped and counted while nobody does."""
+"""Logging through a real pipe. Lines stay in order while it is read, and are dropped and counted while it is not."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Pipe:
             self.reader = -1
 
     def close(self) -> None:
-        """With nobody to read, a sink that is stuck comes to its end: only then may its descriptor become another's."""
+        """Close the reader first, so that stuck sinks finish. Only then may the writer's descriptor be reused."""
         self.close_reader()
         for sink in self._sinks:
             assert sink.flush(60)
@@ -62,7 +62,7 @@ def read_lines(reader: int, until: str) -> list[str]:
     return data.decode().splitlines()
 
 
-def test_lines_come_out_as_they_went_in(pipe: Pipe) -> None:
+def test_log_lines_are_written_in_order(pipe: Pipe) -> None:
     sink = pipe.sink()
     for number in range(100):
         sink.put(f"line {number}")
@@ -71,7 +71,7 @@ def test_lines_come_out_as_they_went_in(pipe: Pipe) -> None:
     assert sink.dropped == 0
 
 
-def test_nobody_waits_for_a_sink_that_stopped_and_the_loss_is_told_where_it_is(pipe: Pipe) -> None:
+def test_stalled_log_sink_drops_lines_and_marks_the_gap(pipe: Pipe) -> None:
     sink = pipe.sink(bytes_max=10_000)
     for number in range(1_000):  # 100 bytes each: far more than pipe and queue hold
         sink.put(f"line {number:04} ".ljust(99, "."))
@@ -97,7 +97,7 @@ def test_nobody_waits_for_a_sink_that_stopped_and_the_loss_is_told_where_it_is(p
     sink.close()
 
 
-def test_a_loss_is_told_although_no_line_follows(pipe: Pipe) -> None:
+def test_dropped_log_lines_are_reported_even_if_no_line_follows(pipe: Pipe) -> None:
     sink = pipe.sink(bytes_max=300)
     for _ in range(PIPE_BYTES):
         sink.put("x" * 99)
@@ -109,7 +109,7 @@ def test_a_loss_is_told_although_no_line_follows(pipe: Pipe) -> None:
     sink.close()
 
 
-def test_a_reader_that_went_for_good_costs_lines_and_nothing_else(pipe: Pipe) -> None:
+def test_closed_log_pipe_only_drops_lines(pipe: Pipe) -> None:
     pipe.close_reader()
     sink = pipe.sink()
     for number in range(10):
@@ -119,7 +119,7 @@ def test_a_reader_that_went_for_good_costs_lines_and_nothing_else(pipe: Pipe) ->
     assert sink.dropped == 10
 
 
-def test_the_end_does_not_wait_forever(pipe: Pipe) -> None:
+def test_log_sink_flush_and_close_time_out(pipe: Pipe) -> None:
     sink = pipe.sink()
     sink.put("x" * 2 * PIPE_BYTES)
     assert not sink.flush(0.01)
@@ -129,7 +129,7 @@ def test_the_end_does_not_wait_forever(pipe: Pipe) -> None:
     assert sink.dropped == 1
 
 
-def test_a_line_without_end_is_cut(pipe: Pipe) -> None:
+def test_overlong_log_line_is_truncated(pipe: Pipe) -> None:
     sink = pipe.sink()
     sink.put("x" * 10 * LINE_BYTES_MAX)
     sink.put("next")
@@ -137,7 +137,7 @@ def test_a_line_without_end_is_cut(pipe: Pipe) -> None:
     sink.close()
 
 
-def test_threads_do_not_mix_their_lines(pipe: Pipe) -> None:
+def test_log_lines_from_several_threads_are_not_interleaved(pipe: Pipe) -> None:
     sink = pipe.sink()
 
     def talk(name: str) -> None:
@@ -187,7 +187,7 @@ print("afterwards", file=sys.stderr)
 """
 
 
-def test_all_that_python_prints_goes_through_the_sink_with_the_node_in_it() -> None:
+def test_all_python_output_is_logged_with_the_node_id() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     lines = done.stderr.splitlines()
     said = [line.partition(" ")[2] for line in lines if line.startswith("timestamp=")]
@@ -210,8 +210,7 @@ def test_all_that_python_prints_goes_through_the_sink_with_the_node_in_it() -> N
     assert done.stdout == ""
 
 
-def test_a_library_that_logs_finds_its_way_back(pipe: Pipe) -> None:
-    """The block leaves logging as it was."""
+def test_logging_context_restores_stderr_and_handlers(pipe: Pipe) -> None:
     before = (sys.stderr, list(logging.getLogger().handlers))
     with logging_to(pipe.writer, NodeId(1)):
         assert sys.stderr is not before[0]

@@ -1,4 +1,4 @@
-"""The catalogue of metrics keeps Prometheus's conventions, and readings become text that Prometheus reads."""
+"""The metric catalog follows Prometheus's conventions, and readings render as text that Prometheus can parse."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def lint(metric: Metric) -> list[str]:
 
 
 @pytest.mark.parametrize("metric", CATALOGUE, ids=lambda metric: metric.name)
-def test_names_keep_the_conventions(metric: Metric) -> None:
+def test_metric_names_follow_prometheus_conventions(metric: Metric) -> None:
     assert lint(metric) == []
 
 
@@ -67,14 +67,14 @@ def test_names_keep_the_conventions(metric: Metric) -> None:
     ],
     ids=lambda metric: metric.name,
 )
-def test_the_lint_finds_what_it_is_for(metric: Metric) -> None:
+def test_metric_lint_detects_convention_violations(metric: Metric) -> None:
     try:
         assert lint(metric) != []
     except IndexError:
         assert metric.help == ""
 
 
-def test_names_are_given_once() -> None:
+def test_metric_names_are_unique() -> None:
     names = [metric.name for metric in CATALOGUE]
     assert len(set(names)) == len(names) > 50
 
@@ -83,7 +83,7 @@ def parsed(readings: Readings) -> dict[str, Family]:
     return {family.name: family for family in families(readings)}
 
 
-def test_the_text_is_the_same_as_that_of_the_prometheus_library() -> None:
+def test_metrics_text_matches_the_prometheus_client_library() -> None:
     rng, readings, expected = Random(1), Readings(), list[Family]()
     texts = ["", "orders", 'a"b', "a\\", "\\n", "a\nb", "{0}", "%s", "é😀", 1, True, 0, "1"]
     numbers = [0, 1, True, -1, 0.25, 1e-9, 1_234_567, 2**63, 1e300, math.inf, -math.inf, math.nan]
@@ -105,7 +105,7 @@ def test_the_text_is_the_same_as_that_of_the_prometheus_library() -> None:
     assert render(readings) == generate_latest(collector)
 
 
-def test_readings_are_what_prometheus_reads() -> None:
+def test_prometheus_parser_reads_counters_gauges_and_histograms() -> None:
     distribution = Histogram((0.1, 1))
     for value in (0.05, 0.5, 0.5, 7):
         distribution.add(value)
@@ -130,7 +130,7 @@ def test_readings_are_what_prometheus_reads() -> None:
     ]
 
 
-def test_a_metric_nobody_has_read_is_left_out_and_the_rest_is_in_the_catalogues_order() -> None:
+def test_metrics_render_in_catalog_order_and_omit_unread_ones() -> None:
     readings = Readings()
     for metric in reversed(CATALOGUE):
         if metric.kind is Kind.HISTOGRAM:
@@ -141,6 +141,6 @@ def test_a_metric_nobody_has_read_is_left_out_and_the_rest_is_in_the_catalogues_
     assert names == [metric.name for metric in CATALOGUE if metric is not metrics.NODE_READY]
 
 
-def test_a_value_needs_every_label() -> None:
+def test_metric_reading_with_a_missing_label_is_rejected() -> None:
     with pytest.raises(AssertionError, match="raftmq_calls_total"):
         Readings().put(metrics.CALLS, 1, "method")

@@ -41,8 +41,8 @@ def assemblies(cluster: Cluster) -> list[NodeCore]:
     return [node.node_core for node in cluster._cluster.nodes.values() if node.node_core is not None]
 
 
-def told(cluster: Cluster) -> Told:
-    """The sum over all nodes, as Prometheus would be asked for it."""
+def metric_sums(cluster: Cluster) -> Told:
+    """Return the metrics summed over all nodes, as a Prometheus query would."""
     sums: Told = Counter()
     for node_core in assemblies(cluster):
         readings = Readings()
@@ -74,7 +74,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 async def work(client: Client, settings: QueueSettings) -> None:
-    """Of nine records two are done, one has failed for good, one fails later, two are with a worker."""
+    """Of nine records, acknowledge two, dead-letter one, retry one later, and leave two leased."""
     async with client:
         await client.queues.set_group(TOPIC, GROUP, settings)
         async with client.producer(TOPIC) as producer:
@@ -94,15 +94,15 @@ async def take(worker: QueueWorker, count: int) -> list[QueueMessage]:
 
 
 async def describe(client: Client) -> QueueCounts:
-    """Of the first partition."""
+    """Return the counts of the first partition."""
     async with client:
         return (await client.queues.describe_group(TOPIC, GROUP))[1][0]
 
 
-def test_every_record_is_told_in_one_state_and_all_of_them_together_are_as_many_as_there_are(cluster: Cluster) -> None:
+def test_queue_metrics_count_every_record_in_exactly_one_state(cluster: Cluster) -> None:
     cluster.run(work(cluster.client(), QueueSettings(lease_ms=3_600_000)))
     cluster.pass_time(2)  # what it had not taken up is given back as the worker ends
-    sums = told(cluster)
+    sums = metric_sums(cluster)
     assert states(sums) == {"ready": 3, "leased": 2, "delayed": 1, "parked": 1, "done": 2}
     assert sums[("offsets",)] == sum(states(sums).values()) == 9
     outcomes = {key[1]: count for key, count in sums.items() if key[0] == "outcomes_total" and count}
@@ -112,10 +112,10 @@ def test_every_record_is_told_in_one_state_and_all_of_them_together_are_as_many_
 
 
 def acked(cluster: Cluster) -> int:
-    return told(cluster)[("outcomes_total", "acked")]
+    return metric_sums(cluster)[("outcomes_total", "acked")]
 
 
-def test_what_another_leader_has_counted_is_not_counted_again(cluster: Cluster) -> None:
+def test_ack_counter_does_not_double_count_after_a_leader_change(cluster: Cluster) -> None:
     """A counter that jumps or resets would look like a burst of work that never happened."""
 
     async def acknowledge(client: Client, count: int) -> None:
@@ -142,14 +142,14 @@ def test_what_another_leader_has_counted_is_not_counted_again(cluster: Cluster) 
         assert acked(cluster) == total
 
 
-def test_a_replicas_counts_stay_in_the_sum_when_it_is_removed_or_reset() -> None:
+def test_summed_counter_does_not_drop_when_a_replica_is_removed_or_reset() -> None:
     one, two = GroupId(1), GroupId(2)
     total = Sum()
     readings: list[dict[GroupId, int]] = [{one: 3, two: 1}, {one: 4}, {one: 4, two: 0}, {one: 1, two: 2}, {}]
     assert [total.read(counted) for counted in readings] == [4, 5, 5, 8, 8]
 
 
-def test_what_is_not_introduced_yet_is_told_as_unseen(cluster: Cluster) -> None:
+def test_records_not_yet_loaded_by_a_queue_are_counted_as_unseen(cluster: Cluster) -> None:
     async def produce(client: Client) -> None:
         async with client:
             await client.queues.set_group(TOPIC, GROUP)
@@ -159,12 +159,12 @@ def test_what_is_not_introduced_yet_is_told_as_unseen(cluster: Cluster) -> None:
 
     cluster.run(produce(cluster.client()))
     cluster.until(lambda: len(list(replicas(cluster))) == 6)
-    sums = told(cluster)
+    sums = metric_sums(cluster)
     assert states(sums) == {"unseen": 5}
     assert sums[("offsets",)] == 5
 
 
-def test_a_breaker_is_told_while_it_is_open_and_while_it_lets_one_message_try(cluster: Cluster) -> None:
+def test_circuit_breaker_metrics_show_open_and_half_open_states(cluster: Cluster) -> None:
     async def fail(client: Client) -> None:
         async with client:
             settings = QueueSettings(breaker_failures=2, breaker_pause_ms=20_000, lease_ms=3_600_000)
@@ -181,7 +181,7 @@ def test_a_breaker_is_told_while_it_is_open_and_while_it_lets_one_message_try(cl
     opened = cluster.run(describe(cluster.client()))
     assert (opened.breaker_trying, opened.breaker_opened) == (False, 1)
     assert opened.breaker_open_until_ms is not None
-    sums = told(cluster)
+    sums = metric_sums(cluster)
     assert (sums[("breakers", "open")], sums[("breakers", "trying")]) == (1, 0)
     assert sums[("outcomes_total", "breaker_opened")] == 1
     cluster.pass_time(5)
@@ -190,7 +190,7 @@ def test_a_breaker_is_told_while_it_is_open_and_while_it_lets_one_message_try(cl
     cluster.pass_time(20)  # nothing is appended meanwhile
     trying = cluster.run(describe(cluster.client()))
     assert (trying.breaker_open_until_ms, trying.breaker_trying, trying.breaker_opened) == (None, True, 1)
-    sums = told(cluster)
+    sums = metric_sums(cluster)
     assert (sums[("breakers", "open")], sums[("breakers", "trying")]) == (0, 1)
 
     async def succeed(client: Client) -> None:
@@ -201,7 +201,7 @@ def test_a_breaker_is_told_while_it_is_open_and_while_it_lets_one_message_try(cl
     cluster.run(succeed(cluster.client()))
     closed = cluster.run(describe(cluster.client()))
     assert (closed.breaker_open_until_ms, closed.breaker_trying, closed.breaker_opened) == (None, False, 1)
-    sums = told(cluster)
+    sums = metric_sums(cluster)
     assert (sums[("breakers", "open")], sums[("breakers", "trying")]) == (0, 0)
 
 
@@ -218,24 +218,24 @@ def _forget_what_was_closed(group: QueueGroup) -> None:
 
 
 @pytest.mark.parametrize("damage", [_lose_one, _have_one_twice, _forget_what_was_closed])
-def test_a_record_in_no_state_or_in_two_is_a_violation_wherever_it_is(
+def test_record_in_no_state_or_two_counts_as_a_violation_on_each_replica(
     cluster: Cluster, damage: Callable[[QueueGroup], None]
 ) -> None:
     cluster.run(work(cluster.client(), QueueSettings(lease_ms=3_600_000)))
     cluster.pass_time(2)
     with capture_logs() as logs:
-        assert told(cluster)[("violations",)] == 0
+        assert metric_sums(cluster)[("violations",)] == 0
     assert logs == []
     for group in replicas(cluster):
         if group.open:
             damage(group)
     with capture_logs() as logs:
-        assert told(cluster)[("violations",)] == 3
+        assert metric_sums(cluster)[("violations",)] == 3
     assert [line["queue"] for line in logs] == [GROUP] * 3
 
 
-def large(leases: int) -> QueueGroup:
-    """A million records that nobody has acknowledged, some of them with leases of their own."""
+def large_group(leases: int) -> QueueGroup:
+    """Return a group with a million unacknowledged records, of which `leases` have a lease each."""
     partition = Partition(Rules(lease_ms=3_600_000))
     group = partition.group
     group.frontier = 1_000_000
@@ -249,10 +249,10 @@ def large(leases: int) -> QueueGroup:
 
 
 @pytest.mark.parametrize("leases", [0, 100_000])
-def test_to_check_the_numbers_costs_the_same_however_many_records_and_leases_there_are(
+def test_queue_invariant_check_does_not_iterate_over_records_or_leases(
     leases: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    group = large(leases)
+    group = large_group(leases)
 
     def walked(*_: object) -> Any:
         raise RuntimeError("somebody looks at every record")

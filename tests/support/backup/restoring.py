@@ -1,4 +1,4 @@
-"""Helpers that `node/backup/test_restoring.py` shares with other tests."""
+"""Restores one node from a backup."""
 
 from __future__ import annotations
 

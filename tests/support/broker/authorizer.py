@@ -1,4 +1,4 @@
-"""Helpers that `node/broker/test_authorizer.py` shares with other tests."""
+"""Helpers for tests of access rules on a broker."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BILLING, ADMIN = Caller.user("billing"), Caller.user("admin")
 
 @pytest.fixture
 def guarded(node: Node) -> Node:
-    """A node on which only rules allow anything, but to admin."""
+    """A node that allows only what its access rules allow, except to the user admin."""
     node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
     return node
 
@@ -43,7 +43,7 @@ async def refused(node: Node, method: str, request: Any, caller: Caller) -> Raft
 
 
 def fill(request: Any, path: str, name: str) -> None:
-    """Write `name` where a row of the table says that the request has it."""
+    """Set the request's field at the dotted `path` to `name`."""
     field, _, rest = path.partition(".")
     if field.endswith("[]"):
         rows = getattr(request, field.removesuffix("[]"))

@@ -1,4 +1,4 @@
-"""Helpers that `node/broker/test_group_service.py` shares with other tests."""
+"""Helpers that call a broker's consumer group service."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ COORDINATORS = (GroupId(101), GroupId(102))
 
 
 def lead(node: Node) -> None:
-    """It coordinates all groups, and leads all partitions."""
+    """Make the node the coordinator of all groups and the leader of all partitions."""
     node.host.leaders |= dict.fromkeys((*COORDINATORS, GroupId(2)), NodeId(node.host.me))
 
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/broker/test_polling.py` shares with other tests."""
+"""Helpers that produce records and poll them as a member of a consumer group."""
 
 from __future__ import annotations
 

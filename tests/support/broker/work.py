@@ -1,4 +1,4 @@
-"""Helpers that `node/broker/test_work.py` shares with other tests."""
+"""Helpers that open a Work stream and read its results."""
 
 from __future__ import annotations
 

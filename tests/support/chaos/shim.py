@@ -1,4 +1,4 @@
-"""Helpers that `testing/chaos/test_shim.py` shares with other tests."""
+"""Builds the preloaded fault injection library, and runs Python code under it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `testing/chaos/test_verdict.py` shares with other tests."""
+"""A minimal experiment and its run directory, for tests of chaos verdicts."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ FIRED = {"fault": 0, "name": "kill node 1", "injected_s": 0.1, "healed_s": 0.2, 
          "evidence": {}}  # fmt: skip
 
 
-def leave(folder: Path, *parts: Events, **fault: Any) -> Path:
-    """What a run leaves."""
+def write_run_directory(folder: Path, *parts: Events, **fault: Any) -> Path:
+    """Write the files that a run leaves in its directory."""
     (folder / EXPERIMENT_FILE).write_text(parse(TEXT, source="x").model_dump_json())
     (folder / RUN_FILE).write_text('{"seed": 5}')
     (folder / FAULTS_FILE).write_text(json.dumps(FIRED | fault) + "\n")

@@ -1,4 +1,4 @@
-"""Helpers that `cli/test_bench_loads.py` shares with other tests."""
+"""Fixed baseline measurements for tests of the benchmark command."""
 
 from __future__ import annotations
 

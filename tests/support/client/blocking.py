@@ -1,4 +1,4 @@
-"""Helpers that `client/test_blocking.py` shares with other tests."""
+"""Runs test code against the blocking client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 async def program(cluster: Cluster, work: Callable[[BlockingClient], T]) -> T:
-    """Run `work` in a thread, as a program without a loop would."""
+    """Run `work` with a blocking client in a thread that has no event loop."""
 
     def main() -> T:
         with raftmq.blocking.connect(cluster.addresses) as client:

@@ -1,4 +1,4 @@
-"""Helpers that `client/test_commits.py` shares with other tests."""
+"""A scripted coordinator for tests of offset commits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LOST = Unavailable("the connection broke", outcome=Outcome.UNKNOWN)
 
 
 class ScriptedCalls(CoordinatorCalls):
-    """Answers one attempt after the other; the last answer is given again. An event among them is waited for first."""
+    """Returns the scripted responses in order, and repeats the last. An event in the script is awaited first."""
 
     def __init__(self, *answers: Any) -> None:
         super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy(initial_ms=1, max_ms=1))), "billing")

@@ -1,4 +1,4 @@
-"""Helpers that `client/test_consumer.py` shares with other tests."""
+"""Helpers that fill a partition and read from a consumer."""
 
 from __future__ import annotations
 

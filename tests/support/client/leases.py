@@ -1,4 +1,4 @@
-"""Helpers that `client/test_leases.py` shares with other tests."""
+"""A fake queue partition for tests of workers and their leases."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Partition:
         self._has_come = asyncio.Event()
 
     def come(self, *offsets: int) -> None:
-        """There are messages."""
+        """Make the messages at these offsets ready."""
         self.ready += offsets
         self._has_come.set()
 
@@ -74,7 +74,7 @@ class Partition:
 
 
 async def until(holds: Callable[[], object]) -> None:
-    """Turns of the loop are what counts."""
+    """Yield to the event loop until the condition holds."""
     async with asyncio.timeout(60):
         while not holds():  # noqa: ASYNC110
             await asyncio.sleep(0)

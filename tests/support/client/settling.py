@@ -1,4 +1,4 @@
-"""Helpers that `client/test_settling.py` shares with other tests."""
+"""A scripted router and a message holder for tests of acknowledgements."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftmq.errors import (
 
 
 class ScriptedRouter:
-    """Answers the calls to a partition one after the other; the last answer is given again."""
+    """Returns the scripted responses to a partition's calls in order, and repeats the last."""
 
     def __init__(self, *answers: Any) -> None:
         self.policy = RetryPolicy(initial_ms=1, max_ms=1)
@@ -30,7 +30,7 @@ class ScriptedRouter:
 
 
 class Holder:
-    """Holds messages, of which it counts those that it holds no more."""
+    """Stands in for the worker that holds messages, and counts in `free` those that it no longer holds."""
 
     topic, group = "orders", "billing"
 
@@ -45,4 +45,4 @@ class Holder:
         self.free += 1
 
     def _abandoned(self, _delivery: Delivery) -> None:
-        """Nobody asks."""
+        """Do nothing, because no test checks this."""

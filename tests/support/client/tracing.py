@@ -1,4 +1,4 @@
-"""Helpers that `client/test_tracing.py` shares with other tests."""
+"""Collects OpenTelemetry spans in memory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftmq.client import tracing
 
 
 class Spans:
-    """What the program's tracing tool gets."""
+    """The spans that the application's tracing backend receives."""
 
     def __init__(self) -> None:
         self._exporter = InMemorySpanExporter()
@@ -40,7 +40,7 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spans]:
 
 
 def parent(headers: Any) -> str:
-    """The trace and the span that a record was sent in."""
+    """Return the ids of the trace and the span in which a record was sent."""
     return dict(headers)["traceparent"].decode()[3:52]
 
 

@@ -1,4 +1,4 @@
-"""Helpers that `client/test_transacting.py` shares with other tests."""
+"""A fake coordinator and a fake queue that take part in transactions."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.client.cluster import Cluster
 from tests.support.client.leases import Partition
 
 
-class Ledger(Coordinator):
-    """Keeps what belongs to a transaction aside until its end."""
+class TransactionalCoordinator(Coordinator):
+    """A coordinator that applies a transaction's offsets only once the transaction has committed."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Ledger(Coordinator):
 
 
 class Queue(Partition):
-    """Takes acknowledgements that belong to a transaction, too."""
+    """A queue partition that also accepts transactional acknowledgements."""
 
     def __init__(self, messages: int) -> None:
         super().__init__(messages)

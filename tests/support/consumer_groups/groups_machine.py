@@ -1,4 +1,4 @@
-"""Helpers that `core/consumer_groups/test_groups_machine.py` shares with other tests."""
+"""Builds commands for the state machine of consumer groups."""
 
 from __future__ import annotations
 

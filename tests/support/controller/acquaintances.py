@@ -1,4 +1,4 @@
-"""Helpers that `node/controller/test_acquaintances.py` shares with other tests."""
+"""Helpers that change the controller's voters and its leader."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ TIMEOUT_MS = 10_000
 
 
 def replace(cluster: Nodes, going: int, joined: int) -> None:
-    """Drain `going`, whose vote on the metadata `joined` gets."""
+    """Drain the node `going`, and wait until `joined` has replaced it as a metadata voter."""
     leader = cluster.leader()
     cluster.do(leader, cluster.node_core(leader).operations.drain_node(NodeId(going), TIMEOUT_MS))
 
@@ -21,7 +21,7 @@ def replace(cluster: Nodes, going: int, joined: int) -> None:
 
 
 def lead(cluster: Nodes, wanted: int) -> bool:
-    """Whether `wanted` leads the controller; else its leader is asked to hand over."""
+    """Return whether `wanted` is the controller. If it is not, request a leadership transfer to it."""
     leader = cluster.leader()
     if leader != wanted:
         cluster.node_core(leader).local_partitions.transfer(CONTROLLER_GROUP, NodeId(wanted))

@@ -1,4 +1,4 @@
-"""Helpers that `node/controller/test_decisions_in_order.py` shares with other tests."""
+"""A controller decision that allocates producer ids."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/controller/test_operations.py` shares with other tests."""
+"""Helpers that start cluster operations on the controller and wait for them."""
 
 from __future__ import annotations
 
@@ -31,6 +31,6 @@ def until_over(cluster: Nodes, operation: OperationRecord, seconds: float = 60) 
 
 
 def spare(cluster: Nodes, topic: TopicRecord) -> int:
-    """The node without a replica."""
+    """Return the node that has no replica of the topic."""
     (free,) = set(cluster.nodes) - {replica.node for replica in topic.partitions[0].replicas}
     return free

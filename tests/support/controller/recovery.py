@@ -1,4 +1,4 @@
-"""Helpers that `node/controller/test_recovery.py` shares with other tests."""
+"""Helpers for tests of recovery from a lost quorum."""
 
 from __future__ import annotations
 

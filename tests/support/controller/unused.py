@@ -1,4 +1,4 @@
-"""Helpers that `node/controller/test_unused.py` shares with other tests."""
+"""Helpers that call a gRPC method on a simulated node."""
 
 from __future__ import annotations
 

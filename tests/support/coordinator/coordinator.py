@@ -1,4 +1,4 @@
-"""Helpers that `node/coordinator/test_coordinator.py` shares with other tests."""
+"""A group coordinator with a fake host and a manual clock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RETENTION_MS = 86_400_000
 
 
 class StuckHost(GroupsHost):
-    """One Raft group commits nothing while ``stuck`` names it."""
+    """A host on which the Raft group in ``stuck`` commits nothing."""
 
     def __init__(self) -> None:
         super().__init__(lambda group: group not in self.lost)
@@ -60,13 +60,13 @@ class Setting:
         return standing.epoch, [one.partition for one in standing.assigned]
 
     async def look(self) -> None:
-        """Once, and let what can be done be done."""
+        """Run the coordinator's periodic check once, and let the tasks that it starts run."""
         self.coordinator.look()
         for _ in range(10):
             await asyncio.sleep(0)
 
     async def pass_time(self, milliseconds: int) -> None:
-        """And look then."""
+        """Advance the clock, and run the coordinator's periodic check."""
         self.clock.now += milliseconds
         await self.look()
         await self.look()

@@ -1,4 +1,4 @@
-"""Helpers that `node/coordinator/test_positions.py` shares with other tests."""
+"""A simulated cluster for tests of how consumer group offsets affect depth limits and retention."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NEWS_S = 8
 
 
 class Cluster(Nodes):
-    """One topic of one partition, and coordinators of consumer groups."""
+    """A cluster with one single-partition topic, and the coordinators of consumer groups."""
 
     topic: TopicRecord
 
@@ -67,7 +67,7 @@ class Cluster(Nodes):
         ]
 
     def restraints(self) -> list[cluster_pb2.Restraint]:
-        """What the partition's leader says of who holds producers back."""
+        """Return the restraints on producers that the partition's leader reports."""
         lead = self.leader(GROUP)
         answer = self.do(
             lead, self.node_core(lead).dispatcher.serve(rpc_methods.DESCRIBE_CLUSTER.path, b"", 5_000, ANONYMOUS)
@@ -75,13 +75,13 @@ class Cluster(Nodes):
         return list(cluster_pb2.DescribeClusterResponse.FromString(answer).view.restraints)
 
     def keep_for_all(self) -> None:
-        """The topic gets a queue group that removes what all groups are done with."""
+        """Add a queue group that deletes records once all groups have processed them."""
         leader = self.leader()
         wish = SetQueueGroup("orders", "workers", QueueSettings(retention="all_groups"))
         self.do(leader, self.at(leader).queue_groups.set(wish, 10_000))
 
     def work_off(self) -> int:
-        """How many messages the queue group had, and has acknowledged."""
+        """Receive and acknowledge the queue group's messages, and return their number."""
         lead = self.leader(GROUP)
         queues, group = self.node_core(lead).queues, next(iter(self.image(lead).queue_groups.values()))
         received = self.do(lead, receive(queues, group))
@@ -90,7 +90,7 @@ class Cluster(Nodes):
         return len(claims)
 
     def silence(self, coordinator: GroupId, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The leader of the topic can ask it no more."""
+        """Make a coordinator unreachable for the topic's leader."""
         local_partitions = self.node_core(self.leader(GROUP)).local_partitions
         asked = local_partitions.leader_of
         monkeypatch.setattr(local_partitions, "leader_of", lambda group: None if group == coordinator else asked(group))

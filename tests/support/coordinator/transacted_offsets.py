@@ -1,4 +1,4 @@
-"""Helpers that `node/coordinator/test_transacted_offsets.py` shares with other tests."""
+"""A simulated cluster that commits consumer group offsets in transactions."""
 
 from __future__ import annotations
 

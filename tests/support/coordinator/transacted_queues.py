@@ -1,4 +1,4 @@
-"""Helpers that `node/coordinator/test_transacted_queues.py` shares with other tests."""
+"""A simulated cluster that acknowledges queue messages in transactions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GROUP = "packing"
 
 
 class Queues(Cluster):
-    """Everything is in partition 0."""
+    """A cluster whose queue messages are all in partition 0."""
 
     def receive(self, wait_s: int = 1) -> list[queue_pb2.QueueMessage]:
         request = queue_pb2.ReceiveRequest(topic="orders", group=GROUP, partition=0, max_messages=100)
@@ -23,20 +23,20 @@ class Queues(Cluster):
     def ack(
         self, messages: list[queue_pb2.QueueMessage], transaction: types_pb2.Transaction | None = None
     ) -> list[str]:
-        """Why any of them was not acknowledged."""
+        """Acknowledge messages, and return the error reason of each one that failed."""
         tokens = [message.token for message in messages]
         request = queue_pb2.AckRequest(topic="orders", group=GROUP, tokens=tokens, transaction=transaction)
         answer = self.call("Queue.Ack", request, queue_pb2.AckResponse)
         return [failure.error.reason for failure in answer.failures]
 
     def counts(self) -> tuple[int, int, int, int]:
-        """Messages that are unseen, ready, leased, done."""
+        """Return the numbers of unseen, ready, leased and done messages."""
         request = queue_pb2.DescribeGroupRequest(topic="orders", group=GROUP, partitions=[0])
         (found,) = self.call("Queue.DescribeGroup", request, queue_pb2.DescribeGroupResponse).partitions
         return found.unseen, found.ready, found.leased, found.done
 
     def metrics(self) -> tuple[float, float]:
-        """How many messages are in a state, and how many there are, as partition 0's leader tells it."""
+        """Return the number of messages in any state and the total number, from the metrics of partition 0's leader."""
         group = self.image(self.leader()).topics["orders"].partitions[0].group
         readings = Readings()
         collect(readings, self.node_core(self.leader(group)), Outcomes())

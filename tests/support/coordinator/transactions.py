@@ -1,4 +1,4 @@
-"""Helpers that `node/coordinator/test_transactions.py` shares with other tests."""
+"""A simulated cluster with helpers that begin, fill and end transactions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SETTLES_S = 3
 
 
 class Cluster(Nodes):
-    """One topic of two partitions."""
+    """A cluster with one topic of two partitions."""
 
     def begin(self) -> None:
         leader = self.leader()
@@ -61,7 +61,7 @@ class Cluster(Nodes):
         return [stored.record.value.decode() for stored in answer.records]
 
     def coordinator(self, name: str = "billing") -> tuple[GroupId, NodeId]:
-        """The Raft group of an id, and the node that leads it."""
+        """Return the Raft group that coordinates a transactional id, and its leader."""
         partitions = self.image(self.leader()).topics[TRANSACTIONS_TOPIC].partitions
         at = partitions[partition_for_key(name.encode(), len(partitions))].group
         return at, self.leader(at)

@@ -1,4 +1,4 @@
-"""Helpers that `hostile/test_sqs.py` shares with other tests."""
+"""A real node with an SQS listener and little produce memory, for tests of bad requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_amqp_clients.py` shares with other tests."""
+"""Helpers that run the programs of AMQP client libraries against a real cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def kill_first(cluster: LocalCluster) -> str:
 
 
 async def told(command: Sequence[str], directory: Path, **variables: str) -> Any:
-    """What a program prints last, as JSON. It must end well."""
+    """Run a program that must succeed, and return its last line of output, parsed as JSON."""
     process = await asyncio.create_subprocess_exec(
         *command, cwd=directory, env={**os.environ, **variables}, stdout=subprocess.PIPE
     )

@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_amqp_suites.py` shares with other tests."""
+"""Helpers that run the test suites of AMQP client libraries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHECKOUTS = "AMQP_CHECKOUTS"
 
 
 def checkout(name: str, directory: Path) -> Path:
-    """A copy, which may be changed."""
+    """Return a writable copy of a library's checkout, or skip the test if there is none."""
     source = Path(os.environ.get(CHECKOUTS, "")) / name
     if CHECKOUTS not in os.environ or not source.is_dir():
         pytest.skip(f"{CHECKOUTS} names no folder with a checkout of {name}")

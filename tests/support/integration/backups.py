@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_backups.py` shares with other tests."""
+"""Runs the command line with JSON output, for tests of backups."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 async def command(*arguments: str) -> tuple[int, Any]:
-    """(exit code, what ``raftmq ... --json`` printed)."""
+    """Run ``raftmq ... --json``, and return its exit code and parsed output."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "raftmq", *arguments, "--json", stdout=asyncio.subprocess.PIPE
     )

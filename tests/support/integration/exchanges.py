@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_exchanges.py` shares with other tests."""
+"""Loads the programs in ``examples`` as modules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_kafka.py` shares with other tests."""
+"""Helpers that use Kafka client libraries against a real cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_kafka_suites.py` shares with other tests."""
+"""Runs the test suites of Kafka client libraries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 async def run(command: Sequence[str], directory: Path, **variables: str) -> str:
-    """What a suite prints. It must end well."""
+    """Run a suite that must succeed, and return its output."""
     environment: Mapping[str, str] = {**os.environ, **variables}
     process = await asyncio.create_subprocess_exec(
         *command, cwd=directory, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT

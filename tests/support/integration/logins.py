@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_logins.py` shares with other tests."""
+"""A real cluster with TLS, users and a token issuer, for tests of authentication."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class Home:
         return found[-1]
 
     def page(self, path: str, authorization: str = "", certificate: str = "") -> tuple[int, str]:
-        """A page of node 1's http port."""
+        """Request a path from node 1's HTTP listener, and return the status and the body."""
         address = self.config.node(1).http_bind
         request = urllib.request.Request(
             f"https://localhost:{address.port}{path}", headers={"Authorization": authorization} if authorization else {}

@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_observe.py` shares with other tests."""
+"""Scrapes and sums the metrics of real nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def scrape(cluster: LocalCluster, node: NodeId) -> Samples:
 
 
 def total(samples: Samples, name: str, **labels: str) -> float:
-    """The sum over all series of a name that have these labels."""
+    """Return the sum of a metric's series that have these labels."""
     return sum(
         value for (each, has), value in samples.items() if each == name and set(labels.items()) <= set(has)
     )  # fmt: skip

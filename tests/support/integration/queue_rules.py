@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_queue_rules.py` shares with other tests."""
+"""Helpers that create, fill and consume a queue on a real cluster."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ TIMEOUT_MS = 60_000
 LONG_MS = 3_600_000
 
 
-async def topic_of(client: Client, name: str, values: Sequence[bytes], **settings: Any) -> None:
-    """A topic of one partition with a queue group, and with these records."""
+async def create_filled_queue(client: Client, name: str, values: Sequence[bytes], **settings: Any) -> None:
+    """Create a topic with one partition, a queue group and these records."""
     await client.admin.create_topic(name, partitions=1, replication_factor=3)
     await client.queues.set_group(name, GROUP, QueueSettings(**{"lease_ms": LONG_MS, **settings}))
     await fill(client, name, values)
@@ -30,14 +30,14 @@ async def fill(client: Client, name: str, values: Sequence[bytes]) -> None:
 
 
 async def ask(client: Client, name: str, method: str, request: Any) -> Any:
-    """One call to the leader of the partition."""
+    """Make one call to the partition's leader."""
     return await client._router.to_partition(name, 0, METHODS[f"Queue.{method}"], request, timeout_ms=TIMEOUT_MS)
 
 
 async def messages(
     client: Client, name: str, most: int, group: str = GROUP, wait_ms: int = 0
 ) -> Sequence[queue_pb2.QueueMessage]:
-    """What can be had at this moment, or as soon as there is any."""
+    """Receive the messages that are ready, waiting up to `wait_ms` for the first."""
     request = queue_pb2.ReceiveRequest(topic=name, group=group, partition=0, max_messages=most)
     request.max_wait.FromMilliseconds(wait_ms)
     found: queue_pb2.ReceiveResponse = await ask(client, name, "Receive", request)
@@ -45,7 +45,7 @@ async def messages(
 
 
 async def receive(client: Client, name: str, most: int, group: str = GROUP, wait_ms: int = 0) -> list[bytes]:
-    """Their tokens."""
+    """Receive messages, and return their tokens."""
     return [message.token for message in await messages(client, name, most, group, wait_ms)]
 
 
@@ -58,7 +58,7 @@ async def take(client: Client, name: str, count: int = 1, group: str = GROUP) ->
 
 
 async def fail(client: Client, name: str, tokens: Sequence[bytes]) -> list[int]:
-    """Which of them have failed too often."""
+    """Report these messages as failed, and return which of them have used up their attempts."""
     request = queue_pb2.RetryRequest(topic=name, group=GROUP, tokens=tokens)
     request.delay.FromMilliseconds(0)
     answer = await ask(client, name, "Retry", request)
@@ -67,7 +67,7 @@ async def fail(client: Client, name: str, tokens: Sequence[bytes]) -> list[int]:
 
 
 async def alter(client: Client, name: str, **settings: Any) -> None:
-    """Until the leader has heard of it."""
+    """Change the group's settings, and wait until the leader has the new version."""
     altered = await client.queues.set_group(name, GROUP, QueueSettings(**{"lease_ms": LONG_MS, **settings}))
 
     async def heard() -> bool:

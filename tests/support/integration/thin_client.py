@@ -1,4 +1,4 @@
-"""Helpers that `integration/test_thin_client.py` shares with other tests."""
+"""Reads the error of a plain gRPC call from its trailers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from grpc import aio
 
 
 async def rejection(call: Awaitable[object]) -> tuple[str, str, str]:
-    """(code, reason, outcome) of a call that must fail."""
+    """Await a call that must fail, and return its code, reason and outcome."""
     with pytest.raises(aio.AioRpcError) as failed:
         await call
     trailers = dict(cast("Iterable[tuple[str, str]]", failed.value.trailing_metadata()))

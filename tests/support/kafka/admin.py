@@ -1,4 +1,4 @@
-"""Helpers that `protocols/kafka/test_admin.py` shares with other tests."""
+"""A fake session for tests of the Kafka admin requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Calls(list[Any]):
 
 
 class FakeSession:
-    """Answers each method with what a test has for it: a message, an error, or a list of them in turn."""
+    """Answers each method with its scripted response, error, or list of them in order."""
 
     def __init__(self, **answers: Any) -> None:
         self._answers = answers

@@ -1,4 +1,4 @@
-"""Helpers that `protocols/kafka/test_batches.py` shares with other tests."""
+"""Builds Kafka record batches with kafka-python."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RECORDS = [
 
 
 def batch_of(codec: str = "none", *, records=RECORDS, **producer: int) -> bytes:
-    """As kafka-python makes it."""
+    """Return a record batch as kafka-python encodes it."""
     builder = MemoryRecordsBuilder(magic=2, compression_type=CODECS[codec], batch_size=2**21)
     if producer:
         builder.set_producer_state(producer["id"], producer["epoch"], producer["sequence"], False)

@@ -1,4 +1,4 @@
-"""Helpers that `core/metadata/test_balance_plan.py` shares with other tests."""
+"""Builds metadata images for tests of balancing."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ InSync = dict[GroupId, Collection[NodeId]]
 
 
 def topic(image: MetadataImage, name: str, *partitions: tuple[int, ...]) -> MetadataImage:
-    """A topic whose partitions have their replicas on these nodes."""
+    """Add a topic whose partitions have their replicas on these nodes."""
     assigned = tuple(
         PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(number), tuple(map(replica, nodes)))
         for number, nodes in enumerate(partitions)
@@ -24,7 +24,7 @@ def topic(image: MetadataImage, name: str, *partitions: tuple[int, ...]) -> Meta
 
 
 def cluster(*racks: str) -> MetadataImage:
-    """A node in each of these racks."""
+    """Return an image with one node in each of these racks."""
     return replayed(MetadataImage(), [registration(number, rack=rack) for number, rack in enumerate(racks, 1)])
 
 

@@ -1,4 +1,4 @@
-"""Helpers that `core/metadata/test_decisions.py` shares with other tests."""
+"""Builds node registrations and metadata images for tests of the controller's decisions."""
 
 from __future__ import annotations
 

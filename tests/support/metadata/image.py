@@ -1,4 +1,4 @@
-"""Helpers that `core/metadata/test_image.py` shares with other tests."""
+"""Builds metadata events, and images from them."""
 
 from __future__ import annotations
 

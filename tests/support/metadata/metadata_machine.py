@@ -1,4 +1,4 @@
-"""Helpers that `core/metadata/test_metadata_machine.py` shares with other tests."""
+"""Builds entries of the metadata log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `core/metadata/test_rows.py` shares with other tests."""
+"""A history of metadata events that covers every kind of event."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/monitoring/test_explaining.py` shares with other tests."""
+"""Builds cluster snapshots for tests of diagnostics."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def snapshot(
     *silent: int, topic: TopicDescription = TOPIC, heard: bool = False, restraints: tuple[Restraint, ...] = (),
     **changes: object,
 ) -> Snapshot:  # fmt: skip
-    """`changes`: of node 2."""
+    """Return a snapshot of three nodes, in which those in `silent` do not respond and `changes` apply to node 2."""
     cluster = ClusterDescription("c", "shop", nodes(**changes), 1, 3, (topic,))
     up = [node for node in (1, 2, 3) if node not in silent]
     links = tuple(NodeLink(node, connected=heard or node in up, heard=heard or node in up) for node in (1, 2, 3))

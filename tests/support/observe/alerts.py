@@ -1,4 +1,4 @@
-"""Helpers that `server/observe/test_alerts.py` shares with other tests."""
+"""Reads the metrics of simulated nodes."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ def samples(cluster: Nodes, node: int, metric: Metric) -> list[Sample]:
 
 
 def read(cluster: Nodes, node: int, metric: Metric) -> float:
-    """The sum over all series of a metric."""
+    """Return the sum of all series of a metric."""
     return sum(sample.value for sample in samples(cluster, node, metric))

@@ -1,4 +1,4 @@
-"""Helpers that `core/partition/test_partition_machine.py` shares with other tests."""
+"""Builds the entries of a partition's log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftmq.v1 import types_pb2
 
 
 class LogBuilder:
-    """Makes the entries that an honest leader would; arguments override what it would choose."""
+    """Builds the entries that a correct leader would append. Arguments override their fields."""
 
     def __init__(self) -> None:
         self.index = 0
@@ -57,7 +57,7 @@ class LogBuilder:
         return self.entry(EntryKind.DATA, **fields | overrides)
 
     def take_back(self, entry: LogEntry, elapsed: int) -> None:
-        """The newest entry was not proposed after all."""
+        """Undo the newest entry, as if it had never been proposed."""
         self.index, self.offset = entry.index - 1, entry.base_offset
         self.tick, self.wall = self.tick - elapsed, self.wall - elapsed
 

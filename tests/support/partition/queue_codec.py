@@ -1,4 +1,4 @@
-"""Helpers that `core/partition/queues/test_queue_codec.py` shares with other tests."""
+"""Sample queue operations for tests of their encoding."""
 
 from __future__ import annotations
 

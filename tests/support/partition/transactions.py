@@ -1,4 +1,4 @@
-"""Helpers that `core/partition/test_transactions.py` shares with other tests."""
+"""A partition's state machine with helpers that append and end transactions."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ SHOP, TILL = ProducerId(7), ProducerId(8)
 
 
 def record_of(producer: ProducerId, epoch: int, message_id: str = "") -> CheckedBatch:
-    """A plain record in a transaction, as the broker makes a batch of it."""
+    """Return the batch that the broker builds from one plain record in a transaction."""
     plain = check_batch(make_batch([types_pb2.Record(value=b"v")], message_id=message_id), max_batch_bytes=2**20)
     return in_transaction(plain, types_pb2.Transaction(producer_id=producer, producer_epoch=epoch))
 
 
 def numbered(producer: ProducerId, epoch: int, sequence: int) -> CheckedBatch:
-    """A batch of a producer that counts."""
+    """Return a transactional batch with a sequence number."""
     batch = make_batch([types_pb2.Record()], producer_id=producer, producer_epoch=epoch, first_sequence=sequence)
     batch.header.flags = 1
     transaction = types_pb2.Transaction(producer_id=producer, producer_epoch=epoch)
@@ -30,7 +30,7 @@ def numbered(producer: ProducerId, epoch: int, sequence: int) -> CheckedBatch:
 
 
 class Partition(LogBuilder):
-    """A log, its state machine, and all that lies in it."""
+    """A log with its state machine and its stored batches."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Partition(LogBuilder):
         self.put(transaction_end(producer, epoch, 3, self.wall, commit=commit))
 
     def seen(self) -> list[int]:
-        """Offsets that readers see now."""
+        """Return the offsets that are now visible to consumers."""
         stable = self.machine.last_stable_offset
         is_seen = BatchFilter(self.machine.transactions.aborted_in(Offset(0), stable)).is_seen
         return [row.base_offset for row in self.rows if row.base_offset < stable and is_seen(row)]

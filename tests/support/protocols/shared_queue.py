@@ -42,7 +42,7 @@ CLIENT_ERRORS = (OSError, EOFError, Closed, Refused, RaftmqError)
 
 @dataclass
 class History:
-    """What the clients were told."""
+    """The results that the clients observed."""
 
     sent_s: dict[bytes, float] = field(default_factory=dict)
     """When each message was handed to a node."""

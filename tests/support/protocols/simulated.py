@@ -15,7 +15,7 @@ from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from raftmq.testing.sim.world.sockets import open_connection
 from tests.protocols.amqp.client import Client as AmqpClient
-from tests.protocols.sqs.speaker import Json, Refused, Speaker
+from tests.protocols.sqs.speaker import Json, Refused, SqsJsonClient
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
 
@@ -24,7 +24,7 @@ SETTINGS = {"heartbeat_ms": 200, "election_ms": 2_000, "front_ends": True}
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class SqsClient(Speaker):
+class SqsClient(SqsJsonClient):
     """Sends SQS requests over one HTTP connection."""
 
     def __init__(self, streams: Streams) -> None:

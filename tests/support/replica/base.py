@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_base.py` shares with other tests."""
+"""Builds random logs for tests of compacted segments."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ GENERATIONS = (GENERATION, 8, 9)
 
 
 class Written(NamedTuple):
-    """A record that counts."""
+    """A record that is visible to consumers."""
 
     offset: int
     key: bytes | None
@@ -30,7 +30,7 @@ class Written(NamedTuple):
 
 
 class Log(LogBuilder):
-    """Entries on a disk, and what a base should make of them."""
+    """Log entries in a store, and the records that compaction takes as its input."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class Log(LogBuilder):
         self.store = MemoryStore(node=NODE, store_id=StoreId(1))
 
     def batch(self, found: Sequence[types_pb2.Record], producer: int = 0, codec: int = 0) -> None:
-        """Of a transaction, if it has a producer."""
+        """Append a batch, which is transactional if it has a producer."""
         made = make_batch(found, codec=codec)  # type: ignore[arg-type]
         if producer:
             made.header.producer_id, made.header.flags = producer, FLAG_TRANSACTIONAL
@@ -55,19 +55,19 @@ class Log(LogBuilder):
         )  # fmt: skip
 
     def end(self, producer: int, first: int | None) -> None:
-        """`first`: where it began, if it is aborted."""
+        """End a transaction. It is aborted if `first`, its first offset, is given."""
         marker = transaction_end(ProducerId(producer), 1, 1, 0, commit=first is None)
         if first is not None:
             self.aborted.append(Aborted(ProducerId(producer), Offset(first), Offset(self.next_offset)))
         self.put(types_pb2.BatchHeader.FromString(marker.header_bytes), marker.payload, TRANSACTION_VERSION)
 
     def write(self) -> None:
-        """For several replicas."""
+        """Write the entries to the store, once for each of several replicas."""
         self.store.write([put(self.entries, generation) for generation in GENERATIONS])
 
 
 def random_log(rng: Random, entries: int) -> Log:
-    """Plain records, deletions, records without a key, and transactions that run beside them."""
+    """Return a log of plain records, tombstones, keyless records and interleaved transactions."""
     log, open_since = Log(), dict[int, int]()
     pending: dict[int, list[Written]] = {}
     for number in range(entries):

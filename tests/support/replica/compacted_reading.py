@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_compacted_reading.py` shares with other tests."""
+"""A simulated cluster with one compacted partition."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Table(Partition):
         return self.do(self.lead, work)
 
     def read(self, offset: int, number: int | None = None) -> dict[int, bytes]:
-        """All records from `offset` on, by offset; from a follower, if `number` is one."""
+        """Return all values from `offset` on, by offset. If `number` is given, read from that node's replica."""
         found: dict[int, bytes] = {}
         while True:
             host = self.host(self.lead if number is None else number)
@@ -45,7 +45,7 @@ class Table(Partition):
             offset = answer.next_offset
 
     def compacted(self) -> bool:
-        """Whether all that can be is compacted, on every node."""
+        """Return whether every node has compacted all that it can."""
         groups = [self.group(number, GROUP) for number in self.nodes]
         return all(
             group.compaction_state.segment is not None

@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_damage.py` shares with other tests."""
+"""Helpers for tests of replicas with damaged logs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ COUNT = 12
 
 
 def filled(nodes: int = 3, seed: int = 1, tail_bytes: int = 1 << 20) -> tuple[World, int]:
-    """A group with a log, equal everywhere."""
+    """Return a Raft group whose replicas have the same log, and its leader."""
     world = World(nodes=nodes, seed=seed, tail_bytes=tail_bytes).create_group()
     leader = world.elect()
     for number in range(COUNT):
@@ -27,6 +27,6 @@ def stored(world: World, number: int) -> ReplicaRow:
     return found
 
 
-def whole_again(world: World, number: int) -> bool:
+def is_repaired(world: World, number: int) -> bool:
     known = stored(world, number)
     return world.equal() and not known.suspect and known.damaged is None

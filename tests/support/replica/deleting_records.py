@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_deleting_records.py` shares with other tests."""
+"""Deletes records from a simulated partition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_depth.py` shares with other tests."""
+"""Builds batches of a fixed record size for tests of depth limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_folding.py` shares with other tests."""
+"""A model of a compacted partition, against which tests check its replicas."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Record = tuple[bytes, bytes]
 
 
 class Table:
-    """What was written to the group, and what has to be left of it."""
+    """The records that were written to the group, from which the expected result of compaction follows."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -30,7 +30,7 @@ class Table:
         self.epoch = 0
 
     def put(self, leader: int, *records: Record) -> None:
-        """One batch, committed."""
+        """Produce one batch, and wait until it is committed."""
         keys, values = [key for key, _ in records], [value for _, value in records]
         answers = self.world.produce(leader, *values, keys=keys, acks=Acks.QUORUM)
         assert self.world.run(10_000, lambda: bool(answers))
@@ -40,7 +40,7 @@ class Table:
         self.written.update(enumerate(records, answer.base_offset))
 
     def transact(self, *records: Record, commit: bool) -> None:
-        """One batch in a transaction of its own, which is decided while others write."""
+        """Write one batch in its own transaction, which ends after another producer has written."""
         self.epoch += 1
         leader, answers = self.world.elect(), list[Ack | RaftmqError]()
         leadership, now = self.world.leadership(leader), self.world.time.tick()
@@ -67,7 +67,7 @@ class Table:
             self.written.update(enumerate(records, first.base_offset))
 
     def read(self, number: int, offset: int = 0) -> dict[int, Record]:
-        """Everything that the disk of a node gives to readers, from `offset` on."""
+        """Return all records that a node serves from its disk, from `offset` on."""
         group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
         found: dict[int, Record] = {}
         while offset < group.machine.next_offset:
@@ -104,7 +104,7 @@ class Table:
 
 
 def settled(world: World) -> bool:
-    """All replicas have done what they were told."""
+    """Return whether all replicas are equal and have no compaction due."""
     groups = [world.group(number) for number, node in world.nodes.items() if node.up]
     return world.equal() and not any(group.compaction_state.is_due(group) for group in groups)
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_handing_over.py` shares with other tests."""
+"""Runs a node's queues on a hand-driven Raft group."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def host_of(world: World) -> LocalQueues:
 
 
 async def drive(world: World, *tasks: asyncio.Task[Any]) -> None:
-    """Let both the loop and the world go on until the tasks are done."""
+    """Run both the event loop and the simulated world until the tasks are done."""
     while not all(task.done() for task in tasks):
         for _ in range(10):
             await asyncio.sleep(0)

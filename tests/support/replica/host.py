@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_host.py` shares with other tests."""
+"""A simulated cluster with one partition, and helpers that produce to it and fetch from it."""
 
 from __future__ import annotations
 

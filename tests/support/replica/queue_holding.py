@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_queue_holding.py` shares with other tests."""
+"""A simulated partition whose queue holds records after retention has deleted them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TRIMMED_S = 8
 
 
 class Queue(Partition):
-    """One partition that keeps next to nothing, and a queue group."""
+    """A partition with minimal retention, and a queue group."""
 
     def form(self, retention_bytes: int = 1) -> None:
         leader = self.leader()
@@ -47,7 +47,7 @@ class Queue(Partition):
             self.park_next()
 
     def park_next(self) -> None:
-        """Park the one message that is there."""
+        """Park the only ready message."""
         lead = self.lead
         queues = self.node_core(lead).queues
         received = self.do(lead, receive(queues, self.known))
@@ -56,7 +56,7 @@ class Queue(Partition):
         self.do(lead, settle(queues, self.known, claims, SettleKind.PARK))
 
     def damage(self, offsets: set[int]) -> None:
-        """Reads for the queue of these fail on the leader, for as long as they are among `offsets`."""
+        """Make the queue's reads on the leader fail at these offsets, for as long as they are in `offsets`."""
         records = self.node_core(self.lead).queues.driver(GROUP).records
         read = records._read
 

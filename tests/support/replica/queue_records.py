@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_queue_records.py` shares with other tests."""
+"""Builds corrupt and highly compressed batches for tests of queue reads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftmq.v1 import types_pb2
 
 
 def garbage(count: int) -> types_pb2.RecordBatch:
-    """A batch that passes every check of the broker: only who inflates it sees what it is."""
+    """Return a batch that passes the broker's checks, but whose decompressed records are invalid."""
     batch = make_batch([types_pb2.Record(value=b"x")] * count)
     batch.header.codec = types_pb2.CODEC_LZ4
     batch.records = lz4.frame.compress(b"\xff" * batch.header.raw_size, store_size=True)
@@ -18,5 +18,5 @@ def garbage(count: int) -> types_pb2.RecordBatch:
 
 
 def compressed(mebibytes: int) -> types_pb2.RecordBatch:
-    """So much, in next to no bytes of the log."""
+    """Return a batch that decompresses to this many MiB, but takes few bytes in the log."""
     return make_batch([types_pb2.Record(value=bytes(1 << 20))] * mebibytes, codec=types_pb2.CODEC_ZSTD)

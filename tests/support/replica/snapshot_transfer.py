@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_snapshot_transfer.py` shares with other tests."""
+"""A reader of a node's log for tests of snapshot transfers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_snapshots.py` shares with other tests."""
+"""Helpers that make a replica need a snapshot, and check its disk afterwards."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, che
 
 
 def left_behind(seed: int = 1, batches: int = 60) -> tuple[World, int, int]:
-    """A world whose leader has trimmed what the one that is down would need: (world, leader, the other)."""
+    """Return a world, its leader, and a node that is down and needs entries that the leader has trimmed."""
     world = World(seed=seed).create_group()
     leader = world.elect()
     fill(world, leader, 5)
@@ -28,25 +28,25 @@ def left_behind(seed: int = 1, batches: int = 60) -> tuple[World, int, int]:
 
 
 def generations(world: World, number: int) -> set[int]:
-    """What the disk of a node holds logs or state of."""
+    """Return the generations that have a log or state on a node's disk."""
     image = world.nodes[NodeId(number)].store._image
     return {generation for generation, log in image.logs.items() if log.entries} | {
         generation for generation, rows in image.states.items() if rows
     }
 
 
-def check_whole(world: World, number: int) -> None:
-    """The replica's disk is in order, and nothing lies on it that belongs to nobody."""
+def check_replica_disk(world: World, number: int) -> None:
+    """Assert that the replica's disk is consistent and holds no orphaned data."""
     check_disk(world, number)
     assert generations(world, number) == {world.group(number).row.generation}
     assert world.group(number).row.installing is None
 
 
-def comes_back(world: World) -> None:
+def assert_replicas_converge(world: World) -> None:
     assert world.run(60_000, world.equal), world.describe()
     world.run(1_000)
     for number in world.nodes:
-        check_whole(world, number)
+        check_replica_disk(world, number)
 
 
 def parts_for(world: World, source: int) -> list[SnapshotPart]:
@@ -58,15 +58,17 @@ def parts_for(world: World, source: int) -> list[SnapshotPart]:
 
 
 def give(world: World, target: int, parts: list[SnapshotPart]) -> None:
-    """Have `target` take the parts of a snapshot, one by one."""
+    """Deliver the parts of a snapshot to `target`, one by one."""
     for part in parts:
         world.nodes[NodeId(target)].replicas.installer.take(GROUP, part, lambda: None)
         world.run(10)
 
 
 def lagging(batches: int = 0) -> tuple[World, int, int, list[SnapshotPart]]:
-    """A world with a follower that lags, cut off, behind a log that nobody trims: (.., leader, follower, parts).
-    It has `batches`."""
+    """Return a world, its leader, an isolated follower, and the parts of a snapshot for that follower.
+
+    The follower has `batches` batches, and lags behind a log that is not trimmed.
+    """
     world = World().create_group()
     leader = world.elect()
     fill(world, leader, batches)

@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_trimming.py` shares with other tests."""
+"""Helpers that fill a log and check its disk after a trim."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ WAITED_FOR = log_maintenance.WAITED_FOR * ELECTION
 
 
 def fill(world: World, leader: int, batches: int) -> None:
-    """So many batches of one record each, all committed."""
+    """Produce this many batches of one record each, and wait until they are committed."""
     for _ in range(batches):
         answers = world.produce(leader, bytes(BATCH), acks=Acks.QUORUM)
         assert world.run(5_000, lambda answers=answers: bool(answers))  # type: ignore[misc]
 
 
 def check_disk(world: World, number: int) -> None:
-    """The disk holds exactly what the replica says, and everything that can be read."""
+    """Assert that the disk holds exactly the entries that the replica reports, and every readable record."""
     group, store = world.group(number), world.nodes[NodeId(number)].store
     row = next(row for row in store.replicas() if row.group == group.id)
     headers = list(store.scan_headers(row.generation, row.raft_start))

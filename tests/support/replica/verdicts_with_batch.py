@@ -1,4 +1,4 @@
-"""Helpers that `node/replica/test_verdicts_with_batch.py` shares with other tests."""
+"""Helpers that propose queue operations to a hand-driven partition."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECRET = bytes(16)
 
 
 def ask(world: World, *ops: QueueOp) -> list[object]:
-    """What the ops are answered, when they are."""
+    """Propose queue operations, and return a list that receives their results."""
     number = world.elect()
     answers: list[object] = []
     group = world.group(number)
@@ -32,7 +32,7 @@ RULES = QueueSettings(lease_ms=500)
 
 
 def leased(records: int = 1, settings: QueueSettings = RULES) -> World:
-    """Records from 0 on are with lease 1, for 500 ms."""
+    """Return a world whose records, from offset 0 on, are held under lease 1 for 500 ms."""
     world = World().create_group()
     published = world.produce(world.elect(), *[b"work"] * records)
     assert world.run(5_000, lambda: bool(published))
@@ -44,7 +44,7 @@ def leased(records: int = 1, settings: QueueSettings = RULES) -> World:
 
 
 def depths(world: World) -> list[tuple[int, int]]:
-    """(closed, leased) on each node."""
+    """Return the numbers of closed and of leased messages on each node."""
     machines = [world.group(number).machine for number in (1, 2, 3)]
     groups = [machine.queues.groups[GROUP] for machine in machines if isinstance(machine, PartitionMachine)]
     return [(group.closed, group.leases.outstanding) for group in groups]

@@ -1,4 +1,4 @@
-"""Helpers that `testing/sim/test_billing.py` shares with other tests."""
+"""Injects random node faults into a simulated cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftmq.testing.sim import Cluster
 
 
 def disturb(cluster: Cluster, rng: Random) -> None:
-    """One node dies, hangs, or is cut off, and comes back."""
+    """Kill, pause or isolate one random node, and bring it back."""
     node, seconds = rng.choice([1, 2, 3]), 5 * rng.random()
     harm, heal = rng.choice(
         [

@@ -1,4 +1,4 @@
-"""Helpers that `node/storage/test_rocks_store.py` shares with other tests."""
+"""Helpers that simulate a crash of a RocksDB store, or remove its parity files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/storage/test_verify.py` shares with other tests."""
+"""Helpers that write and damage a data directory, and list the errors that verification finds."""
 
 from __future__ import annotations
 

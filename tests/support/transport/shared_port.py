@@ -1,4 +1,4 @@
-"""Helpers that `node/transport/test_shared_port.py` shares with other tests."""
+"""Starts transport nodes that use plain text, TLS or both."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that `node/transport/test_tls.py` shares with other tests."""
+"""Creates a transport node with a TLS certificate."""
 
 from __future__ import annotations
 

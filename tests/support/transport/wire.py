@@ -1,4 +1,4 @@
-"""Helpers that `node/transport/test_wire.py` shares with other tests."""
+"""Runs the transport's HTTP/2 connections without sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GREETING = PREFACE + frames.SettingsFrame(0).serialize()
 
 
 class Wire:
-    """In place of a socket."""
+    """A fake socket."""
 
     def __init__(self, connection):
         self.written = bytearray()
@@ -34,7 +34,7 @@ class Wire:
         return taken
 
     def feed(self, data, rng):
-        """In pieces of any size."""
+        """Deliver `data` to the connection in chunks of random sizes."""
         while data:
             size = rng.choice((1, 3, 9, 14, 500, 70_000))
             self.connection.data_received(data[:size])

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from raftmq.cli.main import build
 from raftmq.testing.chaos.experiment import find, load, parse
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE
-from tests.support.chaos.verdict import leave
+from tests.support.chaos.verdict import write_run_directory
 from tests.support.messages import says
 from tests.testing.history.events import final, good
 
@@ -22,7 +22,7 @@ runner = CliRunner()
 
 
 def test_check_judges_a_run_again_and_draws_its_report(tmp_path: Path) -> None:
-    done = runner.invoke(build(), ["chaos", "check", str(leave(tmp_path, *good()))])
+    done = runner.invoke(build(), ["chaos", "check", str(write_run_directory(tmp_path, *good()))])
     assert done.exit_code == 0, done.output
     assert "x: PASS" in done.output
     assert json.loads((tmp_path / VERDICT_FILE).read_text())["level"] == "PASS"
@@ -30,7 +30,9 @@ def test_check_judges_a_run_again_and_draws_its_report(tmp_path: Path) -> None:
 
 
 def test_a_violation_is_exit_code_1_with_its_evidence(tmp_path: Path) -> None:
-    done = runner.invoke(build(), ["chaos", "check", str(leave(tmp_path, *good(), final(99, offset=7))), "--json"])
+    done = runner.invoke(
+        build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), final(99, offset=7))), "--json"]
+    )
     assert done.exit_code == 1
     told = json.loads(done.stdout)
     assert told["level"] == "FAIL"
@@ -38,7 +40,7 @@ def test_a_violation_is_exit_code_1_with_its_evidence(tmp_path: Path) -> None:
 
 
 def test_a_run_that_shows_nothing_is_exit_code_5(tmp_path: Path) -> None:
-    done = runner.invoke(build(), ["chaos", "check", str(leave(tmp_path, *good(), fired=False))])
+    done = runner.invoke(build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), fired=False))])
     assert done.exit_code == 5
     assert says(done.output, "did-not-fire")
 
@@ -124,7 +126,9 @@ def test_new_writes_a_valid_experiment_and_its_schema(tmp_path: Path, options: l
 )
 def test_junit_output(tmp_path: Path, more: list[Any], fault: dict[str, Any], results: dict[str, str]) -> None:
     file = tmp_path / "out" / "junit.xml"
-    runner.invoke(build(), ["chaos", "check", str(leave(tmp_path, *good(), *more, **fault)), "--junit", str(file)])
+    runner.invoke(
+        build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), *more, **fault)), "--junit", str(file)]
+    )
     (suite,) = ElementTree.parse(file).getroot()
     found = {case.attrib["name"]: result.tag for case in suite for result in case}
     assert results.items() <= found.items()

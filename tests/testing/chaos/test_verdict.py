@@ -17,7 +17,7 @@ from raftmq.testing.chaos.verdict import (
 )
 from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
 from raftmq.testing.history.jsonl_recorder import of
-from tests.support.chaos.verdict import FIRED, TEXT, leave
+from tests.support.chaos.verdict import FIRED, TEXT, write_run_directory
 from tests.testing.history.events import Events, final, good, history, send
 from tests.testing.history.storage_lines import RETAINED, bulk, contents, storage_samples
 
@@ -144,12 +144,12 @@ def test_a_violation_outweighs_what_is_missing() -> None:
 
 
 def test_a_folder_is_judged_again_as_it_was(tmp_path: Path) -> None:
-    found, _ = judge_folder(leave(tmp_path, *good()))
+    found, _ = judge_folder(write_run_directory(tmp_path, *good()))
     assert found == verdict(*good())
 
 
 def test_a_verdict_can_be_written(tmp_path: Path) -> None:
-    found, _ = judge_folder(leave(tmp_path, *good()))
+    found, _ = judge_folder(write_run_directory(tmp_path, *good()))
     content = json.loads(json.dumps(found.as_json()))
     assert content["level"] == "PASS"
     assert {one["name"] for one in content["judged"]} == set(Experiment.model_fields["checks"].default)

@@ -9,7 +9,7 @@ from raftmq.testing.sim.simulation import Result
 
 
 def expect_clean(results: Sequence[Result], *states: str) -> None:
-    """None of the runs failed, and together they came through these states."""
+    """Assert that no run failed, and that together the runs reached all of `states`."""
     assert [result.error for result in results] == [""] * len(results)
     reached = sum((result.states for result in results), Counter[str]())
     assert [state for state in states if not reached[state]] == [], reached

@@ -16,7 +16,8 @@ SETTINGS = QueueSettings(
 
 
 def dense(seed: int, **settings: Any) -> Plan:
-    """Three workers of one ordered group, operators who seek, redrive and pause, and leaders that come and go."""
+    """Return a plan with three workers in one ordered group, operators that seek, redrive and pause, and leader
+    changes."""
     queue = QueuePlan(
         topic="t0", group="q0", settings=replace(SETTINGS, **settings), workers=3, prefetch=4, hands=2, work_ms=20.0,
         session_ms=400, timeout_ms=300, tending=TENDING, keys=4, special=0.2,

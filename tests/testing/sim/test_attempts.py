@@ -11,7 +11,7 @@ PARTITIONS, MESSAGES = 4, 60
 
 
 async def work(client: Client, prefetch: int) -> list[int]:
-    """The attempts of all messages, in turn."""
+    """Consume all messages, and return their attempt numbers in order."""
     attempts: list[int] = []
     async with client:
         async with client.producer("orders") as producer:
@@ -27,7 +27,7 @@ async def work(client: Client, prefetch: int) -> list[int]:
 
 
 @pytest.mark.parametrize("prefetch", [1, 5])
-def test_no_partition_hands_out_what_the_worker_has_no_room_for(prefetch: int) -> None:
+def test_prefetch_across_partitions_does_not_inflate_attempt_counts(prefetch: int) -> None:
     with Cluster(seed=5) as cluster:
         cluster.create_topic("orders", partitions=PARTITIONS)
         assert cluster.run(work(cluster.client(), prefetch)) == [1] * MESSAGES

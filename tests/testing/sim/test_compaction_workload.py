@@ -24,7 +24,7 @@ def compacted(seed: int, delete_retention_ms: int) -> Plan:
     return replace(small_plan(seed), safety=3 * SECOND // 2, compaction=keys, steps=steps)
 
 
-def test_the_newest_of_each_key_is_there_while_a_replica_comes_back_by_a_snapshot() -> None:
+def test_compaction_keeps_latest_values_across_a_snapshot_install() -> None:
     expect_clean(
         [run_plan(compacted(seed, 50)) for seed in range(2)],
         "records that compaction had removed before a read",
@@ -32,14 +32,14 @@ def test_the_newest_of_each_key_is_there_while_a_replica_comes_back_by_a_snapsho
     )
 
 
-def test_some_seeds_have_a_compacted_topic_and_some_of_these_transactions() -> None:
+def test_some_seeds_use_compaction_with_and_without_transactions() -> None:
     plans = [plan.compaction for plan in map(draw, range(300)) if plan.compaction is not None]
     assert 20 < len(plans) < 70
     assert {plan.in_transactions for plan in plans} == {False, True}
 
 
 @pytest.mark.parametrize("bug", [bugs.deletions_go_at_once, bugs.aborted_records_replace])
-def test_a_bug_that_is_put_back_is_caught(
+def test_simulator_catches_injected_compaction_bugs(
     bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bug(monkeypatch)

@@ -1,4 +1,4 @@
-"""One seed is one run: twice in a process, and in other processes whatever Python's hash seed is."""
+"""Tests that a seed gives the same run twice in one process, and in other processes under any hash seed."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None
     assert orders[0] == orders[1]
 
 
-def test_other_seeds_are_other_runs() -> None:
+def test_different_seeds_give_different_run_digests() -> None:
     assert run_of(1).digest != run_of(12).digest
 
 
-def test_other_contents_are_another_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_digest_depends_on_record_contents(monkeypatch: pytest.MonkeyPatch) -> None:
     digests = set()
     for header in (b"x", b"y"):
         monkeypatch.setattr(
@@ -85,7 +85,7 @@ def test_other_contents_are_another_run(monkeypatch: pytest.MonkeyPatch) -> None
     assert len(digests) == 2
 
 
-def test_what_clients_were_told_is_part_of_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_digest_depends_on_producer_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
     before = run_plan(small_plan(1)).digest
     sent = Oracle.sent
 
@@ -97,5 +97,5 @@ def test_what_clients_were_told_is_part_of_a_run(monkeypatch: pytest.MonkeyPatch
     assert run_plan(small_plan(1)).digest != before
 
 
-def test_a_plan_is_drawn_alike_every_time() -> None:
+def test_same_seed_always_generates_the_same_plan() -> None:
     assert [str(draw(seed)) for seed in range(50)] == [str(draw(seed)) for seed in range(50)]

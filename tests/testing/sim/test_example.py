@@ -28,7 +28,7 @@ async def count_orders(client: Client, until: int) -> list[bytes]:
     return orders
 
 
-def test_every_order_is_counted_once_while_leaders_come_and_go() -> None:
+def test_consumer_reads_each_record_once_across_leader_changes() -> None:
     with Cluster(nodes=3, seed=7) as cluster:
         cluster.create_topic("orders")
         counting = cluster.spawn(count_orders(cluster.client(), until=30))
@@ -45,7 +45,7 @@ def test_every_order_is_counted_once_while_leaders_come_and_go() -> None:
         assert cluster.wait(counting) == [b"order %d" % number for number in range(30)]
 
 
-def test_the_minority_side_refuses_and_the_record_arrives_when_it_is_healed() -> None:
+def test_send_waits_without_a_quorum_and_succeeds_after_healing() -> None:
     with Cluster(seed=1) as cluster:
         cluster.create_topic("orders")
         cluster.isolate(1)
@@ -58,12 +58,12 @@ def test_the_minority_side_refuses_and_the_record_arrives_when_it_is_healed() ->
         assert cluster.run(count_orders(cluster.client(), until=1)) == [b"order 0"]
 
 
-def test_a_test_that_is_a_coroutine_is_told_what_to_do() -> None:
+def test_simulated_client_outside_the_simulator_loop_raises_a_hint() -> None:
     with Cluster(nodes=1) as cluster, pytest.raises(RuntimeError, match=message("hand-coroutine-to-cluster-run")):
         asyncio.run(place_orders(cluster.client(), range(1)))
 
 
-def test_a_seed_always_gives_the_same_run() -> None:
+def test_same_seed_gives_the_same_simulated_duration() -> None:
     def run() -> float:
         with Cluster(seed=3) as cluster:
             cluster.create_topic("orders")

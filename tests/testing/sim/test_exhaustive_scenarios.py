@@ -1,5 +1,8 @@
-"""Small scopes: broken links between three nodes; crashes at every turn of a node; moves of a replica, at each turn of
-which a node dies, or somebody cancels. Thinned out, and wholly in those that are marked as slow."""
+"""Exhaustive tests of small scenarios: broken links between three nodes, a crash at each step of a node, and a crash or
+cancellation at each step of a replica move.
+
+The quick tests run a sample of the cases, and those marked as slow run them all.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ WHOLE = pytest.param(1, marks=SLOW_MARKS, id="whole")
 
 @pytest.mark.parametrize("every", [16, WHOLE])
 @pytest.mark.parametrize("how", [Cut.DROP, Cut.HOLD])
-def test_every_graph_of_broken_links_heals(how: Cut, every: int) -> None:
+def test_cluster_recovers_from_every_combination_of_broken_links(how: Cut, every: int) -> None:
     results = list(link_graphs(how=how, every=every))
     assert len(results) == -(-64 // every)
     assert [(graph, result.error) for graph, result in results if not result.passed] == []
@@ -31,7 +34,7 @@ def test_every_graph_of_broken_links_heals(how: Cut, every: int) -> None:
 @pytest.mark.parametrize("every", [17, WHOLE])
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
 @pytest.mark.parametrize("node", [1, 2])
-def test_a_node_may_crash_at_any_turn(node: int, power: bool, every: int) -> None:
+def test_cluster_survives_a_node_crash_at_any_step(node: int, power: bool, every: int) -> None:
     results = list(crash_points(node, power, every=every))
     assert len(results) >= 70 // every
     assert [(point, result.error) for point, result in results if not result.passed] == []
@@ -46,7 +49,7 @@ def test_a_node_may_crash_at_any_turn(node: int, power: bool, every: int) -> Non
         pytest.param(3, 1, marks=SLOW_MARKS, id="installer, whole"),
     ],
 )
-def test_a_node_may_crash_at_any_turn_while_a_snapshot_is_installed(node: int, every: int) -> None:
+def test_snapshot_install_survives_a_crash_at_any_step(node: int, every: int) -> None:
     results = list(install_points(node, power=True, every=every))
     assert len(results) >= -(-200 // every)
     assert [(point, result.error) for point, result in results if not result.passed] == []
@@ -55,7 +58,7 @@ def test_a_node_may_crash_at_any_turn_while_a_snapshot_is_installed(node: int, e
 
 @pytest.mark.parametrize("every", [67, WHOLE])
 @pytest.mark.parametrize("happens, node", [(die, 1), (cancel, 1)], ids=["die", "cancel"])
-def test_a_move_comes_to_an_end_whatever_happens_at_any_turn(happens: Happens, node: int, every: int) -> None:
+def test_replica_move_ends_after_a_crash_or_cancel_at_any_step(happens: Happens, node: int, every: int) -> None:
     results = list(moves(happens, node, every=every))
     assert len(results) >= -(-120 // every)
     assert [(point, result.error) for point, result in results if not result.passed] == []

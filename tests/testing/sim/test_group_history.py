@@ -1,4 +1,4 @@
-"""What a run writes down of a consumer group, and what the properties say of it."""
+"""Tests how a simulation records a consumer group's history, and how the group checks judge it."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ def told() -> History:
 
 @pytest.fixture
 def history(told: History) -> GroupHistory:
-    """Of a group that begins at offset 7 at most."""
+    """The history of a group whose start offset is at most 7."""
     return GroupHistory(told.groups["readers"], count().__next__, Counter(), lambda *_: None, lambda _: 7, True)
 
 
-def test_of_two_commits_at_a_time_the_higher_one_stays(history: GroupHistory, told: History) -> None:
+def test_group_history_expects_the_higher_of_concurrent_commits(history: GroupHistory, told: History) -> None:
     (low,), (high,) = (history.committing("a", 1, {P: offset}) for offset in (5, 10))
     history.committed(high, Answer.OK)
     history.committed(low, Answer.OK)
@@ -44,7 +44,7 @@ def test_of_two_commits_at_a_time_the_higher_one_stays(history: GroupHistory, to
     assert says(group_progress(told).violations[0], "offset-was", offset=5, how="read")
 
 
-def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: GroupHistory, told: History) -> None:
+def test_offset_query_is_checked_only_for_the_partitions_it_named(history: GroupHistory, told: History) -> None:
     (commit,) = history.committing("a", 1, {P: 5})
     history.committed(commit, Answer.OK)
     history.answered(history.asking(), [Partition("t0", 1)], {})
@@ -53,7 +53,7 @@ def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: Gr
     assert says(group_offsets(told).violations[0], "nothing-although-offset-had-been", answer="returned")
 
 
-def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHistory, told: History) -> None:
+def test_group_history_flags_commits_that_skip_records_after_the_start(history: GroupHistory, told: History) -> None:
     def violations() -> list[str]:
         return [said.partition(" at ")[0] for said in group_delivered(told).violations]
 
@@ -69,7 +69,7 @@ def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHisto
     assert violations()[2:] == ["readers, t0/0: b requested a commit of offset 7"]
 
 
-def test_who_is_told_late_of_a_partition_takes_it_from_nobody(history: GroupHistory, told: History) -> None:
+def test_stale_assignment_does_not_take_ownership_from_a_newer_epoch(history: GroupHistory, told: History) -> None:
     history.owns("b", 3, P)
     history.owns("a", 2, P)
     history.given("b", P, 0)
@@ -78,9 +78,7 @@ def test_who_is_told_late_of_a_partition_takes_it_from_nobody(history: GroupHist
     assert says(group_owners(told).violations[0], "received-records-at-without-owning", member="a")
 
 
-def test_who_is_no_member_may_commit_what_it_had_done_while_there_are_none(
-    history: GroupHistory, told: History
-) -> None:
+def test_group_history_does_not_flag_a_non_member_commit_as_fenced(history: GroupHistory, told: History) -> None:
     history.owns("a", 3, P)
     (after_all,) = history.committing("", 0, {P: 5})
     history.committed(after_all, Answer.OK)

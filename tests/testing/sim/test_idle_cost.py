@@ -86,7 +86,7 @@ def costs() -> Iterator[tuple[Cost, Cost]]:
         yield few, measure(cluster)
 
 
-def test_an_idle_queue_costs_next_to_nothing(costs: tuple[Cost, Cost]) -> None:
+def test_idle_queue_stays_within_its_budget_of_bytecode_steps(costs: tuple[Cost, Cost]) -> None:
     few, many = costs
     steps = (total_steps(many.idle) - total_steps(few.idle)) / (MANY - FEW) / IDLE_S
     print(f"{steps:.0f} steps per queue and second, on all nodes together")
@@ -99,7 +99,7 @@ def test_no_background_task_visits_an_idle_queue(costs: tuple[Cost, Cost]) -> No
     assert not {"QueueMaintenance._maintain", "Activity._read", "Queues.needed_from"} & called
 
 
-def test_a_scrape_takes_few_steps_per_queue(costs: tuple[Cost, Cost]) -> None:
+def test_metrics_scrape_stays_within_its_step_budget_per_queue(costs: tuple[Cost, Cost]) -> None:
     few, many = costs
     steps = (total_steps(many.scrape) - total_steps(few.scrape)) / (MANY - FEW)
     print(f"{steps:.0f} steps per queue, on all nodes together")

@@ -1,4 +1,4 @@
-"""When invariants are asked, and what they look at beside what a step has changed."""
+"""Tests when invariants are checked, and what they cover beyond the changes of one step."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from raftmq.testing.sim.invariants import log
 from raftmq.testing.sim.simulation import run_plan
 
 
-def test_what_goes_by_committed_entries_is_asked_while_the_run_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_committed_log_invariants_are_checked_during_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log, "decode_records", lambda header, payload: [])
     result = run_plan(small_plan(1))
     assert "L12" in result.error
     assert result.details.startswith("safety")
 
 
-def test_replicas_that_remember_producers_differently_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_detect_diverged_producer_state_between_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     put, number = ProducerTable.put, count()
 
     def putting(self: ProducerTable, producer_id: Any, state: Any) -> None:

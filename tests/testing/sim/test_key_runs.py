@@ -1,4 +1,4 @@
-"""Python's workers with several messages of one key in a lease, and messages by one call. On simulated nodes."""
+"""Tests Python workers that lease several messages of one key together, and one-off receives, on simulated nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 async def fill(client: Client, keys: str, **settings: Any) -> None:
-    """A message for each letter, which is its key."""
+    """Produce one message for each letter of `keys`, with that letter as its key."""
     rules = raftmq.QueueSettings(**{"ordered_by_key": True, "backoff_first_ms": 50, "attempts_max": 0} | settings)
     await client.queues.set_group("orders", "g", rules)
     async with client.producer("orders") as producer:
@@ -38,7 +38,7 @@ async def fill(client: Client, keys: str, **settings: Any) -> None:
 
 
 async def work(client: Client, handle: Handle, key_run_max: int = 10, concurrency: int = 4) -> None:
-    """Until nothing is left but what is parked."""
+    """Run a worker until only dead letters are left."""
     stop = asyncio.Event()
     async with client.queue("orders", "g", key_run_max=key_run_max, prefetch=100) as worker:
         running = asyncio.create_task(worker.run(handle, concurrency=concurrency, stop=stop))
@@ -53,7 +53,7 @@ async def work(client: Client, handle: Handle, key_run_max: int = 10, concurrenc
 
 
 def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **settings: Any) -> list[tuple[int, int]]:
-    """Offset and attempt of what the program is given."""
+    """Return the offset and attempt of each message that the handler receives."""
     given: list[tuple[int, int]] = []
 
     async def noting(message: raftmq.QueueMessage) -> None:
@@ -70,7 +70,7 @@ def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **setting
     return given
 
 
-def test_one_key_takes_a_fraction_of_the_time_and_is_never_worked_on_twice_at_once(cluster: Cluster) -> None:
+def test_leasing_key_runs_speeds_up_one_key_and_keeps_it_sequential(cluster: Cluster) -> None:
     given, took = list[int](), list[float]()
 
     async def handle(message: raftmq.QueueMessage) -> None:
@@ -99,12 +99,12 @@ async def gives_up_its_lease(message: raftmq.QueueMessage) -> None:
     await message.extend(0, alone=True)
 
 
-async def is_handed_on(message: raftmq.QueueMessage) -> None:
+async def abandons_message(message: raftmq.QueueMessage) -> None:
     message.settled()
 
 
-@pytest.mark.parametrize("failure", [fails, raftmq.QueueMessage.release, gives_up_its_lease, is_handed_on])
-def test_nothing_overtakes_a_message_that_comes_again(cluster: Cluster, failure: Handle) -> None:
+@pytest.mark.parametrize("failure", [fails, raftmq.QueueMessage.release, gives_up_its_lease, abandons_message])
+def test_redelivered_message_is_not_overtaken_within_its_key(cluster: Cluster, failure: Handle) -> None:
     async def handle(message: raftmq.QueueMessage) -> None:
         if (message.offset, message.attempt) == (1, 1):
             await failure(message)
@@ -112,7 +112,7 @@ def test_nothing_overtakes_a_message_that_comes_again(cluster: Cluster, failure:
     assert handled(cluster, "aaaa", handle, lease_ms=2_000) == [(0, 1), (1, 1), (1, 2), (2, 1), (3, 1)]
 
 
-def test_a_key_goes_on_behind_a_message_that_is_parked_or_slow(cluster: Cluster) -> None:
+def test_key_run_continues_after_a_dead_lettered_or_slow_message(cluster: Cluster) -> None:
     async def handle(message: raftmq.QueueMessage) -> None:
         if message.offset == 1:
             await message.park("as planned")
@@ -122,10 +122,10 @@ def test_a_key_goes_on_behind_a_message_that_is_parked_or_slow(cluster: Cluster)
 
 
 @pytest.mark.parametrize("by_itself", [False, True])
-def test_nothing_is_done_behind_an_acknowledgement_that_fails(
+def test_failed_ack_redelivers_the_rest_of_its_key_run(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, by_itself: bool
 ) -> None:
-    """The program has had the later ones by then. All of them come again."""
+    """The handler has already seen the later messages by then, and all of them are redelivered."""
     call, lost = Settler._call, list[Any]()
 
     async def losing(self: Settler, method: Any, request: Any) -> Any:
@@ -146,7 +146,7 @@ def test_nothing_is_done_behind_an_acknowledgement_that_fails(
     assert [offset for offset, _ in handled(cluster, "aaa", handle, lease_ms=2_000)] == [0, 1, 2, 0, 1, 2]
 
 
-def test_a_loop_gets_the_next_of_a_key_when_it_has_settled_the_one_before(cluster: Cluster) -> None:
+def test_iterator_yields_a_keys_next_message_only_after_the_previous_ack(cluster: Cluster) -> None:
     async def whole(client: Client) -> None:
         async with client:
             await fill(client, "aaab")
@@ -164,7 +164,7 @@ def test_a_loop_gets_the_next_of_a_key_when_it_has_settled_the_one_before(cluste
     cluster.run(whole(cluster.client()))
 
 
-def test_the_last_work_on_each_message_is_in_order_while_nodes_fail(cluster: Cluster) -> None:
+def test_key_order_holds_for_final_deliveries_while_nodes_fail(cluster: Cluster) -> None:
     keys, rng, given = "ab" * 150, Random(5), list[int]()
 
     async def handle(message: raftmq.QueueMessage) -> None:
@@ -187,7 +187,7 @@ def test_the_last_work_on_each_message_is_in_order_while_nodes_fail(cluster: Clu
         assert [offset for offset in last if offset % 2 == key] == list(range(key, len(keys), 2))
 
 
-def test_one_call_takes_messages_of_several_partitions_that_are_settled_late_by_their_tokens(cluster: Cluster) -> None:
+def test_one_receive_spans_partitions_and_accepts_late_acks_by_token(cluster: Cluster) -> None:
     cluster.create_topic("wide", partitions=9)
 
     async def whole(client: Client) -> None:

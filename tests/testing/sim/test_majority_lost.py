@@ -1,5 +1,7 @@
-"""A majority of the disks is lost at any moment, then recovered from: whatever one that is left knew to be committed is
-there, and in the end all replicas agree."""
+"""Tests recovery after a majority of the disks is lost at a random moment.
+
+Every entry that a survivor knew to be committed is kept, and in the end all replicas agree.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ TIMEOUT_MS = 10_000
 
 
 def produce_meanwhile(cluster: Nodes, count: int) -> None:
-    """Records are on their way while everything else happens; some never arrive."""
+    """Produce records in the background. Some of them never arrive."""
     process, client = cluster.client()
 
     async def work() -> None:
@@ -30,7 +32,7 @@ def produce_meanwhile(cluster: Nodes, count: int) -> None:
 
 
 def known_committed(cluster: Nodes, number: int, group: GroupId) -> tuple[LogIndex, bytes]:
-    """How far, and the chain of hashes up to there."""
+    """Return a replica's applied index and the chain hash at that index."""
     replica = cluster.group(number, group)
     applied = replica.machine.applied_index
     return applied, replica.header(applied).chain
@@ -49,7 +51,7 @@ def repair(cluster: Nodes, number: int) -> None:
 
 
 @pytest.mark.parametrize(("seed", "count"), [(1, 3), (3, 5), (4, 5)])
-def test_what_was_left_and_committed_is_there_and_replicas_agree(seed: int, count: int) -> None:
+def test_recovery_from_majority_loss_keeps_entries_committed_on_survivors(seed: int, count: int) -> None:
     rng = Random(seed)
     with running(nodes=count, seed=seed) as cluster:
         group = cluster.create_topic("orders", replicas=count).partitions[0].group

@@ -1,4 +1,4 @@
-"""All machines are busy with something else, for long: see ``sim.overload``."""
+"""Tests a cluster whose machines are all overloaded for a long time. See ``sim.overload``."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from raftmq.testing.sim.simulation import run_seed
 SEED = 81
 
 
-def test_leaderships_last_and_producers_are_answered() -> None:
+def test_overloaded_cluster_keeps_its_leaders_and_acks_producers() -> None:
     result = run_seed(SEED)
     assert result.passed, result.story()
     assert result.faults["overloaded"]
 
 
-def test_four_voters_whose_messages_are_slow_do_not_split_their_votes_again_and_again() -> None:
+def test_four_slow_voters_do_not_split_votes_repeatedly() -> None:
     result = run_seed(963)
     assert result.passed, result.story()
     assert result.faults["overloaded"]
 
 
-def test_leaders_that_are_there_are_replaced_where_nobody_waits_for_them_any_longer(
+def test_overload_scenario_fails_without_adaptive_election_timeouts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(election_timeout, "CEILING", 1)

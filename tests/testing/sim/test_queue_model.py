@@ -1,4 +1,4 @@
-"""What a log says that became of messages that were acknowledged in transactions."""
+"""Tests how the queue model replays messages that were acknowledged in transactions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.core.partition.queues.build import GROUP, Partition
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_who_acknowledged_a_message_is_known_if_it_was_a_transaction(is_committed: bool) -> None:
+def test_queue_model_records_transactional_acks_only_on_commit(is_committed: bool) -> None:
     partition, entries = Partition(), list[LogEntry]()
     apply = partition.machine.apply
     partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]

@@ -1,5 +1,7 @@
-"""Queue groups in the simulation, with results, limits of depth and dead letters: the states are reached, and bugs put
-back there are caught."""
+"""Tests that the simulator's queue workload reaches its states and catches injected bugs.
+
+It covers published results, depth limits and dead letters.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ from tests.testing.sim.queue_plans import dense
 Patch = pytest.MonkeyPatch
 
 
-def test_messages_come_to_every_end_and_nothing_is_wrong() -> None:
+def test_queue_workload_reaches_every_settlement_without_violations() -> None:
     results = [run_plan(dense(seed)) for seed in range(3)]
     expect_clean(
         results,
@@ -71,7 +73,7 @@ def test_messages_come_to_every_end_and_nothing_is_wrong() -> None:
     )
 
 
-def test_about_one_seed_of_five_has_queues() -> None:
+def test_about_one_seed_in_five_uses_queues() -> None:
     plans = [draw(seed) for seed in range(300)]
     assert 45 < sum(bool(plan.queues) for plan in plans) < 90
     settings = [queue.settings for plan in plans for queue in plan.queues]
@@ -80,7 +82,7 @@ def test_about_one_seed_of_five_has_queues() -> None:
 
 
 def publishing(seed: int, share: float = 1.0) -> Plan:
-    """A dense plan of queues whose workers publish results, and know two messages for the same work."""
+    """Return a dense queue plan whose workers publish results and recognize two messages as the same work."""
     plan = dense(seed, ordered_by_key=False, processed_keys_max=10_000)
     queues = [
         replace(queue, results=ResultPlan(share, 2), prefetch=8, tending=("redrive", "seek")) for queue in plan.queues
@@ -88,7 +90,7 @@ def publishing(seed: int, share: float = 1.0) -> Plan:
     return replace(plan, queues=queues)
 
 
-def test_every_result_is_published_once_whatever_happens() -> None:
+def test_ack_and_publish_stores_each_result_once_under_faults() -> None:
     results = [run_plan(publishing(seed, share)) for seed, share in ((0, 1.0), (1, 1.0), (2, 0.5))]
     expect_clean(
         results,
@@ -102,14 +104,14 @@ def test_every_result_is_published_once_whatever_happens() -> None:
     )
 
 
-def test_some_groups_publish_results_and_some_of_those_always() -> None:
+def test_some_generated_queue_groups_publish_results() -> None:
     shares = Counter(queue.results.share for seed in range(600) for queue in draw(seed).queues)
     assert set(shares) == {0.0, 0.5, 1.0}
     assert shares[0.0] > shares[0.5] + shares[1.0] > 30
 
 
-def shallow(seed: int, overflow: OverflowPolicy) -> Plan:
-    """A dense plan of queues whose topic has room for a few records only."""
+def depth_limited_plan(seed: int, overflow: OverflowPolicy) -> Plan:
+    """Return a dense queue plan whose topic has room for only a few records."""
     plan = dense(seed, ordered_by_key=False, retention="log")
     queues = [replace(queue, work_ms=40.0, tending=("redrive",)) for queue in plan.queues]
     return replace(plan, queues=queues, depth=DepthPlan("t0", overflow, max_records=10))
@@ -124,13 +126,13 @@ def shallow(seed: int, overflow: OverflowPolicy) -> Plan:
         ("drop_lowest_priority", "call OVERFLOW_DROPPED"),
     ],
 )
-def test_a_partition_is_as_deep_as_it_may_be(overflow: OverflowPolicy, state: str) -> None:
-    result = run_plan(shallow(1, overflow))
+def test_partition_depth_limit_holds_under_each_overflow_policy(overflow: OverflowPolicy, state: str) -> None:
+    result = run_plan(depth_limited_plan(1, overflow))
     assert (result.error, result.states[state] > 0) == ("", True)
 
 
 @pytest.mark.parametrize("overflow", POLICIES)
-def test_a_group_has_before_it_what_it_wants(overflow: OverflowPolicy) -> None:
+def test_queue_group_depth_limit_holds_under_each_overflow_policy(overflow: OverflowPolicy) -> None:
     plan = dense(1, ordered_by_key=False, retention="log", max_depth_records=3, overflow=overflow, sample_one_in=2)
     queues = [replace(queue, work_ms=100.0, workers=1, hands=1, tending=("redrive", "seek")) for queue in plan.queues]
     result = run_plan(replace(plan, queues=queues))
@@ -141,7 +143,7 @@ def test_a_group_has_before_it_what_it_wants(overflow: OverflowPolicy) -> None:
         assert result.states["messages dropped for others of their group"] > 0
 
 
-def test_of_the_seeds_with_queues_some_have_a_limit() -> None:
+def test_queue_seeds_cover_every_overflow_policy() -> None:
     plans = [plan for seed in range(600) if (plan := draw(seed)).queues]
     policies = Counter(plan.depth.overflow for plan in plans if plan.depth is not None)
     assert set(policies) == set(POLICIES)
@@ -153,13 +155,13 @@ def test_of_the_seeds_with_queues_some_have_a_limit() -> None:
 
 
 def lettered(seed: int, *, remove: bool) -> Plan:
-    """A dense plan of queues in which much is parked, and some of it redriven."""
+    """Return a dense queue plan that dead-letters many messages and redrives some."""
     plan = dense(seed, attempts_max=1, dead_letter_topic=LETTERS, dead_letter_remove=remove)
     queues = [replace(queue, tending=("redrive",)) for queue in plan.queues]
     return replace(plan, queues=queues, topics={**plan.topics, LETTERS: 1})
 
 
-def test_what_is_parked_reaches_the_topic_of_dead_letters() -> None:
+def test_parked_messages_reach_the_dead_letter_topic_under_faults() -> None:
     results = [run_plan(lettered(seed, remove=seed == 1)) for seed in (1, 4)]
     expect_clean(
         results,
@@ -170,15 +172,16 @@ def test_what_is_parked_reaches_the_topic_of_dead_letters() -> None:
     )
 
 
-def test_of_the_seeds_with_queues_some_have_dead_letters() -> None:
+def test_some_queue_seeds_use_dead_lettering() -> None:
     settings = [queue.settings for seed in range(600) for queue in draw(seed).queues]
     lettered = [setting for setting in settings if setting.has_dead_letters]
     assert 0.2 < len(lettered) / len(settings) < 0.5
     assert {one.dead_letter_remove for one in lettered} == {False, True}
 
 
-def losing(seed: int) -> Plan:
-    """A dense plan of a queue with one active worker, whose messages end in every way, and go to an exchange."""
+def expiring_plan(seed: int) -> Plan:
+    """Return a dense plan with a single active worker, whose messages end in every way and go to a dead-letter
+    exchange."""
     plan = dense(
         seed, ordered_by_key=seed % 2 == 1, attempts_max=8, deliveries_max=1, message_ttl_ms=150, at_expiry="park",
         max_depth_records=8, overflow="drop_oldest", depth_counts_leased=False, at_overflow="park", priority_turns=2,
@@ -188,9 +191,9 @@ def losing(seed: int) -> Plan:
     return replace(plan, queues=queues, topics={**plan.topics, LETTERS: 1})
 
 
-def test_messages_end_without_a_worker_as_their_group_says() -> None:
+def test_messages_expire_overflow_and_are_purged_as_configured() -> None:
     expect_clean(
-        [run_plan(losing(seed)) for seed in range(2)],
+        [run_plan(expiring_plan(seed)) for seed in range(2)],
         *(f"messages swept as {cause}" for cause in ("EXPIRED", "OVERFLOWED", "PURGED")),
         *(f"messages parked as {reason}" for reason in ("EXPIRED", "OVERFLOWED", "TOO_MANY_DELIVERIES")),
         "messages given back unseen",
@@ -200,8 +203,9 @@ def test_messages_end_without_a_worker_as_their_group_says() -> None:
 
 
 def delaying(seed: int) -> Plan:
-    """Return a plan like ``losing``, with a delay that is longer than the TTL and a limit on the size of values."""
-    plan = losing(seed)
+    """Return a plan like ``expiring_plan``, with a delay that is longer than the TTL and a limit on the
+    size of values."""
+    plan = expiring_plan(seed)
     changes: dict[str, Any] = {"delay_ms": 200, "max_depth_bytes": 40, "depth_values_only": True}
     changes |= {"dead_letter_on_receive": True, "early_key_retries": True, "late_acks": True}
     return replace(plan, queues=[replace(queue, settings=replace(queue.settings, **changes)) for queue in plan.queues])
@@ -217,7 +221,7 @@ def test_delayed_messages_are_delivered_and_expire_on_time() -> None:
 
 
 def leasing(seed: int, *, runs: bool = False, late_acks: bool = True) -> Plan:
-    """A dense plan of a queue whose leases differ by message, and hold several of a key."""
+    """Return a dense queue plan with per-message leases, and leases that hold several messages of one key."""
     plan = dense(seed, late_acks=late_acks, attempts_max=8)
     queues = [
         replace(queue, own_leases=True, key_run_max=4, prefetch=8, keys=2, runs=runs, tending=("redrive", "seek"))
@@ -226,13 +230,13 @@ def leasing(seed: int, *, runs: bool = False, late_acks: bool = True) -> Plan:
     return replace(plan, queues=queues)
 
 
-def naming(seed: int) -> Plan:
-    """A dense plan without queues, with a client that gives each record an id."""
+def record_id_plan(seed: int) -> Plan:
+    """Return a dense plan without queues, with a client that gives each record an id."""
     named = StubClientPlan("t0", 1, Acks.ALL, pause_ms=10.0, timeout_ms=200)
     return replace(dense(3 * seed), queues=[], named=[named])
 
 
-def test_leases_differ_by_message_and_keys_keep_their_order() -> None:
+def test_per_message_leases_and_key_runs_keep_the_queue_invariants() -> None:
     expect_clean(
         [run_plan(leasing(seed, runs=seed == 1)) for seed in range(2)],
         *(f"leases of single messages {how}" for how in ("prolonged", "shortened", "ended at once")),
@@ -243,12 +247,12 @@ def test_leases_differ_by_message_and_keys_keep_their_order() -> None:
     )
 
 
-def test_no_id_is_stored_twice() -> None:
-    expect_clean([run_plan(naming(0))], "records left out for their ids")
+def test_records_with_the_same_id_are_stored_once_under_faults() -> None:
+    expect_clean([run_plan(record_id_plan(0))], "records left out for their ids")
 
 
 def closed_when_released(patch: Patch) -> None:
-    """What a worker gives back is gone."""
+    """Inject a bug that acknowledges a message when a worker releases it."""
     settle_one = command_handlers._settle_one
 
     def settled(group: Any, lease: Any, op: Any, *rest: Any) -> Status:
@@ -266,30 +270,30 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
     (retry_not_counted, dense, "Q4"),
     (acknowledged_in_an_entry_of_its_own, publishing, "Q"),
     (known_work_published_again, publishing, "Q8"),
-    (partition_half_as_deep, partial(shallow, overflow="reject"), "L16"),
-    (refused_records_not_counted, partial(shallow, overflow="reject"), "L16"),
+    (partition_half_as_deep, partial(depth_limited_plan, overflow="reject"), "L16"),
+    (refused_records_not_counted, partial(depth_limited_plan, overflow="reject"), "L16"),
     (letters_taken_for_sent, partial(lettered, remove=False), "Q9"),
     (letters_sent_under_new_ids, partial(lettered, remove=False), "Q9"),
-    (expired_not_parked, losing, "Q3"),
-    (unseen_delivery_counted, losing, "Q11"),
+    (expired_not_parked, expiring_plan, "Q3"),
+    (unseen_delivery_counted, expiring_plan, "Q11"),
     (ttl_runs_during_the_delay, delaying, "Q11"),
     (group_delay_ignored, delaying, "Q11"),
-    (expired_too_young, losing, "Q11"),
-    (releases_without_limit, losing, "Q11"),
-    (active_worker_forgotten, losing, "Q12"),
+    (expired_too_young, expiring_plan, "Q11"),
+    (releases_without_limit, expiring_plan, "Q11"),
+    (active_worker_forgotten, expiring_plan, "Q12"),
     (own_lease_only_grows, partial(leasing, late_acks=False), "Q13"),
     (own_lease_ends_with_the_others, leasing, "Q"),
     (late_ack_of_what_another_has, leasing, "Q"),
     (first_delivery_forgotten, leasing, "Q13"),
     (key_run_goes_on_after_failure, leasing, "Q7"),
-    (record_ids_forgotten, naming, "L"),
-    (record_ids_in_flight_unknown, naming, ""),
+    (record_ids_forgotten, record_id_plan, "L"),
+    (record_ids_in_flight_unknown, record_id_plan, ""),
 ]
 
 
 @pytest.mark.slow  # `make mutants` has these, too
 @pytest.mark.parametrize(("bug", "plan", "caught_by"), BUGS, ids=[bug.__name__ for bug, *_ in BUGS])
-def test_a_bug_that_is_put_back_is_caught(
+def test_simulator_catches_injected_queue_bugs(
     bug: Callable[[Patch], None], plan: Callable[[int], Plan], caught_by: str, monkeypatch: Patch
 ) -> None:
     bug(monkeypatch)

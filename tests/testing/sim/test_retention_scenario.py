@@ -1,4 +1,4 @@
-"""Logs that lose their beginnings, in the simulation: the states are reached, and bugs put back there are caught."""
+"""Tests that the simulator's retention scenario reaches its states and catches injected bugs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ ABSENCES = ("isolate", "kill", "isolate", "power", "pause", "kill", "isolate")
 
 
 def dense(seed: int) -> Plan:
-    """Three nodes that keep 300 bytes and send a record at a time, and of which one or another is always away."""
+    """Return a plan with three nodes that retain 300 bytes and send one record at a time. One of them is
+    usually down."""
     steps = [
         Step(200_000 + number * 260_000, kind, 220_000, (seed * 7 + number, number, number))
         for number, kind in enumerate(ABSENCES)
@@ -39,7 +40,7 @@ def run(seed: int, retention: RetentionPlan = FORGETFUL) -> Result:
     return run_plan(replace(dense(seed), retention=retention))
 
 
-def test_snapshots_are_installed_interrupted_and_resumed_and_nothing_is_wrong() -> None:
+def test_interrupted_snapshot_installs_resume_without_violations() -> None:
     results = [run(seed) for seed in range(6)]
     expect_clean(
         results,
@@ -52,11 +53,11 @@ def test_snapshots_are_installed_interrupted_and_resumed_and_nothing_is_wrong() 
     )
 
 
-def test_a_run_with_snapshots_is_the_same_again() -> None:
+def test_simulation_with_snapshots_is_deterministic() -> None:
     assert run(3).digest == run(3).digest
 
 
-def test_some_seeds_forget_by_size_and_some_by_age_and_most_keep_everything() -> None:
+def test_seeds_cover_size_age_and_unlimited_retention() -> None:
     plans = [draw(seed).retention for seed in range(200)]
     assert sum(plan.size_bytes > 0 for plan in plans) > 30
     assert sum(plan.age_ms > 0 for plan in plans) > 5
@@ -67,7 +68,7 @@ def test_some_seeds_forget_by_size_and_some_by_age_and_most_keep_everything() ->
 
 
 def trim_one_too_many(patch: Patch) -> None:
-    """Readers lose the oldest records that were to be kept."""
+    """Inject a bug that trims the oldest records that should be kept."""
     plan = log_maintenance.plan_trim
 
     def planned(extents: Any, *rest: Any, **more: Any) -> Any:
@@ -80,8 +81,8 @@ def trim_one_too_many(patch: Patch) -> None:
     patch.setattr(log_maintenance, "plan_trim", planned)
 
 
-def never_let_a_start_stand(patch: Patch) -> None:
-    """What readers were told to be gone comes back."""
+def move_log_start_backwards(patch: Patch) -> None:
+    """Inject a bug that brings back records that were reported as trimmed."""
     apply = PartitionMachine._apply_command
 
     def applying(self: Any, entry: Any) -> None:
@@ -92,7 +93,7 @@ def never_let_a_start_stand(patch: Patch) -> None:
 
 
 def trim_before_it_is_old(patch: Patch) -> None:
-    """Records go at half the age that their topic wants to keep."""
+    """Inject a bug that trims records at half of the topic's retention age."""
     plan = log_maintenance.plan_trim
 
     def planned(extents: Any, wanted: Retention, *rest: Any, **more: Any) -> Any:
@@ -102,7 +103,7 @@ def trim_before_it_is_old(patch: Patch) -> None:
 
 
 def start_later_than_any_trim(patch: Patch) -> None:
-    """A partition loses its first record, though nothing in the log says so."""
+    """Inject a bug that drops a partition's first record without a trim in the log."""
     apply = PartitionMachine._apply_batch
 
     def applying(self: Any, entry: Any) -> Any:
@@ -117,12 +118,12 @@ BUGS: list[tuple[Callable[[Patch], None], RetentionPlan, str]] = [
     (trim_what_is_kept_for_ever, KEEPS_ALL, "L13"),
     (trim_before_it_is_old, BY_AGE, "L13"),
     (start_later_than_any_trim, KEEPS_ALL, "L13"),
-    (never_let_a_start_stand, FORGETFUL, "whose records must still be readable"),
+    (move_log_start_backwards, FORGETFUL, "whose records must still be readable"),
 ]
 
 
 @pytest.mark.parametrize(("bug", "plan", "caught_by"), BUGS, ids=[bug.__name__ for bug, *_ in BUGS])
-def test_a_bug_that_is_put_back_is_caught(
+def test_simulator_catches_injected_retention_bugs(
     bug: Callable[[Patch], None], plan: RetentionPlan, caught_by: str, monkeypatch: Patch
 ) -> None:
     bug(monkeypatch)
@@ -130,7 +131,7 @@ def test_a_bug_that_is_put_back_is_caught(
     assert any(caught_by in error for error in errors), errors
 
 
-def test_what_goes_by_age_is_as_old_as_it_must_be() -> None:
+def test_age_retention_trims_only_records_that_are_old_enough() -> None:
     results = [run(seed, BY_AGE) for seed in range(2)]
     expect_clean(results)
     assert all(result.states["trims applied"] for result in results)

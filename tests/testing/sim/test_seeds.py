@@ -17,15 +17,13 @@ FIRST = 1_000
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
-def test_a_cluster_keeps_its_promises(seed: int) -> None:
+def test_simulated_cluster_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed)
     assert result.passed, result.story()
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + 4))
-def test_the_promises_hold_when_replicas_receive_and_apply_in_small_steps(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invariants_hold_when_replicas_apply_in_small_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wiring, "RaftConfig", partial(RaftConfig, max_inflight_entries=8))
     monkeypatch.setattr(io_rounds.RoundOutput, "_applies_left", 2)
     for module in (io_rounds, replica):
@@ -34,7 +32,7 @@ def test_the_promises_hold_when_replicas_receive_and_apply_in_small_steps(
     assert result.passed, result.story()
 
 
-def test_a_failure_tells_how_to_repeat_it_and_what_led_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_seed_reports_its_repro_command_and_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "send_after_persist", Core.send_now)
     result = run_seed(FIRST)
     again = run_seed(FIRST)

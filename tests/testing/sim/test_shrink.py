@@ -1,4 +1,4 @@
-"""Fewer faults, same failure."""
+"""Tests shrinking a failing simulation to fewer faults with the same failure."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.support.messages import message
 SEED = next(seed for seed in range(1000) if len(draw(seed).steps) >= 15)
 
 
-def test_what_is_left_are_the_faults_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run that fails whenever two certain faults of many happen, whatever else does."""
+def test_shrink_keeps_only_the_faults_needed_for_the_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run fails whenever two particular faults occur, whichever others do."""
     steps = draw(SEED).steps
     guilty = [steps[3], steps[-2]]
 
@@ -30,7 +30,7 @@ def test_what_is_left_are_the_faults_that_it_takes(monkeypatch: pytest.MonkeyPat
     assert runs[-1] <= 200
 
 
-def test_a_failure_that_needs_no_fault_is_left_without_any(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrink_removes_all_faults_if_the_failure_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Core, "send_after_persist", Core.send_now)
     plan, result = shrink(SEED)
     assert plan.steps == []

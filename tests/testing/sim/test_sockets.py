@@ -8,7 +8,7 @@ from raftmq.testing.sim.world.network import Cut
 from tests.support.protocols.simulated import NODES, front_end_cluster
 
 
-def test_each_front_end_serves_its_clients() -> None:
+def test_simulated_kafka_amqp_and_sqs_listeners_serve_their_clients() -> None:
     async def exchange_messages() -> None:
         async with cluster.amqp(1) as amqp, cluster.sqs(2) as sqs:
             await amqp.declare("orders")

@@ -1,4 +1,4 @@
-"""Transactions in the simulation: the states are reached, and bugs that are put back are caught."""
+"""Tests that the simulator's transaction workload reaches its states and catches injected bugs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ DOWN = ("kill", "isolate", "power", "transfer", "deposed")
 
 
 def crowded(seed: int) -> Plan:
-    """Three nodes, one of which or another is always away, and users who come, die, sleep and fight."""
+    """Return a plan with three nodes, one of which is usually down, and producers that start, die, stall and fence each
+    other."""
     steps = [
         Step(150_000 + number * 350_000, DOWN[(seed + number) % len(DOWN)], 300_000, (seed * 7 + number, number, 0))
         for number in range(5)
@@ -52,7 +53,7 @@ def run(seed: int) -> Result:
     return run_plan(crowded(seed))
 
 
-def test_transactions_are_whole_whoever_dies_and_none_stays_open() -> None:
+def test_transactions_stay_atomic_and_finish_despite_crashes() -> None:
     expect_clean(
         [run(seed) for seed in range(3)],
         "transactions committed",
@@ -73,7 +74,7 @@ def billing(seed: int) -> Plan:
     return replace(crowded(seed), safety=SECOND, transactions=using, steps=steps)
 
 
-def test_messages_and_offsets_have_the_fate_of_their_transaction_though_ends_come_late() -> None:
+def test_acks_and_offsets_follow_their_transaction_despite_late_end_requests() -> None:
     expect_clean(
         [run_plan(billing(seed)) for seed in range(2)],
         "messages billed",
@@ -82,12 +83,12 @@ def test_messages_and_offsets_have_the_fate_of_their_transaction_though_ends_com
     )
 
 
-def test_a_run_with_transactions_is_the_same_again() -> None:
+def test_simulation_with_transactions_is_deterministic() -> None:
     first, second = run(1), run(1)
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 
-def test_some_seeds_have_transactions_and_less_of_everything_else() -> None:
+def test_some_seeds_use_transactions_with_a_reduced_workload() -> None:
     plans = [draw(seed) for seed in range(300)]
     assert 20 < sum(plan.transactions is not None for plan in plans) < 80
     assert all(list(plan.topics) == [ORDERS] and not plan.queues for plan in plans if plan.transactions)
@@ -106,7 +107,7 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
 
 
 @pytest.mark.parametrize(("bug", "plan", "caught_by"), BUGS, ids=[bug.__name__ for bug, *_ in BUGS])
-def test_a_bug_that_is_put_back_is_caught(
+def test_simulator_catches_injected_transaction_bugs(
     bug: Callable[[Patch], None], plan: Callable[[int], Plan], caught_by: str, monkeypatch: Patch
 ) -> None:
     bug(monkeypatch)

@@ -1,4 +1,4 @@
-"""Programs that read, and write in transactions, on simulated nodes that die: each order gets one bill."""
+"""Tests exactly-once consume-transform-produce on simulated nodes that fail: each order gets one bill."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ async def place_orders(client: Client) -> None:
             await producer.send(b"%d" % number)
 
 
-async def bill_what_is_read(client: Client, worker: str) -> None:
-    """Goes on after errors, its own included: the consumer gives again what was not billed."""
+async def bill_records(client: Client, worker: str) -> None:
+    """Bill each order, and continue after any error, because the consumer redelivers what was not billed."""
     mistakes = Random(worker)
     async with client, client.consumer("orders", group="billing", session_timeout_ms=6_000) as orders:
         async for order in orders:
@@ -62,8 +62,8 @@ async def billed(client: Client, topic: str) -> list[int]:
         return sorted([int(bill.value or b"") async for bill in consumer])
 
 
-@pytest.mark.parametrize(("work", "seed"), [(bill_what_is_read, 101), (bill_messages, 114)])
-def test_each_order_gets_one_bill(work: Callable[..., object], seed: int) -> None:
+@pytest.mark.parametrize(("work", "seed"), [(bill_records, 101), (bill_messages, 114)])
+def test_transactional_workers_process_each_input_once_while_nodes_fail(work: Callable[..., object], seed: int) -> None:
     with Cluster(nodes=3, seed=seed) as cluster:
         for topic in ("orders", "bills", "copies"):
             cluster.create_topic(topic, partitions=2)

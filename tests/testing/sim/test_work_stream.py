@@ -26,7 +26,7 @@ ANSWERED = "stream receives answered"
 SECOND = 1_000_000
 
 
-def test_workers_receive_on_streams_under_faults_and_the_run_is_deterministic() -> None:
+def test_workers_on_receive_streams_run_deterministically_under_faults() -> None:
     plan = replace(dense(1, ordered_by_key=False), receive_streams=True)
     first, second = run_plan(plan), run_plan(plan)
     expect_clean([first], ANSWERED, "stream receives answered on a reused stream")
@@ -89,7 +89,7 @@ def test_closing_an_idle_stream_ends_its_handler(backlog: Backlog) -> None:
     assert backlog.open_streams == 0
 
 
-def test_an_error_of_the_handler_reaches_the_client_and_ends_the_stream(backlog: Backlog) -> None:
+def test_stream_handler_error_reaches_the_client_and_ends_the_stream(backlog: Backlog) -> None:
     with pytest.raises(InvalidArgument):
         backlog.receive(max_messages=1_000_000)
     assert backlog.open_streams == 0

@@ -1,4 +1,4 @@
-"""A partition with a queue group, driven by entries as an honest leader makes them."""
+"""A partition with a queue group, driven by the entries that a correct leader would propose."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _PAGE = commands.encode(commands.PageCommand())
 
 
 class Partition:
-    """Every op is an entry of its own, unless they are given together."""
+    """A partition in which each operation is its own entry, unless several are given together."""
 
     def __init__(self, settings: QueueSettings | None = None, records: int = 0) -> None:
         self.log = LogBuilder()
@@ -94,7 +94,7 @@ class Partition:
         return answer
 
     def wait(self, elapsed: int) -> None:
-        """Time passes, and a leader says so."""
+        """Advance the time with a tick command."""
         self.machine.apply(self.log.command(commands.TickCommand(), elapsed))
         self.machine.queues.check(self.now)
 
@@ -125,12 +125,12 @@ class Partition:
     def reserve(
         self, lease: LeaseId, *offsets: int, producer: int = 1, epoch: int = 0, secret: bytes = SECRET, elapsed: int = 0
     ) -> Sequence[Status]:
-        """Nothing where the transaction has ended."""
+        """Return the statuses, or nothing if the transaction has ended."""
         answer = self.ask(Reserve(GROUP, lease, secret, offsets, ProducerId(producer), epoch), elapsed)
         return answer.statuses if isinstance(answer, Settled) else ()
 
     def end(self, producer: int = 1, epoch: int = 1, *, commit: bool = True, elapsed: int = 0) -> None:
-        """The transaction of a producer ends, which is in `epoch` from then on."""
+        """End a producer's transaction. `epoch` is the producer's epoch afterwards."""
         marker = transaction_end(ProducerId(producer), epoch, 1, self.log.wall + elapsed, commit=commit)
         entry = self.log.entry(
             EntryKind.DATA, elapsed, version=marker.version, inline=marker.header_bytes, payload=marker.payload, count=1
@@ -163,7 +163,7 @@ class Partition:
         self.machine.apply(self.log.entry(EntryKind.COMMAND, inline=_PAGE, version=commands.PAGE_VERSION))
 
     def restart(self) -> None:
-        """Go on from what is on disk, which must lead to the same state."""
+        """Restart from the stored rows, which must give the same state."""
         self.flush()
         held = self.machine.queues.held
         assert [key for kind, key in sorted(self.disk) if kind is StateKind.QUEUE_HELD] == [

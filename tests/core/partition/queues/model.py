@@ -1,4 +1,4 @@
-"""A queue group as anybody would write it who need not be quick: a dict of records, looked through each time."""
+"""A naive model of a queue group: a dict of records that every operation scans."""
 
 from __future__ import annotations
 

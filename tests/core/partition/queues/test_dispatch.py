@@ -1,4 +1,4 @@
-"""Turns of lanes, against a sorted list of each."""
+"""Fair dispatch between lanes, compared with a sorted list per lane."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ steps = st.one_of(
 
 
 @given(st.lists(steps, max_size=200))
-def test_lanes_have_turns_and_each_its_lowest_first(steps: list[tuple[str, int]]) -> None:
+def test_fair_dispatch_alternates_lanes_and_takes_lowest_offsets_first(steps: list[tuple[str, int]]) -> None:
     ready, lane_of, down = Dispatch(is_fair=True), list[int](), set[int]()
     waiting: dict[int, set[int]] = {lane: set() for lane in LANES}
     cursor = 0

@@ -1,4 +1,4 @@
-"""A group that has too much before it loses records that nobody has: what is decided when that is applied."""
+"""A queue group over its depth limit drops records that are not in flight."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftmq.internal.v1 import queues_pb2
 from tests.core.partition.queues.build import GROUP, Partition
 
 
-def test_the_oldest_that_nobody_has_go_and_none_that_it_does_not_know_yet() -> None:
+def test_overflow_drops_only_ready_records_the_group_has_loaded() -> None:
     partition = Partition(QueueSettings(), 8)
     partition.publish(8)  # which it does not know: they may be scheduled
     lease = partition.grant(3).lease
@@ -32,14 +32,14 @@ def test_the_oldest_that_nobody_has_go_and_none_that_it_does_not_know_yet() -> N
     assert partition.machine.log_start_offset == 0, "others have them still"
 
 
-def test_no_more_goes_than_is_committed() -> None:
+def test_overflow_drop_stops_at_the_end_of_the_committed_log() -> None:
     partition = Partition(QueueSettings(), 4)
     assert partition.ask(Drop(GROUP, Offset(99))) == Overflowed(4)
     assert partition.group.frontier == 4
 
 
 @pytest.mark.parametrize("ordering", list(Ordering))
-def test_single_ones_go_if_nobody_has_them_and_they_wait_for_no_time(ordering: Ordering) -> None:
+def test_dropping_by_offset_skips_leased_and_delayed_records(ordering: Ordering) -> None:
     partition = Partition(QueueSettings(ordering=ordering))
     partition.publish(6)
     partition.introduce(0, 6, keys=(5, 5, 5, 6, 6, 7) if ordering is Ordering.KEY else ())
@@ -53,8 +53,8 @@ def test_single_ones_go_if_nobody_has_them_and_they_wait_for_no_time(ordering: O
     assert partition.ask(Drop(GROUP, offsets=(offset,))) == Overflowed(0)
 
 
-def test_records_that_were_scheduled_once_go_like_others_behind_their_key() -> None:
-    """Each took an entry of its own, as the first of its key; and the log had to be kept for all of them."""
+def test_overflow_drops_due_scheduled_records_waiting_behind_their_key() -> None:
+    """Otherwise each would need its own entry, as the first of its key, and the log would be kept for all of them."""
     partition = Partition(QueueSettings(ordering=Ordering.KEY, rules=RULES))
     partition.publish(12)
     due = partition.log.wall + 5
@@ -66,8 +66,8 @@ def test_records_that_were_scheduled_once_go_like_others_behind_their_key() -> N
     assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(9)
 
 
-def test_it_is_of_a_version_of_its_own() -> None:
-    """So that an older node says what it lacks, instead of having more before it than the others."""
+def test_drop_command_needs_its_own_version() -> None:
+    """An older node must report the version that it lacks, instead of keeping a longer backlog than the others."""
     command = QueueCommand((Drop(GROUP, Offset(3), (5, 7)),))
     assert commands.version_of(command) == commands.DEPTHS_VERSION
     assert commands.decode(commands.encode(command), commands.DEPTHS_VERSION) == command
@@ -76,8 +76,8 @@ def test_it_is_of_a_version_of_its_own() -> None:
             commands.decode(commands.encode(command), older)
 
 
-def test_older_nodes_read_the_row_of_a_group_that_has_lost_nothing() -> None:
-    """They know thirteen counters, and take a snapshot of a newer leader while the cluster is upgraded."""
+def test_group_row_without_overflow_stays_readable_by_older_nodes() -> None:
+    """Older nodes know thirteen counters, and install snapshots from a newer leader during an upgrade."""
     partition = Partition(QueueSettings(), 2)
 
     def counters() -> int:

@@ -1,4 +1,4 @@
-"""Hand-outs, leases and verdicts."""
+"""Granting, extending and settling leases."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
 SETTINGS = QueueSettings(lease_ms=1000)
 
 
-def test_records_are_handed_out_once_each_and_in_order() -> None:
+def test_records_are_leased_once_each_in_offset_order() -> None:
     partition = Partition(SETTINGS, 10)
     first, second, third = partition.grant(4), partition.grant(100), partition.grant()
     assert first.offsets == [0, 1, 2, 3]
@@ -41,7 +41,7 @@ def test_records_are_handed_out_once_each_and_in_order() -> None:
     assert (first.attempt(2), first.failures(2)) == (1, 0)
 
 
-def test_what_is_acknowledged_is_final() -> None:
+def test_acknowledged_records_are_not_redelivered() -> None:
     partition = Partition(SETTINGS, 10)
     lease = partition.grant(4).lease
     assert partition.ack(lease, 1, 3) == (OK, OK)
@@ -62,7 +62,7 @@ def test_a_whole_lease_is_acknowledged_at_once() -> None:
     assert set(partition.ack(granted.lease, *granted.offsets)) == {DUPLICATE}
 
 
-def test_an_acknowledgement_after_the_lease_is_refused_for_that_record_only() -> None:
+def test_ack_after_lease_expiry_fails_without_affecting_other_leases() -> None:
     partition = Partition(SETTINGS, 2)
     first = partition.grant(1)
     second = partition.grant(1, lease_ms=5000)
@@ -85,7 +85,7 @@ def test_a_lease_lasts_until_its_deadline() -> None:
     assert partition.machine.queues.due() == (None, None)
 
 
-def test_after_the_deadline_the_record_is_handed_out_again_and_says_so() -> None:
+def test_expired_lease_is_redelivered_with_a_higher_attempt_count() -> None:
     partition = Partition(SETTINGS, 2)
     partition.grant(1)
     again = partition.grant(elapsed=1000)
@@ -93,14 +93,14 @@ def test_after_the_deadline_the_record_is_handed_out_again_and_says_so() -> None
     assert (again.attempt(0), again.failures(0), again.attempt(1)) == (2, 1, 1)
 
 
-def test_time_passes_with_entries_of_every_kind() -> None:
+def test_data_entry_also_advances_lease_expiry() -> None:
     partition = Partition(SETTINGS, 1)
     partition.grant()
     partition.machine.apply(partition.log.data(1, elapsed=1000))
     assert partition.group.ready == 1
 
 
-def test_the_same_verdict_again_is_a_duplicate_and_another_one_is_late() -> None:
+def test_repeated_settle_is_a_duplicate_and_a_different_one_is_rejected() -> None:
     partition = Partition(SETTINGS, 4)
     lease = partition.grant().lease
     for offset, verdict in enumerate((SettleKind.ACK, SettleKind.RELEASE, SettleKind.RETRY, SettleKind.PARK)):
@@ -113,7 +113,7 @@ def test_the_same_verdict_again_is_a_duplicate_and_another_one_is_late() -> None
     assert partition.machine.all_rows()[1:] == before[1:]
 
 
-def test_another_secret_another_lease_and_another_record_are_late() -> None:
+def test_ack_with_a_wrong_secret_lease_or_offset_is_rejected() -> None:
     partition = Partition(SETTINGS, 4)
     lease = partition.grant(2).lease
     assert partition.ack(lease, 0, secret=bytes(16)) == (LATE,)
@@ -122,12 +122,12 @@ def test_another_secret_another_lease_and_another_record_are_late() -> None:
     assert partition.group.leases.outstanding == 1
 
 
-def test_one_record_twice_in_one_op_is_settled_once() -> None:
+def test_offset_repeated_in_one_ack_is_settled_once() -> None:
     partition = Partition(SETTINGS, 2)
     assert partition.ack(partition.grant().lease, 0, 0, 1) == (OK, DUPLICATE, OK)
 
 
-def test_a_released_record_is_back_at_once_without_a_penalty() -> None:
+def test_released_record_is_redelivered_without_counting_a_failure() -> None:
     partition = Partition(QueueSettings(attempts_max=1), 1)
     for attempt in range(1, 5):
         granted = partition.grant()
@@ -146,14 +146,14 @@ def test_a_lease_can_be_extended_and_never_gets_shorter() -> None:
     assert partition.group.ready == 1
 
 
-def test_a_group_begins_where_it_is_told_to_within_the_log() -> None:
+def test_queue_group_start_offset_is_clamped_to_the_log() -> None:
     partition = Partition(records=5)
     for group, start, begins in ((1, 0, 0), (2, 3, 3), (3, 99, 5)):
         partition.ask(Configure(QueueId(group), SETTINGS, Offset(start)))
         assert partition.machine.queues.groups[QueueId(group)].frontier == begins
 
 
-def test_only_the_next_committed_records_are_introduced() -> None:
+def test_enqueue_accepts_only_the_next_committed_offsets() -> None:
     partition = Partition(SETTINGS, 5)
     partition.publish(5)
     stale = Rejected(RejectReason.STALE)
@@ -162,7 +162,7 @@ def test_only_the_next_committed_records_are_introduced() -> None:
     assert partition.group.frontier == 10
 
 
-def test_an_unknown_group_is_refused_and_nothing_changes() -> None:
+def test_operations_on_an_unknown_queue_group_are_rejected() -> None:
     partition = Partition(SETTINGS, 2)
     before = partition.machine.all_rows()[1:]
     unknown = QueueId(99)
@@ -171,14 +171,14 @@ def test_an_unknown_group_is_refused_and_nothing_changes() -> None:
     assert partition.machine.all_rows()[1:] == before
 
 
-def test_older_settings_are_refused() -> None:
+def test_stale_queue_settings_version_is_rejected() -> None:
     partition = Partition(QueueSettings(version=3), 1)
     assert partition.ask(Configure(GROUP, QueueSettings(version=3), Offset(0))) == Rejected(RejectReason.STALE)
     partition.ask(Configure(GROUP, QueueSettings(version=4, lease_ms=7), Offset(0)))
     assert partition.grant().deadline == 7
 
 
-def test_a_removed_group_leaves_nothing() -> None:
+def test_removed_queue_group_leaves_no_rows() -> None:
     partition = Partition(SETTINGS, 300)
     granted = partition.grant()
     partition.settle(granted.lease, SettleKind.RETRY, 0)
@@ -190,7 +190,7 @@ def test_a_removed_group_leaves_nothing() -> None:
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_everything_outlives_a_restart(is_flushed: bool) -> None:
+def test_leases_retries_and_dead_letters_survive_a_restart(is_flushed: bool) -> None:
     partition = Partition(SETTINGS, 20)
     first, second = partition.grant(5), partition.grant(5)
     if is_flushed:
@@ -207,8 +207,8 @@ def test_everything_outlives_a_restart(is_flushed: bool) -> None:
     assert (parked.reason, parked.error) == ("bad", "it broke")
 
 
-def test_workers_whose_leases_are_over_take_no_room() -> None:
-    """Anybody may name as many as it likes."""
+def test_worker_names_of_expired_leases_are_freed() -> None:
+    """A client can use any number of worker names."""
     leases = Leases()
     for number in range(1, 3 * SETTLED_MAX):
         leases.add(LeaseId(number), Lease(f"worker-{number}", SECRET, number, array("Q", [number])))
@@ -216,7 +216,7 @@ def test_workers_whose_leases_are_over_take_no_room() -> None:
         assert len(leases._workers) <= SETTLED_MAX + 1
 
 
-def test_a_record_with_its_own_deadline_keeps_its_token_after_a_restart() -> None:
+def test_retimed_record_can_be_acked_under_its_lease_after_a_restart() -> None:
     partition = Partition(QueueSettings(), records=2)
     lease = partition.grant(lease_ms=100).lease
     partition.ask(Retime(GROUP, lease, SECRET, [0], 1_000))
@@ -224,7 +224,7 @@ def test_a_record_with_its_own_deadline_keeps_its_token_after_a_restart() -> Non
     assert partition.ack(lease, 0, elapsed=500) == (Status.OK,)
 
 
-def test_a_late_acknowledgement_does_not_take_a_record_that_was_never_delivered() -> None:
+def test_late_ack_is_rejected_for_a_record_that_was_never_delivered() -> None:
     partition = Partition(QueueSettings(late_acks=True), records=2)
     lease = partition.grant(1, lease_ms=100).lease
     assert partition.ack(lease, 0, 1, elapsed=500) == (Status.OK, Status.LEASE_EXPIRED)

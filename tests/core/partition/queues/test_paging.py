@@ -45,7 +45,7 @@ def parked_and_held(count: int) -> Partition:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_dead_letters_change_while_they_move_into_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_letters_stay_correct_while_they_are_moved_into_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "PAGED_MAX", 1)
     monkeypatch.setattr(dead_letters, "DECODED_MAX", 2)
     rng, partition = Random(seed), Partition(QueueSettings())
@@ -92,7 +92,7 @@ def test_dead_letters_change_while_they_move_into_pages(seed: int, monkeypatch: 
     assert stored == [held[offset] for offset in sorted(held)]
 
 
-def test_no_page_is_stored_before_the_command() -> None:
+def test_dead_letter_pages_are_not_stored_before_the_page_command() -> None:
     partition = parked_and_held(300)
     partition.restart()
     assert partition.machine.needs_paging()
@@ -101,7 +101,7 @@ def test_no_page_is_stored_before_the_command() -> None:
 
 @pytest.mark.parametrize("is_paged", [False, True])
 @pytest.mark.parametrize("count", [300, 1_100])
-def test_a_reset_group_leaves_no_rows_and_a_large_one_goes_by_ranges(count: int, is_paged: bool) -> None:
+def test_seek_deletes_a_groups_dead_letter_rows_and_held_records(count: int, is_paged: bool) -> None:
     partition = parked_and_held(count)
     partition.flush()
     if is_paged:
@@ -117,7 +117,7 @@ def test_a_reset_group_leaves_no_rows_and_a_large_one_goes_by_ranges(count: int,
     assert not kinds(partition) & {StateKind.QUEUE_PARKED, StateKind.QUEUE_PARKED_PAGE}
 
 
-def test_the_rows_of_a_large_group_are_not_listed() -> None:
+def test_removing_a_large_queue_group_deletes_its_rows_by_range() -> None:
     partition = parked_and_held(1_100)
     partition.flush()
     partition.ask(Remove(GROUP))
@@ -126,7 +126,7 @@ def test_the_rows_of_a_large_group_are_not_listed() -> None:
 
 
 @pytest.mark.parametrize("kind", [StateKind.QUEUE_PARKED_PAGE, StateKind.QUEUE_HELD_PAGE])
-def test_a_page_without_its_bitmap_is_damage(kind: StateKind) -> None:
+def test_queue_page_without_its_bitmap_is_corrupt(kind: StateKind) -> None:
     partition = parked_and_held(8)
     partition.page()
     rows = [(found, key, value[3:] if found is kind else value) for found, key, value in partition.machine.all_rows()]
@@ -147,7 +147,7 @@ def test_scheduled_records_come_due_in_order_after_a_restart() -> None:
 
 
 @pytest.mark.parametrize("count", [1, SPARSE_MAX, SPARSE_MAX + 1, 256])
-def test_a_page_of_attributes_is_small_while_it_has_few(count: int) -> None:
+def test_sparse_attribute_page_uses_little_memory(count: int) -> None:
     column, loaded = Column("Q"), Column("Q")
     for offset in range(count):
         column[255 - offset] = offset + 1

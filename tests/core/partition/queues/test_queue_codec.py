@@ -1,4 +1,4 @@
-"""Ops as bytes; sets of offsets against ordinary sets; nothing depends on the hash seed."""
+"""The encoding of queue operations, ``OffsetSet`` compared with a set, and independence from the hash seed."""
 
 from __future__ import annotations
 
@@ -32,14 +32,15 @@ from raftmq.internal.v1 import queues_pb2, storage_pb2
 from tests.support.partition.queue_codec import GROUP, OPS, SECRET
 
 
-def test_every_op_comes_back() -> None:
+def test_every_queue_operation_round_trips() -> None:
     body = commands.encode(QueueCommand(tuple(OPS)))
     assert commands.decode(body, commands.QUEUE_VERSION) == QueueCommand(tuple(OPS))
 
 
 @pytest.mark.parametrize("version", [commands.VERSION, commands.QUEUE_VERSION, commands.PARKINGS_VERSION])
-def test_parkings_are_named_in_a_version_of_their_own(version: int) -> None:
-    """So that an older node says what it lacks, instead of marking another letter than the others do."""
+def test_routed_command_with_parking_times_needs_its_own_version(version: int) -> None:
+    """An older node must report the version that it lacks, instead of marking another dead letter than the
+    other nodes."""
     named = QueueCommand((Resume(GROUP), Routed(GROUP, (1, 2), True, (7, 9))))
     assert commands.version_of(named) == commands.PARKINGS_VERSION
     if version == commands.PARKINGS_VERSION:
@@ -53,7 +54,7 @@ def test_parkings_are_named_in_a_version_of_their_own(version: int) -> None:
             commands.decode(plain, version)
 
 
-def test_shares_of_a_drain_rate_are_of_a_version_of_their_own() -> None:
+def test_shared_drain_rate_needs_its_own_command_version() -> None:
     shared = QueueCommand((Configure(GROUP, QueueSettings(drain_per_s=10, drain_parts=3), Offset(0)),))
     assert commands.version_of(shared) == commands.SHARES_VERSION
     assert commands.decode(commands.encode(shared), commands.SHARES_VERSION) == shared
@@ -62,8 +63,8 @@ def test_shares_of_a_drain_rate_are_of_a_version_of_their_own() -> None:
             commands.decode(commands.encode(shared), older)
 
 
-def test_newer_rules_are_of_a_version_of_their_own() -> None:
-    """So that an older node says what it lacks, instead of going by other rules than the others."""
+def test_newer_queue_rules_need_their_own_command_version() -> None:
+    """An older node must report the version that it lacks, instead of applying other rules than the other nodes."""
     ruled = QueueCommand((Configure(GROUP, QueueSettings(drain_parts=3, rules=RULES), Offset(0)),))
     assert commands.version_of(ruled) == commands.RULES_VERSION
     assert commands.decode(commands.encode(ruled), commands.RULES_VERSION) == ruled
@@ -79,7 +80,7 @@ TRANSACTED: list[QueueOp] = [
 
 
 @pytest.mark.parametrize("op", TRANSACTED, ids=lambda op: type(op).__name__)
-def test_what_transactions_brought_is_of_a_version_of_its_own(op: QueueOp) -> None:
+def test_transactional_queue_operations_need_their_own_command_version(op: QueueOp) -> None:
     command = QueueCommand((*OPS, op))
     assert commands.version_of(command) == commands.RESERVE_VERSION
     assert commands.decode(commands.encode(command), commands.RESERVE_VERSION) == command
@@ -91,7 +92,7 @@ def test_what_transactions_brought_is_of_a_version_of_its_own(op: QueueOp) -> No
 STORED_LEASE = "0a01771210000102030405060708090a0b0c0d0e0f181e220203092a0102320101"
 
 
-def test_a_lease_is_stored_as_it_always_was_unless_a_transaction_has_a_part_in_it() -> None:
+def test_lease_encoding_is_unchanged_outside_transactions() -> None:
     lease = Lease("w", SECRET, 30, array("Q", [3, 9]))
     lease.settle(0b01, SettleKind.ACK)
     assert lease.encode().hex() == STORED_LEASE
@@ -103,7 +104,7 @@ def test_a_lease_is_stored_as_it_always_was_unless_a_transaction_has_a_part_in_i
         assert (again.settled, again.outstanding, again.producer_id) == (one.settled, one.outstanding, one.producer_id)
 
 
-def test_the_bytes_are_frozen() -> None:
+def test_queue_command_encoding_is_unchanged() -> None:
     body = (
         "52500a2208052a1e0a06776f726b65721064181e2210000102030405060708090a0b0c0d0e0f0a2a"
         "0805322608041210000102030405060708090a0b0c0d0e0f1803220103280032037768793a0477686174"
@@ -111,7 +112,7 @@ def test_the_bytes_are_frozen() -> None:
     assert commands.encode(QueueCommand((OPS[4], OPS[6]))).hex() == body
 
 
-def poisonous() -> list[queues_pb2.QueueOp]:
+def invalid_operations() -> list[queues_pb2.QueueOp]:
     op = queues_pb2.QueueOp
     return [
         op(),
@@ -151,15 +152,15 @@ def poisonous() -> list[queues_pb2.QueueOp]:
     ]
 
 
-@pytest.mark.parametrize("op", poisonous(), ids=str)
-def test_what_no_honest_leader_proposes_is_poison(op: queues_pb2.QueueOp) -> None:
+@pytest.mark.parametrize("op", invalid_operations(), ids=str)
+def test_invalid_queue_operation_is_a_poison_entry(op: queues_pb2.QueueOp) -> None:
     body = storage_pb2.PartitionCommand(queue=queues_pb2.QueueCommand(ops=[op])).SerializeToString()
     for version in (commands.QUEUE_VERSION, commands.PARKINGS_VERSION, commands.RESERVE_VERSION):
         with pytest.raises(PoisonEntry):
             commands.decode(body, version)
 
 
-def test_queues_have_a_version_of_their_own() -> None:
+def test_queue_commands_need_their_own_version() -> None:
     body = commands.encode(QueueCommand((Resume(GROUP),)))
     with pytest.raises(PoisonEntry):
         commands.decode(body, commands.VERSION)
@@ -181,7 +182,7 @@ STEPS = st.lists(
 
 @given(steps=STEPS)
 @settings(max_examples=100, deadline=None)
-def test_a_set_of_offsets_is_a_set(steps: list[tuple[str, int, int]]) -> None:
+def test_offset_set_behaves_like_a_set(steps: list[tuple[str, int, int]]) -> None:
     tried, model = OffsetSet(), set[int]()
     for what, one, other in steps:
         span = set(range(one, one + other))
@@ -231,7 +232,7 @@ print([partition.machine.take_rows(), partition.machine.all_rows()])
 """
 
 
-def test_the_hash_seed_has_no_say() -> None:
+def test_queue_state_does_not_depend_on_the_hash_seed() -> None:
     root = Path(__file__).parents[4]
     outputs = {
         subprocess.run(

@@ -37,7 +37,7 @@ def configure(partition: Partition) -> None:
     assert partition.machine.is_busy
 
 
-def test_the_group_can_be_read_and_stored_between_the_slices(partition: Partition) -> None:
+def test_queue_group_can_be_read_and_stored_during_reindexing(partition: Partition) -> None:
     configure(partition)
     machine, rows = partition.machine, partition.machine.all_rows()
     while machine.is_busy:
@@ -48,13 +48,13 @@ def test_the_group_can_be_read_and_stored_between_the_slices(partition: Partitio
     restarted(machine, rows)
 
 
-def test_the_next_entry_finishes_the_work(partition: Partition) -> None:
+def test_next_entry_completes_pending_reindexing(partition: Partition) -> None:
     configure(partition)
     partition.wait(1)
     assert partition.group.ready == RECORDS
 
 
-def test_a_later_op_of_the_same_entry_finishes_the_work(partition: Partition) -> None:
+def test_later_operation_in_the_same_entry_completes_reindexing(partition: Partition) -> None:
     _, granted = partition.ask_all(UNORDERED, Grant(GROUP, "w", RECORDS, SECRET))
     assert isinstance(granted, Granted)
     assert len(granted.offsets) == RECORDS

@@ -32,7 +32,7 @@ def compact(partition: Partition, before: int) -> int:
 
 
 @pytest.mark.parametrize(("settings", "start"), [(QUEUE, 0), (SHARE, 6)])
-def test_trims_and_compaction_wait_only_for_a_queue(settings: QueueSettings, start: int) -> None:
+def test_trim_and_compaction_wait_for_a_queue_but_not_for_a_share_group(settings: QueueSettings, start: int) -> None:
     assert (busy(settings).trim(6), compact(busy(settings), 6)) == (start, start)
 
 
@@ -44,7 +44,7 @@ def test_trims_and_compaction_wait_only_for_a_queue(settings: QueueSettings, sta
         (SHARE, QueueRetention.ALL_GROUPS, 2),
     ],
 )
-def test_deletion_on_acknowledgement_waits_for_a_share_group_only_if_it_waits_for_all_groups(
+def test_share_group_delays_deletion_only_under_all_groups_retention(
     settings: QueueSettings, retention: QueueRetention, done_below: int
 ) -> None:
     partition = busy(settings)
@@ -52,7 +52,7 @@ def test_deletion_on_acknowledgement_waits_for_a_share_group_only_if_it_waits_fo
     assert partition.machine.queues.done_below() == done_below
 
 
-def test_a_deleted_record_can_be_acknowledged_but_is_not_delivered_again() -> None:
+def test_trimmed_share_group_record_can_be_acked_but_is_not_redelivered() -> None:
     partition = Partition(SHARE, 3)
     lease = partition.grant().lease
     assert partition.trim(3) == 3
@@ -62,7 +62,7 @@ def test_a_deleted_record_can_be_acknowledged_but_is_not_delivered_again() -> No
     assert [partition.group.counters[how] for how in (QueueCounter.ACKED, QueueCounter.SKIPPED)] == [1, 2]
 
 
-def test_dead_letters_pin_only_records_that_can_still_be_held() -> None:
+def test_share_group_dead_letters_pin_only_uncompacted_records() -> None:
     partition = Partition(SHARE, 4)
     lease = partition.grant().lease
     assert compact(partition, 2) == 2
@@ -79,5 +79,5 @@ def test_only_a_share_group_starts_in_the_compacted_part(settings: QueueSettings
     assert (partition.group.start, partition.ask(Seek(GROUP, Offset(0)))) == (start, Sought(Offset(start)))
 
 
-def test_nodes_that_do_not_know_share_groups_cannot_apply_their_settings() -> None:
+def test_share_group_settings_need_their_own_command_version() -> None:
     assert commands.version_of(QueueCommand((Configure(GROUP, SHARE, Offset(0)),))) == commands.SHARE_VERSION

@@ -19,14 +19,14 @@ from raftmq.core.raft.types import Role, SnapshotMeta
 from ..harness import Solo, append_reply, members, rejection, replica
 
 
-def test_5_1_a_follower_takes_over_a_higher_term() -> None:
+def test_follower_adopts_a_higher_term() -> None:
     solo = Solo(term=1)
     assert solo.append(2, term=4) == [append_reply(1, 2, term=4, match=0)]
     assert (solo.node.term, solo.node.leader) == (4, replica(2))
 
 
 @pytest.mark.parametrize("start", ["pre_candidate", "candidate", "leader"])
-def test_5_1_everyone_with_an_older_term_becomes_a_follower(start: str) -> None:
+def test_leader_or_candidate_becomes_a_follower_on_a_higher_term(start: str) -> None:
     solo = Solo(term=1)
     if start == "leader":
         solo.lead(2)
@@ -42,7 +42,7 @@ def test_5_1_everyone_with_an_older_term_becomes_a_follower(start: str) -> None:
     assert solo.host.synced.hard_state.vote is None
 
 
-def test_5_1_a_leader_of_an_older_term_is_refused_and_told() -> None:
+def test_follower_rejects_a_stale_leader_and_replies_with_its_term() -> None:
     solo = Solo([1, 2], term=5)
     before = solo.node.status()
     assert solo.append(2, term=4, prev=(2, 2), terms=[4]) == [rejection(1, 2, 5, prev=0, hint=0, hint_term=0)]
@@ -51,7 +51,7 @@ def test_5_1_a_leader_of_an_older_term_is_refused_and_told() -> None:
     assert solo.node.status() == before
 
 
-def test_5_1_every_other_message_of_an_older_term_is_dropped() -> None:
+def test_replies_and_timeout_now_from_an_older_term_are_ignored() -> None:
     solo = Solo([1], term=1)
     solo.lead(2)
     before, term = solo.node.status(), Term(1)
@@ -63,7 +63,7 @@ def test_5_1_every_other_message_of_an_older_term_is_dropped() -> None:
     assert solo.node.status() == before
 
 
-def test_5_1_a_snapshot_order_of_an_older_term_is_refused_and_told() -> None:
+def test_install_snapshot_from_an_older_term_is_rejected() -> None:
     solo = Solo(term=5)
     meta = SnapshotMeta(LogIndex(9), Term(4), members(1, 2, 3))
     answer = solo.step(InstallSnapshot(replica(2), replica(1), Term(4), meta))
@@ -71,7 +71,7 @@ def test_5_1_a_snapshot_order_of_an_older_term_is_refused_and_told() -> None:
     assert solo.host.ordered is None
 
 
-def test_5_1_a_message_for_another_replica_is_dropped() -> None:
+def test_message_addressed_to_another_replica_is_dropped() -> None:
     solo = Solo(term=1)
     message = AppendEntries(replica(2), replica(3), Term(9), LogIndex(0), Term(0), (), LogIndex(0))
     assert solo.step(message) == []

@@ -13,12 +13,12 @@ def request(source: int, target: int, term: int, last: tuple[int, int], pre_vote
     return RequestVote(replica(source), replica(target), Term(term), LogIndex(last[0]), Term(last[1]), pre_vote)
 
 
-def test_5_2_everyone_starts_as_a_follower() -> None:
+def test_replica_starts_as_a_follower() -> None:
     solo = Solo([1, 2], term=3)
     assert (solo.node.role, solo.node.leader, solo.take()) == (Role.FOLLOWER, None, [])
 
 
-def test_5_2_a_follower_that_hears_its_leader_stays_one() -> None:
+def test_follower_does_not_campaign_while_it_hears_the_leader() -> None:
     solo = Solo(term=1)
     for _ in range(50):
         solo.append(2, term=1)
@@ -26,7 +26,7 @@ def test_5_2_a_follower_that_hears_its_leader_stays_one() -> None:
     assert (solo.node.role, solo.node.term) == (Role.FOLLOWER, 1)
 
 
-def test_5_2_a_follower_without_a_leader_stands_for_election() -> None:
+def test_follower_starts_an_election_after_the_election_timeout() -> None:
     """It asks for pre-votes first (dissertation, 9.6), then enters a new term, votes for itself, asks the others."""
     solo = Solo([1, 1], term=2)
     deadline = solo.node.deadline()
@@ -40,7 +40,7 @@ def test_5_2_a_follower_without_a_leader_stands_for_election() -> None:
     assert (solo.host.synced.hard_state.term, solo.host.synced.hard_state.vote) == (3, replica(1))
 
 
-def test_5_2_a_majority_of_votes_makes_a_leader_which_says_so_at_once() -> None:
+def test_elected_candidate_sends_a_noop_entry_to_all_followers() -> None:
     solo = Solo([1], term=1, voters=5)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)
@@ -55,7 +55,7 @@ def test_5_2_a_majority_of_votes_makes_a_leader_which_says_so_at_once() -> None:
     assert (first.prev_index, first.prev_term, [e.kind for e in first.entries]) == (1, 1, [EntryKind.NOOP])
 
 
-def test_5_2_half_the_votes_are_not_a_majority() -> None:
+def test_half_of_the_votes_does_not_win_an_election() -> None:
     solo = Solo(term=1, voters=4)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)
@@ -66,7 +66,7 @@ def test_5_2_half_the_votes_are_not_a_majority() -> None:
     assert solo.node.role.value == "candidate"
 
 
-def test_5_2_the_same_vote_counts_once() -> None:
+def test_duplicate_pre_vote_reply_counts_once() -> None:
     solo = Solo(term=1, voters=5)
     solo.tick(2 * ELECTION)
     for _ in range(5):
@@ -74,7 +74,7 @@ def test_5_2_the_same_vote_counts_once() -> None:
     assert solo.node.role is Role.PRE_CANDIDATE
 
 
-def test_5_2_a_majority_of_rejections_ends_the_candidacy() -> None:
+def test_candidate_rejected_by_a_majority_becomes_a_follower() -> None:
     solo = Solo(term=1)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)
@@ -84,7 +84,7 @@ def test_5_2_a_majority_of_rejections_ends_the_candidacy() -> None:
     assert (solo.node.role, solo.node.leader) == (Role.FOLLOWER, None)
 
 
-def test_5_2_at_most_one_vote_a_term_first_come_first_served() -> None:
+def test_replica_votes_only_for_the_first_candidate_of_a_term() -> None:
     solo = Solo(term=1)
     assert solo.ask(2, term=2) == [vote_reply(1, 2, 2, True)]
     assert solo.ask(3, term=2) == [vote_reply(1, 3, 2, False)]
@@ -92,14 +92,14 @@ def test_5_2_at_most_one_vote_a_term_first_come_first_served() -> None:
     assert solo.ask(3, term=3) == [vote_reply(1, 3, 3, True)]
 
 
-def test_5_2_a_vote_survives_a_restart() -> None:
+def test_vote_survives_a_restart() -> None:
     solo = Solo(term=1)
     solo.ask(2, term=2)
     solo.host.crash(solo.now)
     assert solo.ask(3, term=2) == [vote_reply(1, 3, 2, False)]
 
 
-def test_5_2_a_candidate_gives_way_to_a_leader_of_its_own_term() -> None:
+def test_candidate_steps_down_for_a_leader_of_the_same_term() -> None:
     solo = Solo(term=1)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)
@@ -108,7 +108,7 @@ def test_5_2_a_candidate_gives_way_to_a_leader_of_its_own_term() -> None:
     assert (solo.node.role, solo.node.term, solo.node.leader) == (Role.FOLLOWER, 2, replica(3))
 
 
-def test_5_2_a_candidate_does_not_give_way_to_a_leader_of_an_older_term() -> None:
+def test_candidate_does_not_step_down_for_a_leader_of_an_older_term() -> None:
     solo = Solo(term=1)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)
@@ -116,7 +116,7 @@ def test_5_2_a_candidate_does_not_give_way_to_a_leader_of_an_older_term() -> Non
     assert (solo.node.role, solo.node.term) == (Role.CANDIDATE, 2)
 
 
-def test_5_2_a_split_vote_is_tried_again_in_a_new_term() -> None:
+def test_split_vote_is_retried_in_a_new_term() -> None:
     solo = Solo(term=1)
     solo.tick(2 * ELECTION)
     solo.voted(2, pre_vote=True)
@@ -126,7 +126,7 @@ def test_5_2_a_split_vote_is_tried_again_in_a_new_term() -> None:
     assert (solo.node.role, solo.node.term) == (Role.CANDIDATE, 3)
 
 
-def test_5_2_a_leader_sends_heartbeats_to_everyone() -> None:
+def test_leader_sends_heartbeats_to_all_followers() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -135,7 +135,7 @@ def test_5_2_a_leader_sends_heartbeats_to_everyone() -> None:
     assert [(beat.target, beat.commit_index) for beat in beats] == [(replica(2), 1), (replica(3), 0)]
 
 
-def test_5_2_a_single_voter_elects_itself_once_its_vote_is_durable() -> None:
+def test_single_voter_elects_itself_once_its_vote_is_durable() -> None:
     cluster = Cluster(1)
     node, host = cluster[1], cluster.hosts[1]
     cluster.now = type(cluster.now)(2 * ELECTION)
@@ -146,7 +146,7 @@ def test_5_2_a_single_voter_elects_itself_once_its_vote_is_durable() -> None:
     assert (node.role, node.term) == (Role.LEADER, 1)
 
 
-def test_5_2_three_and_five_replicas_elect_one_leader() -> None:
+def test_three_and_five_replicas_elect_one_leader() -> None:
     for size in (3, 5):
         cluster = Cluster(size)
         cluster.run(5 * ELECTION)
@@ -154,7 +154,7 @@ def test_5_2_three_and_five_replicas_elect_one_leader() -> None:
         assert len({node.leader for node in cluster}) == 1
 
 
-def test_5_2_a_replica_without_a_configuration_never_campaigns() -> None:
+def test_replica_without_a_configuration_never_campaigns() -> None:
     solo = Solo(voters=members())
     assert solo.node.deadline() is None
     assert solo.tick(100 * ELECTION) == []

@@ -21,7 +21,7 @@ def appends(sent: list[object]) -> list[tuple[int, int, list[int], int]]:
     ]
 
 
-def test_5_3_the_leader_appends_and_replicates_to_all() -> None:
+def test_leader_replicates_a_proposal_to_all_followers() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -31,7 +31,7 @@ def test_5_3_the_leader_appends_and_replicates_to_all() -> None:
     assert appends(list(sent)) == [(2, 1, [2], 1), (3, 1, [2], 1)]
 
 
-def test_5_3_an_entry_is_committed_by_a_majority_and_everyone_is_told() -> None:
+def test_leader_commits_on_a_majority_and_notifies_all_followers() -> None:
     solo = Solo(term=1, voters=5)
     solo.lead(2, 3)
     for peer in (2, 3, 4, 5):
@@ -44,7 +44,7 @@ def test_5_3_an_entry_is_committed_by_a_majority_and_everyone_is_told() -> None:
     assert solo.node.commit_index == 2
 
 
-def test_5_3_committing_an_entry_commits_all_before_it() -> None:
+def test_committing_an_entry_commits_all_earlier_entries() -> None:
     solo = Solo([1, 2, 2], term=3)
     solo.lead(2)
     solo.acked(2, 4)
@@ -52,7 +52,7 @@ def test_5_3_committing_an_entry_commits_all_before_it() -> None:
     assert solo.host.written.applied == 4
 
 
-def test_5_3_a_follower_commits_what_the_leader_has_committed() -> None:
+def test_follower_adopts_the_leaders_commit_index() -> None:
     solo = Solo(term=1)
     assert solo.append(2, 1, (0, 0), [1, 1, 1], commit=2) == [append_reply(1, 2, 1, match=3, commit=2)]
     assert solo.host.written.applied == 2
@@ -69,7 +69,7 @@ def test_5_3_a_follower_commits_what_the_leader_has_committed() -> None:
         ([4, 4, 4], (3, 1), (0, 0)),
     ],
 )
-def test_5_3_the_consistency_check_refuses_and_hints(
+def test_append_that_fails_the_consistency_check_is_rejected_with_a_hint(
     log: list[int], prev: tuple[int, int], hint: tuple[int, int]
 ) -> None:
     solo = Solo(log, term=5)
@@ -89,7 +89,7 @@ def test_5_3_the_consistency_check_refuses_and_hints(
         ((1, 1), [2, 2, 4], [1, 2, 2, 4]),
     ],
 )
-def test_5_3_only_conflicting_entries_are_removed(prev: tuple[int, int], terms: list[int], after: list[int]) -> None:
+def test_follower_truncates_only_conflicting_entries(prev: tuple[int, int], terms: list[int], after: list[int]) -> None:
     solo = Solo([1, 2, 2], term=4)
     assert solo.append(2, 4, prev, terms) == [append_reply(1, 2, 4, match=prev[0] + len(terms))]
     assert solo.log() == after
@@ -108,8 +108,8 @@ FIGURE_7 = {
 
 
 @pytest.mark.parametrize("name", FIGURE_7)
-def test_5_3_figure_7_every_follower_is_brought_to_the_leaders_log(name: str) -> None:
-    """The leader of term 8 finds the last agreement by one probe per conflicting term at most."""
+def test_divergent_follower_logs_of_figure_7_converge_to_the_leaders_log(name: str) -> None:
+    """The leader of term 8 finds the last matching entry with at most one probe per conflicting term."""
     cluster = Cluster(3)
     logs = {1: LEADER, 2: FIGURE_7[name], 3: LEADER}
     for number, log in logs.items():
@@ -120,7 +120,7 @@ def test_5_3_figure_7_every_follower_is_brought_to_the_leaders_log(name: str) ->
     assert cluster.log(1)[-1] == (11, 8)
 
 
-def test_5_3_a_follower_that_was_away_catches_up() -> None:
+def test_disconnected_follower_catches_up_after_reconnecting() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     for n in range(20):
@@ -131,8 +131,8 @@ def test_5_3_a_follower_that_was_away_catches_up() -> None:
     assert cluster[3].commit_index == cluster[1].commit_index == 21
 
 
-def test_5_3_lost_messages_are_sent_again() -> None:
-    """Without heartbeats of the group's own, too: the leader remembers what was not answered."""
+def test_leader_resends_lost_appends() -> None:
+    """This works without group heartbeats too, because the leader tracks unanswered appends."""
     config = RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False)
     cluster = Cluster(3, config)
     cluster.elect(1)
@@ -145,7 +145,7 @@ def test_5_3_lost_messages_are_sent_again() -> None:
     assert [node.commit_index for node in cluster] == [3, 3, 3]
 
 
-def test_5_3_a_lost_news_of_a_commit_is_told_again_and_then_nothing_more_is_said() -> None:
+def test_lost_commit_notice_is_resent_and_then_the_group_is_quiet() -> None:
     config = RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False)
     cluster = Cluster(3, config)
     cluster.elect(1)
@@ -162,7 +162,7 @@ def test_5_3_a_lost_news_of_a_commit_is_told_again_and_then_nothing_more_is_said
         assert cluster.network == []
 
 
-def test_5_3_news_of_a_commit_waits_a_while_for_entries_to_travel_with() -> None:
+def test_commit_notice_is_delayed_to_piggyback_on_the_next_append() -> None:
     config = RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10)
     solo = Solo(term=1, config=config)
     solo.lead(2)
@@ -184,7 +184,7 @@ def test_5_3_news_of_a_commit_waits_a_while_for_entries_to_travel_with() -> None
 
 
 @pytest.mark.parametrize(("took", "waits"), [(4, 10), (15, 30), (80, HEARTBEAT)])
-def test_5_3_news_of_a_commit_waits_longer_where_commits_take_long(took: int, waits: int) -> None:
+def test_commit_notice_delay_grows_with_commit_latency(took: int, waits: int) -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
     solo.lead(2)
     solo.acked(2, 1)
@@ -199,7 +199,7 @@ def test_5_3_news_of_a_commit_waits_longer_where_commits_take_long(took: int, wa
     assert appends(list(solo.tick(1))) == [(2, index, [], index), (3, index, [], index)]
 
 
-def test_5_3_news_of_a_commit_waits_for_the_next_entry_of_a_steady_flow() -> None:
+def test_commit_notice_waits_for_the_next_append_under_steady_load() -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
     solo.lead(2)
     for number in range(4):
@@ -211,7 +211,7 @@ def test_5_3_news_of_a_commit_waits_for_the_next_entry_of_a_steady_flow() -> Non
     assert appends(list(solo.tick(HEARTBEAT // 4))) == [(2, index, [], index), (3, index, [], index)]
 
 
-def test_5_3_news_of_a_commit_waits_as_long_as_the_host_allows() -> None:
+def test_commit_notice_delay_can_be_extended_by_the_caller() -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
     solo.lead(2)
     solo.acked(2, 1)
@@ -226,7 +226,7 @@ def test_5_3_news_of_a_commit_waits_as_long_as_the_host_allows() -> None:
     assert appends(list(solo.tick(1))) == [(2, index, [], index), (3, index, [], index)]
 
 
-def test_5_3_a_heartbeat_never_names_a_commit_beyond_what_its_target_acknowledged() -> None:
+def test_heartbeat_commit_index_never_exceeds_the_followers_match_index() -> None:
     solo = Solo([1], term=1)
     solo.lead(2)
     solo.acked(2, 2)
@@ -234,7 +234,7 @@ def test_5_3_a_heartbeat_never_names_a_commit_beyond_what_its_target_acknowledge
     assert beats == {2: 2, 3: 0}
 
 
-def test_5_3_an_append_that_reaches_below_the_start_of_a_compacted_log_is_taken() -> None:
+def test_append_that_overlaps_the_compacted_prefix_is_accepted() -> None:
     solo = Solo([1, 1, 1], term=1, commit=3)
     solo.host.compact(3)
     assert solo.append(2, 1, (0, 0), [1, 1, 1, 1]) == [append_reply(1, 2, 1, match=4, commit=3)]

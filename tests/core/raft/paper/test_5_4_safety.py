@@ -28,22 +28,22 @@ from ..harness import Cluster, Solo, replica, vote_reply
         ([1], (0, 0), False),
     ],
 )
-def test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date(
+def test_vote_is_granted_only_to_a_candidate_with_an_up_to_date_log(
     mine: list[int], theirs: tuple[int, int], granted: bool, pre_vote: bool
 ) -> None:
-    """Compared by the last term first, by length second."""
+    """Section 5.4.1: logs are compared by their last term first, and then by length."""
     solo = Solo(mine, term=4)
     answered_in = 5 if granted or not pre_vote else 4
     assert solo.ask(2, 5, theirs, pre_vote) == [vote_reply(1, 2, answered_in, granted, pre_vote)]
 
 
-def test_5_4_1_a_refused_candidate_still_brings_its_term() -> None:
+def test_voter_adopts_the_term_of_a_rejected_candidate() -> None:
     solo = Solo([1, 2], term=2)
     assert solo.ask(2, 7, (1, 1)) == [vote_reply(1, 2, 7, False)]
     assert (solo.node.term, solo.host.synced.hard_state.vote) == (7, None)
 
 
-def test_5_4_2_leader_commits_only_entries_of_its_own_term() -> None:
+def test_leader_commits_only_entries_of_its_own_term() -> None:
     solo = Solo([1, 2], term=2)
     solo.lead(2)
     assert solo.node.term == 3
@@ -104,7 +104,7 @@ class Figure8:
         assert [leader.node.match_index(replica(n)) for n in (1, 2, 3)] == [3, 2, 2]
 
 
-def test_5_4_2_figure_8_an_old_entry_on_a_majority_is_not_committed_by_counting() -> None:
+def test_figure_8_old_term_entry_on_a_majority_is_not_committed() -> None:
     run = Figure8()
     run.to_c()
     run.spread_old_entry()
@@ -115,7 +115,7 @@ def test_5_4_2_figure_8_an_old_entry_on_a_majority_is_not_committed_by_counting(
     assert cluster[1].commit_index == 1
 
 
-def test_5_4_2_figure_8_d_the_old_entry_can_still_be_overwritten() -> None:
+def test_figure_8_uncommitted_old_term_entry_can_be_overwritten() -> None:
     run = Figure8()
     run.to_c()
     run.spread_old_entry()
@@ -125,7 +125,7 @@ def test_5_4_2_figure_8_d_the_old_entry_can_still_be_overwritten() -> None:
     assert all(run.cluster.hosts[n].synced.term_at(2) == 3 for n in (2, 3, 4, 5))
 
 
-def test_5_4_2_figure_8_e_once_an_entry_of_the_new_term_is_on_a_majority_the_old_one_is_safe() -> None:
+def test_figure_8_old_term_entry_is_safe_once_a_current_term_entry_commits() -> None:
     run = Figure8()
     run.to_c()
     run.replicate(1, 3)
@@ -139,8 +139,9 @@ def test_5_4_2_figure_8_e_once_an_entry_of_the_new_term_is_on_a_majority_the_old
     assert cluster[5].role is not Role.LEADER
 
 
-def test_5_4_2_figure_8_breaks_a_leader_that_forgets_the_rule(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The script proves something: without the rule the entry is committed, and then overwritten."""
+def test_figure_8_scenario_catches_a_leader_that_commits_old_term_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scenario is meaningful: without the rule of section 5.4.2, the leader commits an entry that can still be
+    overwritten."""
 
     def commit_any_term(leader: Leader) -> None:
         reached = quorum_value(leader.core.membership, leader.match_index)

@@ -12,7 +12,7 @@ from raftmq.core.raft.types import EntryKind, Membership, Role
 from ..harness import ELECTION, Cluster, Solo, members, replica
 
 
-def test_6_one_voter_more_takes_one_entry() -> None:
+def test_adding_one_voter_takes_one_log_entry() -> None:
     cluster = Cluster(3, spares=[4])
     cluster.elect(1)
     assert cluster[1].change_membership(members(1, 2, 3, 4)) == 2
@@ -22,7 +22,7 @@ def test_6_one_voter_more_takes_one_entry() -> None:
     assert cluster[4].commit_index == 2
 
 
-def test_6_anything_else_goes_through_both_majorities_and_is_left_by_itself() -> None:
+def test_replacing_several_voters_enters_and_leaves_joint_consensus() -> None:
     cluster = Cluster(3, spares=[4, 5, 6])
     cluster.elect(1)
     cluster[1].change_membership(members(4, 5, 6))
@@ -34,7 +34,7 @@ def test_6_anything_else_goes_through_both_majorities_and_is_left_by_itself() ->
 
 
 @pytest.mark.parametrize("silent", [(2, 3), (5, 6)])
-def test_6_a_joint_configuration_commits_nothing_without_both_majorities(silent: tuple[int, int]) -> None:
+def test_joint_configuration_commits_nothing_without_both_majorities(silent: tuple[int, int]) -> None:
     cluster = Cluster(3, spares=[4, 5, 6])
     cluster.elect(1)
     cluster[1].change_membership(members(4, 5, 6))
@@ -45,7 +45,7 @@ def test_6_a_joint_configuration_commits_nothing_without_both_majorities(silent:
     assert not cluster[5].membership.is_joint
 
 
-def test_4_1_a_configuration_is_in_force_when_appended_and_rolled_back_when_truncated() -> None:
+def test_configuration_applies_on_append_and_rolls_back_on_truncation() -> None:
     cluster = Cluster(3, spares=[4])
     cluster.elect(1)
     cluster[1].change_membership(members(1, 2, 3, 4))
@@ -57,7 +57,7 @@ def test_4_1_a_configuration_is_in_force_when_appended_and_rolled_back_when_trun
     assert cluster[1].status().membership_index == 0
 
 
-def test_4_1_a_change_is_refused_while_another_is_not_committed() -> None:
+def test_membership_change_is_rejected_while_another_is_uncommitted() -> None:
     cluster = Cluster(3, spares=[4, 5])
     cluster.elect(1)
     cluster[1].change_membership(members(1, 2, 3, 4))
@@ -72,7 +72,7 @@ def test_4_1_a_change_is_refused_while_another_is_not_committed() -> None:
     [members(), members(1, 2, outgoing=[3]), members(4, 5, learners=[3])],
     ids=["nobody", "joint", "demotion in a joint change"],
 )
-def test_4_1_targets_that_make_no_sense_are_refused(target: Membership) -> None:
+def test_invalid_target_membership_is_rejected(target: Membership) -> None:
     cluster = Cluster(3)
     node = cluster.elect(1)
     before = node.status()
@@ -81,13 +81,13 @@ def test_4_1_targets_that_make_no_sense_are_refused(target: Membership) -> None:
     assert node.status() == before
 
 
-def test_repeating_the_configuration_gives_it_a_new_index() -> None:
+def test_proposing_the_same_membership_gives_it_a_new_index() -> None:
     node = Cluster(3).elect(1)
     index = node.change_membership(members(1, 2, 3))
     assert (node.status().membership_index, node.membership) == (index, members(1, 2, 3))
 
 
-def test_4_1_only_a_leader_takes_a_change() -> None:
+def test_follower_rejects_a_membership_change() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     with pytest.raises(NotLeader):
@@ -102,11 +102,12 @@ SCHEDULES = {
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_4_1_the_published_bug_of_single_server_changes_does_not_happen(name: str) -> None:
-    """Two leaders in turn each change one server, the first without a quorum; their majorities would not meet.
+def test_single_server_membership_changes_cannot_create_disjoint_majorities(name: str) -> None:
+    """This is the published bug of single-server changes (dissertation, section 4.1). Two successive leaders each
+    change one server, the first without a quorum, so their majorities would not overlap.
 
-    The second leader has to commit an entry of its own term before it may change anything, and that entry shuts
-    the first one out: nobody in the second majority votes for it again.
+    The second leader must commit an entry of its own term before it may change anything. That entry shuts the first
+    leader out, because no replica of the second majority votes for it again.
     """
     first, second = SCHEDULES[name]
     cluster = Cluster(4, spares=[5, 6])
@@ -129,7 +130,7 @@ def test_4_1_the_published_bug_of_single_server_changes_does_not_happen(name: st
         assert cluster[1].role is not Role.LEADER
 
 
-def test_4_2_1_a_learner_gets_the_log_and_counts_for_nothing() -> None:
+def test_learner_replicates_but_never_counts_for_quorum_or_campaigns() -> None:
     cluster = Cluster(members(1, 2, learners=[3]))
     cluster.elect(1)
     cluster.propose("x")
@@ -141,7 +142,7 @@ def test_4_2_1_a_learner_gets_the_log_and_counts_for_nothing() -> None:
     assert cluster[3].role is Role.FOLLOWER
 
 
-def test_4_2_2_a_removed_leader_commits_its_removal_then_steps_down_and_hands_over() -> None:
+def test_removed_leader_commits_its_removal_and_transfers_leadership() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[1].change_membership(members(2, 3))
@@ -157,7 +158,7 @@ def test_4_2_2_a_removed_leader_commits_its_removal_then_steps_down_and_hands_ov
     assert cluster[2].term == 2
 
 
-def test_4_2_2_a_leader_does_not_count_itself_in_a_configuration_without_it() -> None:
+def test_removed_leader_does_not_count_itself_towards_the_quorum() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -169,7 +170,7 @@ def test_4_2_2_a_leader_does_not_count_itself_in_a_configuration_without_it() ->
     assert solo.node.commit_index == 2
 
 
-def test_4_2_3_a_removed_server_that_does_not_know_it_disturbs_nobody() -> None:
+def test_removed_server_unaware_of_its_removal_does_not_depose_the_leader() -> None:
     cluster = Cluster(4)
     cluster.elect(1)
     cluster[1].change_membership(members(1, 2, 3))
@@ -182,7 +183,7 @@ def test_4_2_3_a_removed_server_that_does_not_know_it_disturbs_nobody() -> None:
     assert cluster[4].membership == members(1, 2, 3, 4)
 
 
-def test_4_4_data_keeps_flowing_through_a_replacement_of_everybody() -> None:
+def test_proposals_survive_the_replacement_of_all_voters() -> None:
     cluster = Cluster(3, spares=[4, 5, 6])
     node = cluster.elect(1)
     node.change_membership(members(4, 5, 6))
@@ -198,7 +199,7 @@ def test_4_4_data_keeps_flowing_through_a_replacement_of_everybody() -> None:
     assert payloads == list(range(10))
 
 
-def test_6_a_snapshot_brings_its_configuration() -> None:
+def test_new_learner_catches_up_on_log_and_membership_from_a_snapshot() -> None:
     cluster = Cluster(3, spares=[4])
     cluster.elect(1)
     for n in range(5):

@@ -1,4 +1,4 @@
-"""Raft, section 8, and dissertation, section 6.4: reads that see every acknowledged write."""
+"""Linearizable reads with ReadIndex (Raft, section 8, and dissertation, section 6.4)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftmq.core.raft.types import Role
 from ..harness import ELECTION, HEARTBEAT, Cluster, Solo, replica
 
 
-def answered(solo: Solo, source: int, number: int, term: int | None = None) -> None:
+def reply_to_heartbeat(solo: Solo, source: int, number: int, term: int | None = None) -> None:
     at = Term(term) if term is not None else solo.node.term
     solo.step(HeartbeatReply(replica(source), replica(1), at, number))
 
@@ -30,59 +30,59 @@ def leader() -> Solo:
     return solo
 
 
-def test_8_a_read_needs_a_quorum_that_answers_after_the_request() -> None:
+def test_read_index_is_granted_after_a_quorum_answers_the_heartbeat() -> None:
     solo = leader()
     solo.node.read_index(7, solo.now)
     assert rounds(list(solo.take())) == [(2, 1), (3, 1)]
     assert solo.host.reads == []
-    answered(solo, 3, 1)
+    reply_to_heartbeat(solo, 3, 1)
     assert solo.host.reads == [ReadGrant(7, LogIndex(1))]
 
 
-def test_8_an_answer_to_an_earlier_round_confirms_nothing_newer() -> None:
+def test_reply_to_an_earlier_heartbeat_round_does_not_confirm_a_newer_read() -> None:
     solo = leader()
     solo.node.read_index(1, solo.now)
     solo.take()
     solo.node.read_index(2, solo.now)
     solo.take()
-    answered(solo, 2, 1)
+    reply_to_heartbeat(solo, 2, 1)
     assert [grant.request_id for grant in solo.host.reads] == [1]
-    answered(solo, 2, 1)
-    answered(solo, 2, 0)
+    reply_to_heartbeat(solo, 2, 1)
+    reply_to_heartbeat(solo, 2, 0)
     assert [grant.request_id for grant in solo.host.reads] == [1]
-    answered(solo, 3, 2)
+    reply_to_heartbeat(solo, 3, 2)
     assert [grant.request_id for grant in solo.host.reads] == [1, 2]
 
 
-def test_8_answers_of_another_term_or_to_a_round_never_begun_are_ignored() -> None:
+def test_read_index_ignores_replies_from_another_term_or_an_unknown_round() -> None:
     solo = leader()
     solo.node.read_index(1, solo.now)
     solo.take()
-    answered(solo, 2, 1, term=solo.node.term - 1)
-    answered(solo, 2, 99)
+    reply_to_heartbeat(solo, 2, 1, term=solo.node.term - 1)
+    reply_to_heartbeat(solo, 2, 99)
     assert solo.host.reads == []
 
 
-def test_8_requests_of_one_pass_share_a_round() -> None:
+def test_concurrent_read_index_requests_share_one_heartbeat_round() -> None:
     solo = leader()
     for request in (1, 2, 3):
         solo.node.read_index(request, solo.now)
     assert rounds(list(solo.take())) == [(2, 1), (3, 1)]
-    answered(solo, 2, 1)
+    reply_to_heartbeat(solo, 2, 1)
     assert [grant.request_id for grant in solo.host.reads] == [1, 2, 3]
 
 
-def test_8_a_new_leader_asks_only_after_an_entry_of_its_term_is_committed() -> None:
+def test_new_leader_defers_read_index_until_it_commits_in_its_term() -> None:
     solo = Solo([1, 1], term=1)
     solo.lead(2)
     solo.node.read_index(5, solo.now)
     assert rounds(list(solo.take())) == []
     assert rounds(list(solo.acked(2, 3))) == [(2, 1), (3, 1)]
-    answered(solo, 2, 1)
+    reply_to_heartbeat(solo, 2, 1)
     assert solo.host.reads == [ReadGrant(5, LogIndex(3))]
 
 
-def test_8_a_lost_round_is_asked_again() -> None:
+def test_lost_read_index_heartbeats_are_resent() -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False))
     solo.lead(2)
     solo.acked(2, 1)
@@ -91,12 +91,12 @@ def test_8_a_lost_round_is_asked_again() -> None:
     solo.node.read_index(1, solo.now)
     solo.take()
     assert rounds(list(solo.tick(HEARTBEAT))) == [(2, 1), (3, 1)]
-    answered(solo, 3, 1)
+    reply_to_heartbeat(solo, 3, 1)
     assert len(solo.host.reads) == 1
     assert rounds(list(solo.tick(HEARTBEAT))) == []
 
 
-def test_8_reads_of_a_lost_leadership_fail() -> None:
+def test_pending_reads_fail_when_the_leader_steps_down() -> None:
     solo = leader()
     solo.node.read_index(1, solo.now)
     solo.take()
@@ -107,7 +107,7 @@ def test_8_reads_of_a_lost_leadership_fail() -> None:
         solo.node.read_index(3, solo.now)
 
 
-def test_8_a_single_voter_confirms_at_once() -> None:
+def test_single_voter_grants_read_index_immediately() -> None:
     cluster = Cluster(1)
     node = cluster.elect(1)
     node.read_index(1, cluster.now)
@@ -115,7 +115,7 @@ def test_8_a_single_voter_confirms_at_once() -> None:
     assert cluster.hosts[1].reads == [ReadGrant(1, LogIndex(1))]
 
 
-def test_8_a_deposed_leader_that_does_not_know_it_serves_no_read() -> None:
+def test_deposed_leader_does_not_serve_a_stale_read() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.elect_by(2, 3)

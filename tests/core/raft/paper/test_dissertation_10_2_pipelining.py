@@ -1,4 +1,4 @@
-"""Dissertation, section 10.2: appends follow each other without waiting, and leave while the disk writes."""
+"""Pipelining (dissertation, section 10.2): the leader sends appends without waiting for replies or for its own disk."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftmq.core.raft.types import EntryKind
 from ..harness import ELECTION, HEARTBEAT, Solo, append_reply, rejection, replica
 
 
-def led(**limits: int) -> Solo:
+def pipelining_leader(**limits: int) -> Solo:
     """A leader of two followers, of which 2 replicates; 3 never answers."""
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, **limits))  # type: ignore[arg-type]
     solo.lead(2)
@@ -19,66 +19,68 @@ def led(**limits: int) -> Solo:
     return solo
 
 
-def to_two(sent: list[object]) -> list[list[int]]:
+def indexes_sent_to_replica_2(sent: list[object]) -> list[list[int]]:
     return [[int(e.index) for e in m.entries] for m in sent if isinstance(m, AppendEntries) and m.target == replica(2)]
 
 
 def propose(solo: Solo, size: int = 1) -> list[list[int]]:
     solo.node.propose(EntryKind.DATA, "x", size)
-    return to_two(list(solo.take()))
+    return indexes_sent_to_replica_2(list(solo.take()))
 
 
-def test_10_2_1_messages_follow_each_other_up_to_the_window_in_messages() -> None:
-    solo = led(max_inflight_messages=2)
+def test_pipelining_stops_at_max_inflight_messages() -> None:
+    solo = pipelining_leader(max_inflight_messages=2)
     assert propose(solo) == [[2]]
     assert propose(solo) == [[3]]
     assert propose(solo) == []
     assert propose(solo) == []
-    assert to_two(list(solo.acked(2, 2)))[0] == [4, 5]
+    assert indexes_sent_to_replica_2(list(solo.acked(2, 2)))[0] == [4, 5]
 
 
-def test_10_2_1_and_up_to_the_window_in_bytes() -> None:
-    solo = led(max_inflight_bytes=10)
+def test_pipelining_stops_at_max_inflight_bytes() -> None:
+    solo = pipelining_leader(max_inflight_bytes=10)
     assert propose(solo, 6) == [[2]]
     assert propose(solo, 6) == [[3]]
     assert propose(solo, 6) == []
-    assert to_two(list(solo.acked(2, 2)))[0] == [4]
+    assert indexes_sent_to_replica_2(list(solo.acked(2, 2)))[0] == [4]
 
 
-def test_10_2_1_a_message_is_cut_at_its_size_but_holds_one_entry_at_least() -> None:
-    solo = led(max_append_bytes=10, max_inflight_messages=1)
+def test_append_respects_max_append_bytes_but_holds_at_least_one_entry() -> None:
+    solo = pipelining_leader(max_append_bytes=10, max_inflight_messages=1)
     propose(solo)
     for size in (4, 4, 4, 50, 1):
         assert propose(solo, size) == []
-    assert to_two(list(solo.acked(2, 2)))[0] == [3, 4]
-    assert to_two(list(solo.acked(2, 4)))[0] == [5]
-    assert to_two(list(solo.acked(2, 5)))[0] == [6]
-    assert to_two(list(solo.acked(2, 6)))[0] == [7]
+    assert indexes_sent_to_replica_2(list(solo.acked(2, 2)))[0] == [3, 4]
+    assert indexes_sent_to_replica_2(list(solo.acked(2, 4)))[0] == [5]
+    assert indexes_sent_to_replica_2(list(solo.acked(2, 5)))[0] == [6]
+    assert indexes_sent_to_replica_2(list(solo.acked(2, 6)))[0] == [7]
 
 
-def test_10_2_1_a_lost_window_is_noticed_and_sent_again_from_what_was_acknowledged() -> None:
-    solo = led()
+def test_lost_in_flight_appends_are_resent_from_the_match_index() -> None:
+    solo = pipelining_leader()
     propose(solo)
     propose(solo)
     solo.tick(ELECTION // 2 - 1)
     assert solo.node.status().peers[replica(2)].state == "replicate"
-    assert to_two(list(solo.tick(1))) == [[]], "they may still be in flight, so an empty append asks first"
+    assert indexes_sent_to_replica_2(list(solo.tick(1))) == [[]], (
+        "they may still be in flight, so an empty append asks first"
+    )
     term = solo.node.term
-    assert to_two(list(solo.step(rejection(2, 1, term, prev=3, hint=1, hint_term=term)))) == [[2, 3]]
+    assert indexes_sent_to_replica_2(list(solo.step(rejection(2, 1, term, prev=3, hint=1, hint_term=term)))) == [[2, 3]]
     assert solo.node.status().peers[replica(2)].state == "probe"
 
 
-def test_10_2_1_a_gap_is_noticed_at_once() -> None:
-    solo = led()
+def test_rejected_append_is_resent_immediately_and_only_once() -> None:
+    solo = pipelining_leader()
     propose(solo)
     propose(solo)
     term = solo.node.term
     sent = solo.step(rejection(2, 1, term, prev=2, hint=1, hint_term=term))
-    assert to_two(list(sent)) == [[2, 3]]
-    assert to_two(list(solo.step(rejection(2, 1, term, prev=2, hint=1, hint_term=term)))) == []
+    assert indexes_sent_to_replica_2(list(sent)) == [[2, 3]]
+    assert indexes_sent_to_replica_2(list(solo.step(rejection(2, 1, term, prev=2, hint=1, hint_term=term)))) == []
 
 
-def test_10_2_1_an_unanswered_probe_is_repeated_without_entries() -> None:
+def test_unanswered_probe_is_repeated_without_entries() -> None:
     solo = Solo([1] * 5, term=1)
     first = [m for m in solo.lead(2) if isinstance(m, AppendEntries) and m.target == replica(3)]
     assert [len(m.entries) for m in first] == [1]
@@ -87,15 +89,15 @@ def test_10_2_1_an_unanswered_probe_is_repeated_without_entries() -> None:
         assert [(m.prev_index, len(m.entries)) for m in again] == [(5, 0)]
 
 
-def test_10_2_1_appends_leave_before_the_leaders_own_disk_has_synced() -> None:
-    solo = led()
+def test_leader_sends_appends_before_its_own_fsync() -> None:
+    solo = pipelining_leader()
     solo.node.propose(EntryKind.DATA, "x", 1)
     solo.host.pump()
-    assert to_two(list(solo.out)) == [[2]]
+    assert indexes_sent_to_replica_2(list(solo.out)) == [[2]]
     assert solo.host.synced.last == 1
 
 
-def test_10_2_1_a_majority_of_followers_commits_before_the_leaders_disk() -> None:
+def test_majority_of_followers_commits_before_the_leaders_fsync() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)

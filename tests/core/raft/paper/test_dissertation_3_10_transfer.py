@@ -1,4 +1,4 @@
-"""Dissertation, section 3.10: handing leadership over."""
+"""Leadership transfer (dissertation, section 3.10)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftmq.core.raft.types import EntryKind, Role
 from ..harness import ELECTION, Cluster, Solo, members, replica
 
 
-def test_3_10_the_target_takes_over_at_once_though_the_leader_is_alive() -> None:
+def test_leadership_transfer_elects_the_target_immediately() -> None:
     cluster = Cluster(3)
     node = cluster.elect(1)
     node.transfer_leadership(replica(3), cluster.now)
@@ -21,7 +21,7 @@ def test_3_10_the_target_takes_over_at_once_though_the_leader_is_alive() -> None
     assert cluster[1].role is Role.FOLLOWER
 
 
-def test_3_10_a_target_that_lags_is_brought_up_to_date_first() -> None:
+def test_leadership_transfer_first_catches_up_a_lagging_target() -> None:
     cluster = Cluster(3)
     node = cluster.elect(1)
     for n in range(5):
@@ -35,7 +35,7 @@ def test_3_10_a_target_that_lags_is_brought_up_to_date_first() -> None:
     assert cluster[3].commit_index == 7
 
 
-def test_3_10_proposals_are_refused_meanwhile_and_taken_again_when_it_fails() -> None:
+def test_proposals_are_rejected_until_a_leadership_transfer_times_out() -> None:
     cluster = Cluster(3)
     node = cluster.elect(1)
     node.transfer_leadership(replica(3), cluster.now)
@@ -52,7 +52,7 @@ def test_3_10_proposals_are_refused_meanwhile_and_taken_again_when_it_fails() ->
 
 
 @pytest.mark.parametrize("target", [1, 4, 9], ids=["itself", "a learner", "a non-member"])
-def test_3_10_never_to_itself_a_learner_or_a_non_member(target: int) -> None:
+def test_leadership_transfer_to_self_learner_or_non_member_is_rejected(target: int) -> None:
     cluster = Cluster(members(1, 2, 3, learners=[4]))
     node = cluster.elect(1)
     before = node.status()
@@ -61,7 +61,7 @@ def test_3_10_never_to_itself_a_learner_or_a_non_member(target: int) -> None:
     assert node.status() == before
 
 
-def test_3_10_only_the_leaders_word_starts_an_election_and_only_in_its_term() -> None:
+def test_timeout_now_starts_an_election_only_from_the_current_leader() -> None:
     solo = Solo(term=3)
     solo.append(2, term=3)
     assert solo.step(TimeoutNow(replica(3), replica(1), solo.node.term)) == []
@@ -71,7 +71,7 @@ def test_3_10_only_the_leaders_word_starts_an_election_and_only_in_its_term() ->
     assert all(isinstance(m, RequestVote) and m.transfer and not m.pre_vote for m in sent)
 
 
-def test_3_10_a_learner_does_not_campaign_even_when_told() -> None:
+def test_learner_ignores_timeout_now() -> None:
     solo = Solo(term=3, voters=members(2, 3, learners=[1]))
     solo.append(2, term=3)
     assert solo.step(TimeoutNow(replica(2), replica(1), solo.node.term)) == []

@@ -1,4 +1,4 @@
-"""Dissertation, sections 4.2.3, 6.2 and 9.6: who may disturb a leader, and when a leader must go."""
+"""Leader stickiness, check-quorum and pre-vote (dissertation, sections 4.2.3, 6.2 and 9.6)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftmq.core.raft.types import Role
 from ..harness import ELECTION, HEARTBEAT, Cluster, Solo, vote_reply
 
 
-def test_9_6_a_pre_vote_changes_nothing_at_the_voter() -> None:
+def test_granting_a_pre_vote_does_not_change_the_voters_state() -> None:
     solo = Solo([1], term=1)
     before, deadline = solo.node.status(), solo.node.deadline()
     assert solo.ask(2, 2, (1, 1), pre_vote=True) == [vote_reply(1, 2, 2, True, True)]
@@ -17,7 +17,7 @@ def test_9_6_a_pre_vote_changes_nothing_at_the_voter() -> None:
     assert (solo.node.status(), solo.node.deadline()) == (before, deadline)
 
 
-def test_9_6_a_replica_that_was_cut_off_does_not_raise_the_term() -> None:
+def test_partitioned_replica_does_not_raise_the_term() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.run(20 * ELECTION, cut=[3])
@@ -27,14 +27,14 @@ def test_9_6_a_replica_that_was_cut_off_does_not_raise_the_term() -> None:
     assert cluster[1].role is Role.LEADER
 
 
-def test_9_6_a_pre_candidate_learns_a_newer_term_from_a_rejection() -> None:
+def test_pre_candidate_learns_a_newer_term_from_a_rejection() -> None:
     solo = Solo([1], term=1)
     solo.tick(2 * ELECTION)
     assert solo.step(vote_reply(2, 1, 5, False, True)) == []
     assert (solo.node.role, solo.node.term) == (Role.FOLLOWER, 5)
 
 
-def test_4_2_3_votes_are_refused_while_a_leader_is_alive() -> None:
+def test_votes_are_rejected_while_the_leader_is_alive() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
     solo.tick(ELECTION - 1)
@@ -46,14 +46,14 @@ def test_4_2_3_votes_are_refused_while_a_leader_is_alive() -> None:
     assert solo.ask(3, 9, (5, 5)) == [vote_reply(1, 3, 9, True)]
 
 
-def test_4_2_3_a_transfer_is_the_only_way_around() -> None:
+def test_leadership_transfer_vote_is_granted_while_the_leader_is_alive() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
     assert solo.ask(3, 2, (1, 1), transfer=True) == [vote_reply(1, 3, 2, True)]
 
 
-def test_4_2_3_what_the_host_knows_of_the_leader_counts_too() -> None:
-    """Heartbeats from node to node keep a silent group's leader alive: no vote, no election."""
+def test_node_heartbeats_keep_the_follower_of_an_idle_leader_from_campaigning() -> None:
+    """Node-level heartbeats show that an idle group's leader is alive, so the follower neither votes nor campaigns."""
     alive: dict[ReplicaId, Tick] = {}
     config = RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False)
     solo = Solo([1], term=1, config=config)
@@ -72,7 +72,7 @@ def test_4_2_3_what_the_host_knows_of_the_leader_counts_too() -> None:
     assert solo.node.role.value == "pre_candidate"
 
 
-def test_6_2_a_leader_without_a_quorum_steps_down_within_one_election_timeout() -> None:
+def test_leader_without_a_quorum_steps_down_within_one_election_timeout() -> None:
     solo = Solo(term=1)
     solo.lead(2)
     solo.acked(2, 1)
@@ -83,7 +83,7 @@ def test_6_2_a_leader_without_a_quorum_steps_down_within_one_election_timeout() 
     assert (solo.node.role.value, solo.node.leader, solo.node.term) == ("follower", None, 2)
 
 
-def test_6_2_a_leader_that_is_heard_but_hears_nobody_goes() -> None:
+def test_leader_that_can_send_but_not_receive_is_replaced() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     for _ in range(40):
@@ -95,14 +95,14 @@ def test_6_2_a_leader_that_is_heard_but_hears_nobody_goes() -> None:
     assert cluster.leader in (2, 3)
 
 
-def test_9_6_a_group_without_a_leader_elects_one_though_everybody_asks_first() -> None:
+def test_pre_vote_elects_a_leader_with_two_of_five_replicas_down() -> None:
     for seed in range(20):
         cluster = Cluster(5, seed=seed)
         cluster.run(6 * ELECTION, cut=[1, 2])
         assert cluster.leader in (3, 4, 5)
 
 
-def test_a_leader_that_is_lost_for_certain_is_followed_at_once() -> None:
+def test_known_leader_loss_triggers_an_immediate_staggered_election() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     waits = []
@@ -117,7 +117,7 @@ def test_a_leader_that_is_lost_for_certain_is_followed_at_once() -> None:
     assert cluster[2].term == 2
 
 
-def test_a_leader_that_shows_itself_again_is_believed_again() -> None:
+def test_append_from_a_leader_reported_lost_restores_the_election_timeout() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
     solo.node.leader_lost(solo.now)
@@ -127,7 +127,7 @@ def test_a_leader_that_shows_itself_again_is_believed_again() -> None:
     assert deadline >= solo.now + ELECTION
 
 
-def test_an_election_that_comes_to_nothing_after_a_certain_loss_is_tried_again_soon() -> None:
+def test_failed_election_after_known_leader_loss_is_retried_quickly() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     for number in (2, 3):
@@ -141,7 +141,7 @@ def test_an_election_that_comes_to_nothing_after_a_certain_loss_is_tried_again_s
     assert cluster.leader in (2, 3)
 
 
-def test_a_group_that_cannot_elect_stops_hurrying() -> None:
+def test_fast_election_retries_fall_back_to_the_normal_timeout() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
     solo.node.leader_lost(solo.now)

@@ -1,0 +1,155 @@
+"""Splitting input into lines, with the encodings and line endings of Windows, classic Mac OS and programs."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from hypothesis import example, given, seed, settings
+from hypothesis import strategies as st
+
+from raftmq.cli.input import line_splitter
+from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, ReadOptions, RowError, check_utf8, encoding_of
+from tests.support.messages import message
+
+PLAIN, TEXT, EXACT = ReadOptions(), ReadOptions(is_text=True), ReadOptions(exact=True)
+CITIES = ["Köln", "上海", "", "Dublin"]
+
+
+def lines(data: bytes, reading: ReadOptions = PLAIN, size: int = 2**20) -> tuple[list[bytes], list[str]]:
+    """The lines of a file that comes in chunks of a size, and what was noted."""
+    notes: list[str] = []
+    reader = Lines(reading, notes.append)
+    found = [line for at in range(0, len(data), size) for some in reader.feed(data[at : at + size]) for line in some]
+    return found + [line for some in reader.end() for line in some], notes
+
+
+@pytest.mark.parametrize("reading", [PLAIN, TEXT], ids=["plain", "text"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_byte_order_marks_and_crlf_are_stripped_from_input_lines(reading: ReadOptions, encoding: str, end: str) -> None:
+    mark = "\N{ZERO WIDTH NO-BREAK SPACE}" if encoding == "utf-16-be" else ""
+    for size in (1, 2, 7, 1000):
+        found, notes = lines((mark + end.join([*CITIES, "x"])).encode(encoding), reading, size)
+        assert [line.removesuffix(b"\r") for line in found] == [city.encode() for city in [*CITIES, "x"]]
+        assert reading.is_text or not any(line.endswith(b"\r") for line in found)
+        if reading is PLAIN:
+            assert len(notes) == (encoding != "utf-8") + (end == "\r\n")
+
+
+@seed(1)
+@settings(max_examples=300)
+@given(
+    st.binary(max_size=40) | st.text("a\r\n\0é上\N{ZERO WIDTH NO-BREAK SPACE}", max_size=12).map(str.encode),
+    st.integers(1, 9),
+)
+@example(b"\xff\xfe\x00\n", 1)
+@example(b"\xff\xfea\0\n\0\x00\xd8", 3)
+@example(b"\xff\xfehello\nworld\n", 6)
+def test_input_bytes_are_never_changed_without_a_notice(data: bytes, size: int) -> None:
+    expected = data.split(b"\n")
+    if not expected[-1]:
+        expected.pop()
+    assert lines(data, EXACT, size)[0] == expected
+    try:
+        found, notes = lines(data, PLAIN, size)
+    except RowError:
+        assert data[:2] in (b"\xff\xfe", b"\xfe\xff", b"\0\0")
+        return
+    assert found == expected or notes
+    assert lines(data, PLAIN) == (found, notes), "how the bytes come in makes no difference"
+
+
+@pytest.mark.parametrize("first", [b"\x00\x01\r\n", b"one\nK\r\n", b"\xff\xfe\x00\x01\n"])
+def test_binary_input_keeps_bytes_that_resemble_a_bom_or_crlf(first: bytes) -> None:
+    data = first + b"two\r\n"
+    assert lines(data) == (data.split(b"\n")[:-1], [])
+
+
+def test_streamed_input_yields_each_line_immediately() -> None:
+    for reading, data in ((PLAIN, b"x\n"), (PLAIN, b"\xff\n"), (TEXT, b"{}\n"), (TEXT, b'{"a":1}\r\n')):
+        reader = Lines(reading, lambda _: None)
+        for _ in range(3):
+            assert [line for some in reader.feed(data) for line in some] == [data[:-1]]
+
+
+def test_cr_line_endings_split_text_input_but_not_raw_input() -> None:
+    assert lines(b'a,b\r1,"x\r2"\r', TEXT)[0] == [b"a,b", b'1,"x', b'2"']
+    assert lines(b'{"a":\r1}\n{"a":2}\n', TEXT) == ([b'{"a":\r1}', b'{"a":2}'], [])
+    assert lines(b'{"a":1}\r{"a":2}\r', TEXT)[0] == [b'{"a":1}', b'{"a":2}']
+    found, (note,) = lines(b"a\rb\r")
+    assert found == [b"a\rb\r"], "a record of before"
+    assert "if these are line endings" in note.lower()
+
+
+def test_byte_order_marks_of_concatenated_files_are_all_stripped() -> None:
+    one = "Köln\r\nx\r\n"
+    for encoding in ("utf-8-sig", "utf-16"):
+        assert lines(one.encode(encoding) * 2)[0] == ["Köln".encode(), b"x"] * 2
+
+
+def test_piped_input_keeps_its_cr_unless_it_is_marked_as_text() -> None:
+    for reading, mark, expected in (
+        (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (ReadOptions("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
+    ):  # fmt: skip
+        notes: list[str] = []
+        reader = Lines(reading, notes.append, is_stream=True)
+        assert list(reader.feed(mark + b"x\r\n")) == [[expected]]
+        assert bool(notes) == (reading is not EXACT)
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le", "shift_jis", "utf-8"])
+def test_input_is_decoded_with_the_given_encoding(encoding: str) -> None:
+    text = "ひ" if encoding == "shift_jis" else "Köln"
+    reading = ReadOptions(encoding_of(encoding))
+    assert lines(f"{text}\r\n{text}".encode(encoding), reading, 1)[0] == [text.encode()] * 2
+
+
+def test_undecodable_line_is_reported_after_the_valid_lines_before_it() -> None:
+    reader = Lines(ReadOptions("utf-8"), lambda _: None)
+    chunks = reader.feed(b"one\ntwo\n\xff\n")
+    assert next(chunks) == [b"one", b"two"]
+    with pytest.raises(RowError, match=message("not-valid-set-encoding", upper="UTF-8")) as fault:
+        next(chunks)
+    assert fault.value.line == 3
+
+
+def test_invalid_utf8_error_shows_the_text_as_cp1252() -> None:
+    with pytest.raises(RowError, match=message("not-valid-utf-8", shown="'Köln'")) as fault:
+        check_utf8([b"a", "Köln".encode("cp1252")], 10)
+    assert fault.value.line == 12
+
+
+def test_excel_workbook_is_rejected_as_text_input() -> None:
+    with pytest.raises(RowError, match="an Excel workbook, not text: save it as CSV"):
+        lines(b"PK\x03\x04...", TEXT)
+
+
+def test_input_line_over_the_size_limit_is_rejected() -> None:
+    reader = Lines(PLAIN, lambda _: None)
+    for _ in range(LINE_BYTES_MAX // 2**20):
+        assert list(reader.feed(bytes(2**20))) == []
+    with pytest.raises(RowError, match=message("more-than-bytes", line_bytes_max="8,388,608")):
+        list(reader.feed(b"x"))
+
+
+def test_long_first_input_line_is_scanned_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Twice the document takes twice the time."""
+    searched = 0
+
+    class Counting:
+        def search(self, text: bytes, begin: int) -> re.Match[bytes] | None:
+            nonlocal searched
+            searched += len(text) - begin
+            return re.compile(rb"\n|\r+").search(text, begin)
+
+    monkeypatch.setattr(line_splitter, "_CR_OR_LF", Counting())
+    document = b'{"text":"' + b"x" * 1_000_000 + b'"}\n{}\n'
+    assert lines(document, TEXT, 10_000)[0] == [document[:-4], b"{}"]
+    assert searched <= len(document) + 10_000
+
+
+@pytest.mark.parametrize("name", ["rot13", "base64", "utf-7", "unicode_escape", "nonsense"])
+def test_unknown_or_non_text_encoding_is_rejected(name: str) -> None:
+    with pytest.raises(LookupError):
+        encoding_of(name)

@@ -1,0 +1,97 @@
+"""Tests how a cluster survey queries the nodes and merges their conflicting views."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+import raftmq
+from raftmq import errors
+from raftmq.client.cluster import Survey, joined
+from raftmq.client.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    NodeDescription,
+    NodeLink,
+    NodeView,
+    PartitionDescription,
+    TopicDescription,
+)
+from raftmq.common import rpc_methods
+from tests.support.client.cluster import Cluster, Fault
+from tests.support.messages import says
+
+
+def view(
+    node: int,
+    controller: int | None,
+    epoch: int = 4,
+    *,
+    cut: Sequence[int] = (),
+    leader: int | None = 3,
+    index: int = 9,
+) -> ClusterDescription:
+    """Return the view of one of three nodes, which reaches all others except those in `cut`."""
+    nodes = tuple(
+        ClusterNodeDescription(NodeDescription(one, "h", one, "", False), 1, 0, 0, 1, controller_voter=True)
+        for one in (1, 2, 3)
+    )
+    links = tuple(NodeLink(one, one not in cut, one not in cut) for one in (1, 2, 3) if one != node)
+    partition = PartitionDescription(0, 1, leader, epoch, (1, 2, 3), (leader,) if leader else ())
+    return ClusterDescription(
+        "c", "local", nodes, controller, epoch, (TopicDescription("orders", 1, (partition,), 3, 2, 1024),),
+        view=NodeView(node, f"0.{node}", links, index),
+    )  # fmt: skip
+
+
+def test_survey_shows_a_cut_link_from_both_ends_and_keeps_the_leaders() -> None:
+    survey = Survey({1: view(1, None, 0, cut=[2], leader=None), 2: view(2, 2, cut=[1]), 3: view(3, 2)}, {})
+    assert survey.lost == ((1, 2), (2, 1))
+    assert (survey.cluster.controller, survey.cluster.controller_epoch) == (2, 4)
+    [orders] = survey.cluster.topics
+    assert (orders.partitions[0].leader, orders.partitions[0].in_sync) == (3, (3,))
+    assert [node.led_partitions for node in survey.cluster.nodes] == [0, 0, 1]
+    assert [node.software_version for node in survey.cluster.nodes] == ["0.1", "0.2", "0.3"]
+
+
+def test_survey_reports_no_leader_if_the_claimed_one_is_dead_or_denies_it() -> None:
+    """Two of three nodes died and the last one stepped down, but a fourth node does not know that yet."""
+    left, believer = view(1, None, 0, cut=[2, 3], leader=None), view(4, 1, 7, cut=[2, 3], leader=2, index=3)
+    survey = Survey({1: left, 4: believer}, {2: "", 3: ""})
+    assert survey.cluster.controller is None
+    assert survey.cluster.topics[0].partitions[0].leader is None, "node 2 is dead, and nobody hears it"
+    assert survey.lost == (), "nothing is cut between nodes that run"
+
+
+def test_survey_trusts_a_controller_that_only_other_nodes_reach() -> None:
+    survey = Survey({1: view(1, 2), 3: view(3, 2)}, {2: "no answer"})
+    assert survey.cluster.controller == 2
+    assert survey.heard == {2}
+
+
+def test_survey_uses_the_newest_metadata_when_there_is_no_controller() -> None:
+    old, new = view(1, None, index=3), view(2, None, index=8)
+    assert joined({1: old, 2: new}).nodes[1].software_version == "0.2"
+    empty = ClusterDescription("c", "local", (), None, 0, (), view=NodeView(4, "0.4"))
+    assert len(joined({1: old, 4: empty}).nodes) == 3
+
+
+async def test_survey_asks_unreachable_nodes_through_another_node(cluster: Cluster) -> None:
+    older = cluster.call(rpc_methods.DESCRIBE_CLUSTER)
+    older.ClearField("view")
+    cluster.script("DescribeCluster", None, None, Fault(answer=older))
+    async with raftmq.connect(cluster.addresses) as client:
+        survey = await client.cluster.survey(named=[1, 2, 7])
+    assert sorted(survey.views) == [1, 2]
+    assert list(survey.silent) == [7]
+    assert says(survey.silent[7], "node-can-reach"), "these nodes know nothing of handing it on"
+    assert cluster.count("DescribeCluster") == 3
+
+
+async def test_survey_raises_the_error_if_no_node_answers(cluster: Cluster) -> None:
+    refused = Fault(refuse=errors.NotReady("still starting"))
+    cluster.script("DescribeCluster", *[refused] * 10)
+    async with raftmq.connect(cluster.addresses) as client:
+        with pytest.raises(errors.NotReady, match="still starting"):
+            await client.cluster.survey()

@@ -1,0 +1,246 @@
+"""Tests `QueueWorker.run`, which runs handlers concurrently, and the requests that it sends."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftmq.client._queue import acknowledgements
+from raftmq.client.queue import QueueMessage
+from raftmq.common import grpc_status
+from raftmq.errors import LeaseExpired, RaftmqError, Unavailable
+from raftmq.v1 import queue_pb2
+from tests.support.client.leases import Partition, until
+
+
+class PiggybackPartition(Partition):
+    """A partition that accepts acknowledgements in receive requests or, like an older node, ignores them."""
+
+    def __init__(self, messages: int, *, is_earlier: bool = False) -> None:
+        super().__init__(messages)
+        self.calls: list[str] = []
+        self.failure: RaftmqError | None = None
+        """Of the next poll that acknowledges something."""
+        self._is_earlier = is_earlier
+
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
+        acks = list(getattr(request, "acks", ()))
+        self.calls.append(f"{type(request).__name__.removesuffix('Request')} {len(acks)}")
+        if acks and self.failure is not None:
+            failure, self.failure = self.failure, None
+            raise failure
+        answer = await super().to_partition(topic, partition, method, request, **more)
+        if acks and not self._is_earlier:
+            self.acked += acks
+            answer.acked.SetInParent()
+        return answer
+
+
+async def handled(partition: Partition, most: int, concurrency: int, prefetch: int | None = None) -> list[int]:
+    """Run a handler until it has seen `most` messages, and return their offsets."""
+    got, stop = [], asyncio.Event()
+
+    async def handle(message: QueueMessage) -> None:
+        got.append(message.offset)
+        if len(got) >= most:
+            stop.set()
+
+    async with partition.worker(prefetch) as worker:
+        await worker.run(handle, concurrency=concurrency, stop=stop)
+    return got
+
+
+async def test_worker_piggybacks_acks_on_its_next_receive() -> None:
+    partition = PiggybackPartition(40)
+    assert await handled(partition, 40, concurrency=10, prefetch=10) == [*range(40)]
+    assert partition.calls[:4] == ["Receive 0", "Receive 10", "Receive 10", "Receive 10"]
+    assert sorted(partition.acked) == sorted(b"%d" % offset for offset in range(40))
+
+
+async def test_worker_sends_acks_separately_to_an_older_node() -> None:
+    partition = PiggybackPartition(40, is_earlier=True)
+    assert await handled(partition, 40, concurrency=10, prefetch=10) == [*range(40)]
+    assert [call for call in partition.calls if call.startswith("Receive")].count("Receive 10") == 1, "tried once"
+    assert sorted(partition.acked) == sorted(b"%d" % offset for offset in range(40))
+
+
+async def test_acks_piggybacked_on_a_failed_receive_are_resent() -> None:
+    partition = PiggybackPartition(20)
+    partition.failure = Unavailable("the connection broke")
+    assert await handled(partition, 20, concurrency=10, prefetch=10) == [*range(20)]
+    assert sorted({*partition.acked}) == sorted(b"%d" % offset for offset in range(20))
+
+
+class SlowToSettle(Partition):
+    """A partition that answers no acknowledgement until `settles` is set, and ignores those in receive requests."""
+
+    def __init__(self, messages: int) -> None:
+        super().__init__(messages)
+        self.settles = asyncio.Event()
+
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
+        if isinstance(request, queue_pb2.AckRequest):
+            await self.settles.wait()
+        return await super().to_partition(topic, partition, method, request, **more)
+
+
+async def test_next_handler_starts_before_the_previous_ack_completes() -> None:
+    partition, got, stop = SlowToSettle(3), [], asyncio.Event()
+
+    async def handle(message: QueueMessage) -> None:
+        got.append(message.offset)
+
+    async with partition.worker() as worker:
+        running = asyncio.create_task(worker.run(handle, stop=stop))
+        await until(lambda: len(got) == 3)
+        assert partition.acked == []
+        stop.set()
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert not running.done(), "it waits for the acknowledgements"
+        partition.settles.set()
+        await running
+    assert got == [0, 1, 2]
+    assert sorted(partition.acked) == [b"0", b"1", b"2"]
+
+
+async def test_rejected_ack_is_logged_without_failing_the_worker(caplog: pytest.LogCaptureFixture) -> None:
+    partition, stop = Partition(1), asyncio.Event()
+
+    async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
+        if isinstance(request, queue_pb2.AckRequest):
+            raise RaftmqError("its lease is over")
+        return await Partition.to_partition(partition, topic, 0, method, request, **more)
+
+    partition.to_partition = to_partition  # type: ignore[method-assign]
+
+    async def handle(_: QueueMessage) -> None:
+        stop.set()
+
+    async with partition.worker() as worker:
+        await worker.run(handle, stop=stop)
+    assert "its lease is over" in caplog.text
+
+
+async def test_cancelling_the_worker_releases_unfinished_messages() -> None:
+    partition, begun = PiggybackPartition(3), asyncio.Event()
+
+    async def handle(_: QueueMessage) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async with partition.worker() as worker:
+        running = asyncio.create_task(worker.run(handle, concurrency=3))
+        await begun.wait()
+        running.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await running
+    assert partition.acked == []
+    assert sorted(partition.given_back) == [b"0", b"1", b"2"]
+
+
+async def test_worker_limits_concurrency_and_starts_no_handler_after_stop() -> None:
+    partition, working, most, go = PiggybackPartition(9), 0, 0, asyncio.Event()
+    stop = asyncio.Event()
+
+    async def handle(_: QueueMessage) -> None:
+        nonlocal working, most
+        working += 1
+        most = max(most, working)
+        await go.wait()
+        working -= 1
+
+    async with partition.worker() as worker:
+        running = asyncio.create_task(worker.run(handle, concurrency=3, stop=stop))
+        await until(lambda: working == 3)
+        stop.set()
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert not running.done(), "what was begun ends first"
+        go.set()
+        await running
+        assert (most, len(partition.acked)) == (3, 3)
+
+
+async def test_receive_error_is_raised_from_worker_run() -> None:
+    partition = Partition(0)
+
+    async def refuse(*_: object, **__: object) -> queue_pb2.ReceiveResponse:
+        raise RaftmqError("not here")
+
+    partition.to_partition = refuse  # type: ignore[method-assign]
+    async with partition.worker() as worker:
+        with pytest.raises(RaftmqError, match="not here"):
+            await worker.run(lambda _: asyncio.sleep(0), concurrency=2)
+
+
+class HighLatencyPartition(PiggybackPartition):
+    """A partition that takes several iterations of the event loop to respond."""
+
+    def __init__(self, messages: int) -> None:
+        super().__init__(messages)
+        self.polls_in_flight = 0
+
+    async def to_partition(self, topic: str, partition: int, method: Any, request: Any, **more: object) -> Any:
+        is_poll = isinstance(request, queue_pb2.ReceiveRequest)
+        self.polls_in_flight += is_poll
+        try:
+            for _ in range(20):
+                await asyncio.sleep(0)
+            return await super().to_partition(topic, partition, method, request, **more)
+        finally:
+            self.polls_in_flight -= is_poll
+
+
+async def test_a_large_prefetch_limit_is_leased_in_halves_while_handlers_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acknowledgements, "POLL_WAIT_S", 3_600)
+    partition, overlapped, stop = HighLatencyPartition(3_000), [], asyncio.Event()
+
+    async def handle(message: QueueMessage) -> None:
+        overlapped.append(partition.polls_in_flight)
+        assert 3_000 - len(partition.ready) - message.offset <= 600, "the prefetch limit still holds"
+        if len(overlapped) == 1_500:
+            stop.set()
+
+    async with partition.worker(600) as worker:
+        await worker.run(handle, concurrency=600, stop=stop)
+    assert set(overlapped[:1_500]) == {1}
+    assert partition.calls[:5] == ["Receive 0", "Receive 0", "Receive 300", "Receive 300", "Receive 300"]
+    assert partition.acked[:1_500] == [b"%d" % offset for offset in range(1_500)]
+
+
+async def test_acknowledgements_do_not_wait_for_a_poll_that_hangs() -> None:
+    partition, stop, respond = PiggybackPartition(300), asyncio.Event(), asyncio.Event()
+
+    async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
+        if isinstance(request, queue_pb2.ReceiveRequest) and not partition.ready:
+            await respond.wait()
+        return await PiggybackPartition.to_partition(partition, topic, 0, method, request, **more)
+
+    async def handle(_: QueueMessage) -> None:
+        pass
+
+    partition.to_partition = to_partition  # type: ignore[method-assign]
+    async with partition.worker(600) as worker:
+        running = asyncio.create_task(worker.run(handle, concurrency=600, stop=stop))
+        await until(lambda: len(partition.acked) == 300)
+        respond.set()
+        stop.set()
+        await running
+
+
+async def test_only_the_rejected_acks_of_a_batch_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    partition = Partition(6)
+
+    async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
+        response = await Partition.to_partition(partition, topic, 0, method, request, **more)
+        if isinstance(request, queue_pb2.AckRequest) and b"4" in request.tokens:
+            error = grpc_status.to_message(LeaseExpired("the lease has ended"))
+            response.failures.add(position=list(request.tokens).index(b"4"), error=error)
+        return response
+
+    partition.to_partition = to_partition  # type: ignore[method-assign]
+    assert await handled(partition, 6, concurrency=3, prefetch=6) == [*range(6)]
+    assert [record.args[0].offset for record in caplog.records if "not handled" in record.message] == [4]

@@ -1,0 +1,33 @@
+"""Tests that the names in the documentation can be imported."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftmq
+from raftmq.errors import RaftmqError
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize("line", ["import raftmq.blocking as b", "from raftmq import blocking as b"])
+def test_the_blocking_client_is_one_module_however_it_is_imported(line: str) -> None:
+    program = f"{line}; import raftmq.blocking, raftmq.client; assert b is raftmq.blocking is raftmq.client.blocking"
+    subprocess.run([sys.executable, "-c", f"{program}; from raftmq.blocking import connect"], check=True)
+
+
+def test_every_error_class_is_exported_from_the_top_level_package() -> None:
+    assert {cls for cls in RaftmqError.by_reason.values() if getattr(raftmq, cls.__name__, None) is not cls} == set()
+
+
+def test_every_name_in_the_documentation_is_exported() -> None:
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("raftmq/client/*")]
+    text = "".join(page.read_text() for page in pages if page.is_file())
+    names = set(re.findall(r"\braftmq\.([A-Z]\w+|connect|blocking|errors)\b", text))
+    assert len(names) > 5
+    assert [name for name in sorted(names) if not hasattr(raftmq, name)] == []

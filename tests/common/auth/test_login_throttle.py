@@ -1,0 +1,57 @@
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.auth.login_throttle import GuessLimits, network_of
+from raftmq.errors import Overloaded
+from tests.support.messages import message
+
+
+class Guesses:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.limits = GuessLimits(lambda: self.now)
+
+    def fail(self, user: str, address: str) -> bool:
+        """Guess a password; whether it was looked at."""
+        try:
+            self.limits.check(user, address)
+        except Overloaded:
+            return False
+        self.limits.failed(user, address)
+        return True
+
+
+def test_failed_logins_from_one_address_do_not_throttle_other_addresses() -> None:
+    guesses = Guesses()
+    seen = sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000))
+    assert seen == 10
+    guesses.limits.check("billing", "10.0.0.2")
+    guesses.now += 3600
+    assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 10
+    guesses.now += 10
+    assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 2
+
+
+def test_distributed_guessing_is_throttled_except_for_known_addresses() -> None:
+    guesses = Guesses()
+    guesses.limits.succeeded("billing", "10.9.9.9")
+    assert sum(guesses.fail("billing", f"10.0.{n // 250}.{n % 250}") for n in range(1000)) == 50
+    guesses.limits.check("billing", "10.9.9.9")
+    guesses.limits.check("other", "10.8.8.8")
+    with pytest.raises(Overloaded, match=message("too-many-failed-logins-try", wait_s=1)):
+        guesses.limits.check("billing", "10.8.8.8")
+    guesses.now += 0.5
+    guesses.limits.check("billing", "10.8.8.8")
+
+
+def test_address_with_an_earlier_login_is_still_throttled() -> None:
+    guesses = Guesses()
+    guesses.limits.succeeded("billing", "10.0.0.1")
+    assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 10
+
+
+def test_login_throttle_treats_an_ipv6_network_as_one_address() -> None:
+    assert network_of("2001:db8::1") == network_of("2001:db8::ffff:1") != network_of("2001:db8:0:1::1")
+    assert network_of("::ffff:10.0.0.1") == network_of("10.0.0.1") == "10.0.0.1"
+    assert network_of("unix:/x") == "unix:/x"

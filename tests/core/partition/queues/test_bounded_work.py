@@ -1,0 +1,96 @@
+"""One entry processes a bounded part of the work that is due at once, and no response claims otherwise."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import LeaseId, Offset, QueueId
+from raftmq.core.partition.queues import state_machine
+from raftmq.core.partition.queues.commands import Configure, DeliveryOptions, Drop, Enqueue, Status
+from raftmq.core.partition.queues.delivery_index import Schedule
+from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.core.partition.queues.record_state import WIDTH
+from raftmq.core.partition.queues.settings import RULES, QueueSettings
+from tests.core.partition.queues.build import GROUP, Partition
+
+STEPWISE = QueueSettings(rules=RULES, lease_ms=50)
+
+
+@pytest.fixture(autouse=True)
+def _three_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_machine, "DUE_MAX", 3)
+
+
+def scheduled(**times: int) -> Partition:
+    """Ten records with the same time, 10 ms from now."""
+    partition = Partition(STEPWISE)
+    partition.publish(10)
+    known = {name: partition.log.wall + after for name, after in times.items()}
+    partition.introduce(0, 10, options=[DeliveryOptions(Offset(at), **known) for at in range(10)])
+    return partition
+
+
+def test_records_scheduled_for_one_moment_become_ready_over_several_entries() -> None:
+    partition = scheduled(deliver_at_ms=10)
+    for ready in (3, 6, 9, 10):
+        partition.wait(10)
+        assert list(partition.group.dispatch.ready) == list(range(ready))
+        assert partition.machine.queues.due().is_over(partition.now) == (ready < 10), "a leader goes on at once"
+        partition.restart()
+
+
+def test_expired_records_are_not_delivered_before_their_removal() -> None:
+    partition = scheduled(expires_at_ms=10)
+    partition.wait(10)
+    assert partition.group.ready == 7
+    assert not partition.grant().offsets
+    assert partition.group.counters[QueueCounter.EXPIRED] == 10
+
+
+def test_expired_lease_rejects_acks_before_its_records_are_requeued() -> None:
+    partition = Partition(STEPWISE, 8)
+    first, second = partition.grant(4).lease, partition.grant(4).lease
+    partition.wait(50)
+    assert (partition.group.ready, partition.group.leases.outstanding) == (4, 4), "a lease goes back as a whole"
+    assert partition.group.leases.get(second) is not None
+    assert partition.machine.queues.groups[GROUP].leases.get(first) is None
+    partition.restart()
+    assert partition.ack(LeaseId(second), 4, elapsed=0) == (Status.LEASE_EXPIRED,)
+    assert partition.group.ready == 8
+
+
+def test_queue_groups_share_the_work_budget_of_one_entry() -> None:
+    partition = scheduled(deliver_at_ms=10)
+    other, due = QueueId(GROUP + 1), partition.log.wall + 10
+    specials = [DeliveryOptions(Offset(at), deliver_at_ms=due) for at in range(10)]
+    partition.ask_all(Configure(other, STEPWISE, Offset(0)), Enqueue(other, Offset(0), Offset(10), options=specials))
+    ready = []
+    for _ in range(7):
+        partition.wait(10)
+        ready.append(sum(group.ready for group in partition.machine.queues.groups.values()))
+        partition.restart()
+    assert ready == [3, 6, 9, 12, 15, 18, 20]
+
+
+def test_lanes_emptied_by_a_drop_are_freed() -> None:
+    """They must not wait for their turn, which never comes in a group without workers."""
+    partition = Partition(QueueSettings(is_fair=True))
+    partition.publish(1_000)
+    partition.introduce(0, 1_000, lanes=range(1, 1_001))
+    partition.ask(Drop(GROUP, Offset(999)))
+    (lanes,) = partition.group.dispatch._lanes.values()
+    assert (len(lanes), len(lanes._order)) < (2, 100)
+    assert partition.grant().offsets == [999]
+
+
+def test_finished_timers_are_freed_behind_an_earlier_pending_one() -> None:
+    """Otherwise one record that expires early would keep the timers of all records behind it until their times."""
+    schedule = Schedule(lambda offset, time: offset == 0)
+    schedule.add(5, 0)
+    for page in range(1, 1_000):
+        for offset in range(page * WIDTH, (page + 1) * WIDTH):
+            schedule.add(1_000_000 + offset, offset)
+        schedule.forget(page)
+    assert len(schedule._pages) == 1
+    assert len(schedule._first) <= WIDTH + 2
+    assert schedule.next() == (5, 0)

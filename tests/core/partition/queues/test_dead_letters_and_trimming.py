@@ -1,0 +1,300 @@
+"""The state that queues keep (parked records, processed keys, held records), what a trim may remove, and resets."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.common.ids import LeaseId, Offset, QueueId
+from raftmq.core.partition.queues.commands import (
+    DONE,
+    Configure,
+    DeliveryOptions,
+    Drop,
+    Enqueue,
+    Grant,
+    Hold,
+    Overflowed,
+    QueueCommand,
+    Rejected,
+    RejectReason,
+    Routed,
+    Seek,
+    SettleKind,
+    Sought,
+    Status,
+)
+from raftmq.core.partition.queues.delivery_state import Now, QueueCounter
+from raftmq.core.partition.queues.leases import Lease, Leases
+from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.state_machine import Bounds, Queues
+from raftmq.core.records.state_machine import StateKind
+from tests.core.partition.queues.build import GROUP, SECRET, Partition
+
+SETTINGS = QueueSettings(lease_ms=1000)
+NOT_NEEDED = Rejected(RejectReason.NOT_NEEDED)
+
+
+def parked(count: int, settings: QueueSettings = SETTINGS) -> Partition:
+    partition = Partition(settings, count)
+    granted = partition.grant()
+    partition.settle(granted.lease, SettleKind.PARK, *granted.offsets, reason="bad", error="it broke")
+    return partition
+
+
+def test_redriven_dead_letter_is_delivered_again() -> None:
+    partition = parked(3)
+    partition.wait(10_000)
+    assert list(partition.grant().offsets) == []
+    answer = partition.redrive(1, 9)
+    assert (answer.offsets, answer.not_parked) == ((1,), (9,))
+    granted = partition.grant()
+    assert (granted.offsets, granted.attempt(1), granted.failures(1)) == ([1], 2, 0)
+    assert list(partition.group.parked.offsets) == [0, 2]
+
+
+def test_expired_dead_letter_is_delivered_again_when_redriven() -> None:
+    """It must not be discarded while it counts as redriven."""
+    partition = Partition(SETTINGS)
+    partition.publish(1)
+    expires = partition.now.wall_ms + 5_000
+    partition.introduce(0, 1, options=(DeliveryOptions(Offset(0), expires_at_ms=expires),))
+    partition.settle(partition.grant().lease, SettleKind.PARK, 0)
+    partition.wait(10_000)
+    assert partition.redrive(0).offsets == (0,)
+    partition.restart()
+    partition.settle(partition.grant().lease, SettleKind.RELEASE, 0)
+    assert partition.grant().offsets == [0]
+    assert partition.group.counters[QueueCounter.EXPIRED] == 0
+
+
+def test_dead_letters_survive_a_restart() -> None:
+    partition = parked(3)
+    partition.restart()
+    assert list(partition.group.parked.offsets) == [0, 1, 2]
+    record = partition.group.parked.get(1)
+    assert record is not None
+    assert (record.reason, record.error) == ("bad", "it broke")
+
+
+def test_dead_letter_is_not_redriven_beyond_redrives_max() -> None:
+    partition = parked(1, QueueSettings(redrives_max=2))
+    for _ in range(2):
+        assert partition.redrive(0).offsets == (0,)
+        partition.restart()
+        partition.settle(partition.grant().lease, SettleKind.PARK, 0)
+    assert partition.redrive(0).looping == (0,)
+
+
+def test_record_is_dropped_after_its_last_attempt_if_so_configured() -> None:
+    partition = Partition(QueueSettings(attempts_max=1, at_end=AtEnd.DROP), 1)
+    assert partition.settle(partition.grant().lease, SettleKind.RETRY, 0) == (Status.DROPPED,)
+    assert partition.group.counters[QueueCounter.DROPPED] == 1
+    assert partition.group.floor == 1
+
+
+def test_ack_remembers_its_processed_key_and_evicts_the_oldest() -> None:
+    partition = Partition(QueueSettings(processed_keys_max=2), 4)
+    lease = partition.grant().lease
+    assert partition.ack(lease, 0, 1, processed_keys=(b"a", b"b")) == (Status.OK, Status.OK)
+    partition.restart()
+    assert partition.ack(lease, 2, processed_keys=(b"a",)) == (Status.ALREADY_PROCESSED,)
+    assert partition.ack(lease, 3, processed_keys=(b"c",)) == (Status.OK,)
+    partition.restart()
+    assert [key for _, key in partition.group.processed.items()] == [b"b", b"c"]
+
+
+def test_a_seek_resets_the_group_and_invalidates_old_leases() -> None:
+    partition = Partition(SETTINGS, 10)
+    lease = partition.grant(5).lease
+    partition.ack(lease, 0, 1)
+    partition.settle(lease, SettleKind.PARK, 2)
+    partition.restart()
+    assert partition.ask(Seek(GROUP, Offset(1))) == Sought(Offset(1))
+    partition.restart()
+    assert partition.ack(lease, 3) == (Status.LEASE_EXPIRED,)
+    assert partition.group.frontier == 1
+    partition.introduce(1, 10)
+    granted = partition.grant()
+    assert granted.offsets == list(range(1, 10))
+    assert granted.lease > lease
+
+
+def test_trim_stops_at_leased_delayed_or_parked_records_until_they_are_held() -> None:
+    partition = Partition(SETTINGS, 10)
+    first, second = partition.grant(2), partition.grant(2)
+    partition.ack(first.lease, 0)
+    partition.settle(second.lease, SettleKind.RETRY, 2)
+    partition.settle(second.lease, SettleKind.PARK, 3)
+    assert partition.machine.queues.pinned(Offset(5), 10) == [1, 2, 3]
+    assert partition.trim(5) == 1
+    assert partition.group.ready == 5, "what nobody has had is skipped, and does not wait for the others"
+    for offset in (1, 2, 3):
+        assert partition.ask(Hold(Offset(offset), b"record")) == DONE
+    assert partition.ask(Hold(Offset(3), b"record")) == NOT_NEEDED
+    assert partition.ask(Hold(Offset(0), b"record")) == NOT_NEEDED
+    partition.restart()
+    assert partition.trim(6) == 6
+    assert partition.group.counters[QueueCounter.SKIPPED] == 2
+    partition.restart()
+    assert partition.grant(100, elapsed=5000).offsets == [1, 2, 6, 7, 8, 9]
+    assert partition.machine.queues.held.bytes == 18
+
+
+def test_a_held_record_is_freed_when_no_group_has_it_open() -> None:
+    partition = Partition(SETTINGS, 2)
+    other = QueueId(8)
+    partition.ask(Configure(other, SETTINGS, Offset(0)))
+    granted = partition.grant()
+    partition.ask(Hold(Offset(0), b"record"))
+    partition.ack(granted.lease, 0)
+    assert not partition.machine.queues.held.records
+    partition.flush()
+    assert not [key for key in partition.disk if key[0] is StateKind.QUEUE_HELD]
+
+
+def test_trim_keeps_a_scheduled_record_the_group_has_not_loaded() -> None:
+    """A trim must not skip records that the group has not seen, because they may be scheduled."""
+    partition = Partition(SETTINGS, 2)
+    partition.publish(6)
+    assert partition.trim(6) == 2
+    far = partition.now.wall_ms + 1_000_000
+    partition.introduce(2, 8, options=(DeliveryOptions(Offset(4), deliver_at_ms=far),))
+    assert partition.trim(6) == 4
+    assert partition.ask(Hold(Offset(4), b"record")) == DONE
+    assert partition.trim(6) == 6
+    partition.restart()
+    assert partition.group.counters[QueueCounter.SKIPPED] == 5
+    assert partition.grant(elapsed=1_000_000).offsets == [4, 6, 7]
+
+
+def test_trim_keeps_a_scheduled_record_waiting_behind_its_key() -> None:
+    partition = Partition(QueueSettings(ordering=Ordering.KEY))
+    partition.publish(4)
+    far = partition.now.wall_ms + 1_000_000
+    partition.introduce(0, 4, keys=(5, 5, 5, 5), options=(DeliveryOptions(Offset(1), deliver_at_ms=far),))
+    assert list(partition.group.waiting) == [1, 2, 3]
+    assert partition.ask(Drop(GROUP, Offset(3), (3,))) == Overflowed(3)
+    assert partition.machine.queues.pinned(Offset(3), 9) == [1]
+    assert partition.trim(3) == 1
+    assert list(partition.group.delayed) == [1]
+
+
+def test_slow_worker_does_not_block_a_trim_indefinitely() -> None:
+    """Otherwise the worker would lease another old record each time that its last one is held."""
+    partition = Partition(SETTINGS, 10)
+    partition.grant(1)
+    assert partition.trim(8) == 0
+    assert partition.grant(1).offsets == [8]
+    partition.ask(Hold(Offset(0), b"record"))
+    assert partition.trim(8) == 8
+
+
+def test_trim_for_disk_space_skips_records_the_group_has_not_loaded() -> None:
+    partition = Partition(SETTINGS, 4)
+    partition.publish(6)
+    partition.trim(8, makes_room=True)
+    partition.restart()
+    depth = partition.machine.queues.depth(GROUP)
+    assert (depth.frontier, depth.closed, depth.counters[QueueCounter.SKIPPED]) == (8, 8, 8)
+
+
+def test_delete_on_ack_group_keeps_unacknowledged_records() -> None:
+    partition = Partition(QueueSettings(retention=QueueRetention.DELETE_ON_ACK), 10)
+    granted = partition.grant(4)
+    partition.ack(granted.lease, 0, 1, 2)
+    assert partition.machine.queues.needed_from() == 4
+    assert partition.trim(4) == 3
+    partition.ack(granted.lease, 3)
+    assert partition.trim(10) == 4
+    assert partition.machine.raft_start == 1
+
+
+def test_dead_letter_stays_marked_as_routed_until_it_is_redriven() -> None:
+    partition = Partition(QueueSettings(), 3)
+    lease = partition.grant(3).lease
+    partition.settle(lease, SettleKind.PARK, 0, 1, 2)
+    assert partition.group.parked.unrouted(0, 9) == [0, 1, 2]
+    assert partition.ask(Routed(GROUP, (0, 1, 7), False)) == DONE
+    assert partition.ask(Routed(GROUP, (0,), False)) == DONE
+    assert partition.group.counters[QueueCounter.ROUTED] == 2
+    partition.restart()
+    assert partition.group.parked.unrouted(0, 9) == [2]
+    assert partition.machine.queues.depth(GROUP).routed == 2
+    partition.redrive(0)
+    lease = partition.grant(1).lease
+    partition.settle(lease, SettleKind.PARK, 0)
+    assert partition.group.parked.unrouted(0, 1) == [0]
+    assert partition.group.parked.unrouted(1, 9) == [2]
+
+
+@pytest.mark.parametrize("remove", [False, True])
+def test_stale_routed_command_ignores_a_record_dead_lettered_again(remove: bool) -> None:
+    partition = Partition(QueueSettings(), 2)
+    partition.settle(partition.grant(2).lease, SettleKind.PARK, 0, 1, elapsed=5)
+    first = partition.now.log_tick
+    partition.redrive(0)
+    partition.settle(partition.grant(1).lease, SettleKind.PARK, 0, elapsed=3)
+    second = partition.now.log_tick
+    assert partition.ask(Routed(GROUP, (0, 1), remove, (first, first))) == DONE
+    assert partition.group.parked.unrouted(0, 9) == [0]
+    partition.restart()
+    assert partition.ask(Routed(GROUP, (0,), remove, (second,))) == DONE
+    assert partition.group.parked.unrouted(0, 9) == []
+    assert partition.group.counters[QueueCounter.ROUTED] == 2
+    assert len(list(partition.group.parked.offsets)) == (0 if remove else 2)
+
+
+@pytest.mark.parametrize("ordering", list(Ordering))
+def test_dead_letter_moved_to_its_topic_is_closed(ordering: Ordering) -> None:
+    partition = Partition(QueueSettings(ordering=ordering))
+    partition.publish(2)
+    partition.introduce(0, 2, keys=(5, 5) if ordering is Ordering.KEY else ())
+    lease = partition.grant(1).lease
+    partition.settle(lease, SettleKind.PARK, 0)
+    assert partition.ask(Routed(GROUP, (0,), True)) == DONE
+    assert partition.ask(Routed(GROUP, (0,), True)) == DONE
+    depth = partition.machine.queues.depth(GROUP)
+    assert (depth.parked, depth.routed, depth.closed, depth.ready) == (0, 0, 1, 1)
+    partition.restart()
+    assert partition.machine.queues.depth(GROUP) == depth
+
+
+def test_trim_does_not_scan_all_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With 100,000 leases, a scan would take every replica a fifth of a second per trim."""
+    partition = Partition(QueueSettings(), records=50)
+    for _ in range(20):
+        partition.grant(1)
+
+    def looked(_: Leases) -> Iterator[tuple[LeaseId, Lease]]:
+        raise AssertionError("at every lease")
+
+    queues = partition.machine.queues
+    with monkeypatch.context() as patched:
+        patched.setattr(Leases, "__iter__", looked)
+        assert queues.pinned(Offset(50), 100) == list(range(20))
+        assert queues.pinned(Offset(9), 5) == list(range(5))
+        assert queues.bound(Offset(40)) == 0
+
+
+def test_trimming_millions_of_ready_records_needs_little_memory() -> None:
+    """When the retention of a long log is shortened, a list of the records would take 50 bytes for each on every
+    replica."""
+    count = 2_000_000
+    queues, now, bounds = Queues(), Now(1, 1), Bounds(Offset(0), Offset(count))
+    known = Enqueue(GROUP, Offset(0), Offset(count))
+    queues.apply(QueueCommand((Configure(GROUP, SETTINGS, Offset(0)), known)), now, bounds)
+    queues.apply(QueueCommand((Grant(GROUP, "w", 3, SECRET),)), now, bounds)
+    queues.apply(QueueCommand((Hold(Offset(1), b"record"),)), now, bounds)
+    tracemalloc.start()
+    try:
+        assert queues.trim(Offset(count - 5), now, makes_room=False) == 0
+        assert tracemalloc.get_traced_memory()[1] < count
+    finally:
+        tracemalloc.stop()
+    queues.check(now)
+    group = queues.groups[GROUP]
+    assert list(group.open) == [0, 1, 2, *range(count - 5, count)]
+    assert group.counters[QueueCounter.SKIPPED] == group.closed == count - 8

@@ -1,0 +1,15 @@
+from random import Random
+
+import pytest
+
+from raftmq.core.partition.queues.delivery_index import Dispatch
+
+
+@pytest.mark.parametrize("is_fair", [False, True])
+def test_upcoming_records_are_listed_in_delivery_order(is_fair: bool) -> None:
+    for seed in range(50):
+        rng, dispatch = Random(seed), Dispatch(is_fair)
+        for offset in rng.sample(range(10_000), 60):
+            dispatch.add(offset, rng.choice((0, 0, 1, 5)), rng.randrange(8))
+        dispatch.take(rng.randrange(40))
+        assert list(dispatch.upcoming()) == list(dispatch.take(60))

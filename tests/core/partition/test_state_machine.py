@@ -1,0 +1,353 @@
+"""The partition's state machine: replay, restore and poison entries."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftmq.common.ids import LogIndex, Offset, ProducerId
+from raftmq.core.partition import commands
+from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, Window
+from raftmq.core.partition.producer_state import APPEND
+from raftmq.core.partition.state_machine import PartitionMachine, _read_batch
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import BATCH_VERSION, check_batch, make_batch
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.state_machine import CorruptState, PoisonEntry, StateKind
+from raftmq.errors import RaftmqError
+from raftmq.internal.v1 import storage_pb2
+from raftmq.v1 import types_pb2
+from tests.states import state_of
+from tests.support.messages import message
+from tests.support.partition.partition_machine import LogBuilder
+
+EXPIRY_MS = 50
+
+
+def test_a_new_partition_is_empty() -> None:
+    machine = PartitionMachine()
+    machine.restore([])
+    assert not any((machine.applied_index, machine.next_offset, machine.log_start_offset, machine.log_tick))
+    assert not any((machine.wall_ms, list(machine.producers), list(machine.message_ids), machine.message_ids.total))
+    assert machine.message_ids.window == DEFAULT_WINDOW
+    assert machine.take_rows() == []
+
+
+def test_only_data_entries_advance_the_next_offset() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    for entry, next_offset in ((log.entry(EntryKind.NOOP), 0), (log.data(3), 3), (log.data(2), 5)):
+        assert machine.apply(entry) == ()
+        assert machine.next_offset == next_offset
+    machine.apply(log.entry(EntryKind.MEMBERSHIP, elapsed=9))
+    assert (machine.applied_index, machine.next_offset, machine.log_start_offset, machine.log_tick) == (4, 5, 0, 9)
+    assert machine.wall_ms == 1_700_000_000_009
+
+
+def test_partition_replay_does_not_need_the_payload() -> None:
+    """A scan of headers is enough to replay a log."""
+    entry = LogBuilder().data(3, producer=(1, 0, 0))
+    machine = PartitionMachine()
+    machine.apply(dataclasses.replace(entry, payload=b""))
+    assert machine.next_offset == 3
+
+
+def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    machine.apply(log.data(10))
+    starts = []
+    for wanted in (4, 2, 0, 7, 11):
+        machine.apply(log.command(commands.TrimCommand(Offset(wanted))))
+        starts.append(machine.log_start_offset)
+    assert starts == [4, 4, 4, 7, 10]
+    assert machine.next_offset == 10
+
+
+def test_trim_advances_the_raft_start_but_not_past_its_own_entry() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    machine.apply(log.data(10))
+    assert machine.raft_start == 1
+    starts = []
+    for wanted in (2, 0, 1, 4, 99):
+        machine.apply(log.command(commands.TrimCommand(Offset(0), LogIndex(wanted))))
+        starts.append(machine.raft_start)
+    assert starts == [2, 2, 2, 4, 6]
+    restored = PartitionMachine()
+    restored.restore((kind, key, value or b"") for kind, key, value in machine.take_rows())
+    assert (restored.raft_start, restored.log_start_offset) == (6, 0)
+
+
+def test_every_entry_kind_advances_the_log_tick_and_expires_producers() -> None:
+    log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
+    machine.apply(log.data(1, producer=(1, 0, 0)))
+    machine.apply(log.command(commands.TickCommand(), elapsed=EXPIRY_MS - 1))
+    assert len(machine.producers) == 1
+    assert machine.producers.get(ProducerId(1), EXPIRY_MS - 1) is not None
+    assert machine.producers.get(ProducerId(1), EXPIRY_MS) is None
+    machine.take_rows()
+    machine.apply(log.entry(EntryKind.NOOP, elapsed=1))
+    assert len(machine.producers) == 0
+    applied, gone = machine.take_rows()
+    assert applied[0] is StateKind.APPLIED
+    assert gone == (StateKind.PRODUCER, (1).to_bytes(8, "big"), None)
+    # Its id may start over.
+    machine.apply(log.data(1, producer=(1, 0, 0)))
+
+
+def test_expired_producer_can_restart_at_sequence_zero() -> None:
+    log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
+    machine.apply(log.data(2, producer=(1, 5, 0)))
+    machine.apply(log.data(2, producer=(1, 0, 0), elapsed=EXPIRY_MS))
+    ((_, state),) = machine.producers
+    assert (state.epoch, state.log_tick, len(state.batches)) == (0, EXPIRY_MS, 1)
+    kinds = [(kind, value is None) for kind, _, value in machine.take_rows()]
+    assert kinds == [(StateKind.APPLIED, False), (StateKind.PRODUCER, False)]
+
+
+def test_changed_partition_rows_are_taken_once_in_key_order() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    for producer in (300, 2, 1):
+        machine.apply(log.data(1, producer=(producer, 0, 0)))
+    keys = [(kind, key) for kind, key, _ in machine.take_rows()]
+    assert keys == [
+        (StateKind.APPLIED, b""),
+        *((StateKind.PRODUCER, producer.to_bytes(8, "big")) for producer in (1, 2, 300)),
+    ]
+    assert machine.take_rows() == []
+    machine.apply(log.data(1))
+    ((kind, _, value),) = machine.take_rows()
+    assert kind is StateKind.APPLIED
+    assert value is not None
+    row = storage_pb2.AppliedRow.FromString(value)
+    assert (row.applied_index, row.next_offset, row.wall_ms) == (4, 4, 1_700_000_000_000)
+
+
+entry_steps = st.one_of(
+    st.tuples(st.just("data"), st.integers(1, 3), st.integers(0, 20), st.integers(0, 3), st.integers(0, 1)),
+    st.tuples(st.just("named"), st.integers(1, 3), st.integers(0, 20), st.sampled_from("abcdef")),
+    st.tuples(st.just("window"), st.integers(1, 4), st.integers(1, 60)),
+    st.tuples(st.just("trim"), st.integers(0, 60)),
+    st.tuples(st.just("tick"), st.integers(0, 60)),
+    st.tuples(st.just("noop")),
+)
+
+
+def build_log(steps: list[tuple[Any, ...]]) -> list[LogEntry]:
+    """The log of a leader that asks its table before it proposes."""
+    log, leader, entries = LogBuilder(), PartitionMachine(EXPIRY_MS), []
+    for step in steps:
+        match step:
+            case ("data", count, elapsed, producer, epoch):
+                entry = propose(log, leader, count, elapsed, producer, epoch)
+                if entry is None:
+                    continue
+            case ("named", count, elapsed, message_id):
+                known = leader.message_ids.get(message_id)
+                count = count if known is None else known.count
+                entry = log.data(count, elapsed=elapsed, message_id=message_id)
+                if leader.message_ids.find(_read_batch(entry), entry.log_tick) is not None:
+                    log.take_back(entry, elapsed)
+                    continue
+            case ("window", count, age_ms):
+                entry = log.command(commands.WindowCommand(Window(count, age_ms)))
+            case ("trim", offset):
+                entry = log.command(commands.TrimCommand(Offset(offset)))
+            case ("tick", elapsed):
+                entry = log.command(commands.TickCommand(), elapsed)
+            case _:
+                entry = log.entry(EntryKind.NOOP)
+        leader.apply(entry)
+        entries.append(entry)
+    return entries
+
+
+def propose(
+    log: LogBuilder, leader: PartitionMachine, count: int, elapsed: int, producer: int, epoch: int
+) -> LogEntry | None:
+    tick = log.tick + elapsed
+    state = leader.producers.get(ProducerId(producer), tick)
+    known = state is not None and producer > 0
+    epoch = max(epoch, state.epoch) if state is not None else epoch * (producer > 0)
+    sequence = state.batches[-1].next_sequence if state is not None and known and state.epoch == epoch else 0
+    batch = make_batch(
+        [types_pb2.Record(value=b"v")] * count, producer_id=producer, producer_epoch=epoch, first_sequence=sequence
+    )
+    try:
+        assert leader.producers.decide(check_batch(batch, max_batch_bytes=2**20), tick) == APPEND
+    except RaftmqError:
+        return None
+    return log.data(count, elapsed=elapsed, producer=(producer, epoch, sequence))
+
+
+positions = st.sets(st.integers(1, 40))
+
+
+@settings(max_examples=150)
+@given(st.lists(entry_steps, min_size=1, max_size=40), positions, positions)
+def test_partition_restored_at_any_point_equals_a_full_replay(
+    steps: list[tuple[Any, ...]], writes: set[int], crashes: set[int]
+) -> None:
+    entries = build_log(steps)
+    straight, restarted = PartitionMachine(EXPIRY_MS), PartitionMachine(EXPIRY_MS)
+    for entry in entries:
+        straight.apply(entry)
+    disk: dict[tuple[StateKind, bytes], bytes] = {}
+    while restarted.applied_index < len(entries):
+        restarted.apply(entries[restarted.applied_index])
+        index = restarted.applied_index
+        if index in writes:
+            write(disk, restarted)
+        if index in crashes:
+            crashes = crashes - {index}
+            restarted = PartitionMachine(EXPIRY_MS)
+            restarted.restore((kind, key, value) for (kind, key), value in disk.items())
+    assert state_of(restarted) == state_of(straight)
+    installed = PartitionMachine(EXPIRY_MS)
+    installed.restore(restarted.all_rows())
+    assert state_of(installed) == state_of(straight)
+    write(disk, restarted)
+    at_once: dict[tuple[StateKind, bytes], bytes] = {}
+    write(at_once, straight)
+    assert disk == at_once
+
+
+def write(disk: dict[tuple[StateKind, bytes], bytes], machine: PartitionMachine) -> None:
+    for kind, key, value in machine.take_rows():
+        if value is None:
+            disk.pop((kind, key), None)
+        else:
+            disk[kind, key] = value
+
+
+def test_restored_partition_rows_are_not_written_again() -> None:
+    log, machine, restarted = LogBuilder(), PartitionMachine(), PartitionMachine()
+    machine.apply(log.data(1, producer=(1, 0, 0)))
+    restarted.restore((kind, key, value) for kind, key, value in machine.take_rows() if value is not None)
+    assert state_of(restarted) == state_of(machine)
+    assert restarted.take_rows() == []
+
+
+def test_repeated_or_skipped_partition_entry_fails_an_assertion() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    entry = log.data()
+    machine.apply(entry)
+    with pytest.raises(AssertionError):
+        machine.apply(entry)
+    log.data()
+    with pytest.raises(AssertionError):
+        machine.apply(log.data())
+
+
+def header(**fields: Any) -> bytes:
+    return types_pb2.BatchHeader(count=1, **fields).SerializeToString()
+
+
+@pytest.mark.parametrize(
+    ("kind", "overrides", "reason"),
+    [
+        (EntryKind.NOOP, {"base_offset": 6}, "begins at offset 6, but the partition's next offset is 5"),
+        (EntryKind.NOOP, {"base_offset": 4}, "begins at offset 4, but the partition's next offset is 5"),
+        (EntryKind.NOOP, {"log_tick": 9}, "has a timestamp earlier than"),
+        (EntryKind.NOOP, {"wall_ms": 5}, "has a timestamp earlier than"),
+        (EntryKind.NOOP, {"count": 1}, "is a NOOP entry with 1 records"),
+        (EntryKind.DATA, {"count": 0}, "is a DATA entry with 0 records"),
+        (EntryKind.DATA, {"version": BATCH_VERSION + 2}, "batch of version 3"),
+        (EntryKind.DATA, {"inline": b"\xff"}, "whose header cannot be read"),
+        (EntryKind.DATA, {"inline": header()}, "its batch header says 1 with 0x00000000"),
+        (EntryKind.DATA, {"inline": header(crc32c=7), "payload_crc": 7, "count": 2}, "has 2 records"),
+        (EntryKind.COMMAND, {"inline": b""}, "holds an empty command"),
+        (
+            EntryKind.COMMAND,
+            {"inline": b"\x0a\x00", "version": 2},
+            "holds a TickCommand that is wrongly marked as command version 2",
+        ),
+        (EntryKind.COMMAND, {"inline": b"\x0a\x00", "version": 99}, "holds a command of version 99"),
+        (EntryKind.COMMAND, {"inline": b"\x52\x02\x0a\x00", "version": 2}, "holds an empty queue operation"),
+        (EntryKind.COMMAND, {"inline": b"\x52\x06\x0a\x04\x08\x05\x5a\x00"}, "holds a Queue"),
+    ],
+)
+def test_invalid_partition_entry_is_a_poison_entry_and_changes_nothing(
+    kind: EntryKind, overrides: dict[str, Any], reason: str
+) -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    machine.apply(log.data(5, elapsed=10, producer=(1, 0, 0)))
+    before = state_of(machine)
+    machine.take_rows()
+    entry = log.data(1, **overrides) if kind is EntryKind.DATA else log.entry(kind, **overrides)
+    with pytest.raises(PoisonEntry, match=f"entry 2 of term 2 .*{reason}"):
+        machine.apply(entry)
+    assert state_of(machine) == before
+    assert machine.take_rows() == []
+
+
+@pytest.mark.parametrize(
+    ("producer", "reason"),
+    [
+        ((1, 3, 0), message("holds-duplicate-batch")),
+        ((1, 3, 6), message("should-have-rejected", reason="OUT_OF_ORDER_SEQUENCE")),
+        ((1, 2, 5), message("should-have-rejected", reason="PRODUCER_FENCED")),
+        ((1, 4, 5), message("should-have-rejected", reason="OUT_OF_ORDER_SEQUENCE")),
+        ((1, 3, 4), message("should-have-rejected", reason="INVALID_ARGUMENT")),
+        ((2, 0, 1), message("should-have-rejected", reason="UNKNOWN_PRODUCER")),
+    ],
+)
+def test_duplicate_fenced_or_out_of_order_batch_in_the_log_is_a_poison_entry(
+    producer: tuple[int, int, int], reason
+) -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    machine.apply(log.data(5, producer=(1, 3, 0)))
+    before = state_of(machine)
+    count = 5 if producer[2] == 0 else 1
+    with pytest.raises(PoisonEntry, match=reason):
+        machine.apply(log.data(count, producer=producer))
+    assert state_of(machine) == before
+
+
+def test_message_ids_are_stored_as_rows_in_log_order() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    for message_id in "ba":
+        machine.apply(log.data(2, message_id=message_id))
+    keys = [(kind, key) for kind, key, _ in machine.take_rows()]
+    assert keys == [
+        (StateKind.APPLIED, b""),
+        *((StateKind.MESSAGE_ID, number.to_bytes(8, "big")) for number in (0, 1)),
+    ]
+    machine.apply(log.command(commands.WindowCommand(Window(1, 1000)), elapsed=5))
+    gone = [(kind, key, value) for kind, key, value in machine.take_rows() if kind is StateKind.MESSAGE_ID]
+    assert gone == [(StateKind.MESSAGE_ID, bytes(8), None)]
+    assert [batch.message_id for batch in machine.message_ids] == ["a"]
+
+
+def test_duplicate_message_id_in_the_log_is_a_poison_entry_unless_expired() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    machine.apply(log.data(1, message_id="a"))
+    before = state_of(machine)
+    again = log.data(1, message_id="a")
+    with pytest.raises(PoisonEntry, match=message("holds-duplicate-batch")):
+        machine.apply(again)
+    log.take_back(again, 0)
+    other = log.data(2, message_id="a")
+    with pytest.raises(PoisonEntry, match=message("should-have-rejected", reason="INVALID_ARGUMENT")):
+        machine.apply(other)
+    log.take_back(other, 0)
+    assert state_of(machine) == before
+    machine.apply(log.data(1, message_id="a", elapsed=DEFAULT_WINDOW.age_ms))
+    [batch] = machine.message_ids
+    assert (batch.number, batch.base_offset) == (1, 1)
+
+
+def test_partition_restore_rejects_invalid_rows() -> None:
+    log, machine = LogBuilder(), PartitionMachine()
+    machine.apply(log.data(1, producer=(1, 0, 0)))
+    (_, key, applied), (_, producer_key, producer) = machine.take_rows()
+    assert applied is not None
+    assert producer is not None
+    with pytest.raises(CorruptState):
+        PartitionMachine().restore([(StateKind.PRODUCER, producer_key, producer)])
+    with pytest.raises(CorruptState):
+        PartitionMachine().restore([(StateKind.APPLIED, b"x", applied)])
+    with pytest.raises(AssertionError, match=message("before-first-entry")):
+        machine.restore([(StateKind.APPLIED, key, applied)])

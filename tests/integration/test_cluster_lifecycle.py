@@ -1,0 +1,242 @@
+"""A cluster's first years, by the commands of the manual, on hosts with names, TLS and ACLs.
+
+It starts with one node, grows to three, renews its certificates, rotates its CA, replaces a host and is upgraded. An
+application uses all four protocols throughout.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
+from tests.integration.containers.runtime import access_key, wait_until
+from tests.integration.hosts import Host, hosts, why_missing
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+ROOT = Path(__file__).parents[2]
+ADDRESSES = {"mq1": "10.0.1.11", "mq2": "10.0.2.12", "mq3": "10.0.3.13"}
+PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
+PASSWORD = "correct horse battery"
+CONFIG, CERTS, APP = "/etc/raftmq/cluster.yml", "/etc/raftmq/certs", "/opt/billing"
+
+
+def manual(page: str, beginning: str) -> str:
+    """Return the command on a page of the manual that begins like this."""
+    found = re.search(rf"{re.escape(beginning)}[^`#\n]*", (ROOT / "docs" / page).read_text())
+    assert found, f"docs/{page} has no command that begins with {beginning}"
+    return found[0].strip()
+
+
+class Site:
+    """Three hosts, their operator, who works on the first, and the application."""
+
+    def __init__(self, machines: list[Host], logs: Path) -> None:
+        self.hosts = dict(enumerate(machines, start=1))
+        self.logs = logs
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        for number, host in self.hosts.items():
+            own = ADDRESSES | {f"mq{number}": "127.0.1.1", "localhost": "127.0.0.1"}  # as on Debian
+            self.write(number, "/etc/hosts", "".join(f"{address} {name}\n" for name, address in own.items()))
+            self.write(number, "/etc/resolv.conf", "nameserver 127.0.0.1\n")  # so that other lookups fail at once
+            host.run(f"ln -s {sys.prefix} /opt/raftmq")  # in place of pip install
+            host.run(manual("deploying.md", "useradd"))
+
+    def run(self, command: str) -> str:
+        environment = f"export PATH=/opt/raftmq/bin:$PATH RAFTMQ_CONFIG={CONFIG}"
+        output = self.hosts[1].run(f"{environment}; exec 2>&1; {command}", 600)
+        with (self.logs / "operator.log").open("a") as log:
+            log.write(f"$ {command}\n{output}")
+        return output
+
+    def write(self, number: int, file: str, text: str) -> None:
+        """Write a file as scp does: one that exists keeps its owner."""
+        self.hosts[number].run(f"mkdir -p {Path(file).parent} && printf %s {shlex.quote(text)} > {file}")
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        wait_until(condition, self.logs)
+
+    # -- processes ---------------------------------------------------------------------------------------------------
+
+    def spawn(self, number: int, name: str, command: str) -> None:
+        line = f"echo $$ > /var/{name}.pid; exec {command}"
+        with (self.logs / f"{name}.log").open("ab") as log:
+            self.processes[name] = subprocess.Popen(
+                [*self.hosts[number].enter, "sh", "-c", line], stdout=log, stderr=log
+            )
+
+    def signal(self, number: int, name: str, signal: str) -> None:
+        self.hosts[number].run(f"kill -{signal} $(cat /var/{name}.pid)")
+
+    def serve(self, number: int, environment: str = "") -> None:
+        """Do what systemd does with the unit."""
+        self.hosts[number].run("install -d -o raftmq -g raftmq -m 0700 /var/lib/raftmq")
+        (start,) = re.findall(r"^ExecStart=(.*)$", (ROOT / "deploy/systemd/raftmq.service").read_text(), re.MULTILINE)
+        user = "setpriv --reuid=raftmq --regid=raftmq --clear-groups"
+        self.spawn(number, f"node-{number}", f"{user} env RAFTMQ_NODE={number} {environment} {start}")
+
+    def stop(self, number: int, signal: str) -> int:
+        self.signal(number, f"node-{number}", signal)
+        return self.processes[f"node-{number}"].wait(120)
+
+    def count(self, number: int, event: str) -> int:
+        return (self.logs / f"node-{number}.log").read_text().count(event)
+
+    # -- files -------------------------------------------------------------------------------------------------------
+
+    def copy_certificates(self, number: int) -> None:
+        if number != 1:
+            for name in ("ca.pem", "access.seed", f"node-{number}.key", f"node-{number}.pem"):
+                self.write(number, f"{CERTS}/{name}", self.run(f"cat {CERTS}/{name}"))
+        self.hosts[number].run(manual("deploying.md", "chown raftmq").replace("node-1", f"node-{number}"))
+
+    def give_application_its_files(self) -> None:
+        for name in ("ca.pem", "billing.pem"):
+            self.run(f"mkdir -p {APP} && cp {CERTS}/{name} {APP}/new && mv {APP}/new {APP}/{name}")
+
+    def set_up(self, number: int) -> None:
+        """Give a new host its files, start its node, and wait until that asks to join."""
+        self.write(number, CONFIG, self.run("cat /etc/raftmq/that.yml"))
+        self.copy_certificates(number)
+        self.serve(number)
+        before = self.count(number, "not in a cluster yet") + self.count(number, "serving clients")
+        self.until(lambda: self.count(number, "not in a cluster yet") + self.count(number, "serving clients") > before)
+
+    # -- what the operator and the application see -------------------------------------------------------------------
+
+    def status(self) -> str:
+        return self.run("raftmq cluster status || true")
+
+    def reported(self, protocol: str, what: str) -> list[str]:
+        return re.findall(rf"^{protocol} {what} (.*)\n", (self.logs / "application.log").read_text(), re.MULTILINE)
+
+    def errors(self) -> list[str]:
+        return self.reported(r"\w+", "failed")
+
+    def settle(self) -> None:
+        """Wait until the cluster is healthy, and each protocol has sent through every host again."""
+        self.until(lambda: self.status().startswith("healthy"))
+        wanted = {protocol: len(self.reported(protocol, "sent")) + len(self.hosts) for protocol in PROTOCOLS}
+        self.until(lambda: all(len(self.reported(protocol, "sent")) >= least for protocol, least in wanted.items()))
+
+
+def start_with_one_node(site: Site) -> None:
+    site.run(manual("deploying.md", "/opt/raftmq/bin/raftmq init").replace(",".join(ADDRESSES.values()), "mq1"))
+    site.copy_certificates(1)
+    site.serve(1)
+    site.until(lambda: site.status().startswith("healthy"))
+    site.run(manual("deploying.md", "/opt/raftmq/bin/raftmq certs client"))
+    site.run(f"echo {PASSWORD} | {manual('security.md', 'raftmq user add billing')}")
+    site.run("raftmq acl allow billing all --topic 'shop-*' --group '*' --exchange '*'")
+    site.run("raftmq topic create shop-grpc && raftmq topic create shop-kafka && raftmq queue create shop-grpc billing")
+    site.give_application_its_files()
+    key = access_key(site.run("raftmq user add-key billing 2>/dev/null"))
+    files = {"ca": f"{APP}/ca.pem", "bundle": f"{APP}/billing.pem"}
+    settings = json.dumps({"hosts": list(ADDRESSES), "password": PASSWORD, "key": key, **files})
+    site.spawn(
+        1, "application", shlex.join([sys.executable, str(Path(__file__).with_name("life_clients.py")), settings])
+    )
+
+
+def grow_to_three_nodes(site: Site) -> None:
+    config = yaml.safe_load(site.run(f"cat {CONFIG}"))
+    config["nodes"] += [config["nodes"][0] | {"id": number, "host": f"mq{number}"} for number in (2, 3)]
+    site.write(1, "/etc/raftmq/that.yml", yaml.safe_dump(config))
+    site.run(f"cd /etc/raftmq && {manual('operating.md', 'raftmq certs create')}")
+    add = manual("operating.md", "raftmq cluster add-node 4")
+    for number in (2, 3):
+        site.set_up(number)
+        site.run(add.replace("4", str(number)).replace("HOST:PEER_PORT", f"mq{number}:9501"))
+    site.until(lambda: "replication_factor=3" in site.status())
+    for protocol in PROTOCOLS:
+        site.run(manual("operating.md", "raftmq topic alter orders replication").replace("orders", f"shop-{protocol}"))
+    site.until(lambda: "one failure" not in site.status())
+    site.run(manual("operating.md", "raftmq cluster balance"))
+    site.run("raftmq topic create shop-later")
+    assert json.loads(site.run("raftmq topic describe shop-later --json"))["replication_factor"] == 3
+
+
+def change_certificates(site: Site, command: str) -> None:
+    """Run a command, and hand out its files. The application gets them last, and no request fails."""
+    errors, loaded = site.errors(), {number: site.count(number, "new certificates in use") for number in site.hosts}
+    site.run(command)
+    for number in site.hosts:
+        site.copy_certificates(number)
+        site.signal(number, f"node-{number}", "HUP")
+    site.until(lambda: all(site.count(number, "new certificates in use") > was for number, was in loaded.items()))
+    site.settle()
+    site.give_application_its_files()
+    site.settle()
+    assert site.errors() == errors
+
+
+def renew_certificates(site: Site) -> None:
+    use_expiring = f"RAFTMQ_TLS={CERTS}/expiring.pem raftmq whoami --bootstrap mq2:9401"
+    site.run(f"raftmq certs client expiring --valid-for 3d && {use_expiring}")
+    site.until(lambda: "'expiring'" in site.status())
+    site.hosts[3].run(f"chown root {CERTS}/node-3.key && chmod 600 {CERTS}/node-3.key")
+    site.until(lambda: "node-3.key" in site.status())
+    files = f"{CERTS}/billing.pem {CERTS}/node-3.pem"
+    before = site.run(f"cksum {files}").splitlines()
+    change_certificates(site, manual("security.md", "raftmq certs renew"))
+    assert not set(before) & set(site.run(f"cksum {files}").splitlines())
+    site.run(use_expiring)
+    site.until(lambda: "'expiring'" not in site.status())
+
+
+def rotate_the_ca(site: Site) -> None:
+    site.run(f"cp {CERTS}/billing.pem /opt/old.pem")
+    for beginning in ("raftmq certs authority ", "raftmq certs renew ", "raftmq certs authority --drop-old"):
+        change_certificates(site, manual("security.md", beginning))
+    assert "TLS_FAILED" in site.run("RAFTMQ_TLS=/opt/old.pem raftmq whoami --bootstrap mq2:9401 || true")
+
+
+def replace_a_host(site: Site) -> None:
+    site.stop(2, "KILL")
+    site.hosts[2].run("rm -rf /var/lib/raftmq /etc/raftmq")
+    site.set_up(2)
+    repair = manual("operating.md", "raftmq cluster repair-node").replace("3", "2")
+    site.until(lambda: "done" in site.run(f"{repair} || true"))  # it is rejected while leaders are being elected
+
+
+def upgrade(site: Site) -> None:
+    """The next release is this one with a higher cluster version."""
+    for number, host in site.hosts.items():
+        assert site.stop(number, "TERM") == 0
+        host.run(f"mkdir /opt/next && tar -C {ROOT} --exclude node_modules -c raftmq | tar -C /opt/next -x")
+        gates = "/opt/next/raftmq/core/metadata/feature_gates.py"
+        host.run(f"sed -i 's/^CLUSTER_VERSION = .*/CLUSTER_VERSION = {CLUSTER_VERSION + 1}/' {gates}")
+        site.serve(number, "PYTHONPATH=/opt/next")
+        site.settle()
+    site.run(f"{manual('upgrading.md', 'raftmq cluster upgrade')} --yes")
+    site.until(
+        lambda: json.loads(site.run("raftmq cluster status --json || true"))["version"]["version"] > CLUSTER_VERSION
+    )
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    if reason := why_missing():
+        pytest.skip(reason)
+    with hosts(list(ADDRESSES.values()), tmp_path) as machines:
+        made = Site(machines, tmp_path)
+        yield made
+    for process in made.processes.values():
+        process.wait(60)  # they have ended with their hosts
+
+
+def test_documented_growth_cert_rotation_repair_and_upgrade_lose_no_message(site: Site) -> None:
+    for step in (start_with_one_node, grow_to_three_nodes, renew_certificates, rotate_the_ca, replace_a_host, upgrade):
+        step(site)
+        site.settle()
+    site.signal(1, "application", "USR1")
+    site.until(lambda: all({*site.reported(one, "sent")} <= {*site.reported(one, "received")} for one in PROTOCOLS))

@@ -1,0 +1,79 @@
+"""The example clients in Java, Rust, C++ and TypeScript, which users copy, keep working when a node is killed."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import raftmq
+from raftmq.cli.local_cluster import LocalCluster
+from tests.integration.toolchains import DESCRIPTORS, ROOT, Command, copy_client, fetch_or_skip, java, run_build, tool
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
+
+TOPIC = "orders"
+OTHERS = [b"%d" % number for number in range(500)] + [bytes(5 * 2**20)]
+"""Records that others have sent, compressed. The last one is above what gRPC clients take by default."""
+EXPECTED = ["sent 200", "found 200 once", "packed 200", "billed 200"]
+
+
+def rust(place: Path) -> Command:
+    cargo = tool("cargo")
+    fetch_or_skip([cargo, "fetch"], place)
+    run_build([cargo, "build", "--quiet", "--offline"], place, RAFTMQ_DESCRIPTORS=str(DESCRIPTORS))
+    return lambda arguments: [str(place / "target" / "debug" / "raftmq-example-client"), *arguments]
+
+
+def cpp(place: Path) -> Command:
+    cmake = tool("cmake")
+    fetch_or_skip(
+        [cmake, "-B", "build", f"-DRAFTMQ_PROTO={ROOT / 'proto'}"], place
+    )  # finds what Debian has packages for
+    run_build([cmake, "--build", "build", "--parallel", "2"], place)
+    return lambda arguments: [str(place / "build" / "client"), *arguments]
+
+
+def typescript(place: Path) -> Command:
+    node, npm = tool("node"), tool("npm")
+    fetch_or_skip([npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund"], place)
+    run_build([npm, "run", "build"], place, RAFTMQ_PROTO=str(ROOT / "proto"))
+    return lambda arguments: [node, str(place / "build" / "src" / "main.js"), *arguments]
+
+
+@pytest.fixture(params=[java, rust, cpp, typescript], ids=lambda build: build.__name__)
+def program(request: pytest.FixtureRequest, tmp_path: Path) -> Command:
+    """Build an example client with freshly generated stubs."""
+    command: Command = request.param(copy_client(request.param.__name__, tmp_path))
+    return command
+
+
+async def test_example_client_fails_over_when_its_first_node_is_killed(program: Command, cluster: LocalCluster) -> None:
+    """Each record is stored once, and a queue and a consumer group receive all of them, although the first bootstrap
+    node is killed."""
+    first = cluster.nodes[0]
+    async with raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.create_topic(TOPIC, partitions=3, replication_factor=3, max_batch_bytes=8 * 2**20)
+        async with client.producer(TOPIC, compression="zstd") as producer:
+            await asyncio.gather(*(producer.send(value) for value in OTHERS))
+        process = await asyncio.create_subprocess_exec(
+            *program([TOPIC, *cluster.bootstrap.split(",")]),
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        ending = asyncio.create_task(process.communicate())
+        sending = asyncio.create_task(until_sent(client, len(OTHERS) + 20))
+        await asyncio.wait([ending, sending], return_when=asyncio.FIRST_COMPLETED)
+        sending.cancel()
+    await cluster.kill(first)
+    out, errors = await ending
+    told = out.decode().replace("\x1b[0m", "").splitlines()  # Maven resets colours regardless of its options
+    assert (process.returncode, told) == (0, EXPECTED), errors.decode()
+    assert "trying again after" in errors.decode()
+
+
+async def until_sent(client: raftmq.Client, count: int) -> None:
+    async with client.consumer(TOPIC, start="earliest") as consumer:
+        for _ in range(count):
+            await anext(consumer)

@@ -1,0 +1,155 @@
+"""Per-message leases, late acknowledgements, and receives of several messages per key or from several partitions, on
+simulated nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
+from raftmq.errors import LeaseExpired
+from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.queues.receive import pack_token, unpack_token
+from raftmq.node.replica.queues import settings
+from raftmq.v1 import broker_pb2, types_pb2
+from tests.node.broker.queue_nodes import Queues, running, values
+
+
+@pytest.fixture
+def queues() -> Iterator[Queues]:
+    with running() as cluster:
+        yield cluster
+
+
+def test_lease_of_a_single_message_can_be_extended_or_shortened(queues: Queues) -> None:
+    queues.declare(lease_ms=4_000)
+    queues.send(0, 1, 2, 3)
+    longer, shorter, at_once, _ = queues.take()
+    for message, lease_ms in ((longer, 20_000), (shorter, 1_000), (shorter, 2_000), (at_once, 0)):
+        answer = queues.settle_all("Extend", [message], lease=milliseconds(lease_ms), alone=True)
+        assert max(0, lease_ms - 100) <= answer.lease.ToMilliseconds() <= lease_ms
+    for expected in ([2], [1], [3], []):
+        again = queues.take(lease=milliseconds(60_000))
+        assert [(message.offset, message.attempt) for message in again] == [(offset, 2) for offset in expected]
+        queues.pass_time(2)
+    queues.stop(queues.lead)
+    assert queues.ask("Extend", tokens=[longer.token]).failures, "that is about the lease that it has left"
+    for _ in range(2):
+        queues.settle_all("Ack", [longer])
+    assert queues.ask("Ack", tokens=[shorter.token]).failures
+    assert queues.counts().done == 1
+
+
+def test_message_with_its_own_lease_has_only_one_valid_token(queues: Queues) -> None:
+    """With two, batches that acknowledge it could be in flight side by side, and the second would halt the replicas."""
+    queues.declare()
+    queues.send(0, 1)
+    message, _ = queues.take()
+    queues.settle_all("Extend", [message], alone=True)
+    lease, offset, secret = unpack_token(message.token)
+    records = [types_pb2.Record(value=b"2")]
+    with pytest.raises(LeaseExpired):
+        queues.ask("AckAndPublish", tokens=[pack_token(0, lease + 1, offset, secret)], records=records)
+    assert queues.ask("AckAndPublish", tokens=[message.token], records=records).receipt.base_offset == 2
+
+
+@pytest.mark.parametrize("late_acks", [False, True])
+def test_late_ack_succeeds_if_enabled_and_the_message_is_not_redelivered(queues: Queues, late_acks: bool) -> None:
+    queues.declare(late_acks=late_acks, lease_ms=1_000)
+    queues.send(0, 1)
+    tokens = [message.token for message in queues.take()]
+    queues.pass_time(1)
+    assert values(queues.take(1, lease=milliseconds(60_000))) == [0]
+    for _ in range(2):
+        refused = [failure.position for failure in queues.ask("Ack", tokens=tokens).failures]
+        assert refused == ([0] if late_acks else [0, 1])
+    assert values(queues.take()) == ([] if late_acks else [1])
+
+
+def test_next_messages_of_a_key_wait_until_its_whole_run_is_settled(queues: Queues) -> None:
+    queues.declare(ordered_by_key=True)
+    queues.send(0, 1, key=b"ann")
+    queues.send(10, key=b"bob")
+    queues.send(2, 3, 4, key=b"ann")
+    run = queues.take(key_run_max=3)
+    assert values(run) == [0, 1, 2, 10]
+    queues.settle_all("Ack", run[:1])
+    queues.settle_all("Release", run[1:2])
+    assert queues.take(key_run_max=3) == []
+    queues.settle_all("Release", run[2:3])
+    assert values(queues.take(key_run_max=10)) == [1, 2, 3, 4]
+
+
+def test_receive_with_fill_takes_messages_from_all_local_partitions(queues: Queues) -> None:
+    topic = queues.create_topic("wide", partitions=9)
+    queues.declare("wide")
+    here = [one.partition for one in topic.partitions if queues.leader(one.group) == queues.lead]
+    assert len(here) == 3
+    for partition in here * 3:
+        request = broker_pb2.ProduceRequest(topic="wide", partition=partition, records=[types_pb2.Record()])
+        queues.call("Broker/Produce", request)
+    first = queues.take(2, "wide", fill=True)
+    filled = queues.take(6, "wide", fill=True)
+    assert (len(first), len(filled), len({message.partition for message in filled})) == (2, 6, 3)
+    queues.settle_all("Release", filled, "wide")
+    assert len(Counter(message.partition for message in queues.take(10, "wide"))) == 1, "only where it is asked for"
+
+
+@pytest.mark.parametrize("has_times", [True, False])
+def test_first_delivery_time_survives_redelivery_and_failover(
+    queues: Queues, has_times: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_times:
+        for feature in ("FIRST_DELIVERIES", "DUE_TIMES"):
+            monkeypatch.setattr(settings, feature, CLUSTER_VERSION + 1)
+    queues.declare(lease_ms=1_000)
+    queues.send(0, 1, 2, 3)
+    queues.pass_time(2)
+    before, (released, alone, unseen, _) = queues.wall_ms, queues.take()
+    first = released.first_delivery_time_ms
+    assert before <= first <= queues.wall_ms if has_times else first == 0
+    queues.settle_all("Release", [released])
+    queues.settle_all("Extend", [alone], lease=milliseconds(200), alone=True)
+    queues.settle_all("Release", [unseen], undelivered=True)
+    queues.stop(queues.lead)
+    for _ in range(2):
+        queues.pass_time(5)
+        times = {message.offset: message.first_delivery_time_ms for message in queues.take()}
+        assert (times[0], times[1], times[3]) == (first, first, first)
+        assert (times[2] > first) == has_times
+
+
+def test_delayed_messages_are_counted_before_the_first_receive(queues: Queues) -> None:
+    queues.declare()
+    queues.send(0, 1, deliver_at_ms=queues.wall_ms + 5_000)
+    queues.send(2)
+    counts = queues.counts()
+    assert (counts.ready, counts.delayed, counts.unseen) == (1, 2, 0)
+    queues.pass_time(6)
+    assert (queues.counts().ready, queues.counts().delayed) == (3, 0)
+
+
+def test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key(queues: Queues) -> None:
+    """Otherwise another worker would process the first message after the second, and the second would not follow it
+    again."""
+    queues.declare(ordered_by_key=True, late_acks=True, lease_ms=1_000)
+    queues.send(0, 1, key=b"ann")
+    tokens = [message.token for message in queues.take(key_run_max=2)]
+    queues.pass_time(2)
+    again = queues.take(lease=milliseconds(60_000))
+    assert len(queues.ask("Ack", tokens=tokens).failures) == 2
+    queues.settle_all("Release", again)
+    assert not queues.ask("Ack", tokens=tokens).failures
+    assert queues.counts().done == 2
+
+
+def test_retried_receive_omits_acked_and_redelivered_messages(queues: Queues) -> None:
+    queues.declare()
+    queues.send(0, 1, 2)
+    done, given_up, kept = queues.take(partition=0, attempt_id="first")
+    queues.settle_all("Ack", [done])
+    queues.settle_all("Extend", [given_up], lease=milliseconds(0), alone=True)
+    assert values(queues.take()) == [1]
+    assert [message.token for message in queues.take(partition=0, attempt_id="first")] == [kept.token]

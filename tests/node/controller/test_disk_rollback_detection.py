@@ -1,0 +1,129 @@
+"""A node whose disk was restored from an older copy has forgotten its votes and acknowledgements, and must not vote."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import BootCount
+from raftmq.node.controller import disk_rollback_detection
+from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _knows
+from raftmq.testing.sim.world.network import Cut
+from tests.node.controller.nodes import Nodes, running
+from tests.support.messages import says
+
+BOOT = BootCount(1)
+
+
+def roll_back_disk(cluster: Nodes, number: int, copy: object) -> None:
+    node = cluster.nodes[number]
+    node.put_back(copy)  # type: ignore[arg-type]
+    node.boot()
+
+
+def has_no_suspect_replica(cluster: Nodes, number: int) -> bool:
+    node_core = cluster.nodes[number].node_core
+    return node_core is not None and not any(g.row.suspect for g in node_core.replicas.groups.values())
+
+
+def test_rolled_back_node_does_not_help_elect_a_leader_missing_committed_data() -> None:
+    with running() as cluster:
+        cluster.create_topic("before")
+        copy = cluster.nodes[3].store.disk.copy()
+        cluster.restart(3)
+        cluster.settle()
+        cluster.pass_time(1)
+        cluster.stop(2)
+        cluster.create_topic("forgotten")
+        cluster.stop(1)
+
+        roll_back_disk(cluster, 3, copy)
+        cluster.nodes[2].boot()
+        cluster.pass_time(20)
+        assert cluster.at(2).controller() is None, "no majority knows all that was committed"
+
+        cluster.nodes[1].boot()
+        cluster.settle()
+        cluster.until(lambda: has_no_suspect_replica(cluster, 3))
+        assert {"before", "forgotten"} <= cluster.image(3).topics.keys()
+
+
+def test_disk_rollback_is_detected_on_a_node_that_never_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_rollback_detection, "RENEW_S", 5.0)
+    with running() as cluster:
+        copy = cluster.nodes[3].store.disk.copy()
+        cluster.pass_time(11)
+        roll_back_disk(cluster, 3, copy)
+        cluster.until(lambda: not cluster.nodes[3].is_put_back)
+        cluster.settle()
+        cluster.until(lambda: has_no_suspect_replica(cluster, 3))
+
+
+def test_two_rolled_back_disks_of_three_require_an_operator_recovery() -> None:
+    with running() as cluster:
+        copies = {number: cluster.nodes[number].store.disk.copy() for number in (2, 3)}
+        for number in copies:
+            cluster.restart(number)
+            cluster.settle()
+        cluster.pass_time(1)
+        cluster.create_topic("forgotten")
+        for number, copy in copies.items():
+            roll_back_disk(cluster, number, copy)
+        cluster.pass_time(10)
+        assert cluster.at(1).controller() is None, "two of three have forgotten something"
+
+        made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
+        cluster.do(1, cluster.node_core(1).recovery.carry_out(made.id))
+        assert cluster.leader() == 1
+        assert "forgotten" in cluster.image(1).topics
+
+
+def test_recovery_abandons_two_rolled_back_nodes_that_wait_for_each_other() -> None:
+    with running() as cluster:
+        copies = {number: cluster.nodes[number].store.disk.copy() for number in (2, 3)}
+        for number in copies:
+            cluster.restart(number)
+            cluster.settle()
+        cluster.pass_time(1)
+        for ends in ((2, 3), (3, 2)):
+            cluster.network.cut(*ends, Cut.REFUSE)
+        for number, copy in copies.items():
+            roll_back_disk(cluster, number, copy)
+        cluster.until(lambda: all(cluster.process(number).has_lost_history for number in copies))
+        cluster.network.heal_all()
+        cluster.pass_time(5)
+        assert says(cluster.process(2).waiting_for, "waiting-for-node", missing=3)
+
+        made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
+        assert [disk.node for disk in made.given_up] == [2, 3]
+        cluster.do(1, cluster.node_core(1).recovery.carry_out(made.id))
+        assert cluster.leader() == 1
+        cluster.until(lambda: "repair-node 2" in cluster.process(2).waiting_for)
+
+
+@pytest.mark.parametrize(
+    ("held", "confirmed", "shown", "is_known"),
+    [
+        (2, 2, 3, True),  # as it should be
+        (3, 2, 3, True),  # the answer was lost
+        (1, 2, 3, True),  # the witness is the older copy
+        (4, 2, 3, False),
+        (3, 2, -3, False),  # two copies went on from the same point
+        (1, None, 1, True),
+        (1, None, -1, False),
+    ],
+)
+def test_witness_detects_a_disk_rollback_by_comparing_epochs(
+    held: int, confirmed: int | None, shown: int, is_known: bool
+) -> None:
+    def epoch(number: int) -> Epoch:
+        return Epoch(abs(number), number, BOOT)
+
+    assert _knows(epoch(held), None if confirmed is None else epoch(confirmed), epoch(shown)) is is_known
+
+
+def test_unconfirmed_disk_epoch_is_reused_until_it_is_confirmed() -> None:
+    pending = ShownEpochs().next(BOOT, lambda count: b"\1" * count)
+    assert pending.next(BootCount(2), lambda count: b"\2" * count) == pending
+    after = ShownEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
+    assert after.pending is not None
+    assert (after.pending.number, after.pending.boot_count) == (2, 2)

@@ -1,0 +1,45 @@
+"""The background work of idle nodes, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftmq.common.aligned_timers import next_turn, turn_after
+from raftmq.common.ids import Tick
+from raftmq.node.coordinator.group_coordinator import Coordinator
+from raftmq.node.coordinator.transactions import TransactionCoordinator
+from tests.node.controller.nodes import running
+
+
+def test_coordinators_stay_idle_until_their_internal_topic_exists(monkeypatch):
+    looks = []
+    for kind in (Coordinator, TransactionCoordinator):
+        monkeypatch.setattr(kind, "look", lambda self, look=kind.look: (looks.append(type(self)), look(self)))
+    with running() as cluster:
+        cluster.create_topic("orders")
+        cluster.pass_time(1)
+        looks.clear()
+        cluster.pass_time(5)
+        assert looks == []
+        leader = cluster.leader()
+        cluster.do(leader, cluster.at(leader).ensure_groups_topic(20_000))
+        cluster.pass_time(5)
+        assert set(looks) == {Coordinator}
+
+
+def test_periodic_tasks_wake_on_a_common_time_grid():
+    async def turns(every_s, first_s):
+        await asyncio.sleep(first_s)
+        for _ in range(3):
+            await next_turn(every_s)
+            moments.append(round(asyncio.get_running_loop().time() * 1_000))
+
+    async def all_turns():
+        await asyncio.gather(turns(0.2, 0.013), turns(0.3, 0.171), turns(1.0, 0.999))
+
+    moments = []
+    with running() as cluster:
+        cluster.do(1, all_turns())
+    assert len(set(moments)) > 3
+    assert {moment % 100 for moment in moments} == {0}
+    assert [turn_after(Tick(now), 100) for now in (0, 1, 99, 100)] == [100, 100, 100, 200]

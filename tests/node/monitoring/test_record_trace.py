@@ -1,0 +1,30 @@
+"""The trace of a message whose outcome depends on a transaction."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import Offset
+from raftmq.core.partition.queues.commands import Configure
+from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.node.broker.monitoring.record_trace import IN_TRANSACTION, RecordTrace, state_of
+from raftmq.v1 import monitoring_pb2
+from tests.core.partition.queues.build import GROUP, Partition
+
+
+def test_record_trace_marks_an_ack_as_transactional() -> None:
+    partition, entries = Partition(), list[LogEntry]()
+    apply = partition.machine.apply
+    partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]
+    partition.publish(1)
+    partition.ask(Configure(GROUP, QueueSettings(lease_ms=50), Offset(0)))
+    partition.introduce(0, 1)
+    partition.reserve(partition.grant().lease, 0, elapsed=5)
+    assert state_of(partition.machine, GROUP, 0, partition.now) == "leased to w, until its transaction ends"
+    partition.end()
+    assert state_of(partition.machine, GROUP, 0, partition.now) == "done"
+    trace = RecordTrace(0, {GROUP: 50})
+    trace.read(entries)
+    assert [(kind, worker, detail) for _, _, kind, worker, detail in trace.events] == [
+        (monitoring_pb2.RECORD_EVENT_KIND_DELIVERED, "w", ""),
+        (monitoring_pb2.RECORD_EVENT_KIND_ACKNOWLEDGED, "w", IN_TRANSACTION),
+    ]

@@ -1,0 +1,154 @@
+"""Which replicas are in sync, and which of them acks=all waits for."""
+
+from dataclasses import dataclass, field
+
+from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Tick
+from raftmq.node.replica.leader.append import InSyncSet
+
+ME, B, C = (ReplicaId(NodeId(n), StoreId(10 * n)) for n in (1, 2, 3))
+LAG = 2_000
+
+
+@dataclass
+class Voters:
+    match: dict[ReplicaId, int]
+    suspects: set[ReplicaId] = field(default_factory=set)
+    dead: set[ReplicaId] = field(default_factory=set)
+    short: set[ReplicaId] = field(default_factory=set)
+    answered_at: dict[NodeId, int] = field(default_factory=dict)
+
+    def has_lost(self, node: NodeId, since: Tick) -> bool:
+        return self.answered_at.get(node, since) < since
+
+    def matches(self) -> dict[ReplicaId, int]:
+        return dict(sorted(self.match.items()))
+
+    def match_index(self, member: ReplicaId) -> LogIndex:
+        return LogIndex(self.match[member])
+
+    def is_suspect(self, member: ReplicaId) -> bool:
+        return member in self.suspects
+
+    def is_dead(self, member: ReplicaId) -> bool:
+        return member in self.dead
+
+    def is_short(self, member: ReplicaId) -> bool:
+        return member in self.short
+
+
+def in_sync_set_of(voters: Voters, noop: int = 5) -> InSyncSet:
+    return InSyncSet(ME, voters, Tick(0), LogIndex(noop), LAG)
+
+
+def test_voter_is_in_sync_in_a_new_term_once_it_has_the_noop() -> None:
+    voters = Voters({ME: 5, B: 4, C: 5})
+    assert in_sync_set_of(voters).members(Tick(1)) == [ME, C]
+
+
+def test_voter_leaves_the_in_sync_set_after_the_maximum_lag() -> None:
+    voters = Voters({ME: 9, B: 5, C: 9})
+    in_sync = in_sync_set_of(voters)
+    in_sync.grew(Tick(100), LogIndex(9))
+    assert in_sync.members(Tick(100 + LAG - 1)) == [ME, B, C]
+    assert in_sync.members(Tick(100 + LAG)) == [ME, C]
+    voters.match[B] = 9
+    assert in_sync.members(Tick(100 + LAG)) == [ME, B, C]
+
+
+def test_voter_that_keeps_up_with_slow_commits_stays_in_sync_until_they_stop() -> None:
+    """4 s of appends take 40 s to write; C writes none of them."""
+    voters = Voters({ME: 5, B: 5, C: 5})
+    in_sync = in_sync_set_of(voters)
+    for entry in range(400):
+        in_sync.grew(Tick(10 * entry), LogIndex(6 + entry))
+    members = []
+    for entry in range(399):
+        now = Tick(5_000 + 100 * entry)
+        voters.match[ME] = voters.match[B] = 6 + entry
+        in_sync.committed(now, LogIndex(6 + entry))
+        members.append(in_sync.members(now))
+    assert members == [[ME, B, C]] * (LAG // 10) + [[ME, B]] * (399 - LAG // 10)
+    assert in_sync.members(Tick(now + LAG)) == [ME, B]
+    assert in_sync.members(Tick(now + LAG + 10)) == [ME], "B holds up the last one"
+
+
+def test_finished_write_burst_does_not_keep_a_lagging_voter_in_sync() -> None:
+    voters = Voters({ME: 9, B: 9, C: 5})
+    in_sync = in_sync_set_of(voters)
+    in_sync.grew(Tick(100), LogIndex(9))
+    in_sync.committed(Tick(9_000), LogIndex(9))
+    assert in_sync.members(Tick(9_000)) == [ME, B, C]
+    in_sync.grew(Tick(9_100), LogIndex(10))
+    assert in_sync.members(Tick(9_100)) == [ME, B]
+
+
+def test_in_sync_set_is_idle_once_all_appends_are_older_than_the_maximum_lag() -> None:
+    in_sync = in_sync_set_of(Voters({ME: 9, B: 5, C: 9}))
+    rests = [in_sync.is_at_rest]
+    in_sync.grew(Tick(100), LogIndex(9))
+    for at in (100 + LAG - 1, 100 + LAG):
+        in_sync.members(Tick(at))
+        rests.append(in_sync.is_at_rest)
+    assert rests == [True, False, True]
+    assert in_sync.members(Tick(100 + LAG)) == [ME, C]
+
+
+def test_dead_or_suspect_voter_leaves_the_in_sync_set_at_once() -> None:
+    voters = Voters({ME: 5, B: 5, C: 5})
+    in_sync = in_sync_set_of(voters)
+    voters.dead.add(B)
+    assert in_sync.members(Tick(1)) == [ME, C]
+    voters.suspects.add(C)
+    assert in_sync.members(Tick(1)) == [ME]
+
+
+def test_leader_counts_as_lagging_when_its_disk_exceeds_the_maximum_lag() -> None:
+    voters = Voters({ME: 4, B: 5, C: 5})
+    in_sync = in_sync_set_of(voters)
+    assert [in_sync.leader_lags(Tick(at)) for at in (1, LAG - 1, LAG)] == [False, False, True]
+    voters.match[ME] = 5
+    in_sync.grew(Tick(LAG), LogIndex(9))
+    assert [in_sync.leader_lags(Tick(at)) for at in (LAG, 2 * LAG - 1, 2 * LAG)] == [False, False, True]
+
+
+def test_leader_is_always_in_the_in_sync_set() -> None:
+    assert in_sync_set_of(Voters({ME: 0, B: 0, C: 0})).members(Tick(10_000)) == [ME]
+
+
+def test_acks_all_waits_for_every_live_voter_early_in_a_term() -> None:
+    voters = Voters({ME: 8, B: 0, C: 8})
+    in_sync = in_sync_set_of(voters)
+    assert in_sync.held_by_all(Tick(LAG - 1)) == 0
+    voters.dead.add(B)
+    assert in_sync.held_by_all(Tick(LAG - 1)) == 8
+    voters.dead.clear()
+    assert in_sync.held_by_all(Tick(LAG)) == 8  # B does not hold the no-op, so it is out of sync now
+
+
+def test_acks_all_waits_for_the_leaders_own_disk() -> None:
+    assert in_sync_set_of(Voters({ME: 6, B: 9, C: 9})).held_by_all(Tick(LAG)) == 6
+
+
+def test_in_sync_set_keeps_a_bounded_append_history_under_load() -> None:
+    voters = Voters({ME: 5, B: 5, C: 5})
+    in_sync = in_sync_set_of(voters)
+    for tick in range(LAG):
+        in_sync.grew(Tick(tick), LogIndex(6 + tick))
+    assert len(in_sync._growth) <= LAG // InSyncSet.GRAIN + 1
+    assert in_sync.floor(Tick(LAG + 500)) >= 6 + 490
+
+
+def test_voter_low_on_disk_space_leaves_the_in_sync_set() -> None:
+    voters = Voters({ME: 9, B: 9, C: 7}, short={C})
+    in_sync = in_sync_set_of(voters)
+    assert in_sync.members(Tick(1)) == [ME, B]
+    assert in_sync.held_by_all(Tick(1)) == 7, "it may have been relied upon in the term before"
+    assert in_sync.held_by_all(Tick(LAG)) == 9
+    voters.short.clear()
+    assert in_sync.members(Tick(LAG)) == [ME, B, C]
+
+
+def test_acks_all_counts_a_voters_silence_from_before_the_new_term() -> None:
+    in_sync = in_sync_set_of(Voters({ME: 9, B: 9, C: 0}, answered_at={C.node: -1_500}))
+    assert in_sync.held_by_all(Tick(LAG - 1_500)) == 0
+    assert in_sync.held_by_all(Tick(LAG - 1_499)) == 9

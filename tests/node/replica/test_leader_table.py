@@ -1,0 +1,52 @@
+"""In the leader table, a newer leader notice wins regardless of arrival order."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftmq.common.ids import GroupId, NodeId, Term, Tick
+from raftmq.node.io_interfaces import Frame, LeaderNotice
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.leader_tracking import Barriers, LeaderTable, ReplicaEvents
+from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
+from tests.node.transport.nodes import replica
+
+GROUP = GroupId(7)
+
+
+class FrozenClock:
+    def tick(self) -> Tick:
+        return Tick(0)
+
+    def wall_ms(self) -> int:
+        return 0
+
+
+def notice(term: int, leader: int, *in_sync: int) -> LeaderNotice:
+    return LeaderNotice(GROUP, Term(term), NodeId(leader), tuple(NodeId(node) for node in in_sync))
+
+
+def test_stale_or_empty_leader_notice_keeps_the_known_in_sync_set() -> None:
+    leading = LeaderTable(
+        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100
+    )
+    leading.learn(notice(3, 2, 1, 2))
+    leading.learn(notice(2, 3, 1, 3))
+    leading.learn(notice(3, 2))
+    assert leading.known[GROUP] == notice(3, 2, 1, 2)
+    leading.learn(notice(3, 2, 2))
+    assert leading.known[GROUP] == notice(3, 2, 2)
+    leading.learn(notice(4, 3))
+    assert leading.known[GROUP] == notice(4, 3)
+
+
+def test_replayed_leader_notice_does_not_undo_a_later_one_of_the_same_term() -> None:
+    """Otherwise a follower would consider itself out of sync forever and serve no reads."""
+    leading = LeaderTable(
+        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100
+    )
+    first, second = replace(notice(3, 2, 2, 3), sequence=7), replace(notice(3, 2, 1, 2, 3), sequence=8)
+    for each in (first, second, first):
+        (piece,) = encode_frame(Frame(notices=(each,)))
+        leading.learn(*decode_frame(parse_frame(piece.data), replica(2), replica(1)).frame.notices)
+    assert leading.known[GROUP] == second

@@ -1,0 +1,98 @@
+"""Under a memory limit, only a few requests of unknown size are read at a time, and slow ones block no others."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftmq.errors import DeadlineExceeded, MemoryPressure
+from raftmq.node.net.request_admission import AT_ONCE_MIN, Arrivals
+from raftmq.node.scheduling.memory_budget import MemoryBudget
+from tests.clock import LoopClock
+
+LARGEST = 100
+
+
+class PendingRequest:
+    """A gRPC context whose request has not arrived yet."""
+
+    def __init__(self) -> None:
+        self.is_asked_for = False
+        self.data: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    async def read(self) -> bytes:
+        self.is_asked_for = True
+        return await self.data
+
+
+async def started(arrivals: Arrivals, count: int) -> tuple[list[PendingRequest], list[asyncio.Task[bytes]]]:
+    contexts: list[Any] = [PendingRequest() for _ in range(count)]
+    reading = [asyncio.create_task(arrivals.message(context)) for context in contexts]
+    await asyncio.sleep(0)
+    return contexts, reading
+
+
+async def pass_time(clock: LoopClock, seconds: int) -> None:
+    """Advance the clock in small steps, so that each timer can start the next."""
+    for _ in range(10 * seconds):
+        clock.advance(0.1)
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+
+async def test_memory_limit_bounds_the_requests_read_at_a_time() -> None:
+    arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
+    contexts, reading = await started(arrivals, AT_ONCE_MIN + 2)
+    assert sum(context.is_asked_for for context in contexts) == AT_ONCE_MIN
+    contexts[0].data.set_result(b"small")
+    assert await reading[0] == b"small"
+    await asyncio.sleep(0)
+    assert sum(context.is_asked_for for context in contexts) == AT_ONCE_MIN + 1
+    for context in contexts[1:]:
+        context.data.set_result(b"")
+    await asyncio.gather(*reading)
+
+
+async def test_all_requests_are_read_at_once_without_a_memory_limit() -> None:
+    contexts, reading = await started(Arrivals(LARGEST, 10, MemoryBudget(0)), 99)
+    assert all(context.is_asked_for for context in contexts)
+    for context in contexts:
+        context.data.set_result(b"")
+    await asyncio.gather(*reading)
+
+
+async def test_slow_requests_count_as_memory_and_do_not_block_others() -> None:
+    clock = LoopClock()
+    budget = MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
+    contexts, reading = await started(Arrivals(LARGEST, 10, budget), 4 * AT_ONCE_MIN)
+    await pass_time(clock, 9)
+    done = [task for task in reading if task.done()]
+    assert all(isinstance(task.exception(), MemoryPressure) for task in done)
+    assert budget.used <= budget.allowed // 2
+    assert all(context.is_asked_for for context in contexts), "nobody waits for the slow ones"
+    await pass_time(clock, 2)
+    late = [task for task in reading if task not in done]
+    assert late
+    assert all(isinstance(task.exception(), DeadlineExceeded) for task in late)
+    assert budget.used == 0
+
+
+async def test_cancelled_request_frees_its_read_slot() -> None:
+    arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
+    _, reading = await started(arrivals, 2 * AT_ONCE_MIN)
+    for task in reading:
+        task.cancel()
+    await asyncio.wait(reading)
+    contexts, again = await started(arrivals, 1)
+    contexts[0].data.set_result(b"x")
+    assert await again[0] == b"x"
+
+
+@pytest.mark.parametrize("limit", [0, 10_000])
+async def test_request_that_never_arrives_times_out(limit: int) -> None:
+    clock = LoopClock()
+    _, (reading,) = await started(Arrivals(LARGEST, 10, MemoryBudget(limit)), 1)
+    await pass_time(clock, 11)
+    assert isinstance(reading.exception(), DeadlineExceeded)

@@ -1,0 +1,69 @@
+"""A node's copy of another node's transient queues and bindings, despite lost, duplicated and reordered gossip."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
+from raftmq.protocols.amqp.declarations import Declaration
+from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, binding_text, place_of
+
+HERE, THERE = NodeId(1), NodeId(2)
+EVENTS = ExchangeRecord("events", ExchangeKind.TOPIC)
+QUEUES = ("a", "b", "c")
+
+
+def view(directory: Directory) -> object:
+    bound = sorted(place_of(binding.topic) for binding in directory.fitting(EVENTS, "task.done", {}))
+    return bound, [(directory.home(queue), directory.consumers(queue)) for queue in QUEUES]
+
+
+def change(directory: Directory, rng: Random) -> None:
+    queue = rng.choice(QUEUES)
+    match rng.randrange(3):
+        case 0:
+            directory.set_queue(queue, rng.choice([None, Home(THERE, rng.randrange(1, 99), Declaration(queue))]))
+        case 1:
+            text = binding_text("events", Binding(routing_key=rng.choice(["#", "task.*", "worker.#"])))
+            directory.set_binding(queue, text, is_bound=rng.random() < 0.5)
+        case 2:
+            directory.set_consumers(queue, rng.randrange(3), is_exclusive=False)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_gossiped_registry_is_always_a_consistent_and_monotonic_snapshot(seed: int) -> None:
+    """Calls are lost, duplicated and reordered."""
+    changed: list = []
+    rng, original, copy = Random(seed), Directory(THERE, on_own=changed.append), Directory(HERE)
+    moments, calls, since, newest = {0: {}}, [], None, 0
+    for _ in range(200):
+        for _ in range(rng.randrange(3)):
+            change(original, rng)
+        moments[original.version] = dict(original.own)
+        keys = original.own if since is None else changed
+        calls.append((since, original.version, [(key, original.own.get(key, "")) for key in keys]))
+        since, changed[:] = original.version, []
+        call = rng.choice(calls[-3:])
+        if not copy.merge(THERE, 7, *call):
+            since = None
+            continue
+        newest = max(newest, call[1])
+        expected = Directory(HERE)
+        expected.merge(THERE, 7, None, newest, moments[newest].items())
+        assert view(copy) == view(expected)
+    assert newest > 100
+
+
+def test_registry_rejects_deltas_after_a_restart_and_forgets_a_lost_node() -> None:
+    told: list[str] = []
+    original, copy = Directory(THERE), Directory(HERE, on_others=told.append)
+    original.set_queue("a", Home(THERE, 5, Declaration("a")))
+    original.set_binding("a", binding_text("events", Binding(routing_key="#")), is_bound=True)
+    copy.merge(THERE, 7, None, original.version, original.own.items())
+    assert view(copy) != view(Directory(HERE))
+    assert not copy.merge(THERE, 8, 0, 1, []), "changes of another process"
+    copy.forget(THERE)
+    assert (view(copy), told, copy.has_bindings("events")) == (view(Directory(HERE)), ["a", "a"], False)
