@@ -32,6 +32,7 @@ from raftmq.errors import (
 from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.replica.compaction.segment import first_since, read_records
 from raftmq.node.replica.leader.append import Traffic
+from raftmq.node.replica.lost_markers import with_abort_markers
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -259,7 +260,8 @@ class PartitionReader:
             return None
         rows = [BatchRow.of(entry) for entry in held]
         found = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted)
-        return Fetched(rows, self._bounds(replica), found.next_offset, found.aborted())
+        aborted = found.aborted()
+        return Fetched(with_abort_markers(rows, aborted), self._bounds(replica), found.next_offset, aborted)
 
     def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
         """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
@@ -347,7 +349,7 @@ class PartitionReader:
                 break
         group = hold(group_id)
         by_beginning = sorted(aborted, key=attrgetter("first_offset"))
-        return Fetched(batches, self._bounds(group), offset, by_beginning)
+        return Fetched(with_abort_markers(batches, by_beginning), self._bounds(group), offset, by_beginning)
 
     async def _readable(self, replica: Replica, offset: Offset) -> None:
         """Raise OffsetOutOfRange, with both bounds, if `offset` is outside the log.
