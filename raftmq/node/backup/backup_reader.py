@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 
@@ -28,7 +27,7 @@ from raftmq.node.backup.file_format import (
     read_manifest,
     read_parts,
 )
-from raftmq.node.backup.lost_records import Bridge
+from raftmq.node.backup.lost_records import GapFiller
 from raftmq.node.io_interfaces import (
     SnapshotEnd,
     SnapshotEntries,
@@ -238,18 +237,16 @@ class PartitionParts:
         """Yield the storage writes that restore this partition's compacted segment, log and state, one part of the
         backup file at a time. After the last part, the whole partition has been checked.
         """
-        bridge = Bridge(self._head, self._held.lost) if self._held.lost else None
+        gaps = GapFiller(self._head, self._held.lost)
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
                 raise DamagedBackup(f"{self._name}: expected a log entry, but found another kind of data")
             with _naming(self._name):
-                if bridge is not None and isinstance(part, SnapshotEntries):
-                    ops = self.snapshot.take(SnapshotEntries(tuple(bridge.take(part.entries))))
+                if self._held.lost and isinstance(part, SnapshotEntries):
+                    ops = self.snapshot.take(SnapshotEntries(tuple(gaps.take(part.entries))))
                 else:
                     ops = self.snapshot.take(part)
             yield ops
-        if bridge is not None and bridge.original_chain == self._head.chain:
-            self.snapshot.take(replace(self._head, first_index=self.snapshot.next_index, chain=bridge.chain))
         for state in self._state:
             with _naming(self._name):
                 ops = self.snapshot.take(state)

@@ -32,7 +32,6 @@ from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.backup.backup_reader import METADATA_GENERATION, Backup, PartitionParts, read_tail
 from raftmq.node.backup.file_format import NoBackup
-from raftmq.node.backup.lost_records import rechained
 from raftmq.node.backup.restore_log_fixups import LogAppender, adapt, match_promotion, reset_manifest
 from raftmq.node.backup.restore_plan import RestorePlan, plan
 from raftmq.node.backup.transaction_outcomes import resolve
@@ -205,11 +204,8 @@ def fill(
             writer.write(ops)
         snapshot, end = parts.snapshot, parts.snapshot.end
         for entries in read_tail(backup.directory, partition):  # The node applies them when it starts.
-            added = []
-            for entry in entries:
-                end = rechained(end.chain, entry) if partition.lost else entry
-                added.append(end)
-            writer.write([PutEntries(snapshot.generation, tuple(added))])
+            writer.write([PutEntries(snapshot.generation, entries)])
+            end = entries[-1]
         machine = parts.final_machine()
         assert not isinstance(machine, MetadataMachine)
         log = LogAppender(end)

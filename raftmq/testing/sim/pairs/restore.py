@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from raftmq.common.ids import LogIndex, NodeId
+from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restore_writer import fill, plan_restore
 from raftmq.node.storage.memory_store import MemoryStore
@@ -20,7 +20,7 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
     """Return a cluster of `nodes` whose disks hold the backup in `directory`. It is not started yet.
 
     It has no faults. Its clocks continue `pause_ms` after those of `original`, and its histories from the entries that
-    the original had deleted from the start of its logs. The invariants on replicas are switched off, because they
+    the original had deleted or lost. The invariants on replicas are switched off, because they
     expect to see a log from its start.
     """
     old = original.plan
@@ -34,6 +34,9 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
     cluster.run(original.agenda.now)
     cluster.skip(pause_ms * 1000)
     backup = open_backup(directory)
+    cluster.checker.given_up = {group: list(named) for group, named in original.checker.given_up.items()}
+    for one in backup.manifest.lost:  # The backup has reported them, so restoring it gives them up.
+        cluster.checker.given_up.setdefault(GroupId(one.group), []).append(range(one.first_offset, one.next_offset))
     # The random id of a backup determines the ids of the new disks, and a seed must always give the same run.
     backup = replace(backup, manifest=replace(backup.manifest, backup_id=f"{old.seed:032x}"))
     began = datetime.fromtimestamp((WALL_START_MS + cluster.agenda.now // 1000 + pause_ms) // 1000, UTC)
@@ -42,8 +45,9 @@ def restored_cluster(original: SimCluster, directory: Path, nodes: int, pause_ms
         store = MemoryStore(node=NodeId(number), store_id=restore.disks[NodeId(number)].store)
         fill(store, backup, restore, NodeId(number))
         for row in store.replicas():
-            trimmed = LogIndex(row.raft_start - 1)
-            cluster.checker.histories.of(row.group).note(trimmed, original.checker.histories.of(row.group).entry)
+            lost = [entry.index for entry in store.scan_headers(row.generation, row.raft_start) if entry.is_placeholder]
+            known = max(lost, default=LogIndex(row.raft_start - 1))
+            cluster.checker.histories.of(row.group).note(known, original.checker.histories.of(row.group).entry)
         store.close()
         node.store = store.reopen()
     return cluster
