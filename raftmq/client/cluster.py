@@ -407,6 +407,24 @@ class Cluster(ClientPart):
             response.done,
         )
 
+    async def restore_lost_records(
+        self,
+        topic: str,
+        partition: int,
+        entries: Iterable[tuple[bytes, bytes]],
+        *,
+        timeout_ms: int = RECOVERY_TIMEOUT_MS,
+    ) -> int:
+        """Repair lost records with the headers and payloads of their log `entries`, as ``raftmq cluster restore-lost``
+        reads them from a backup. Return the number of records that can be read again.
+        """
+        copies = [cluster_pb2.LogEntryCopy(header=header, payload=payload) for header, payload in entries]
+        request = checked(cluster_pb2.RestoreLostRecordsRequest)(topic=topic, partition=partition, entries=copies)
+        response = await self._router.to_any(
+            rpc_methods.RESTORE_LOST_RECORDS, request, timeout_ms=timeout_ms, judge=may_retry_write
+        )
+        return response.offsets
+
     async def give_up_lost_records(
         self, topic: str, partition: int, first_offset: int, last_offset: int, *, timeout_ms: int = RECOVERY_TIMEOUT_MS
     ) -> int:

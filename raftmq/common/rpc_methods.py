@@ -146,6 +146,8 @@ BALANCE = Method(cluster_pb2.BalanceRequest, cluster_pb2.BalanceResponse, _OPERA
 RECOVER = Method(cluster_pb2.RecoverRequest, cluster_pb2.RecoverResponse, _OPERATE, free=True)
 GIVE_UP_LOST_RECORDS = Method(cluster_pb2.GiveUpLostRecordsRequest, cluster_pb2.GiveUpLostRecordsResponse,
     _OPERATE, free=True)
+RESTORE_LOST_RECORDS = Method(cluster_pb2.RestoreLostRecordsRequest, cluster_pb2.RestoreLostRecordsResponse,
+    _OPERATE, free=True)
 LIST_OPERATIONS = Method(cluster_pb2.ListOperationsRequest, cluster_pb2.ListOperationsResponse,
     _SEE_CLUSTER, reads=True, free=True)
 GET_OPERATION = Method(cluster_pb2.GetOperationRequest, cluster_pb2.GetOperationResponse,

@@ -427,7 +427,7 @@ class Node:
         checkpointer = self._observed.checkpointer = Checkpointer(
             store,
             limits.checkpoint_bytes,
-            may_use_segments=lambda: node_core.controller.image.cluster_version >= feature_gates.SEGMENT_FILES,
+            cluster_version=lambda: node_core.controller.image.cluster_version,
             spare_bytes=lambda: free_bytes(database.directory) - space.floor,
             failed=fail,
         )

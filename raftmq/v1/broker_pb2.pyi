@@ -1482,7 +1482,8 @@ class GetServerInfoResponse(_message.Message):
       `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`,
       `MirroredPartition.inherited_comparison`, `CreateAccessKeyRequest.copy`,
       `AccessKey.seed_fingerprint`.
-    - 16: GiveUpLostRecords, ChangeReplicationFactor, `MoveReplicaRequest.node_ids`.
+    - 16: GiveUpLostRecords, RestoreLostRecords, ChangeReplicationFactor,
+      `MoveReplicaRequest.node_ids`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

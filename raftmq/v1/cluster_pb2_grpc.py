@@ -95,6 +95,11 @@ class ClusterStub:
                 request_serializer=raftmq_dot_v1_dot_cluster__pb2.RecoverRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_cluster__pb2.RecoverResponse.FromString,
                 _registered_method=True)
+        self.RestoreLostRecords = channel.unary_unary(
+                '/raftmq.v1.Cluster/RestoreLostRecords',
+                request_serializer=raftmq_dot_v1_dot_cluster__pb2.RestoreLostRecordsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_cluster__pb2.RestoreLostRecordsResponse.FromString,
+                _registered_method=True)
         self.GiveUpLostRecords = channel.unary_unary(
                 '/raftmq.v1.Cluster/GiveUpLostRecords',
                 request_serializer=raftmq_dot_v1_dot_cluster__pb2.GiveUpLostRecordsRequest.SerializeToString,
@@ -213,6 +218,14 @@ class ClusterServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RestoreLostRecords(self, request, context):
+        """Repairs records that damage has destroyed on every replica with their entries from a backup.
+        Entries that a replica's hash chain does not prove to be its own are ignored.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GiveUpLostRecords(self, request, context):
         """Lets readers continue past records that damage has destroyed on every replica. Each replica
         must respond, and records that any of them still has are kept.
@@ -304,6 +317,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Recover,
                     request_deserializer=raftmq_dot_v1_dot_cluster__pb2.RecoverRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_cluster__pb2.RecoverResponse.SerializeToString,
+            ),
+            'RestoreLostRecords': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreLostRecords,
+                    request_deserializer=raftmq_dot_v1_dot_cluster__pb2.RestoreLostRecordsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_cluster__pb2.RestoreLostRecordsResponse.SerializeToString,
             ),
             'GiveUpLostRecords': grpc.unary_unary_rpc_method_handler(
                     servicer.GiveUpLostRecords,
@@ -651,6 +669,33 @@ class Cluster:
             '/raftmq.v1.Cluster/Recover',
             raftmq_dot_v1_dot_cluster__pb2.RecoverRequest.SerializeToString,
             raftmq_dot_v1_dot_cluster__pb2.RecoverResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreLostRecords(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Cluster/RestoreLostRecords',
+            raftmq_dot_v1_dot_cluster__pb2.RestoreLostRecordsRequest.SerializeToString,
+            raftmq_dot_v1_dot_cluster__pb2.RestoreLostRecordsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -70,6 +70,10 @@ class ClusterStub:
     """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
     no leader, and any surviving node answers.
     """
+    RestoreLostRecords: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RestoreLostRecordsRequest, _cluster_pb2.RestoreLostRecordsResponse]
+    """Repairs records that damage has destroyed on every replica with their entries from a backup.
+    Entries that a replica's hash chain does not prove to be its own are ignored.
+    """
     GiveUpLostRecords: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GiveUpLostRecordsRequest, _cluster_pb2.GiveUpLostRecordsResponse]
     """Lets readers continue past records that damage has destroyed on every replica. Each replica
     must respond, and records that any of them still has are kept.
@@ -123,6 +127,10 @@ class ClusterAsyncStub(ClusterStub):
     Recover: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RecoverRequest, _cluster_pb2.RecoverResponse]  # type: ignore[assignment]
     """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
     no leader, and any surviving node answers.
+    """
+    RestoreLostRecords: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RestoreLostRecordsRequest, _cluster_pb2.RestoreLostRecordsResponse]  # type: ignore[assignment]
+    """Repairs records that damage has destroyed on every replica with their entries from a backup.
+    Entries that a replica's hash chain does not prove to be its own are ignored.
     """
     GiveUpLostRecords: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GiveUpLostRecordsRequest, _cluster_pb2.GiveUpLostRecordsResponse]  # type: ignore[assignment]
     """Lets readers continue past records that damage has destroyed on every replica. Each replica
@@ -246,6 +254,16 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_pb2.RecoverResponse, _abc.Awaitable[_cluster_pb2.RecoverResponse]]:
         """Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
         no leader, and any surviving node answers.
+        """
+
+    @_abc_1.abstractmethod
+    def RestoreLostRecords(
+        self,
+        request: _cluster_pb2.RestoreLostRecordsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.RestoreLostRecordsResponse, _abc.Awaitable[_cluster_pb2.RestoreLostRecordsResponse]]:
+        """Repairs records that damage has destroyed on every replica with their entries from a backup.
+        Entries that a replica's hash chain does not prove to be its own are ignored.
         """
 
     @_abc_1.abstractmethod

@@ -599,6 +599,13 @@ def operations() -> Iterator[Row]:
     ):
         request = filled(cluster_pb2.GiveUpLostRecordsRequest, {"topic": TOPIC} | values)
         yield row(f"{CLUSTER}/GiveUpLostRecords", what, request, reason, field)
+    for what, field, reason, values in (
+        ("an unknown topic", "topic", "UNKNOWN_TOPIC", {"topic": "nope"}),
+        ("an unknown partition", "partition", "UNKNOWN_PARTITION", {"partition": 2**32 - 1}),
+        ("a truncated entry", "entries", "INVALID_ARGUMENT", {"entries": [cluster_pb2.LogEntryCopy(header=b"x")]}),
+    ):
+        request = cluster_pb2.RestoreLostRecordsRequest(**{"topic": TOPIC} | values)
+        yield row(f"{CLUSTER}/RestoreLostRecords", what, request, reason, field)
     for name in ("GetOperation", "CancelOperation"):
         kind = getattr(cluster_pb2, f"{name}Request")
         yield row(f"{CLUSTER}/{name}", "no operation", kind(), "INVALID_ARGUMENT", "operation_id")

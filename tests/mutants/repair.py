@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.node.broker import cluster_operations
 from raftmq.node.controller import recovery as planning
-from raftmq.node.replica import replica
+from raftmq.node.replica import lost_markers, replica
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener
 from raftmq.node.replica.repair import file_repair
 from raftmq.node.replica.repair.file_repair import FileRepair
@@ -15,7 +15,7 @@ from raftmq.node.storage import startup_verification
 from raftmq.node.storage.parity import codec as parity_codec
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.segments import salvage
-from raftmq.node.storage.segments.catalog import Catalog
+from raftmq.node.storage.segments.catalog import Catalog, Segment
 from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.segments.salvage import Remains
@@ -25,6 +25,7 @@ from tests.mutants.table import Patch, mutant, rewrite
 AREA = "repair"
 REBUILDS = "tests/node/replica/test_replica_rebuild.py"
 REPAIRS = "tests/node/replica/test_repair.py"
+RESTORES = "tests/node/replica/test_restore_lost.py"
 FILES = "tests/node/storage/segments/test_rewriting.py"
 DAMAGE = "tests/node/storage/segments/test_damage.py"
 PARITY_CODEC = "tests/node/storage/parity/test_codec.py"
@@ -185,3 +186,23 @@ def parity_computed_from_damage(patch: Patch) -> None:
 def parity_of_an_earlier_file_used(patch: Patch) -> None:
     """The parity of a removed file survives an open, and overwrites a new file of the same name."""
     rewrite(patch, ParityFiles, "prepare_open", "if self.remove_unused():", "if False:")
+
+
+@mutant(AREA, RESTORES, "test_backup_of_another_log_with_the_same_terms_restores_nothing")
+def backup_copy_accepted_without_proof(patch: Patch) -> None:
+    """Lost records are replaced by those of another log that has the same start."""
+    rewrite(patch, FileRepair, "_attempt", "is_ours=lambda _: False", "is_ours=lambda _: True")
+
+
+@mutant(AREA, RESTORES, "test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries")
+def terms_of_a_lost_file_guessed(patch: Patch) -> None:
+    """The placeholders for a lost file get other terms than its entries had."""
+    patch.setattr(Segment, "term_at", lambda self, index: None)
+
+
+@mutant(
+    AREA, "tests/node/replica/test_lost_markers.py", "test_placeholder_is_split_at_the_abort_markers_that_it_covers"
+)
+def lost_abort_marker_not_recreated(patch: Patch) -> None:
+    """After an abort marker is given up, Kafka consumers skip the committed records of its producer."""
+    patch.setattr(lost_markers, "_is_placeholder", lambda row: False)

@@ -11,6 +11,7 @@ import typer
 from raftmq.cli import output, status_formatting
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.commands import cluster_operations
+from raftmq.cli.commands.restore_lost import restore_lost
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.client import Client
 from raftmq.client.types import ClusterNodeDescription
@@ -24,6 +25,7 @@ app.command("move-replica")(cluster_operations.move_replica)
 app.command("repair-node")(cluster_operations.repair_node)
 app.command("balance")(cluster_operations.balance)
 app.command("recover")(cluster_operations.recover)
+app.command("restore-lost")(restore_lost)
 app.command("give-up-lost")(cluster_operations.give_up_lost)
 app.command("operations")(cluster_operations.operations)
 app.command("upgrade")(cluster_operations.upgrade)

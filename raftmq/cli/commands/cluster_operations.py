@@ -24,6 +24,14 @@ WAIT_MS = 24 * 3600 * 1000
 """The longest time that a command waits for its operation. Ctrl-C stops the wait, but not the operation."""
 
 NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, help="The node's id.", show_default=False)]
+TopicArgument = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)]
+PartitionArgument = Annotated[
+    int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.", show_default=False)
+]
+FirstLostOption = Annotated[
+    int, typer.Option(min=0, metavar="OFFSET", help="The first lost offset.", show_default=False)
+]
+LastLostOption = Annotated[int, typer.Option(min=0, metavar="OFFSET", help="The last lost offset.", show_default=False)]
 Begin = Callable[[Cluster], Awaitable[OperationDescription]]
 
 
@@ -108,10 +116,8 @@ async def remove_node(
 @client_command
 async def move_replica(
     target: Target,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)],
-    partition: Annotated[
-        int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.", show_default=False)
-    ],
+    topic: TopicArgument,
+    partition: PartitionArgument,
     source: Annotated[
         int,
         typer.Option("--from", min=1, metavar="NODE", help="The node that has the replica now.", show_default=False),
@@ -139,12 +145,10 @@ async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: J
 @client_command
 async def give_up_lost(
     target: Target,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic's name.", show_default=False)],
-    partition: Annotated[
-        int, typer.Argument(metavar="PARTITION", min=0, help="The partition's number.", show_default=False)
-    ],
-    first: Annotated[int, typer.Option(min=0, metavar="OFFSET", help="The first lost offset.", show_default=False)],
-    last: Annotated[int, typer.Option(min=0, metavar="OFFSET", help="The last lost offset.", show_default=False)],
+    topic: TopicArgument,
+    partition: PartitionArgument,
+    first: FirstLostOption,
+    last: LastLostOption,
     yes: YesOption = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -194,6 +194,7 @@ class BlockingCluster(_Part[Cluster]):
     wait = waited(Cluster.wait)
     balance = waited(Cluster.balance)
     recover = waited(Cluster.recover)
+    restore_lost_records = waited(Cluster.restore_lost_records)
     give_up_lost_records = waited(Cluster.give_up_lost_records)
 
 

@@ -141,6 +141,7 @@ SEGMENT_FILES = 14  # nodes may store their logs in segment files, which older r
 STREAMS = 15  # topics may be AMQP streams, which older nodes would serve as queues
 CONSISTENT_HASH = 15  # exchanges may have this kind, which older nodes cannot replay
 PLACEHOLDERS = 15  # logs may hold placeholders for lost entries, which break the hash chain for older releases
+CATALOG_TERMS = 16  # the catalog of segment files may have their terms, in rows that older releases cannot read
 GROUP_KINDS = QUEUE_GROUP_KINDS  # groups may have the kind "share", leaders may propose commands of version 14 for them
 GROUP_COLONS = 16  # the names of queue groups may contain ":", which older nodes reject in requests
 ASSIGNOR_VOTES = 16  # coordinators may propose commands of version 9, and store each member's choice of assignor

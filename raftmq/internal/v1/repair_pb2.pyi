@@ -169,6 +169,51 @@ class AskToRebuildResponse(_message.Message):
 Global___AskToRebuildResponse: _TypeAlias = AskToRebuildResponse  # noqa: Y015
 
 @_typing.final
+class OfferCopiesRequest(_message.Message):
+    """Gives a replica entries from a backup. It keeps those that it has lost, and can prove to be its own."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___EntryCopy]: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        entries: _abc.Iterable[Global___EntryCopy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferCopiesRequest: _TypeAlias = OfferCopiesRequest  # noqa: Y015
+
+@_typing.final
+class OfferCopiesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    offsets: _builtins.int
+    """The number of offsets that the replica got back."""
+    def __init__(
+        self,
+        *,
+        offsets: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offsets", b"offsets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OfferCopiesResponse: _TypeAlias = OfferCopiesResponse  # noqa: Y015
+
+@_typing.final
 class GiveUpLostRequest(_message.Message):
     """Tells a replica to replace its lost records within these offsets with placeholders."""
 

@@ -9,9 +9,10 @@ from raftmq.common import rpc_methods
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.metadata.events import OperationKind
 from raftmq.core.metadata.feature_gates import PLACEHOLDERS
-from raftmq.core.metadata.image import MetadataImage, OperationRecord, taken
+from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord, taken
 from raftmq.core.metadata.move_estimates import Outlook
 from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, PreconditionFailed, UnknownPartition
+from raftmq.internal.v1 import repair_pb2
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, answered, fan_out
@@ -73,6 +74,7 @@ class OperationService:
             by_controller(rpc_methods.GET_OPERATION, self.get_operation, operation_id="operation"),
             by_controller(rpc_methods.CANCEL_OPERATION, self.cancel_operation, operation_id="operation"),
             unary(rpc_methods.RECOVER, self.recover),
+            unary(rpc_methods.RESTORE_LOST_RECORDS, self.restore_lost_records),
             unary(rpc_methods.GIVE_UP_LOST_RECORDS, self.give_up_lost_records),
         ]
 
@@ -144,6 +146,14 @@ class OperationService:
             done=bool(request.plan_id),
         )
 
+    async def restore_lost_records(
+        self, request: cluster_pb2.RestoreLostRecordsRequest, _context: CallContext
+    ) -> cluster_pb2.RestoreLostRecordsResponse:
+        partition = self._view.partition(self._view.topic(request.topic), request.partition)
+        copies = [repair_pb2.EntryCopy(row=entry.header, payload=entry.payload) for entry in request.entries]
+        restored = await self._repairer.restore(partition.group, _nodes_of(partition), copies)
+        return cluster_pb2.RestoreLostRecordsResponse(header=self._view.header(), offsets=restored)
+
     async def give_up_lost_records(
         self, request: cluster_pb2.GiveUpLostRecordsRequest, _context: CallContext
     ) -> cluster_pb2.GiveUpLostRecordsResponse:
@@ -152,9 +162,8 @@ class OperationService:
             raise InvalidArgument("must be an offset, and not below first_offset", field="last_offset")
         if (version := self._view.controller.image.cluster_version) < PLACEHOLDERS:
             raise ClusterTooOld(f"giving up records needs cluster version {PLACEHOLDERS}, not {version}")
-        nodes = {replica.node for replica in taken((*partition.replicas, *partition.replicas_after))}
         offsets = range(request.first_offset, request.last_offset + 1)
-        if not (given_up := await self._repairer.give_up(partition.group, nodes, offsets)):
+        if not (given_up := await self._repairer.give_up(partition.group, _nodes_of(partition), offsets)):
             raise PreconditionFailed(
                 "these offsets contain no whole range of lost records: 'raftmq cluster status' lists those ranges"
             )
@@ -365,3 +374,8 @@ class BackupService:
                 raise NotReady("this node has not yet received the current topics from the controller")
             raise UnknownPartition(f"no partition has the Raft group id {number}", field="group_id")
         return group_id
+
+
+def _nodes_of(partition: PartitionRecord) -> set[NodeId]:
+    """Return the nodes that may have a replica, except those whose disks were declared lost."""
+    return {replica.node for replica in taken((*partition.replicas, *partition.replicas_after))}

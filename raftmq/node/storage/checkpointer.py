@@ -57,7 +57,7 @@ _log = structlog.get_logger(__name__)
 class Checkpointer:
     """Runs a checkpoint of one store whenever entries of `interval_bytes` have been written.
 
-    `may_use_segments` returns whether the cluster version allows segment files. `spare_bytes` returns how much more of
+    `cluster_version` returns the version that decides on the formats of files. `spare_bytes` returns how much more of
     the disk may be used before the node rejects records. Both are called on this thread, and so is `failed`, if the
     node must stop.
     """
@@ -67,12 +67,12 @@ class Checkpointer:
         store: DiskStore,
         interval_bytes: int,
         *,
-        may_use_segments: Callable[[], bool],
+        cluster_version: Callable[[], int],
         spare_bytes: Callable[[], int],
         failed: Callable[[BaseException], None],
     ) -> None:
         self._store, self._database, self._pending = store, store.database, store.pending
-        self._may_use_segments, self._spare_bytes, self._failed = may_use_segments, spare_bytes, failed
+        self._cluster_version, self._spare_bytes, self._failed = cluster_version, spare_bytes, failed
         self._tails = store.database.tail_sizes
         self.mover = Mover(store)
         self._interval = min(interval_bytes, self._database.tuning.checkpoint_bytes)
@@ -142,9 +142,9 @@ class Checkpointer:
             with self._postponing():
                 self._remove_garbage()
             with self._postponing():
-                if not self._database.has_segments and self._may_use_segments():
-                    self.mover.enable()
-                    self._is_due = True
+                had_segments = self._database.has_segments
+                self.mover.enable(self._cluster_version())
+                self._is_due |= self._database.has_segments and not had_segments
                 if self._is_due or self._tails.written_bytes >= self._tails.checkpoint_at:
                     self._checkpoint()
             with self._postponing():

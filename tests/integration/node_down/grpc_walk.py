@@ -250,6 +250,7 @@ async def _cluster(call: Caller, topic: str, down: int) -> None:
     assert not (await call("Cluster.Recover")).plan_id, "nothing has lost its majority"
     with pytest.raises(PreconditionFailed):  # the node that is down may have a copy
         await call("Cluster.GiveUpLostRecords", topic=topic)
+    assert not (await call("Cluster.RestoreLostRecords", topic=topic)).offsets
     first, second = sorted({1, 2, 3} - {down})
     await _transfer_leader(call, topic, {first, second})
     single = (await call("Admin.CreateTopic", name="moving", partitions=1, replication_factor=1)).topic

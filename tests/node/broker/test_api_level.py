@@ -37,7 +37,7 @@ LEVELS = {
     15: "Backup: ListLogEnds; "
     "Admin: AlterVirtualHost; Mirrors: VerifySeals SignRecords DescribeLineage DemoteTopic DemotePartition "
     "ReplaceTopic ListQueuePages ReadQueueRange BeginQueueCopy WriteQueueRange",
-    16: "Cluster: GiveUpLostRecords ChangeReplicationFactor",
+    16: "Cluster: GiveUpLostRecords RestoreLostRecords ChangeReplicationFactor",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.node.io_interfaces import PutReplica, PutState, StateKind, StorageError
 from raftmq.node.storage import checkpointer as module
 from raftmq.node.storage.checkpointer import Checkpointer
@@ -41,7 +42,7 @@ class Node:
         self.checkpointer = Checkpointer(
             self.store,
             48 * MB,
-            may_use_segments=lambda: self.is_upgraded,
+            cluster_version=lambda: CLUSTER_VERSION if self.is_upgraded else SEGMENT_FILES - 1,
             spare_bytes=lambda: self.spare,
             failed=pytest.fail,
         )

@@ -30,9 +30,10 @@ def damage_alerts(
                 first, last = file.offsets.start, file.offsets.stop - 1
                 records = f"the records {first} to {last}" if file.offsets else "some entries"
                 if file.is_lost:
+                    which = f"{topic} {partition} --first {first} --last {last}"
                     yield (
-                        f"every replica of {name} has lost {records}. If no copy of the file can be put back, "
-                        f"'raftmq cluster give-up-lost {topic} {partition} --first {first} --last {last}' lets readers "
+                        f"every replica of {name} has lost {records}. 'raftmq cluster restore-lost BACKUP {which}' "
+                        f"gets them from a backup. Without one, 'raftmq cluster give-up-lost {which}' lets readers "
                         "continue"
                     )
                 elif file.obstacle:

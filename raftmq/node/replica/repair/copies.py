@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 
-from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId
+from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, Term
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import repair_pb2
@@ -72,7 +72,7 @@ class Copies:
         """Add the missing entries to `remains`, as far as any source has them. The replica's state is at `applied`."""
         search = Search(max(applied, replica.row.commit_index))
         cached = [replica.entry(LogIndex(index)) for run in remains.missing() for index in run]
-        remains.add_copies(list(filter(None, cached)), partial(_is_ours, replica, search, 0))
+        remains.add_copies(list(filter(None, cached)), partial(_is_ours, replica, remains, search, 0))
         for node in self._other_nodes(replica):
             if not remains.missing():
                 return search
@@ -114,10 +114,10 @@ class Copies:
                 search.removed_before = max(search.removed_before, response.start_index)
                 search.log_start = max(search.log_start, response.log_start_offset)
             search.given_up.update(copy.index for copy in copies if copy.is_placeholder)
-            is_ours = partial(_is_ours, replica, search, committed, lowest_term=remains.lowest_term(run))
+            is_ours = partial(_is_ours, replica, remains, search, committed, lowest_term=remains.lowest_term(run))
             search.fetched_bytes += remains.add_copies(copies, is_ours)
             rejected = (copy.index for copy in copies if copy.index not in remains.entries and not copy.is_placeholder)
-            search.is_undecided |= not all(_knows_term(replica, index) for index in rejected)
+            search.is_undecided |= not all(_known_term(replica, remains, index) for index in rejected)
         return has_set_aside
 
     async def _from_object_store(self, replica: Replica, remains: Remains, search: Search) -> None:
@@ -130,7 +130,7 @@ class Copies:
             ) < run.stop:
                 copies += await self._remote().entries(replica.id, segments, LogIndex(index))
                 index = copies[-1].index + 1
-            search.fetched_bytes += remains.add_copies(copies, partial(_is_ours, replica, search, index - 1))
+            search.fetched_bytes += remains.add_copies(copies, partial(_is_ours, replica, remains, search, index - 1))
 
     async def _serve(self, request: repair_pb2.FetchCopiesRequest, _timeout_ms: int) -> repair_pb2.FetchCopiesResponse:
         """Read the entries from disk, even if the replica is halted or its own file is damaged."""
@@ -191,17 +191,19 @@ def _committed(replica: Replica) -> LogIndex:
     return max(replica.row.commit_index, min(replica.node.commit_index, replica.node.persisted_index))
 
 
-def _is_ours(replica: Replica, search: Search, committed_at_source: int, copy: LogEntry, lowest_term: int = 0) -> bool:
+def _is_ours(
+    replica: Replica, remains: Remains, search: Search, committed_at_source: int, copy: LogEntry, lowest_term: int = 0
+) -> bool:
     """Return whether `copy` is the entry that this replica has at its index, by Raft's log matching property.
 
-    A replica may not know its terms. But each lies between `lowest_term` and the replica's own, which may leave no
-    choice. And only one entry is ever committed at an index.
+    The terms of a file from before cluster version 16 may be lost with it. But each lies between `lowest_term` and the
+    replica's own, which may leave no choice. And only one entry is ever committed at an index.
     """
-    if _knows_term(replica, copy.index):
-        return replica.node.term_at(copy.index) == copy.term
+    if term := _known_term(replica, remains, copy.index):
+        return term == copy.term
     return lowest_term == copy.term == replica.newest_term or copy.index <= min(committed_at_source, search.committed)
 
 
-def _knows_term(replica: Replica, index: LogIndex) -> bool:
-    is_stored = index <= replica.node.persisted_index and replica.node.term_at(index) is not None
-    return is_stored and not replica.has_stand_ins
+def _known_term(replica: Replica, remains: Remains, index: LogIndex) -> Term | None:
+    is_stored = index <= replica.node.persisted_index and not replica.has_stand_ins
+    return remains.segment.term_at(index) or (replica.node.term_at(index) if is_stored else None)

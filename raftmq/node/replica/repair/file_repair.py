@@ -13,7 +13,7 @@ becomes a placeholder.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -50,7 +50,7 @@ _OBSTACLES = {
     Prospect.TRIMMED_ELSEWHERE: "the other replicas have already removed them from their logs",
     Prospect.UNAPPLIED: (
         "no replica has a copy, and this one cannot continue without them. Unless it can be rebuilt, put the segment "
-        "file back, or restore the topic from a backup"
+        "file back, or use 'raftmq cluster restore-lost' with a backup"
     ),
     Prospect.LOST: "",
 }
@@ -74,12 +74,15 @@ class FileRepair:
         self._turn = asyncio.Lock()
         self.repaired_files = self.fetched_bytes = 0
 
-    async def attempt(self, file: DamagedFile, give_up: range = range(0)) -> int:
-        """Repair as much of `file` as is possible now, and record what is left. Replace the records within `give_up`
-        that every replica has lost with placeholders, and return their number."""
+    async def attempt(self, file: DamagedFile, give_up: range = range(0), offered: Sequence[LogEntry] = ()) -> int:
+        """Repair as much of `file` as is possible now, and record what is left.
+
+        Replace the records within `give_up` that every replica has lost with placeholders, or those that the hash chain
+        proves to be among `offered` with these copies. Return their number.
+        """
         async with self._turn:
             try:
-                return await self._attempt(file, give_up)
+                return await self._attempt(file, give_up, offered)
             except RaftmqError as error:
                 is_repeated = isinstance(error, DataLoss) and file.obstacle == error.message
                 file.failures, file.obstacle = file.failures + 1, error.message
@@ -88,7 +91,7 @@ class FileRepair:
                     self._damage.unlocated(replica, error.message)
                 return 0
 
-    async def _attempt(self, file: DamagedFile, give_up: range) -> int:
+    async def _attempt(self, file: DamagedFile, give_up: range, offered: Sequence[LogEntry]) -> int:
         replica, remains = self._damage.holder(file), None
         if replica is not None:
             remains = await self._on_thread(file, partial(self._rewriter.examine, file.generation, file.number))
@@ -98,12 +101,15 @@ class FileRepair:
         if not file.failures:
             _log.error("stored records are damaged", group=file.group, error=file.reason)
         machine = await self._machine(file, replica)
+        lacked = _missing_records(remains)
+        remains.add_copies(offered, is_ours=lambda _: False)  # A backup may be of another log with the same terms.
+        restored = lacked - _missing_records(remains)
         search = await self._copies.complete(replica, remains, machine.applied_index)
         self.fetched_bytes += search.fetched_bytes
         if remains.entries:  # The file is split first, and each missing run gets its own attempt.
             if await self._replace(file, remains):
                 _log.info("damaged records were repaired", group=file.group, first=remains.segment.first_index)
-            return 0
+            return restored
         given_up = await self._without_copies(file, replica, machine, remains, search, give_up)
         if remains.entries:
             await self._replace(file, remains)
@@ -201,6 +207,10 @@ def _stand_ins(placeholders: list[LogEntry], offsets: range) -> list[LogEntry]:
         placeholder(each.index, each.term, span, each.log_tick, each.wall_ms)
         for each, span in zip(placeholders, spans, strict=True)
     ]
+
+
+def _missing_records(remains: Remains) -> int:
+    return sum(len(remains.offsets(run)) for run in remains.missing())
 
 
 def _missing_run(remains: Remains, machine: AnyMachine, search: Search) -> MissingRun:

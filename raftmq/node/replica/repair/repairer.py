@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
 import structlog
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId, Term
-from raftmq.errors import DeadlineExceeded, NoLeader, PreconditionFailed, RaftmqError, Unavailable
+from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
+from raftmq.errors import DeadlineExceeded, InvalidArgument, NoLeader, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Clock, Forward
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
@@ -26,6 +27,7 @@ from raftmq.node.storage.segments.store import SegmentedStore
 ASK_TO_REBUILD = PeerMethod(
     "raftmq.repair/AskToRebuild", repair_pb2.AskToRebuildRequest, repair_pb2.AskToRebuildResponse
 )
+OFFER_COPIES = PeerMethod("raftmq.repair/OfferCopies", repair_pb2.OfferCopiesRequest, repair_pb2.OfferCopiesResponse)
 GIVE_UP_LOST = PeerMethod("raftmq.repair/GiveUpLost", repair_pb2.GiveUpLostRequest, repair_pb2.GiveUpLostResponse)
 
 RETRY_S, RETRY_MAX_S, LOST_RETRY_S = 0.1, 5.0, 60.0
@@ -69,7 +71,10 @@ class Repairer:
         self.obstacles: dict[GroupId, str] = {}
         """Why each replica that needs a rebuild is still waiting for it."""
         self.peer_methods = PeerMethods.joined(
-            copies.peer_methods, ASK_TO_REBUILD.handled_by(self._consent), GIVE_UP_LOST.handled_by(self._give_up)
+            copies.peer_methods,
+            ASK_TO_REBUILD.handled_by(self._consent),
+            GIVE_UP_LOST.handled_by(self._give_up),
+            OFFER_COPIES.handled_by(self._restore),
         )
 
     async def run(self) -> None:
@@ -90,8 +95,8 @@ class Repairer:
 
     # -- single files ------------------------------------------------------------------------------------------------
 
-    async def _attempt(self, file: DamagedFile, give_up: range = range(0)) -> int:
-        given_up = await self.files.attempt(file, give_up)
+    async def _attempt(self, file: DamagedFile, give_up: range = range(0), offered: Sequence[LogEntry] = ()) -> int:
+        settled = await self.files.attempt(file, give_up, offered)
         pause = min(RETRY_S * 2 ** min(file.failures, 16), RETRY_MAX_S if file.obstacle else LOST_RETRY_S)
         file.due = asyncio.get_running_loop().time() + pause
         waiters, file.waiters = file.waiters, []
@@ -99,7 +104,7 @@ class Repairer:
             waiter()
         if (file.stand_ins or file not in self._damage.files) and (replica := self._damage.holder(file)) is not None:
             await self._resume(replica, file)
-        return given_up
+        return settled
 
     async def _resume(self, replica: Replica, file: DamagedFile) -> None:
         """Continue whatever `file` had stopped, now that it is repaired or has stand-ins."""
@@ -116,6 +121,45 @@ class Repairer:
         if self._replicas.group(replica.id) is replica and replica.halted == reason:
             self._replicas.events.replica_reopened(replica.id)
             self._replicas.reopen(replica.row)
+
+    async def restore(self, group: GroupId, nodes: Iterable[NodeId], copies: Sequence[repair_pb2.EntryCopy]) -> int:
+        """Offer entries from a backup to the replicas on `nodes`, and return the number of records that one got back.
+
+        The others fetch the entries from that replica, so an error is raised only if none responds.
+        """
+        request = repair_pb2.OfferCopiesRequest(group=group, entries=copies)
+        restored, errors = list[int](), list[RaftmqError]()
+        for node in sorted(nodes):
+            try:
+                restored.append((await OFFER_COPIES.call(self._to(node), request, GIVE_UP_TIMEOUT_MS)).offsets)
+            except RaftmqError as error:
+                errors.append(error)
+        if errors and not restored:
+            raise errors[0]
+        return max(restored, default=0)
+
+    async def _restore(
+        self, request: repair_pb2.OfferCopiesRequest, _timeout_ms: int
+    ) -> repair_pb2.OfferCopiesResponse:
+        try:
+            offered = [decode(entry.row, entry.payload) for entry in request.entries]
+        except CorruptEntry as error:
+            raise InvalidArgument(f"a log entry is not valid: {error}", field="entries") from None
+        restored = 0
+        for file in self._files_in_turn(request.group, max):  # The entries of each file prove those before them.
+            restored += await self._attempt(file, offered=offered)
+        await durable(self._replicas)
+        return repair_pb2.OfferCopiesResponse(offsets=restored)
+
+    def _files_in_turn(self, group: int, first_of: Callable[..., DamagedFile]) -> Iterator[DamagedFile]:
+        """Yield each damaged file of a group once, including those into which an attempt splits one meanwhile."""
+        tried: set[DamagedFile] = set()
+        while files := [one for one in self._damage.files if one.group == group and one not in tried]:
+            tried.add(file := first_of(files, key=lambda one: one.offsets.start))
+            yield file
+
+    def _to(self, node: NodeId) -> Callable[..., Awaitable[bytes]]:
+        return self.peer_methods.call if node == self._replicas.me.node else partial(self._forward, node)
 
     async def give_up(self, group: GroupId, nodes: Iterable[NodeId], offsets: range) -> int:
         """Have the replicas on `nodes` replace the records within `offsets` that all of them have lost, and return the
@@ -144,8 +188,7 @@ class Repairer:
 
     async def _give_up_on(self, node: NodeId, group: GroupId, offsets: range) -> int:
         request = repair_pb2.GiveUpLostRequest(group=group, first_offset=offsets.start, next_offset=offsets.stop)
-        send = self.peer_methods.call if node == self._replicas.me.node else partial(self._forward, node)
-        return (await GIVE_UP_LOST.call(send, request, GIVE_UP_TIMEOUT_MS)).offsets
+        return (await GIVE_UP_LOST.call(self._to(node), request, GIVE_UP_TIMEOUT_MS)).offsets
 
     async def _give_up(self, request: repair_pb2.GiveUpLostRequest, _timeout_ms: int) -> repair_pb2.GiveUpLostResponse:
         """Give up the named records that this replica knows to be lost, after asking the others once more. Raises
@@ -153,9 +196,7 @@ class Repairer:
         named = range(request.first_offset, request.next_offset)
         given_up = 0
         obstacle = ""
-        tried: set[DamagedFile] = set()
-        while files := [one for one in self._damage.files if one.group == request.group and one not in tried]:
-            tried.add(file := min(files, key=lambda one: one.offsets.start))
+        for file in self._files_in_turn(request.group, min):
             given_up += await self._attempt(file, named)
             if file in self._damage.files and _overlap(file.offsets, named):
                 obstacle = obstacle or file.obstacle

@@ -10,18 +10,19 @@ import re
 import struct
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
-from operator import attrgetter
+from itertools import pairwise, starmap
+from operator import attrgetter, itemgetter
 from typing import NamedTuple, Protocol
 
-from raftmq.common.ids import Generation
-from raftmq.core.records.log_entry import crc32c
+from raftmq.common.ids import Generation, Term
+from raftmq.core.records.log_entry import CHAIN_BYTES, CHAIN_LOST, LogEntry, crc32c
 from raftmq.node.io_interfaces import LogRowKind, PutState, RowKind, StateKind, StorageError, TrimPoint, TruncateFrom
 
-_FORMAT = 1
+_FORMAT, _FORMAT_WITH_TERMS = 1, 2
 _ROW = struct.Struct(">BQQQQQQIII?")
+_TERM_RUN = struct.Struct(">QQ")
 _CRC = struct.Struct(">I")
 _NAME = re.compile(r"([0-9]+)-([0-9a-f]{16})\.seg")
 _first_index, _next_index = attrgetter("first_index"), attrgetter("next_index")
@@ -43,6 +44,24 @@ class Segment(NamedTuple):
     index_crc: int
     is_sealed: bool
     """Whether the file is complete, and never changes again. Only a log's last segment is ever extended."""
+    terms: tuple[tuple[int, int], ...] = ()
+    """The first index and the term of each run of entries with one term. With them, an entry's identity survives the
+    loss of the file. They are empty if the file was begun before cluster version 16."""
+    last_chain: bytes = CHAIN_LOST
+    """The chain hash of the last entry, or ``CHAIN_LOST`` if that is not known."""
+
+    def term_at(self, index: int) -> Term | None:
+        """Return the term of one of the segment's entries, if the catalog has it."""
+        assert self.first_index <= index < self.next_index
+        return Term(self.terms[bisect_right(self.terms, index, key=itemgetter(0)) - 1][1]) if self.terms else None
+
+    def with_identities(self, added: Sequence[LogEntry]) -> Segment:
+        """Return the segment with the terms and the chain hash of the entries that were `added` to it."""
+        terms = list(self.terms)
+        for entry in added:
+            if not terms or terms[-1][1] != entry.term:
+                terms.append((entry.index, entry.term))
+        return self._replace(terms=tuple(terms), last_chain=added[-1].chain)
 
 
 Segments = tuple[Segment, ...]
@@ -54,7 +73,10 @@ def file_name(generation: Generation, number: int) -> str:
 
 
 def put_row(generation: Generation, segment: Segment) -> PutState:
-    body = _ROW.pack(_FORMAT, *segment)
+    *fixed, terms, last_chain = segment
+    body = _ROW.pack(_FORMAT_WITH_TERMS if terms else _FORMAT, *fixed)
+    if terms:
+        body += b"".join([last_chain, *starmap(_TERM_RUN.pack, segment.terms)])
     return PutState(generation, LogRowKind.SEGMENT, segment.number.to_bytes(8), body + _CRC.pack(crc32c(body)))
 
 
@@ -65,9 +87,14 @@ def delete_row(generation: Generation, segment: Segment) -> PutState:
 def decode_row(value: bytes) -> Segment:
     """Raises StorageError."""
     body = value[: -_CRC.size]
-    if len(body) != _ROW.size or crc32c(body) != int.from_bytes(value[-_CRC.size :]) or body[0] != _FORMAT:
-        raise StorageError("a row of the catalog of segment files is corrupt")
-    return Segment._make(_ROW.unpack(body)[1:])
+    if len(body) >= _ROW.size and crc32c(body) == int.from_bytes(value[-_CRC.size :]):
+        version, *fixed = _ROW.unpack_from(body)
+        last_chain, runs = body[_ROW.size :][:CHAIN_BYTES], body[_ROW.size + CHAIN_BYTES :]
+        if version == _FORMAT and not last_chain:
+            return Segment(*fixed)
+        if version == _FORMAT_WITH_TERMS and runs and not len(runs) % _TERM_RUN.size:
+            return Segment._make((*fixed, tuple(_TERM_RUN.iter_unpack(runs)), last_chain))
+    raise StorageError("a row of the catalog of segment files is corrupt")
 
 
 class Change(NamedTuple):
@@ -95,7 +122,7 @@ def truncated(segments: Segments, op: TruncateFrom) -> Change:
     kept, removed = segments[:at], segments[at:]
     if not kept or kept[-1].next_index <= op.index:
         return Change(kept, (), removed)
-    last = kept[-1]._replace(next_index=op.index, next_offset=op.offset, is_sealed=True)
+    last = kept[-1]._replace(next_index=op.index, next_offset=op.offset, is_sealed=True, last_chain=CHAIN_LOST)
     return Change((*kept[:-1], last), (last,), removed)
 
 

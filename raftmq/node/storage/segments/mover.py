@@ -29,6 +29,7 @@ from contextlib import suppress
 from enum import StrEnum
 
 from raftmq.common.ids import Generation, LogIndex, Offset
+from raftmq.core.metadata.feature_gates import CATALOG_TERMS, CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import StorageError, StorageStalled, TrimPoint
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
@@ -68,9 +69,10 @@ class Mover:
         self.moved_bytes = 0
         """The size of all entries that this process has moved."""
 
-    def enable(self) -> None:
-        """Allow segment files on this disk, for good. Call this only when no node may be downgraded any more."""
-        if not self._database.has_segments:
+    def enable(self, cluster_version: int = CLUSTER_VERSION) -> None:
+        """Use the formats that `cluster_version` allows. Once this disk may have segment files, that is for good."""
+        self._store.catalogs_terms = cluster_version >= CATALOG_TERMS
+        if cluster_version >= SEGMENT_FILES and not self._database.has_segments:
             with self._store.write_lock:
                 self._database.allow_segments()
             self.examine_all()
@@ -190,6 +192,8 @@ class Mover:
             if is_shortage(error) and not is_syncing:
                 raise storage_error(what, error) from error
             raise self._database.fail(what, error) from error
+        if before.terms or (active is None and self._store.catalogs_terms):
+            before = before.with_identities(entries)
         return before._replace(
             next_index=last.index + 1,
             next_offset=last.next_offset,

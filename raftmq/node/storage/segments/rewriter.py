@@ -17,7 +17,7 @@ from contextlib import suppress
 from operator import attrgetter
 
 from raftmq.common.ids import Generation, LogIndex, Offset
-from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.node.io_interfaces import Anchor, StorageError, TrimPoint
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
 from raftmq.node.storage.segments.catalog import Segment, delete_row, file_name, put_row, trimmed
@@ -101,6 +101,7 @@ class Rewriter:
             next_offset=offsets.stop,
             last_wall_ms=old.last_wall_ms if after is None else after.wall_ms,
             is_sealed=True,
+            last_chain=old.last_chain if after is None else CHAIN_LOST,
         )
 
     def _list(self, remains: Remains, pieces: tuple[Segment, ...]) -> bool:

@@ -86,7 +86,8 @@ class Remains:
 
         A copy must fit its neighbours. That is not enough, because another log may continue from the same entry. The
         proof is the entry's own header, the hash chain of the next entry, or what the caller knows (`is_ours`). For
-        the last entry of a log, it may also be a part of the header that the damage has spared.
+        a segment's last entry, it may also be the chain hash in the catalog, or a part of the header that the damage
+        has spared.
         """
         added = 0
         for copy in reversed(copies):  # Each proves the one before it.
@@ -98,6 +99,8 @@ class Remains:
                 is_proved = header.row == copy.row
             elif copy.is_placeholder or not self._fits(copy):
                 is_proved = False
+            elif index + 1 == self.segment.next_index and copy.chain == self.segment.last_chain:
+                is_proved = True
             elif after is not None:
                 is_proved = chain_proves(copy.chain, after) or is_ours(copy)
             else:
@@ -112,7 +115,8 @@ class Remains:
         cover them.
 
         Headers that are left give the true values. Otherwise the offsets go to the last placeholder that can take them,
-        so that none ends later than the entry that it replaces. An unknown term or time is that of the entry before.
+        so that none ends later than the entry that it replaces. An unknown time is that of the entry before, and so is
+        a term that the catalog lacks.
         """
         offsets = self.offsets(missing)
         known = self._before(missing.start) or Anchor()
@@ -126,7 +130,8 @@ class Remains:
             begin = max(floor, end - GAP_MAX) if header is None else header.base_offset
             # Every term begins with a no-op.
             continues_term = after is not None and (after.kind is not EntryKind.NOOP or after.is_placeholder)
-            term = term_at(index) or (after.term if after and continues_term and header is None else known.term)
+            guess = after.term if after and continues_term and header is None else known.term
+            term = self.segment.term_at(index) or term_at(index) or guess
             stamps = applied if after is None and end == applied.offset and header is None else known
             made.append(after := placeholder(index, term, range(begin, end), stamps.log_tick, stamps.wall_ms))
             end = begin

@@ -81,6 +81,8 @@ class SegmentedStore(SegmentedLogs):
         self.database = database
         self.files = files
         self.pending = Pending()
+        self.catalogs_terms = False
+        """Whether new rows of the catalog have terms, which releases before cluster version 16 cannot read."""
         self.file_numbers = count(database.identity.boot_count << 32)
         self.write_lock = threading.Lock()
         """Orders the writes of the storage thread and the mover. It is taken before the catalog's lock."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.core.metadata.feature_gates import SEGMENT_FILES
+from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, SEGMENT_FILES
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
 from raftmq.node.storage.segments.mover import Mover, Step
 from raftmq.node.storage.segments.sizes import SegmentSizes
@@ -30,6 +30,8 @@ class SegmentPlan:
     enabled_after: int
     """Until then, logs grow in the database alone, as before an upgrade."""
     summary_every: int
+    format_version: int = CLUSTER_VERSION
+    """The files and their catalog are written as in this cluster version."""
 
     def tune(self, node_core: NodeCore) -> None:
         node_core.replicas.summary_every = self.summary_every
@@ -50,7 +52,9 @@ def draw_segments(rng: Random) -> SegmentPlan | None:
         segment_bytes_max=8_000,
     )
     interval, enabled_after = rng.choice((30_000, 200_000, 600_000)), rng.choice((0, 0, 0, 2_000_000))
-    return SegmentPlan(sizes, interval, enabled_after, rng.choice((1, 4, 16)))
+    return SegmentPlan(
+        sizes, interval, enabled_after, rng.choice((1, 4, 16)), rng.choice((SEGMENT_FILES, CLUSTER_VERSION))
+    )
 
 
 class SimMover:
@@ -68,9 +72,8 @@ class SimMover:
 
     def _checkpoint(self) -> Iterator[Step]:
         yield from self._mover.remove_garbage()
-        is_allowed = self._process.core.controller.image.cluster_version >= SEGMENT_FILES
-        if is_allowed and self._process.agenda.now >= self._plan.enabled_after:
-            self._mover.enable()
+        if self._process.agenda.now >= self._plan.enabled_after:
+            self._mover.enable(min(self._plan.format_version, self._process.core.controller.image.cluster_version))
         yield from self._mover.move_tails()
 
     def _step(self) -> None:
