@@ -627,6 +627,8 @@ class History:
     queues: dict[str, Queue] = field(default_factory=dict)
     groups: dict[str, Group] = field(default_factory=dict)
     transactions: list[Transaction] = field(default_factory=list)
+    given_up: dict[str, set[int]] = field(default_factory=dict)
+    """The offsets that had lost every copy, and that an operator has given up, by partition. Readers skip them."""
     sparse: set[int] = field(default_factory=set)
     """Partitions in which some offsets have no readable record, because of transaction markers and aborted records."""
     progress: dict[str, list[Progress]] = field(default_factory=dict)

@@ -220,6 +220,8 @@ class Oracle:
         self.counts["records consumed"] += 1
         self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
         session, following = self._positions.get((client, partition), (0, -1))
+        while expected < record.offset and expected in self.record.given_up.get(named(partition), ()):
+            expected += 1
         session += expected != following
         reader = self.record.readers.of(f"{client} of {named(partition)} session {session}")
         at, value = self.record.partitions.of(named(partition)), self._number(record.value or b"")

@@ -2,9 +2,9 @@
 
 Each starts at its scheduled time and heals after its duration, and ``heal`` ends them all.
 
-Faults stay within the limits of raftmq's guarantees. Only one disk at a time loses synced data, and only while no
-replica is *suspect*, that is, still recovering from such a loss. The loss always reaches back past the sync checkpoint,
-which records how far the log was synced, because a smaller loss cannot be detected.
+Except for ``lost_entries``, faults stay within the limits of raftmq's guarantees. Only one disk at a time loses synced
+data, and only while no replica is *suspect*, that is, still recovering from such a loss. The loss always reaches back
+past the sync checkpoint, which records how far the log was synced, because a smaller loss cannot be detected.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from raftmq.node.controller.disk_rollback_detection import EPOCHS_KEY, EpochsRow
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.storage.memory_store import Disk
 from raftmq.testing.sim.file_damage import damage_a_file
+from raftmq.testing.sim.lost_entries import LostEntries
 from raftmq.testing.sim.overload import Overload
 from raftmq.testing.sim.scenario_generator import KINDS, Step
 from raftmq.testing.sim.world.disk import DiskSpeed
@@ -47,6 +48,7 @@ class Faults:
         self._rng = rng
         self._healed = False
         self._fast = cluster.network.conditions.latency
+        self._lost_entries = LostEntries(cluster)
         self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in KINDS}
 
     def schedule(self, steps: Sequence[Step]) -> None:
@@ -282,6 +284,16 @@ class Faults:
         if any(each.is_put_back for each in self._nodes):
             return False
         return damage_a_file(node, (other for other in self._nodes if other is not node), Random(repr(step.picks)))
+
+    def _lost_entry(self, step: Step) -> bool:
+        """Destroy every copy of an entry, once the nodes have had time to store their state."""
+
+        def destroy() -> None:
+            self._cluster.checker.states["entries lost everywhere"] += self._lost_entries.destroy(Random(repr(step)))
+
+        self._lost_entries.prepare()
+        self._later(step.length, destroy)
+        return True
 
     def _old_copy(self, step: Step) -> bool:
         """Copy a node's disk, restart the node, and later roll the disk back to that copy, as a restored VM snapshot

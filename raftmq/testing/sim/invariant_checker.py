@@ -231,7 +231,8 @@ class Checker:
         if index < replica.row.raft_start:
             return self.histories.of(replica.id).entry(index)
         try:
-            return replica.entry(index) or sight.process.node.peek(replica.generation, index)
+            entry = replica.entry(index) or sight.process.node.peek(replica.generation, index)
+            return self._original(replica, index) if entry.is_placeholder else entry
         except StorageError:
             where = f"Raft group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None
@@ -245,7 +246,10 @@ class Checker:
         kept = min(before.last, sight.last)
         while kept > 0:
             entry = group.entry(LogIndex(kept))
-            is_kept = entry.chain == chains[kept] if entry else group.node.term_at(kept) in (None, terms[kept])
+            if entry is None or entry.is_placeholder:
+                is_kept = group.node.term_at(kept) in (None, terms[kept])
+            else:
+                is_kept = entry.chain == chains[kept]
             if is_kept:
                 break
             kept = LogIndex(kept - 1)

@@ -39,15 +39,18 @@ KINDS = (
     "one_link", "bridge", "ring", "flapping", "cut_client", "slow_disk", "hung_disk", "stalled_write", "failed_write",
     "failed_sync", "lost_tail", "trap", "clock_rate", "wall_jump", "transfer", "slow_network", "lossy_calls",
     "deposed", "torn_write", "corrupt_log", "corrupt_read", "slow_reads", "clock_jump", "orphaned_install",
-    "rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends", "rotten_files",
+    "rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends", "rotten_files", "lost_entry",
 )  # fmt: skip
 """Every kind of fault; see ``faults``."""
 
-DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends", "rotten_files")
+DRAWN_APART = KINDS[KINDS.index("rotten_log") :]
 """The kinds of faults that are drawn independently of the rest of the plan."""
 
 ROTTEN_FILES = 0.25
 """The share of seeds in which segment files are damaged, again and again, on any node."""
+
+LOST_ENTRIES = 0.2
+"""The share of seeds in which entries lose all their copies."""
 
 LONG_SHARE = 1 / 16
 """The share of all seeds that are long."""
@@ -284,6 +287,10 @@ def _add_rare_faults(plan: Plan, election: int) -> None:
     if rng.random() < ROTTEN_FILES and all(step.kind != "wipe" for step in plan.steps):
         times = sorted(rng.randrange(plan.safety) for _ in range(rng.randint(3, 20)))
         plan.steps += [Step(at, "rotten_files", 0, _picks(rng)) for at in times]
+    rng = Random(f"lost entries {plan.seed}")
+    if rng.random() < LOST_ENTRIES:
+        times = sorted(rng.randrange(plan.safety // 4, plan.safety) for _ in range(rng.randint(1, 6)))
+        plan.steps += [Step(at, "lost_entry", 100_000, _picks(rng)) for at in times]
     rng = Random(f"starved {plan.seed}")
     if rng.random() < 0.1:
         plan.steps.append(Step(rng.randrange(plan.safety // 2), "starved", plan.safety, _picks(rng)))

@@ -6,6 +6,7 @@ form the cluster, create topics ─> safety: clients and faults ─> faults off 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 import traceback
 from collections import Counter
@@ -14,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from operator import itemgetter
 from random import Random
 from typing import Any
 
@@ -21,10 +23,11 @@ from raftmq.client.client import Client
 from raftmq.client.types import Acks
 from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId
 from raftmq.core.raft.types import Role
+from raftmq.core.records.log_entry import CHAIN_LOST
 from raftmq.errors import OverflowDropped
 from raftmq.node.io_interfaces import StorageError
 from raftmq.testing.sim import workload
-from raftmq.testing.sim.client_history import Answer, Oracle, Partition
+from raftmq.testing.sim.client_history import Answer, Oracle, Partition, named
 from raftmq.testing.sim.compaction_workload import CompactionWorkload
 from raftmq.testing.sim.consumer_group_workload import Memberships
 from raftmq.testing.sim.faults import Faults
@@ -308,7 +311,9 @@ class Simulation:
                     return (
                         f"{where}: last {raft.last_index} persisted {raft.persisted_index} commit {raft.commit_index}"
                     )
-                end = replica.end_chain, raft.last_index
+                history = self.cluster.checker.histories.of(group_id)
+                is_lost = replica.end_chain == CHAIN_LOST  # Another replica may have got the entry back.
+                end = history.chains[raft.last_index] if is_lost else replica.end_chain, raft.last_index
                 if ends.setdefault(group_id, end) != end:
                     return f"{where} differs from another replica"
         if unwell := self.members.unwell():
@@ -397,7 +402,9 @@ class Simulation:
             read = final.read[key]
             # A record may be removed after it was read.
             before = min([start_offset, *(offset for offset, _, _ in read[:1])])
-            final.read[key] = [record for record in records(final.logs[key][0]) if record[0] < before] + read
+            given_up = final.oracle.record.given_up.get(named(key), set()) - {offset for offset, _, _ in read}
+            gone = [record for record in records(final.logs[key][0]) if record[0] < before or record[0] in given_up]
+            final.read[key] = list(heapq.merge(gone, read, key=itemgetter(0)))
 
     # -- clients -----------------------------------------------------------------------------------------------------
 

@@ -189,6 +189,8 @@ def group_delivered(history: History) -> Findings:
     found = Findings()
     starts = {history.name(partition): log.start for partition, log in history.final.items()}
     gaps = {history.name(number): _gaps(log) for number, log in history.final.items() if number in history.sparse}
+    for name, offsets in history.given_up.items():
+        gaps[name] = {offset: offset + 1 for offset in offsets} | gaps.get(name, {})
     for group in history.groups.values():
         if group.at_most_once:
             _given_once(group, found)
