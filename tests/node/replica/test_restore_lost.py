@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftmq.core.records.log_entry import seal
@@ -79,6 +81,7 @@ def test_backup_of_another_log_with_the_same_terms_restores_nothing(cluster):
 
 def test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries():
     with with_files(1) as alone:
+        alone.plan.segments = replace(alone.plan.segments, summary_every=1_000)  # A log's summary has its terms too.
         for _ in range(3):
             alone.fill(1)
             alone.restart(1)
