@@ -7,6 +7,7 @@ from raftmq.node.controller import recovery as planning
 from raftmq.node.replica import lost_markers, replica
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener
 from raftmq.node.replica.repair import file_repair
+from raftmq.node.replica.repair.copies import Copies
 from raftmq.node.replica.repair.file_repair import FileRepair
 from raftmq.node.replica.repair.rebuilder import ReplicaRebuilder
 from raftmq.node.replica.repair.repairer import Repairer
@@ -19,7 +20,7 @@ from raftmq.node.storage.segments.catalog import Catalog, Segment
 from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.segments.salvage import Remains
-from raftmq.testing.sim.invariant_checker import Checker
+from raftmq.testing.sim.retention_scenario import History
 from tests.mutants.table import Patch, mutant, rewrite
 
 AREA = "repair"
@@ -167,7 +168,7 @@ def giving_up_denies_a_partial_effect(patch: Patch) -> None:
 @mutant(AREA, REPAIRS, "test_checker_rejects_a_placeholder_that_no_operator_authorized")
 def checker_accepts_any_placeholder(patch: Patch) -> None:
     """The simulator overlooks a replica that has replaced readable records with a placeholder."""
-    rewrite(patch, Checker, "_original", "not readable or is_given_up", "True")
+    rewrite(patch, History, "original", "start >= end or", "True or")
 
 
 @mutant(AREA, PARITY_CODEC, "test_two_damaged_pages_of_a_column_stay_as_they_are_and_other_columns_are_rebuilt")
@@ -206,3 +207,9 @@ def terms_of_a_lost_file_guessed(patch: Patch) -> None:
 def lost_abort_marker_not_recreated(patch: Patch) -> None:
     """After an abort marker is given up, Kafka consumers skip the committed records of its producer."""
     patch.setattr(lost_markers, "_is_placeholder", lambda row: False)
+
+
+@mutant(AREA, RESTORES, "test_replicas_that_lost_a_term_with_an_older_file_take_it_from_one_that_knows_it")
+def replicas_disagree_on_a_lost_term(patch: Patch) -> None:
+    """A replica guesses the term of a lost entry that another one knows, and never accepts that one's entries again."""
+    rewrite(patch, Copies, "_from_node", "search.terms.update(response.terms)", "pass")

@@ -24,29 +24,33 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fraftmq/internal/v1/repair.proto\x12\x12raftmq.internal.v1\"_\n\x12\x46\x65tchCopiesRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nnext_index\x18\x03 \x01(\x04\x12\x11\n\tset_aside\x18\x04 \x01(\x08\"\xb5\x01\n\x13\x46\x65tchCopiesResponse\x12.\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1d.raftmq.internal.v1.EntryCopy\x12\x12\n\nnext_index\x18\x02 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x03 \x01(\x04\x12\x13\n\x0bstart_index\x18\x04 \x01(\x04\x12\x15\n\rhas_set_aside\x18\x05 \x01(\x08\x12\x18\n\x10log_start_offset\x18\x06 \x01(\x04\")\n\tEntryCopy\x12\x0b\n\x03row\x18\x01 \x01(\x0c\x12\x0f\n\x07payload\x18\x02 \x01(\x0c\"O\n\x13\x41skToRebuildRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x0c\n\x04node\x18\x02 \x01(\r\x12\r\n\x05store\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\":\n\x14\x41skToRebuildResponse\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x02 \x01(\x04\"S\n\x12OfferCopiesRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12.\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1d.raftmq.internal.v1.EntryCopy\"&\n\x13OfferCopiesResponse\x12\x0f\n\x07offsets\x18\x01 \x01(\x04\"M\n\x11GiveUpLostRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x14\n\x0c\x66irst_offset\x18\x02 \x01(\x04\x12\x13\n\x0bnext_offset\x18\x03 \x01(\x04\"%\n\x12GiveUpLostResponse\x12\x0f\n\x07offsets\x18\x01 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fraftmq/internal/v1/repair.proto\x12\x12raftmq.internal.v1\"_\n\x12\x46\x65tchCopiesRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nnext_index\x18\x03 \x01(\x04\x12\x11\n\tset_aside\x18\x04 \x01(\x08\"\xa6\x02\n\x13\x46\x65tchCopiesResponse\x12.\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1d.raftmq.internal.v1.EntryCopy\x12\x12\n\nnext_index\x18\x02 \x01(\x04\x12\x14\n\x0c\x63ommit_index\x18\x03 \x01(\x04\x12\x13\n\x0bstart_index\x18\x04 \x01(\x04\x12\x15\n\rhas_set_aside\x18\x05 \x01(\x08\x12\x18\n\x10log_start_offset\x18\x06 \x01(\x04\x12\x41\n\x05terms\x18\x07 \x03(\x0b\x32\x32.raftmq.internal.v1.FetchCopiesResponse.TermsEntry\x1a,\n\nTermsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\")\n\tEntryCopy\x12\x0b\n\x03row\x18\x01 \x01(\x0c\x12\x0f\n\x07payload\x18\x02 \x01(\x0c\"O\n\x13\x41skToRebuildRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x0c\n\x04node\x18\x02 \x01(\r\x12\r\n\x05store\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\":\n\x14\x41skToRebuildResponse\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x02 \x01(\x04\"S\n\x12OfferCopiesRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12.\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1d.raftmq.internal.v1.EntryCopy\"&\n\x13OfferCopiesResponse\x12\x0f\n\x07offsets\x18\x01 \x01(\x04\"M\n\x11GiveUpLostRequest\x12\r\n\x05group\x18\x01 \x01(\x04\x12\x14\n\x0c\x66irst_offset\x18\x02 \x01(\x04\x12\x13\n\x0bnext_offset\x18\x03 \x01(\x04\"%\n\x12GiveUpLostResponse\x12\x0f\n\x07offsets\x18\x01 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.internal.v1.repair_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_FETCHCOPIESRESPONSE_TERMSENTRY']._loaded_options = None
+  _globals['_FETCHCOPIESRESPONSE_TERMSENTRY']._serialized_options = b'8\001'
   _globals['_FETCHCOPIESREQUEST']._serialized_start=55
   _globals['_FETCHCOPIESREQUEST']._serialized_end=150
   _globals['_FETCHCOPIESRESPONSE']._serialized_start=153
-  _globals['_FETCHCOPIESRESPONSE']._serialized_end=334
-  _globals['_ENTRYCOPY']._serialized_start=336
-  _globals['_ENTRYCOPY']._serialized_end=377
-  _globals['_ASKTOREBUILDREQUEST']._serialized_start=379
-  _globals['_ASKTOREBUILDREQUEST']._serialized_end=458
-  _globals['_ASKTOREBUILDRESPONSE']._serialized_start=460
-  _globals['_ASKTOREBUILDRESPONSE']._serialized_end=518
-  _globals['_OFFERCOPIESREQUEST']._serialized_start=520
-  _globals['_OFFERCOPIESREQUEST']._serialized_end=603
-  _globals['_OFFERCOPIESRESPONSE']._serialized_start=605
-  _globals['_OFFERCOPIESRESPONSE']._serialized_end=643
-  _globals['_GIVEUPLOSTREQUEST']._serialized_start=645
-  _globals['_GIVEUPLOSTREQUEST']._serialized_end=722
-  _globals['_GIVEUPLOSTRESPONSE']._serialized_start=724
-  _globals['_GIVEUPLOSTRESPONSE']._serialized_end=761
+  _globals['_FETCHCOPIESRESPONSE']._serialized_end=447
+  _globals['_FETCHCOPIESRESPONSE_TERMSENTRY']._serialized_start=403
+  _globals['_FETCHCOPIESRESPONSE_TERMSENTRY']._serialized_end=447
+  _globals['_ENTRYCOPY']._serialized_start=449
+  _globals['_ENTRYCOPY']._serialized_end=490
+  _globals['_ASKTOREBUILDREQUEST']._serialized_start=492
+  _globals['_ASKTOREBUILDREQUEST']._serialized_end=571
+  _globals['_ASKTOREBUILDRESPONSE']._serialized_start=573
+  _globals['_ASKTOREBUILDRESPONSE']._serialized_end=631
+  _globals['_OFFERCOPIESREQUEST']._serialized_start=633
+  _globals['_OFFERCOPIESREQUEST']._serialized_end=716
+  _globals['_OFFERCOPIESRESPONSE']._serialized_start=718
+  _globals['_OFFERCOPIESRESPONSE']._serialized_end=756
+  _globals['_GIVEUPLOSTREQUEST']._serialized_start=758
+  _globals['_GIVEUPLOSTREQUEST']._serialized_end=835
+  _globals['_GIVEUPLOSTRESPONSE']._serialized_start=837
+  _globals['_GIVEUPLOSTRESPONSE']._serialized_end=874
 # @@protoc_insertion_point(module_scope)

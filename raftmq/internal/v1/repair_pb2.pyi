@@ -53,12 +53,33 @@ Global___FetchCopiesRequest: _TypeAlias = FetchCopiesRequest  # noqa: Y015
 class FetchCopiesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TermsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ENTRIES_FIELD_NUMBER: _builtins.int
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     START_INDEX_FIELD_NUMBER: _builtins.int
     HAS_SET_ASIDE_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
     next_index: _builtins.int
     """The index with which to continue."""
     commit_index: _builtins.int
@@ -73,6 +94,10 @@ class FetchCopiesResponse(_message.Message):
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___EntryCopy]:
         """The intact entries, in order. Damaged ones are left out."""
 
+    @_builtins.property
+    def terms(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The terms of committed entries that the node has lost too, by index, as far as it knows them."""
+
     def __init__(
         self,
         *,
@@ -82,10 +107,11 @@ class FetchCopiesResponse(_message.Message):
         start_index: _builtins.int = ...,
         has_set_aside: _builtins.bool = ...,
         log_start_offset: _builtins.int = ...,
+        terms: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "has_set_aside", b"has_set_aside", "log_start_offset", b"log_start_offset", "next_index", b"next_index", "start_index", b"start_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "has_set_aside", b"has_set_aside", "log_start_offset", b"log_start_offset", "next_index", b"next_index", "start_index", b"start_index", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import marshal
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -21,13 +21,13 @@ def newest_first(
     wait in a temporary file in `scratch`.
     """
     with TemporaryFile(dir=scratch) as file:
-        positions = []
+        places = []
         for part in _parts(entries, offsets):
-            positions.append(file.tell())
-            marshal.dump(part, file)
-        for position in reversed(positions):
+            places.append((file.tell(), [(len(row), len(payload)) for row, payload in part]))
+            file.writelines(chain.from_iterable(part))
+        for position, sizes in reversed(places):
             file.seek(position)
-            yield marshal.load(file)  # noqa: S302  this function has just written it
+            yield [(file.read(row_bytes), file.read(payload_bytes)) for row_bytes, payload_bytes in sizes]
 
 
 def _parts(entries: Iterable[LogEntry], offsets: range) -> Iterator[list[tuple[bytes, bytes]]]:

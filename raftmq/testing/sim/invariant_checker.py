@@ -40,8 +40,6 @@ class Checker:
         self._halted: set[Replica] = set()
         self._log_starts: Counter[GroupId] = Counter()
         """The highest log start offset that any replica of each group has had."""
-        self.given_up: dict[GroupId, list[range]] = {}
-        """The offsets that an operator has asked to give up, by group."""
         self._repaired_files: Counter[NodeProcess] = Counter()
         """How many files each process had repaired when its logs were last checked for placeholders."""
         self._turns = 0
@@ -186,18 +184,12 @@ class Checker:
 
         Raises AssertionError if a placeholder has destroyed records that were neither deleted nor given up.
         """
-        return [self._original(replica, entry.index) if entry.is_placeholder else entry for entry in entries]
-
-    def _original(self, replica: Replica, index: LogIndex) -> LogEntry:
-        entry = self.histories.of(replica.id).entry(index)
-        start = max(entry.base_offset, self._log_starts[replica.id], replica.machine.log_start_offset)
-        readable = range(start, entry.next_offset)
-        is_given_up = any(start in named and readable.stop <= named.stop for named in self.given_up.get(replica.id, ()))
-        assert not readable or is_given_up, (
-            f"Raft group {replica.id} on {replica.me} has a placeholder for entry {index}, although its records "
-            f"{start} to {readable.stop - 1} were neither deleted nor given up"
-        )
-        return entry
+        history = self.histories.of(replica.id)
+        log_start = max(self._log_starts[replica.id], replica.machine.log_start_offset)
+        try:
+            return [history.original(entry, log_start) for entry in entries]
+        except AssertionError as error:
+            raise AssertionError(f"Raft group {replica.id} on {replica.me}: {error}") from None
 
     def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
         """Make the first observation of a replica, which covers its whole log, both on disk and in memory."""
@@ -232,7 +224,7 @@ class Checker:
             return self.histories.of(replica.id).entry(index)
         try:
             entry = replica.entry(index) or sight.process.node.peek(replica.generation, index)
-            return self._original(replica, index) if entry.is_placeholder else entry
+            return self.originals(replica, [entry])[0] if entry.is_placeholder else entry
         except StorageError:
             where = f"Raft group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended but never queued for writing") from None

@@ -99,7 +99,7 @@ class LostEntries:
 
     async def _give_up(self, client: Client, group: GroupId, partition: Partition, offsets: range) -> None:
         checker = self._cluster.checker
-        checker.given_up.setdefault(group, []).append(offsets)
+        checker.histories.of(group).given_up.append(offsets)
         checker.oracle.record.given_up.setdefault(named(partition), set()).update(offsets)
         given_up = await client.cluster.give_up_lost_records(*partition, offsets[0], offsets[-1], timeout_ms=TIMEOUT_MS)
         checker.states["lost records given up"] += given_up

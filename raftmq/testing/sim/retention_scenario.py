@@ -86,6 +86,8 @@ class History:
         """The chain hashes by log index. Index 0 is the hash before the first entry."""
         self.terms: list[Term] = [Term(0)]
         self._entries: list[LogEntry] = []
+        self.given_up: list[range] = []
+        """The offsets that an operator has asked to give up."""
 
     def note(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
         """Record the entries up to `commit`. `entry` fetches those that are not recorded yet."""
@@ -120,6 +122,21 @@ class History:
 
     def entry(self, index: LogIndex) -> LogEntry:
         return self._entries[index - 1]
+
+    def original(self, stored: LogEntry, log_start: int) -> LogEntry:
+        """Return `stored`, or the committed entry if it is a placeholder.
+
+        Raises AssertionError if a placeholder has destroyed records that were neither deleted nor given up.
+        """
+        if not stored.is_placeholder:
+            return stored
+        entry = self.entry(stored.index)
+        start, end = max(entry.base_offset, log_start), entry.next_offset
+        assert start >= end or any(start in named and end <= named.stop for named in self.given_up), (
+            f"there is a placeholder for entry {entry.index}, although its records {start} to {end - 1} were neither "
+            "deleted nor given up"
+        )
+        return entry
 
     def holding(self, offset: Offset) -> LogEntry:
         """Return the entry that holds the record at `offset`, which must be committed."""

@@ -254,7 +254,7 @@ def test_give_up_lost_discards_only_the_named_offsets(alone):
 
 def test_checker_rejects_a_placeholder_that_no_operator_authorized(alone):
     lose_everywhere(alone, 5)
-    alone.checker.given_up[GROUP] = [range(5), range(6, RECORDS)]
+    alone.checker.histories.of(GROUP).given_up = [range(5), range(6, RECORDS)]
 
     def destroy_and_check():
         alone.do(1, alone.node_core(1).repairer.give_up(GROUP, [1], range(5, 6)))

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
+from raftmq.core.metadata.feature_gates import SEGMENT_FILES
 from raftmq.core.records.log_entry import seal
 from raftmq.node.backup import entry_copies
 from raftmq.v1 import cluster_pb2
@@ -80,8 +79,7 @@ def test_backup_of_another_log_with_the_same_terms_restores_nothing(cluster):
 
 
 def test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries():
-    with with_files(1) as alone:
-        alone.plan.segments = replace(alone.plan.segments, summary_every=1_000)  # A log's summary has its terms too.
+    with with_files(1, summary_every=1_000) as alone:  # A log's summary has its terms too.
         for _ in range(3):
             alone.fill(1)
             alone.restart(1)
@@ -96,3 +94,22 @@ def test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries():
         stored = list(node.logs.scan_headers(node.durable.rows[GROUP].generation, 1))
         assert len({entry.term for entry in stored if entry.is_placeholder}) > 1
         assert [entry.term for entry in stored][: len(terms)] == terms
+
+
+def test_replicas_that_lost_a_term_with_an_older_file_take_it_from_one_that_knows_it():
+    with with_files(format_version=SEGMENT_FILES, summary_every=1_000) as cluster:
+        cluster.fill(1)
+        cluster.restart(cluster.lead)
+        cluster.settle()
+        cluster.fill(1)
+        terms, restarted = [entry.term for entry in committed(cluster)], cluster.others(cluster.lead)
+        for number, node in cluster.nodes.items():
+            cluster.lose_file(number, 1)
+            node.logs.reader.forget()
+        for number in restarted:
+            cluster.restart(number)
+        cluster.eventually(lambda: len(cluster.up()) == 3 and all(map(cluster.known_lost, cluster.nodes)))
+        cluster.give_up(0, 1)
+        cluster.eventually(lambda: all(map(cluster.is_whole, cluster.nodes)))
+        for number in restarted:
+            assert [cluster.group(number, GROUP).node.term_at(at + 1) for at in range(len(terms))] == terms

@@ -87,7 +87,7 @@ class Files(Partition, Queues):
 
     def give_up(self, first, last):
         request = cluster_pb2.GiveUpLostRecordsRequest(topic="orders", first_offset=first, last_offset=last)
-        self.checker.given_up.setdefault(GROUP, []).append(range(first, last + 1))
+        self.checker.histories.of(GROUP).given_up.append(range(first, last + 1))
         node = self.up()[0]
         return self.do(node, self.calling("Cluster/GiveUpLostRecords", request, node)).offsets
 
@@ -119,9 +119,9 @@ class Files(Partition, Queues):
 
 
 @contextmanager
-def with_files(nodes=3, replicas=None):
+def with_files(nodes=3, replicas=None, **plan):
     cluster = Files(nodes=nodes)
-    cluster.plan.segments = SegmentPlan(SIZES, interval=200_000, enabled_after=0, summary_every=4)
+    cluster.plan.segments = SegmentPlan(SIZES, interval=200_000, enabled_after=0, **{"summary_every": 4} | plan)
     with formed(cluster):
         cluster.create_topic("orders", replicas=replicas or nodes)
         yield cluster

@@ -51,6 +51,8 @@ class Search:
     """Another replica knows that the records before this offset have been deleted."""
     given_up: set[int] = field(default_factory=set)
     """The entries for which another replica has a placeholder."""
+    terms: dict[int, int] = field(default_factory=dict)
+    """The terms that other replicas know of the lost entries. Placeholders with other terms would not match theirs."""
 
 
 class Copies:
@@ -112,6 +114,7 @@ class Copies:
                 committed = response.commit_index if index == run.start else min(committed, response.commit_index)
                 index, has_set_aside = max(index + 1, response.next_index), response.has_set_aside
                 search.removed_before = max(search.removed_before, response.start_index)
+                search.terms.update(response.terms)
                 search.log_start = max(search.log_start, response.log_start_offset)
             search.given_up.update(copy.index for copy in copies if copy.is_placeholder)
             is_ours = partial(_is_ours, replica, remains, search, committed, lowest_term=remains.lowest_term(run))
@@ -156,6 +159,11 @@ class Copies:
         response.next_index = response.next_index or request.next_index
         for entry in entries:
             response.entries.add(row=entry.row, payload=entry.payload)
+        if not request.set_aside:
+            intact = {entry.index for entry in entries if not entry.is_placeholder}
+            for index in range(first, min(response.next_index, response.commit_index + 1))[:PART_ENTRIES]:
+                if index not in intact and (term := _term_in_memory(replica, LogIndex(index))):
+                    response.terms[index] = term
         return response
 
     def _read(
@@ -205,5 +213,16 @@ def _is_ours(
 
 
 def _known_term(replica: Replica, remains: Remains, index: LogIndex) -> Term | None:
+    return remains.segment.term_at(index) or _term_in_memory(replica, index)
+
+
+def _term_in_memory(replica: Replica, index: LogIndex) -> Term | None:
     is_stored = index <= replica.node.persisted_index and not replica.has_stand_ins
-    return remains.segment.term_at(index) or (replica.node.term_at(index) if is_stored else None)
+    return replica.node.term_at(index) if is_stored else None
+
+
+def term_of_lost(replica: Replica, search: Search, lost: range, index: int) -> Term | None:
+    """Return the term for the placeholder of one of the `lost` entries, or None if it has to be guessed."""
+    if (term := _term_in_memory(replica, LogIndex(index))) is None and lost[-1] in search.terms:
+        return Term(search.terms.get(index, 0)) or None
+    return term or replica.node.term_at(LogIndex(index))

@@ -19,7 +19,6 @@ from typing import TypeVar
 
 import structlog
 
-from raftmq.common.ids import LogIndex
 from raftmq.core.metadata.feature_gates import PLACEHOLDERS
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.records.batch import GAP_MAX
@@ -31,7 +30,7 @@ from raftmq.errors import DataLoss, NotReady, RaftmqError
 from raftmq.node.io_interfaces import Anchor, DiskLevel, StorageExhausted, StorageStalled
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.partition_reader import complete_future
-from raftmq.node.replica.repair.copies import Copies, Search
+from raftmq.node.replica.repair.copies import Copies, Search, term_of_lost
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -129,9 +128,8 @@ class FileRepair:
         version = machine.image.cluster_version if isinstance(machine, MetadataMachine) else self._cluster_version()
         has_placeholders = version >= PLACEHOLDERS
         applied = Anchor(offset=machine.next_offset, log_tick=machine.log_tick, wall_ms=machine.wall_ms)
-        placeholders = partial(
-            remains.placeholders, run.indexes, applied, lambda at: replica.node.term_at(LogIndex(at))
-        )
+        term_at = partial(term_of_lost, replica, search, run.indexes)
+        placeholders = partial(remains.placeholders, run.indexes, applied, term_at)
         is_next = remains.before is not None  # Otherwise the file before it goes first.
         if permission_to_replace(run, give_up) and has_placeholders and is_next:
             await self._store_state(replica)

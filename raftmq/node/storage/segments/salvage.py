@@ -130,7 +130,7 @@ class Remains:
             begin = max(floor, end - GAP_MAX) if header is None else header.base_offset
             # Every term begins with a no-op.
             continues_term = after is not None and (after.kind is not EntryKind.NOOP or after.is_placeholder)
-            guess = after.term if after and continues_term and header is None else known.term
+            guess = after.term if after and continues_term and header is None else Term(max(1, known.term))
             term = self.segment.term_at(index) or term_at(index) or guess
             stamps = applied if after is None and end == applied.offset and header is None else known
             made.append(after := placeholder(index, term, range(begin, end), stamps.log_tick, stamps.wall_ms))

@@ -46,7 +46,7 @@ class EvictedRecords:
             if segment.next_offset > newest_start and self._verified.get(key) != (segment, objects.get(key)):
                 if key not in objects:
                     return f"offset {offset} was evicted, but the bucket has no object {key}"
-                if problem := _difference(self._histories.of(sight.group_id), segment, objects[key]):
+                if problem := _difference(self._histories.of(sight.group_id), segment, objects[key], newest_start):
                     return f"offset {offset} was evicted, but {key} {problem}"
                 self._verified[key] = segment, objects[key]
             offset = segment.next_offset
@@ -56,7 +56,7 @@ class EvictedRecords:
         return ""
 
 
-def _difference(history: History, segment: RemoteSegment, content: bytes) -> str:
+def _difference(history: History, segment: RemoteSegment, content: bytes, log_start: Offset) -> str:
     later = (history.entry(LogIndex(index)) for index in range(segment.last_index + 1, len(history.chains)))
     proposed = (
         commands.decode(one.inline, one.version)
@@ -74,7 +74,7 @@ def _difference(history: History, segment: RemoteSegment, content: bytes) -> str
     except CorruptEntry as error:
         return f"is damaged: {error}"
     committed = [history.entry(LogIndex(index)) for index in range(segment.first_index, segment.last_index + 1)]
-    if [(one.row, one.payload) for one in stored] != [(one.row, one.payload) for one in committed]:
+    if [history.original(one, log_start) for one in stored] != committed:
         return "differs from the committed entries"
     if (stored[0].base_offset, stored[-1].next_offset) != (segment.first_offset, segment.next_offset):
         return "has other offsets than its row in the manifest"
