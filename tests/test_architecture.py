@@ -325,7 +325,9 @@ def imports() -> grimp.ImportGraph:
     return graph
 
 
-@pytest.mark.parametrize("package", ["cli", "core", "mirror", "node.controller", "node.replica"])
+@pytest.mark.parametrize(
+    "package", ["cli", "client", "common", "config", "core", "mirror", "node", "protocols", "server"]
+)
 def test_a_package_has_no_import_cycle_even_for_type_checking(imports: grimp.ImportGraph, package: str) -> None:
     members = imports.find_descendants(f"raftmq.{package}")
     edges = {member: imports.find_modules_directly_imported_by(member) & members for member in members}

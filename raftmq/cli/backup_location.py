@@ -78,7 +78,8 @@ def is_bucket(location: str) -> bool:
 
 def open_bucket(location: str, *, create: bool = False) -> ObjectStore:
     """Open a bucket with the credentials in the environment. Raises ObjectStoreError."""
-    from raftmq.node.object_store.opening import StoreOptions, open_store
+    from raftmq.node.object_store.opening import open_store
+    from raftmq.node.object_store.options import StoreOptions
 
     options = replace(StoreOptions.from_environment(os.environ), upload_bytes_per_s=UPLOAD_BYTES_PER_S)
     return open_store(location, options, create=create)

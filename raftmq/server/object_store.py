@@ -8,7 +8,8 @@ from dataclasses import replace
 from raftmq.config.default_paths import ConfigError
 from raftmq.config.models import TieredStorage
 from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
-from raftmq.node.object_store.opening import StoreOptions, open_store
+from raftmq.node.object_store.opening import open_store
+from raftmq.node.object_store.options import StoreOptions
 
 
 def open_tiered_store(section: TieredStorage | None) -> ObjectStore | None:

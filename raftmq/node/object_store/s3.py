@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from obstore import GetOptions
     from obstore.store import ClientConfig, S3Config
 
-    from raftmq.node.object_store.opening import StoreOptions
+    from raftmq.node.object_store.options import StoreOptions
 
 RETRIES = 3
 CONNECT_TIMEOUT_S = 5.0

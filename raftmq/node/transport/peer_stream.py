@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import structlog
 
@@ -34,9 +34,6 @@ from raftmq.node.transport.send_queue import MESSAGE_BYTES, OutboxLimits, SendQu
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire.grpc_call import MAX_MESSAGE_BYTES
 from raftmq.node.transport.wire.outbound import OutboundCall, OutboundConnection, dial, hang_up
-
-if TYPE_CHECKING:
-    from raftmq.node.transport.transport import GrpcTransport
 
 PROTOCOL_VERSION = 1
 BOOT_METADATA = "raftmq-boot"
@@ -151,6 +148,20 @@ class _StreamCall(OutboundCall):
         return f"{self.status.code}: {self.status.message}"
 
 
+class LinkEvents(Protocol):
+    """The owner of a link, which learns what happens to the peer and adjusts the link's timeouts."""
+
+    @property
+    def slack(self) -> Callable[[NodeId], float]:
+        """Returns the factor by which to lengthen the timeouts of handshakes and pings for a node."""
+
+    def on_peer_up(self, node: NodeId, channel: Channel) -> None: ...
+
+    def on_peer_lost(self, node: NodeId, boot: BootCount) -> None: ...
+
+    def on_peer_silent(self, node: NodeId) -> None: ...
+
+
 class PeerLink:
     """Keeps one stream to one peer open and sends batches of Raft messages (frames) on it, until it is closed.
 
@@ -160,7 +171,7 @@ class PeerLink:
     def __init__(
         self,
         route: Route,
-        events: GrpcTransport,
+        events: LinkEvents,
         rng: random.Random,
         limits: OutboxLimits,
         security: Security = PLAIN_TEXT,

@@ -20,9 +20,10 @@ from raftmq.protocols.amqp.consumer_timeout import AcknowledgementTimer
 from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority
 from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
 from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE
-from raftmq.protocols.amqp.queue_interface import Message, Queue, Settlement
+from raftmq.protocols.amqp.queue_interface import Queue, Settlement
 from raftmq.protocols.amqp.queue_registry import REPLIES
 from raftmq.protocols.amqp.queue_set import QueueSet
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.stream_delivery import Stream
 
 if TYPE_CHECKING:

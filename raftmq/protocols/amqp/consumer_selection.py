@@ -10,10 +10,9 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-if TYPE_CHECKING:
-    from raftmq.protocols.amqp.queue_interface import Message
+from raftmq.protocols.amqp.queued_message import Message
 
 WEIGHT_MAX = 10_000
 SAMPLE = 32

@@ -24,7 +24,8 @@ from raftmq.protocols.amqp.delayed_messages import HOLDING_QUEUE, DelayedMessage
 from raftmq.protocols.amqp.durable_queues import declared_of
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.queue_interface import Message, Receipt
+from raftmq.protocols.amqp.queue_interface import Receipt
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext

@@ -34,8 +34,9 @@ from raftmq.protocols.amqp.declarations import Declaration, from_label
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.queue_interface import Message, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queue_interface import Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues, redacted
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, AmqpContext
 from raftmq.protocols.amqp.topology import queue_creation

@@ -52,7 +52,8 @@ from raftmq.protocols.amqp.effective_arguments import with_policy
 from raftmq.protocols.amqp.leased_delivery import ReceiveResult
 from raftmq.protocols.amqp.message_envelope import Envelope
 from raftmq.protocols.amqp.publish_batcher import BATCH_BYTES, BATCH_MAX, Outbox
-from raftmq.protocols.amqp.queue_interface import Message, Receipt, Settlement
+from raftmq.protocols.amqp.queue_interface import Receipt, Settlement
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.record_mapping import envelope_of, key_of, written_record
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.x_death import REJECTED

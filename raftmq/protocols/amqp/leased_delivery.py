@@ -28,7 +28,8 @@ from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, WorkClass
 from raftmq.protocols.amqp.consumer_selection import Demand, QueueConsumer
 from raftmq.protocols.amqp.declarations import LEASE_MS, Declaration
-from raftmq.protocols.amqp.queue_interface import Message, Queue, Settlement
+from raftmq.protocols.amqp.queue_interface import Queue, Settlement
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
 
 _log = structlog.get_logger(__name__)

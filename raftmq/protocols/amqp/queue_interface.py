@@ -1,19 +1,17 @@
-"""The interface of all queues, and the types that they share: messages, delivery outcomes and publisher confirm
-trackers.
-"""
+"""The interface of all queues, and the types that they share: delivery outcomes and publisher confirm trackers."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Protocol
+from typing import Protocol
 
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.consumer_selection import ConsumerRotation, QueueConsumer, SingleActiveConsumer
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.message_envelope import Envelope
+from raftmq.protocols.amqp.queued_message import Message
 
 MESSAGE_BYTES = 400
 """The approximate memory overhead of a message, in addition to its body and envelope."""
@@ -28,22 +26,6 @@ class Settlement(IntEnum):
     """The message is dead-lettered if its queue has a dead-letter exchange, and dropped otherwise."""
     UNDELIVERED = 4
     """The message is requeued without counting as a delivery."""
-
-
-@dataclass(slots=True, eq=False)
-class Message:
-    """A message in one queue."""
-
-    envelope: Envelope
-    body: bytes
-    deliveries: int = 0
-    """The number of earlier deliveries."""
-    token: bytes = b""
-    """The token that identifies its lease."""
-    place: Any = None
-    """Per-message state that only the message's queue uses."""
-    too_late: Callable[[], None] | None = None
-    """This is called if its acknowledgement arrived after the lease had expired."""
 
 
 class Receipt:

@@ -25,7 +25,8 @@ from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.consumer_selection import ConsumerRotation, QueueConsumer
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.errors import AmqpError, Code
-from raftmq.protocols.amqp.queue_interface import Message, Queue, Settlement
+from raftmq.protocols.amqp.queue_interface import Queue, Settlement
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.record_mapping import envelope_of
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.stream_arguments import FIRST, LAST, NEXT, OFFSET, CombinedFilter, Subscription

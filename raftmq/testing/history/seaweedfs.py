@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftmq.node.object_store.opening import StoreOptions
+from raftmq.node.object_store.options import StoreOptions
 
 PORT_COUNT = 8
 BUCKET = "raftmq"

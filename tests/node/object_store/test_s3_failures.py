@@ -13,7 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from raftmq.node.object_store.interface import AccessDenied, ObjectStore, StoreMisconfigured
-from raftmq.node.object_store.opening import StoreOptions, open_store, probe
+from raftmq.node.object_store.opening import open_store, probe
+from raftmq.node.object_store.options import StoreOptions
 from raftmq.testing.sim.world.object_store import SimObjectStore
 from tests.clock import LoopClock
 

@@ -28,7 +28,8 @@ from raftmq.node.object_store.interface import (
     StoreMisconfigured,
     StoreUnavailable,
 )
-from raftmq.node.object_store.opening import StoreOptions, open_store, probe
+from raftmq.node.object_store.opening import open_store, probe
+from raftmq.node.object_store.options import StoreOptions
 from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 

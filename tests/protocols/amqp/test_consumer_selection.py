@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftmq.protocols.amqp.consumer_selection import SAMPLE, ConsumerRotation, Demand, SingleActiveConsumer
-from raftmq.protocols.amqp.queue_interface import Message
+from raftmq.protocols.amqp.queued_message import Message
 
 
 @dataclass(eq=False)

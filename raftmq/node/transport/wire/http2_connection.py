@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from hpack import HPACKError
 from hyperframe import frame as frames
@@ -23,9 +23,6 @@ from hyperframe.exceptions import HyperframeError
 from raftmq.common.aligned_timers import until_turn_s
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.node.transport.wire.headers import HEADERS_BYTES_MAX, Headers, Unpacker
-
-if TYPE_CHECKING:
-    from raftmq.node.transport.wire.grpc_call import Call
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HEAD = struct.Struct(">IBI")
@@ -112,6 +109,25 @@ def window_update(call: int, credit: int) -> bytes:
     return HEAD.pack(4 << 8 | WINDOW_UPDATE, 0, call) + credit.to_bytes(4)
 
 
+class Stream(Protocol):
+    """What a connection needs from a call, which occupies one HTTP/2 stream."""
+
+    window: int
+
+    @property
+    def is_between_messages(self) -> bool: ...
+
+    def send_more(self) -> bool: ...
+
+    def receive_headers(self, headers: Headers, *, is_last: bool) -> None: ...
+
+    def receive(self, data: memoryview, size: int, *, is_last: bool) -> None: ...
+
+    def receive_message(self, message: bytes, size: int) -> None: ...
+
+    def fail(self, reason: str, *, is_refused: bool = False) -> None: ...
+
+
 class Connection(asyncio.Protocol):
     """The base class of HTTP/2 connections. Subclasses define how calls start. ``ended`` resolves to the reason once
     the socket is closed."""
@@ -123,8 +139,8 @@ class Connection(asyncio.Protocol):
         """Why the connection has ended, or empty while it is open."""
         self.names: tuple[str, ...] | None = None
         """The DNS names in the peer's certificate, or None for plain text."""
-        self.calls: dict[int, Call] = {}
-        self.waiting: dict[int, Call] = {}
+        self.calls: dict[int, Stream] = {}
+        self.waiting: dict[int, Stream] = {}
         """Calls with data that flow control has blocked, in round-robin order."""
         self.newest_call = 0
         self.is_paused = False

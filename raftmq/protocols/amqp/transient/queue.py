@@ -22,7 +22,8 @@ from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservati
 from raftmq.node.scheduling.scheduler import must_pause
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.queue_interface import MESSAGE_BYTES, Message, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queue_interface import MESSAGE_BYTES, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
 
 

@@ -14,7 +14,8 @@ from raftmq.protocols.amqp.consumer_selection import Demand
 from raftmq.protocols.amqp.leased_delivery import ReceiveResult
 from raftmq.protocols.amqp.message_envelope import Envelope
 from raftmq.protocols.amqp.publish_batcher import Outbox
-from raftmq.protocols.amqp.queue_interface import Message, Receipt, Settlement
+from raftmq.protocols.amqp.queue_interface import Receipt, Settlement
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import Home
 

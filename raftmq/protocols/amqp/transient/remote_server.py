@@ -17,8 +17,9 @@ from raftmq.protocols.amqp.consumer_selection import Demand
 from raftmq.protocols.amqp.declarations import LEASE_MS
 from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE, Envelope
 from raftmq.protocols.amqp.publish_batcher import BATCH_BYTES
-from raftmq.protocols.amqp.queue_interface import Message, Receipt, Settlement
+from raftmq.protocols.amqp.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queue_registry import Queues
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation

@@ -26,7 +26,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.fetch import FetchMethod
 from raftmq.node.broker.queues.receive import ReceiveMethod, partition_of, unpack_token
 from raftmq.protocols.amqp.leased_delivery import LeasedQueue
-from raftmq.protocols.amqp.queue_interface import Message, Settlement
+from raftmq.protocols.amqp.queue_interface import Settlement
+from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.kafka.fetches import _Fetch as KafkaFetch
 from raftmq.testing.chaos.application.triggers import (
     DIRECTORY_VARIABLE,
