@@ -50,6 +50,7 @@ ALIASES = {
     "raftmq.client.records": "raftmq.client._produce.record_encoding",
     "raftmq.client.settling": "raftmq.client._queue.acknowledgements",
     "raftmq.client.transaction_user": "raftmq.client._produce.transaction_manager",
+    "raftmq.common.health": "raftmq.health",
     "raftmq.frozen": "raftmq.common.frozen_dataclass",
     "raftmq.machines": "raftmq.core.state_machine_factory",
     "raftmq.measure": "raftmq.common.histogram",
@@ -60,7 +61,7 @@ ALIASES = {
     "raftmq.schema": "raftmq.common.settings_schema",
     "raftmq.sim.playground": "raftmq.testing.sim.playground",
     "raftmq.status": "raftmq.common.grpc_status",
-    "raftmq.survey": "raftmq.common.health",
+    "raftmq.survey": "raftmq.health",
     "raftmq.testkit": "raftmq.testing.history",
 }
 """The current name of each module or package that has moved. The modules of a package move with it."""

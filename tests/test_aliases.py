@@ -26,7 +26,7 @@ assert Tls is raftmq.Tls
 print(raftmq.survey.types.__name__, scram.__name__, router.__name__, partition_for_key.__module__)
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [
-        "raftmq.common.health.types",
+        "raftmq.health.types",
         "raftmq.common.auth.scram",
         "raftmq.client._net.router",
         "raftmq.core.records.batch",
@@ -35,7 +35,7 @@ print(raftmq.survey.types.__name__, scram.__name__, router.__name__, partition_f
 
 def test_class_pickled_by_an_earlier_release_can_be_loaded():
     found = pickle.loads(b"craftmq.survey.types\nClusterDescription\n.")
-    assert found.__module__ == "raftmq.common.health.types"
+    assert found.__module__ == "raftmq.health.types"
 
 
 def test_unknown_module_under_an_old_import_path_is_not_found():

@@ -19,13 +19,13 @@ from raftmq.client.types import (
     ReplicaDescription,
     TopicDescription,
 )
-from raftmq.common.health.assessment import Health as Health
-from raftmq.common.health.assessment import Level as Level
-from raftmq.common.health.assessment import Snapshot as Snapshot
-from raftmq.common.health.assessment import client_certificates, numbers, warnings
-from raftmq.common.health.assessment import health as health
-from raftmq.common.health.assessment import unready as unready
-from raftmq.common.health.tls_migration import missing_rules, progress
+from raftmq.health.assessment import Health as Health
+from raftmq.health.assessment import Level as Level
+from raftmq.health.assessment import Snapshot as Snapshot
+from raftmq.health.assessment import client_certificates, numbers, warnings
+from raftmq.health.assessment import health as health
+from raftmq.health.assessment import unready as unready
+from raftmq.health.tls_migration import missing_rules, progress
 
 _NEW_CLUSTER = 1
 """A copy of the value in ``metadata.feature_gates``, which commands do not import because it needs the server."""

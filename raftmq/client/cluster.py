@@ -23,11 +23,11 @@ from raftmq.client.types import (
     ServerDescription,
 )
 from raftmq.common import rpc_methods
-from raftmq.common.health.merge_reports import Survey as Survey
-from raftmq.common.health.merge_reports import joined as joined
-from raftmq.common.health.merge_reports import newest
 from raftmq.common.rpc import Method
 from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, RaftmqError, Unavailable
+from raftmq.health.merge_reports import Survey as Survey
+from raftmq.health.merge_reports import joined as joined
+from raftmq.health.merge_reports import newest
 from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 
 RECOVERY_TIMEOUT_MS = 30_000

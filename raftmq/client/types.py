@@ -13,24 +13,24 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, NamedTuple, TypeVar, cast
 
-from raftmq.common.health.types import ClusterDescription as ClusterDescription
-from raftmq.common.health.types import ClusterNodeDescription as ClusterNodeDescription
-from raftmq.common.health.types import ClusterVersion as ClusterVersion
-from raftmq.common.health.types import NodeDescription as NodeDescription
-from raftmq.common.health.types import NodeLink as NodeLink
-from raftmq.common.health.types import NodeShare as NodeShare
-from raftmq.common.health.types import NodeView as NodeView
-from raftmq.common.health.types import OperationDescription as OperationDescription
-from raftmq.common.health.types import OperationPlan as OperationPlan
-from raftmq.common.health.types import PartitionDescription as PartitionDescription
-from raftmq.common.health.types import PlannedMove as PlannedMove
-from raftmq.common.health.types import ReplicaDescription as ReplicaDescription
-from raftmq.common.health.types import Restraint as Restraint
-from raftmq.common.health.types import Saturation as Saturation
-from raftmq.common.health.types import ServerDescription as ServerDescription
-from raftmq.common.health.types import TopicDescription as TopicDescription
-from raftmq.common.health.types import UserLoad as UserLoad
-from raftmq.common.health.types import VersionHold as VersionHold
+from raftmq.health.types import ClusterDescription as ClusterDescription
+from raftmq.health.types import ClusterNodeDescription as ClusterNodeDescription
+from raftmq.health.types import ClusterVersion as ClusterVersion
+from raftmq.health.types import NodeDescription as NodeDescription
+from raftmq.health.types import NodeLink as NodeLink
+from raftmq.health.types import NodeShare as NodeShare
+from raftmq.health.types import NodeView as NodeView
+from raftmq.health.types import OperationDescription as OperationDescription
+from raftmq.health.types import OperationPlan as OperationPlan
+from raftmq.health.types import PartitionDescription as PartitionDescription
+from raftmq.health.types import PlannedMove as PlannedMove
+from raftmq.health.types import ReplicaDescription as ReplicaDescription
+from raftmq.health.types import Restraint as Restraint
+from raftmq.health.types import Saturation as Saturation
+from raftmq.health.types import ServerDescription as ServerDescription
+from raftmq.health.types import TopicDescription as TopicDescription
+from raftmq.health.types import UserLoad as UserLoad
+from raftmq.health.types import VersionHold as VersionHold
 from raftmq.v1 import types_pb2
 
 Headers = Sequence[tuple[str, bytes]]

@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftmq.common import rpc_methods
-from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import FLAG_CONTROL, open_records
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import OffsetOutOfRange
+from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES, Append
 from raftmq.mirror.connection import Connection
 from raftmq.mirror.positions import Bounds

@@ -7,8 +7,8 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from raftmq.common.health.types import TopicDescription
 from raftmq.errors import MessageTooLarge, MirrorFenced, PreconditionFailed, RaftmqError, UnexpectedOffset
+from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import pack, parse_record
 from raftmq.mirror.destination import Destination, LastRecord
 from raftmq.mirror.positions import Bounds

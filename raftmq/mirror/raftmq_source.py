@@ -9,12 +9,12 @@ from itertools import product
 
 from raftmq.client.client import Client
 from raftmq.common import rpc_methods
-from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import FLAG_CONTROL, PRIORITY_MAX, open_record_set
 from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch, NotReady, OffsetOutOfRange, PermissionDenied, UnknownGroup, UnknownQueueGroup
+from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_BYTES
 from raftmq.mirror.connection import Connection
 from raftmq.mirror.positions import Bounds, Commit, QueuePosition

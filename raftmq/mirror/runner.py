@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from raftmq.client.client import Client
-from raftmq.common.health.types import TopicDescription
 from raftmq.core.metadata.mirror_demotion import PENDING
 from raftmq.errors import AlreadyExists, RaftmqError
+from raftmq.health.types import TopicDescription
 from raftmq.mirror import state_catalog
 from raftmq.mirror.definition_scope import Selection
 from raftmq.mirror.definition_sync import DefinitionSync, Snapshot

@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import product
 
-from raftmq.common.health.types import TopicDescription
 from raftmq.errors import (
     InvalidArgument,
     MirrorFenced,
@@ -18,6 +17,7 @@ from raftmq.errors import (
     UnexpectedVersion,
     UnknownQueueGroup,
 )
+from raftmq.health.types import TopicDescription
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, to_wire
 from raftmq.mirror.partition_copier import PartitionCopier

@@ -28,8 +28,8 @@ from raftmq.client.types import (
     TopicDescription,
     VersionHold,
 )
-from raftmq.common.health.assessment import CHOSEN_REPLICAS_VERSION, count_replicas, warnings
 from raftmq.core.metadata.image import REPLICATION_FACTORS
+from raftmq.health.assessment import CHOSEN_REPLICAS_VERSION, count_replicas, warnings
 from tests.support.messages import says
 
 

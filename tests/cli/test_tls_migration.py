@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 import pytest
 
 from raftmq.client.types import NodeView
-from raftmq.common.health.tls_migration import commands, progress, with_commands
-from raftmq.common.health.types import MissingRule
+from raftmq.health.tls_migration import commands, progress, with_commands
+from raftmq.health.types import MissingRule
 
 UNTIL = datetime(2030, 1, 1, tzinfo=UTC)
 KINDS = {

@@ -14,10 +14,10 @@ import pytest
 
 from raftmq.client.client import Client
 from raftmq.common import rpc_methods
-from raftmq.common.health.types import TopicDescription
 from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.mirrored_batch import check_mirrored
 from raftmq.errors import InvalidArgument, MirrorFenced, RaftmqError, TopicReadOnly, UnexpectedOffset
+from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import BATCH_RECORDS, Append, pack
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, from_wire, to_wire

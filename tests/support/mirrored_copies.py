@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from raftmq.client.client import Client
-from raftmq.common.health.types import TopicDescription
+from raftmq.health.types import TopicDescription
 from raftmq.mirror.batch_builder import pack
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import findings_of, wait_for_mirror, wait_until_complete

@@ -9,7 +9,7 @@ import typer
 from raftmq.cli import output
 from raftmq.cli.command_runner import JsonOption, Target, Work, YesOption, client_command, confirm
 from raftmq.client.connections import ConnectionDescription, ConnectionProtocol, ConsumerDescription
-from raftmq.common.health.assessment import duration, name_nodes
+from raftmq.health.assessment import duration, name_nodes
 
 app = typer.Typer(help="List and close the client connections of all protocols.", no_args_is_help=True)
 

@@ -33,8 +33,8 @@ from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.monitoring import TopicSize
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
-from raftmq.common.health.assessment import count_replicas
 from raftmq.errors import RaftmqError
+from raftmq.health.assessment import count_replicas
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
 UNTIERED_SIZE_WITHIN_S = 2.0

@@ -11,15 +11,15 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from raftmq.client.types import BatchReceipt, PartitionOffsets, ProducerDescription, TopicDescription
-from raftmq.common.health.protobuf_conversion import cluster as cluster
-from raftmq.common.health.protobuf_conversion import cluster_version as cluster_version
-from raftmq.common.health.protobuf_conversion import node as node
-from raftmq.common.health.protobuf_conversion import operation as operation
-from raftmq.common.health.protobuf_conversion import partition as partition
-from raftmq.common.health.protobuf_conversion import replica as replica
-from raftmq.common.health.protobuf_conversion import server as server
-from raftmq.common.health.protobuf_conversion import topic as topic
 from raftmq.errors import InvalidArgument, UnknownPartition
+from raftmq.health.protobuf_conversion import cluster as cluster
+from raftmq.health.protobuf_conversion import cluster_version as cluster_version
+from raftmq.health.protobuf_conversion import node as node
+from raftmq.health.protobuf_conversion import operation as operation
+from raftmq.health.protobuf_conversion import partition as partition
+from raftmq.health.protobuf_conversion import replica as replica
+from raftmq.health.protobuf_conversion import server as server
+from raftmq.health.protobuf_conversion import topic as topic
 from raftmq.v1 import broker_pb2, types_pb2
 
 Fields = ParamSpec("Fields")

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftmq.common.health.assessment import Level, Snapshot
-from raftmq.common.health.types import (
+from raftmq.health.assessment import Level, Snapshot
+from raftmq.health.types import (
     OperationDescription,
     Restraint,
     TopicDescription,

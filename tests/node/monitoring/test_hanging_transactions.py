@@ -6,9 +6,9 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq.common.health.assessment import Level
 from raftmq.common.rpc import AnyMethod
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
+from raftmq.health.assessment import Level
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
 from raftmq.v1 import broker_pb2, transactions_pb2

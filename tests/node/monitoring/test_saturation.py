@@ -17,10 +17,10 @@ from raftmq.cli import status_formatting
 from raftmq.cli.commands import connection, quota
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.common.health import protobuf_conversion
-from raftmq.common.health.assessment import Level, Snapshot, health
-from raftmq.common.health.types import Saturation, UserLoad
 from raftmq.common.protobuf_conversion import from_message
+from raftmq.health import protobuf_conversion
+from raftmq.health.assessment import Level, Snapshot, health
+from raftmq.health.types import Saturation, UserLoad
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring import alerts, diagnostics
 from raftmq.node.broker.monitoring.saturation import MEMORY_WAIT_S, NAME_MAX, is_saturated, saturation

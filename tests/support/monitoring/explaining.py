@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftmq.common.health.assessment import Snapshot
-from raftmq.common.health.merge_reports import Survey
-from raftmq.common.health.types import (
+from raftmq.health.assessment import Snapshot
+from raftmq.health.merge_reports import Survey
+from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
     NodeDescription,

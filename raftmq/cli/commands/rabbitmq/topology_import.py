@@ -20,7 +20,6 @@ from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.health.types import TopicDescription
 from raftmq.common.virtual_hosts import VirtualHost
 from raftmq.core.metadata.exchanges import Binding, BindingHeader
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION, LARGE_BATCHES, batch_bytes_max
@@ -35,6 +34,7 @@ from raftmq.errors import (
     RaftmqError,
     Unimplemented,
 )
+from raftmq.health.types import TopicDescription
 from raftmq.protocols.amqp.declarations import (
     EXCHANGE_TYPES,
     GROUP,

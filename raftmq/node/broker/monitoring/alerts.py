@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from raftmq.common.auth.acl_rules import is_own
-from raftmq.common.health.assessment import Snapshot, count, duration, findings
+from raftmq.health.assessment import Snapshot, count, duration, findings
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.monitoring.group_diagnostics import name_sources
 from raftmq.node.broker.monitoring.stuck_queues import cause_of

@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from shlex import quote
 
-from raftmq.common.health import saturation
-from raftmq.common.health.assessment import Level, Snapshot, count, duration, health, name_nodes
-from raftmq.common.health.types import (
+from raftmq.health import saturation
+from raftmq.health.assessment import Level, Snapshot, count, duration, health, name_nodes
+from raftmq.health.types import (
     ClusterNodeDescription,
     OperationDescription,
     PartitionDescription,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from shlex import quote
 
-from raftmq.common.health.assessment import Level, count, duration
+from raftmq.health.assessment import Level, count, duration
 from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.node.broker.monitoring.hanging_transactions import Position
 from raftmq.node.broker.monitoring.stuck_queues import cause_of

@@ -8,9 +8,9 @@ from typing import Protocol
 
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.health.assessment import Level, duration
 from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import RaftmqError
+from raftmq.health.assessment import Level, duration
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.monitoring.diagnostics import Explanation
 from raftmq.v1 import broker_pb2, transactions_pb2

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import is_own
 from raftmq.common.auth.principals import NODE
-from raftmq.common.health import protobuf_conversion
-from raftmq.common.health.assessment import Level, Snapshot, health, warnings
-from raftmq.common.health.merge_reports import Survey
-from raftmq.common.health.tls_migration import progress
-from raftmq.common.health.types import ClusterDescription, ClusterNodeDescription
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
+from raftmq.health import protobuf_conversion
+from raftmq.health.assessment import Level, Snapshot, health, warnings
+from raftmq.health.merge_reports import Survey
+from raftmq.health.tls_migration import progress
+from raftmq.health.types import ClusterDescription, ClusterNodeDescription
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher

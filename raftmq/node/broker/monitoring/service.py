@@ -12,8 +12,6 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
-from raftmq.common.health import protobuf_conversion
-from raftmq.common.health.assessment import Level, Snapshot
 from raftmq.common.ids import LogIndex, NodeId, Offset, QueueId
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
@@ -22,6 +20,8 @@ from raftmq.core.metadata.streams import is_stream
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPartition, UnknownTopic
+from raftmq.health import protobuf_conversion
+from raftmq.health.assessment import Level, Snapshot
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher

@@ -9,9 +9,9 @@ from copy import deepcopy
 from typing import Any
 
 from raftmq.common import rpc_methods
-from raftmq.common.health.assessment import count, duration
 from raftmq.common.rpc import Method, RequestT
 from raftmq.errors import InvalidArgument, PreconditionFailed
+from raftmq.health.assessment import count, duration
 from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import cluster_pb2
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.auth.acl_rules import Resource
-from raftmq.common.health.assessment import count, numbers
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
+from raftmq.health.assessment import count, numbers
 from raftmq.node.broker.monitoring.dead_letters import CHOSEN_MAX
 from raftmq.node.broker.monitoring.protocol_queue_names import declared_name, queue_name
 from raftmq.node.broker.plans.plan_builder import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shlex import quote
 
-from raftmq.common.health.types import Saturation, UserLoad
+from raftmq.health.types import Saturation, UserLoad
 
 ADD_CAPACITY = "add nodes or processes"
 _LISTED_PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")

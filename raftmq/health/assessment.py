@@ -10,10 +10,10 @@ from enum import Enum
 from statistics import median_low
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.health import saturation
-from raftmq.common.health.merge_reports import Survey
-from raftmq.common.health.tls_migration import before_permissions, commands, missing_rules, with_commands
-from raftmq.common.health.types import (
+from raftmq.health import saturation
+from raftmq.health.merge_reports import Survey
+from raftmq.health.tls_migration import before_permissions, commands, missing_rules, with_commands
+from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
     NodeView,

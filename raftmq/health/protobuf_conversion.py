@@ -5,7 +5,8 @@ from __future__ import annotations
 from datetime import UTC
 from typing import Any
 
-from raftmq.common.health.types import (
+from raftmq.common.protobuf_conversion import from_message
+from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
     ClusterVersion,
@@ -22,7 +23,6 @@ from raftmq.common.health.types import (
     TopicDescription,
     VersionHold,
 )
-from raftmq.common.protobuf_conversion import from_message
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import broker_pb2, cluster_pb2, rules_pb2
 

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.health.types import MissingRule, NodeView
+from raftmq.health.types import MissingRule, NodeView
 
 HOSTS_NAMED = 5
 COMMANDS_SHOWN = 10

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.health.types import (
+from raftmq.health.types import (
     ClusterDescription,
     ClusterNodeDescription,
     PartitionDescription,
