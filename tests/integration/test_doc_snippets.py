@@ -21,9 +21,10 @@ from tests.integration.toolchains import ROOT, tool
 pytestmark = pytest.mark.integration
 
 NOT_FOR_SHARED_NODES = (
-    "python3 -m venv .venv && . .venv/bin/activate",
-    "pip install .",
-    "raftmq up --detach",
+    "uv tool install git+REPOSITORY_URL",
+    "git clone REPOSITORY_URL raftmq && cd raftmq",
+    "python3 -m venv .venv && . .venv/bin/activate && pip install .",
+    "raftmq init quickstart && cd quickstart && raftmq up --detach",
     "make demo",
     "make test",
     "raftmq sim --seeds 1000",
@@ -82,14 +83,16 @@ async def record_counts(cluster: LocalCluster) -> list[int]:
 
 async def test_readme_snippets_run_and_print_the_expected_output(cluster: LocalCluster, tmp_path: Path) -> None:
     outputs = []
+    [shown] = [code for language, code in snippets("README.md") if language == "text"]
     for language, code in snippets("README.md"):
         if language == "sh":
             lines = code.splitlines()
             code = "\n".join(line for line in lines if line.partition("#")[0].strip() not in NOT_FOR_SHARED_NODES)
-        if code:
+        if code and language != "text":
             outputs.append(await run_on(cluster, language, code, tmp_path))
     quick_start, python = outputs
     assert quick_start.endswith("\nhello\n")
+    assert set(quick_start.splitlines()) <= set(shown.splitlines())
     assert python.endswith("0 b'customer-7' b'hello'\n")
 
 
