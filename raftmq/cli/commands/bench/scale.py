@@ -1,4 +1,26 @@
-"""``raftmq bench scale`` measures the costs of a node that must not grow with the amount of its data."""
+"""``raftmq bench scale`` measures the costs of a node that must not grow with the amount of its data.
+
+It runs single nodes of its own with default settings, in these parts:
+
+- ``writes`` fills a topic with incompressible 4 KB records to 1 GB, and then to 10 GB. For the last 500 MB before each
+  size, it divides the bytes that the process wrote to the disk by the payload. Both readings are taken after the node
+  has written nothing for 30 s, so deferred writes count.
+- ``deletion`` deletes that topic, and reports the disk use of the data directory after at most a minute.
+- ``retention`` passes 2 GB through a topic that retains 100 MB, while another topic keeps one record per 8 MB. It
+  reports the disk use after at most a minute.
+- ``entries`` writes 20 million log entries of one record each straight into the stopped node's store, as copies of an
+  entry that the node wrote. The node is started once to apply them.
+- ``dead-letters`` and ``ids`` add a million of each through the API, and report the growth of resident memory, both in
+  the running node and after a restart.
+- ``backup`` runs ``raftmq backup`` on the node that holds the entries, dead letters and ids.
+
+The start is measured after SIGKILL of the idle node that holds all three kinds of state, with a warm page cache. It
+lasts from the launch of the process until the node serves every partition, and is compared with the empty node.
+
+A freeze is the CPU time that the node uses while one request for ``/healthz`` waits. Requests are 10 ms apart, which is
+also the resolution. They run during the backup and the deletions, and during the start from its first answer on, so the
+opening of RocksDB does not count.
+"""
 
 from __future__ import annotations
 
