@@ -1,4 +1,4 @@
-"""Every new gRPC method must be listed in LEVELS and in the comment of `api_level`."""
+"""Every new gRPC method must be listed in LEVELS and in the table of proto/README.md."""
 
 from __future__ import annotations
 
@@ -53,8 +53,7 @@ def test_every_grpc_method_belongs_to_exactly_one_api_level() -> None:
     assert set(brought) == {f"{service.name}.{method.name}" for service in services() for method in service.methods}
 
 
-def test_api_level_is_the_newest_and_the_proto_documents_every_level() -> None:
+def test_api_level_is_the_newest_and_every_level_is_documented() -> None:
     assert max(LEVELS) == API_LEVEL
-    comment = re.search(r"((?: *//.*\n)+) *uint32 api_level", (ROOT / "proto/raftmq/v1/broker.proto").read_text())
-    assert comment is not None
-    assert [int(level) for level in re.findall(r"(\d+): ", comment[1])] == sorted(LEVELS)
+    listed = re.findall(r"^\| (\d+) \|", (ROOT / "proto/README.md").read_text(), re.MULTILINE)
+    assert [int(level) for level in listed] == sorted(LEVELS)
