@@ -8,7 +8,7 @@ DEMO_STAMP := $(VENV)/.demo-installed
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PROTOS := $(shell find proto -name '*.proto')
 
-.PHONY: help demo test test-all durations upgrade life slow sim mutants fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto console docs clean
+.PHONY: help demo test test-all durations upgrade life slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -58,7 +58,7 @@ life: $(STAMP) ## Grow, renew, repair and upgrade a cluster by the manual, in ne
 	@$(BIN)/python -m pytest tests/integration/test_cluster_lifecycle.py
 
 slow: $(STAMP) ## Run the slow tests, such as clients in other languages, chaos experiments and benchmarks
-	@$(BIN)/python -m pytest -m slow
+	@$(BIN)/python -m pytest -m slow $(if $(TURN),--turn $(TURN))
 
 SEEDS ?= 1000
 
@@ -67,6 +67,14 @@ sim: $(STAMP) ## Simulate SEEDS clusters (default 1000) under faults, on all cor
 
 mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it; resumes an interrupted run
 	@$(BIN)/python -m tests.mutants --table
+
+# The slow tests of these folders are simulations, so their results depend only on the commit.
+SIMULATED := tests/core tests/node tests/protocols tests/mirror tests/testing/sim
+
+rotation: TURN ?= $(shell git rev-list --count HEAD)
+rotation: $(STAMP) ## Run a tenth of the mutants and of the slow simulations; TURN (default: the commit's number) selects it
+	@$(BIN)/python -m tests.mutants --turn $(TURN)
+	@$(PYTEST) -m 'slow and not integration' --turn $(TURN) $(SIMULATED)
 
 EXAMPLES ?= 500
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import suites
+from tests import rotation, suites
 from tests.forking import Forks, forked_commands
 
 if TYPE_CHECKING:
@@ -43,6 +43,9 @@ settings.load_profile("seeded")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=("quick", "extended"), help="Run only the tests of 'make test', or the others.")
+    parser.addoption(
+        "--turn", type=int, metavar="N", help="Run only the tenth of the tests whose turn is N, modulo 10."
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -50,9 +53,15 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if suite := config.getoption("suite"):
-        config.hook.pytest_deselected(items=[item for item in items if suites.suite_of(item) != suite])
-        items[:] = [item for item in items if suites.suite_of(item) == suite]
+    suite, turn = config.getoption("suite"), config.getoption("turn")
+
+    def is_selected(item: pytest.Item) -> bool:
+        is_in_suite = suite is None or suites.suite_of(item) == suite
+        return is_in_suite and (turn is None or rotation.is_in_share(item.nodeid, turn))
+
+    if deselected := [item for item in items if not is_selected(item)]:
+        config.hook.pytest_deselected(items=deselected)
+        items[:] = filter(is_selected, items)
 
 
 def pytest_collection_finish() -> None:
