@@ -80,9 +80,11 @@ def crash_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Itera
     return _points(plan, node, die if power else kill, every)
 
 
-def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
+def install_points(
+    node: int, power: bool, seed: int = 0, every: int = 1, first: int = 0
+) -> Iterator[tuple[str, Result]]:
     """Test every crash point of a snapshot installation: while node 3 catches up, crash `node` one event loop iteration
-    later in each run (or `every` iterations later).
+    later in each run (or `every` iterations later), starting at iteration `first`.
 
     Node 3 is offline until the others have deleted the entries that it lacks. The crash points lie between its return
     and the moment at which its log starts where theirs do. One of the other nodes sends the snapshot, and both keep
@@ -95,7 +97,7 @@ def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Ite
         steps=[down],
         retention=RetentionPlan(size_bytes=200, trim_ms=20, part_bytes=1, bytes_per_s=4_000),
     )
-    return _points(plan, node, die if power else kill, every, _is_returning)
+    return _points(plan, node, die if power else kill, every, _is_returning, first=first)
 
 
 def _is_returning(simulation: Simulation) -> bool:
@@ -112,9 +114,9 @@ def _is_returning(simulation: Simulation) -> bool:
     return groups[-1].node.last_index + 1 < max(replica.row.raft_start for replica in groups[:-1])
 
 
-def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
+def moves(happens: Happens, node: int, seed: int = 0, every: int = 1, first: int = 0) -> Iterator[tuple[str, Result]]:
     """Test every point of a replica move: move a replica of partition 0 repeatedly, and inject an event one event loop
-    iteration of `node` later each time (or `every` iterations later).
+    iteration of `node` later each time (or `every` iterations later), starting at iteration `first`.
 
     Each run calls `happens` at its turn.
     """
@@ -124,7 +126,7 @@ def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterato
         node_core = simulation.cluster.nodes[node].node_core
         return node_core is not None and bool(node_core.controller.image.running())
 
-    return _points(plan, node, happens, every, is_moving, _move)
+    return _points(plan, node, happens, every, is_moving, _move, first=first)
 
 
 def _move(simulation: Simulation) -> None:
@@ -181,6 +183,7 @@ def _points(
     every: int,
     counts: Callable[[Simulation], bool] = lambda simulation: True,
     begin: Callable[[Simulation], None] = lambda simulation: None,
+    first: int = 0,
 ) -> Iterator[tuple[str, Result]]:
     """Run `plan` repeatedly, calling `happens` one event loop iteration of `node` later each time (or `every`
     iterations later). Yields a description and the result of each run.
@@ -189,7 +192,7 @@ def _points(
 
     ``begin`` is called at the start of that phase.
     """
-    for at in count(0, every):
+    for at in count(first, every):
         point = _Point(Simulation(plan), node, at, happens, counts)
         point.simulation.began = partial(point.arm, begin)
         result = finish(point.simulation)

@@ -21,6 +21,8 @@ from raftmq.testing.sim.world.network import Cut
 
 SLOW_MARKS = (pytest.mark.slow, pytest.mark.timeout(0))
 WHOLE = pytest.param(1, marks=SLOW_MARKS, id="whole")
+PARTS = 5
+"""The longest scenarios are divided into interleaved parts, so that none fills a turn of ``make rotation``."""
 
 
 @pytest.mark.parametrize("every", [16, WHOLE])
@@ -41,24 +43,28 @@ def test_cluster_survives_a_node_crash_at_any_step(node: int, power: bool, every
 
 
 @pytest.mark.parametrize(
-    "node, every",
+    "node, every, first",
     [
-        pytest.param(1, 190, id="sender"),
-        pytest.param(3, 80, id="installer"),
-        pytest.param(1, 1, marks=SLOW_MARKS, id="sender, whole"),
-        pytest.param(3, 1, marks=SLOW_MARKS, id="installer, whole"),
+        pytest.param(1, 190, 0, id="sender"),
+        pytest.param(3, 80, 0, id="installer"),
+        *(pytest.param(1, PARTS, part, marks=SLOW_MARKS, id=f"sender, part {part}") for part in range(PARTS)),
+        *(pytest.param(3, PARTS, part, marks=SLOW_MARKS, id=f"installer, part {part}") for part in range(PARTS)),
     ],
 )
-def test_snapshot_install_survives_a_crash_at_any_step(node: int, every: int) -> None:
-    results = list(install_points(node, power=True, every=every))
+def test_snapshot_install_survives_a_crash_at_any_step(node: int, every: int, first: int) -> None:
+    results = list(install_points(node, power=True, every=every, first=first))
     assert len(results) >= -(-200 // every)
     assert [(point, result.error) for point, result in results if not result.passed] == []
     assert sum(result.states["snapshots installed"] for _, result in results) >= len(results)
 
 
-@pytest.mark.parametrize("every", [67, WHOLE])
+@pytest.mark.parametrize(
+    "every, first", [(67, 0), *(pytest.param(PARTS, part, marks=SLOW_MARKS) for part in range(PARTS))]
+)
 @pytest.mark.parametrize("happens, node", [(die, 1), (cancel, 1)], ids=["die", "cancel"])
-def test_replica_move_ends_after_a_crash_or_cancel_at_any_step(happens: Happens, node: int, every: int) -> None:
-    results = list(moves(happens, node, every=every))
+def test_replica_move_ends_after_a_crash_or_cancel_at_any_step(
+    happens: Happens, node: int, every: int, first: int
+) -> None:
+    results = list(moves(happens, node, every=every, first=first))
     assert len(results) >= -(-120 // every)
     assert [(point, result.error) for point, result in results if not result.passed] == []
