@@ -1,11 +1,13 @@
-"""``make test`` covers every package, and its files are chosen by their durations."""
+"""``make test`` covers every package, and its tests are chosen by their value first and their durations second."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
-from tests.suites import LISTED, TESTS, is_extended_file
-from tools.extended_tests import is_for_a_package, over_budget, read_durations
+from tests.suites import KEPT, LISTED, PINNED, TESTS
+from tools.extended_tests import MUTANT_TEST_MAX_S, choose, is_for_a_package, named_by_mutants, read_durations
 
 
 def test_files_listed_in_the_extended_suite_exist() -> None:
@@ -14,18 +16,59 @@ def test_files_listed_in_the_extended_suite_exist() -> None:
 
 def test_every_package_keeps_a_file_in_the_quick_suite() -> None:
     emptied = {path.parent for path in LISTED if is_for_a_package(path.parent)}
-    assert emptied - {path.parent for path in TESTS.rglob("test_*.py") if not is_extended_file(path)} == set()
+    assert emptied - {path.parent for path in TESTS.rglob("test_*.py") if path not in LISTED} == set()
+
+
+def test_pinned_files_exist_and_are_in_the_quick_suite() -> None:
+    assert sorted(path for path in PINNED if not path.is_file() or path in LISTED) == []
+
+
+def test_quick_tests_of_listed_files_are_named_by_mutants() -> None:
+    assert sorted(KEPT - named_by_mutants()) == [], "correct tests/extended.txt"
+
+
+def collected(suite: str, file: Path) -> set[str]:
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "--suite", suite, file]
+    lines = subprocess.check_output(command, cwd=TESTS.parent, text=True).splitlines()
+    return {line.partition("[")[0].rpartition("::")[2] for line in lines if "::" in line}
+
+
+def test_a_kept_test_is_quick_and_the_rest_of_its_file_is_extended() -> None:
+    file, _ = min(KEPT)
+    kept = {name for path, name in KEPT if path == file}
+    assert collected("quick", file) == kept
+    assert collected("extended", file).isdisjoint(kept)
 
 
 def test_quick_suite_keeps_each_packages_fastest_file_and_the_cheapest_tests() -> None:
     seconds = {"cli/many": [0.5] * 6, "cli/few": [2.0], "cli/short": [1.0], "node/slow": [5.0], "fuzz/slow": [5.0]}
-    durations = {TESTS / name: times for name, times in seconds.items()}
-    assert over_budget(durations, 10) == {TESTS / "cli/few", TESTS / "fuzz/slow"}
-    assert over_budget(durations, 0) == {TESTS / "cli/few", TESTS / "cli/many", TESTS / "fuzz/slow"}
+    durations = {TESTS / name: {"test": times} for name, times in seconds.items()}
+    assert choose(durations, 10, set(), ()) == ({TESTS / "cli/few", TESTS / "fuzz/slow"}, set())
+    assert choose(durations, 0, set(), ()) == ({TESTS / "cli/few", TESTS / "cli/many", TESTS / "fuzz/slow"}, set())
+
+
+def test_a_pinned_file_stays_quick_beyond_the_budget_and_displaces_cheaper_ones() -> None:
+    safety, cheap = TESTS / "fuzz/safety", TESTS / "fuzz/cheap"
+    assert choose({safety: {"test": [9.0]}, cheap: {"test": [1.0]}}, 5, {safety}, ()) == ({cheap}, set())
+
+
+def test_tests_that_mutants_name_get_the_budget_before_cheaper_files() -> None:
+    guard, cheap = TESTS / "fuzz/guard", TESTS / "fuzz/cheap"
+    durations = {guard: {"named": [2.0, 2.0], "other": [9.0]}, cheap: {"test": [2.0]}}
+    named = {(guard, "named")}
+    assert choose(durations, 3, set(), named) == ({guard}, set())
+    assert choose(durations, 5, set(), named) == ({guard, cheap}, named)
+    assert choose(durations, 15, set(), named) == (set(), set())
+
+
+def test_a_very_slow_test_stays_extended_although_a_mutant_names_it() -> None:
+    guard = TESTS / "fuzz/guard"
+    durations = {guard: {"named": [MUTANT_TEST_MAX_S + 1], "other": [100.0]}}
+    assert choose(durations, 100, set(), {(guard, "named")}) == ({guard}, set())
 
 
 def test_junit_report_durations_are_grouped_by_file(tmp_path: Path) -> None:
     names = ("test_suites", "test_suites.TestClass", "integration.test_smoke", "test_removed")
-    cases = "".join(f'<testcase classname="tests.{name}" time="1.5"/>' for name in names)
+    cases = "".join(f'<testcase classname="tests.{name}" name="test_a[1]" time="1.5"/>' for name in names)
     (tmp_path / "report.xml").write_text(f"<testsuites><testsuite>{cases}</testsuite></testsuites>")
-    assert read_durations(tmp_path / "report.xml") == {Path(__file__): [1.5, 1.5]}
+    assert read_durations(tmp_path / "report.xml") == {Path(__file__): {"test_a": [1.5, 1.5]}}
