@@ -114,10 +114,11 @@ def test_idle_http2_connections_use_little_memory(node: Node) -> None:
 
 
 def test_grpc_length_prefix_of_4_gib_keeps_memory_bounded(node: Node) -> None:
-    """The five-byte prefix declares 4 GiB, and is rejected before any of the body arrives."""
+    """The five-byte prefix declares 4 GiB, and none of the body arrives. The node serves others meanwhile."""
     promise = frame(http2.DATA, 0, 1, b"\x00" + (2**32 - 1).to_bytes(4, "big"))
     with memory_stays_bounded(node), Connection(node.client_port) as connection:
         connection.send(frame(http2.HEADERS, END_HEADERS, 1, request_headers(FETCH)) + promise)
+        node.canary()
         connection.send(frame(http2.GOAWAY, 0, 0, bytes(8)))
 
 

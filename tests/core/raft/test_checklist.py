@@ -541,8 +541,7 @@ def test_timeout_now_is_not_sent_to_a_lagging_transfer_target() -> None:
     solo.node.transfer_leadership(replica(3), solo.now)
     solo.acked(3, 5)
     assert [m for m in solo.take() if isinstance(m, TimeoutNow)] == []
-    solo.tick(ELECTION - 1)
-    assert [m for m in solo.out if isinstance(m, TimeoutNow)] == []
+    assert [m for m in solo.tick(ELECTION - 1) if isinstance(m, TimeoutNow)] == []
 
 
 def test_leader_paused_past_the_election_timeout_steps_down_and_fails_reads() -> None:

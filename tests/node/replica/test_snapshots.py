@@ -434,7 +434,7 @@ def test_state_flush_during_a_snapshot_switch_does_not_break_catch_up() -> None:
     replicas.maintenance._unflushed.add(GROUP)
     machine = world.group(follower).machine
     machine._taken_index = LogIndex(0)  # type: ignore[attr-defined]
-    replicas.flush_state()
+    assert replicas.maintenance.flush_all() == []
     world.heal()
     assert_replicas_converge(world)
 

@@ -79,7 +79,8 @@ def test_lanes_emptied_by_a_drop_are_freed() -> None:
     partition.introduce(0, 1_000, lanes=range(1, 1_001))
     partition.ask(Drop(GROUP, Offset(999)))
     (lanes,) = partition.group.dispatch._lanes.values()
-    assert (len(lanes), len(lanes._order)) < (2, 100)
+    assert len(lanes) < 2
+    assert len(lanes._order) < 100
     assert partition.grant().offsets == [999]
 
 

@@ -46,7 +46,7 @@ def test_dropping_by_offset_skips_leased_and_delayed_records(ordering: Ordering)
     lease = partition.grant(1).lease
     assert partition.ask(Drop(GROUP, offsets=(0, 1, 3, 9))) == Overflowed(2)
     partition.ack(lease, 0)
-    assert sorted(partition.grant().offsets) == [2, 4, 5] if ordering is Ordering.KEY else [2, 4, 5]
+    assert sorted(partition.grant().offsets) == [2, 4, 5]
     lease = partition.grant(1, elapsed=40_000).lease
     offset = partition.group.leases.get(lease).offsets[0]  # type: ignore[union-attr]
     partition.settle(lease, SettleKind.RETRY, offset, delay_ms=1_000)
