@@ -51,7 +51,8 @@ def restore_lost(
     with command_errors(), ExitStack() as opening:  # A download has an event loop of its own, so it comes first.
         local = opening.enter_context(BackupLocation(backup, at, point, key_file, scratch).opened(selection))
         held = {
-            (one.topic.name, one.partition.partition): one for one in open_backup(local.directory, selection).partitions
+            (one.topic.name, int(one.partition.partition)): one
+            for one in open_backup(local.directory, selection).partitions
         }
         if (topic, partition) not in held:
             raise CommandError(f"the backup does not hold {topic}/{partition}", code=ExitCode.USAGE)

@@ -85,7 +85,7 @@ def test_verify_does_not_write_to_the_data_directory(flushed: Path, tmp_path: Pa
     assert {file: file.stat().st_mtime_ns for file in path.rglob("*")} == before
 
 
-def test_verify_reports_permission_denied_as_a_refusal_instead_of_damage(
+def test_verify_reports_permission_denied_as_an_error_instead_of_damage(
     flushed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path, mode: str) -> None:

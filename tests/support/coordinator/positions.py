@@ -67,7 +67,7 @@ class Cluster(Nodes):
         ]
 
     def restraints(self) -> list[cluster_pb2.Restraint]:
-        """Return the restraints on producers that the partition's leader reports."""
+        """Return the throttles of producers that the partition's leader reports."""
         lead = self.leader(GROUP)
         answer = self.do(
             lead, self.node_core(lead).dispatcher.serve(rpc_methods.DESCRIBE_CLUSTER.path, b"", 5_000, ANONYMOUS)
