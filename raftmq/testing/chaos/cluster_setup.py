@@ -76,6 +76,7 @@ async def start_cluster(
             amqp=amqp,
             sqs=sqs,
             for_applications=settings.for_applications or experiment.application is not None,
+            client_links=settings.for_applications or any(plan.needs_client_links for plan in experiment.faults),
         )
         try:
             return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
@@ -117,7 +118,8 @@ async def _arena(
     async with AsyncExitStack() as stack:
         server: Proxies | None = None
         if built.routes:
-            server = await Proxies.start(built.routes, folder / "toxiproxy.log")
+            traced = built.client_links if experiment.application else ()
+            server = await Proxies.start(built.routes, folder / "toxiproxy.log", keep_ports=traced)
             stack.push_async_callback(server.stop)
         without = "the nodes will simulate network faults themselves, without the optional Toxiproxy"
         view.note(f"toxiproxy-server {server.version}" if server else f"{without} ({means.why_no_proxies})")

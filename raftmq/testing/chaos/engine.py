@@ -6,10 +6,9 @@ import asyncio
 import json
 import random
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -287,9 +286,7 @@ class _Run:
         """Inject each scheduled fault at its time. Returns when the load period is over and all faults are healed."""
         began = asyncio.get_running_loop().time()
         occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
-        tasks = [
-            asyncio.create_task(self._occur(number, occurrence, began)) for number, occurrence in enumerate(occurrences)
-        ]
+        tasks = [asyncio.create_task(self._occur(occurrence, began)) for occurrence in occurrences]
         try:
             await asyncio.sleep(self.experiment.duration)
             if tasks:
@@ -298,9 +295,9 @@ class _Run:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await self._repeat_until_hit(count(len(occurrences)))
+        await self._repeat_until_hit()
 
-    async def _repeat_until_hit(self, numbers: Iterator[int]) -> None:
+    async def _repeat_until_hit(self) -> None:
         """Repeat each fault that lacks hits, until it has them or has missed too often for a valid run."""
         rng, plans = random.Random(f"{self.seed}/hits"), self.experiment.faults
         for plan in plans:
@@ -311,15 +308,15 @@ class _Run:
                 if outcomes[True] >= repeat.hits or best_share < self.experiment.minimum.repeats_fired:
                     break
                 await asyncio.sleep(rng.uniform(*repeat.pause))
-                await self._run_fault(next(numbers), plan, rng.uniform(*repeat.lasts))
+                await self._run_fault(plan, rng.uniform(*repeat.lasts))
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
 
-    async def _occur(self, number: int, occurrence: Occurrence, began: float) -> None:
+    async def _occur(self, occurrence: Occurrence, began: float) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(began + occurrence.begin - loop.time())
         if not self.experiment.one_at_a_time:
-            await self._run_fault(number, occurrence.plan, occurrence.end - occurrence.begin)
+            await self._run_fault(occurrence.plan, occurrence.end - occurrence.begin)
             return
         async with self._turn:
             # A fault that repeats may run less often than scheduled. A single one must run, even if it is late.
@@ -328,7 +325,7 @@ class _Run:
                 joining = self._storage if isinstance(plan, Upgrade) and plan.raise_version else None
                 if joining is not None:
                     joining.configure()
-                await self._run_fault(number, plan, occurrence.end - occurrence.begin)
+                await self._run_fault(plan, occurrence.end - occurrence.begin)
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
                 if joining is not None and self.log[-1]["fired"]:
@@ -342,10 +339,15 @@ class _Run:
         number = self.experiment.faults.index(plan)
         return isinstance(plan, StrikeApplication) and all(entry["repeat_of"] != number for entry in self.log)
 
-    async def _run_fault(self, number: int, plan: FaultPlan, lasts: float) -> None:
+    async def _run_fault(self, plan: FaultPlan, lasts: float) -> None:
+        kind = faults.kind(plan, self.arena.means)
+        for part in kind.split(plan, self.arena):
+            await self._run_part(kind(part, self.arena), plan, lasts)
+
+    async def _run_part(self, fault: Fault[Any], plan: FaultPlan, lasts: float) -> None:
         loop = asyncio.get_running_loop()
-        fault = faults.kind(plan, self.arena.means)(plan, self.arena)
         await fault.wait_until_due()
+        number = len(self.log)
         ends = loop.time() + lasts
         now_s = self.recorder.now_us / 1e6
         entry: dict[str, Any] = {

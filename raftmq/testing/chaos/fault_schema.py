@@ -75,6 +75,11 @@ class Timed(Model):
         """The latest time at which an occurrence may begin."""
         return self.repeat.end if self.repeat else self.first_s
 
+    @property
+    def needs_client_links(self) -> bool:
+        """Whether the fault acts on the links from clients to nodes, which have a proxy only then."""
+        return False
+
     fewest: ClassVar[int] = 1
 
     def fewest_nodes(self, replicas: int) -> int:
@@ -176,6 +181,10 @@ class Cut(Targeted):
     - refuse: connections are closed, and new ones are refused.
     """
 
+    @property
+    def needs_client_links(self) -> bool:
+        return self.shape == "clients"
+
     def fewest_nodes(self, replicas: int) -> int:
         return {"clients": 1, "halves": 3, "bridge": 3, "ring": 4}.get(self.shape, 2)
 
@@ -196,6 +205,10 @@ class Disturb(Targeted):
     @property
     def role(self) -> Role | None:
         return super().role if self.links == "target" else None
+
+    @property
+    def needs_client_links(self) -> bool:
+        return self.links == "clients"
 
     def fewest_nodes(self, replicas: int) -> int:
         return 1 if self.links == "clients" else 2
@@ -463,27 +476,36 @@ class StrikeApplication(Timed):
     - cut: no client reaches any node, over any protocol.
     """
     process: str | None = None
-    """The name of the process to kill or pause. The default is any process, or with ``when`` every consumer."""
+    """The name of the process to kill or pause. The default is any process, or with ``when`` each consumer in turn."""
     count: Annotated[int, Field(ge=1, le=64)] = 1
     """The number of instances to kill or pause, which are chosen at random."""
     after_output: Annotated[str, Field(min_length=1)] | None = None
     """Delays the fault until the process prints a line that contains this text, and then hits that instance."""
     when: Moment | None = None
-    """Delays a kill until a moment in the life of a message, and then hits all instances of the process.
+    """Delays a kill until the process reaches a moment in the life of a message, and then hits all its instances.
 
-    - received: 1 to 100 ms after the broker has handed out a message.
+    - received: 1 to 100 ms after the broker has handed it a message.
     - acknowledging: when an acknowledgement or offset commit arrives, which is then lost.
     - acknowledged: when an acknowledgement or offset commit arrives, which then takes effect.
     """
     topic: str | None = None
     """The topic whose messages count for ``when``. The default is any topic of the application."""
+    group: str | None = None
+    """The queue group or consumer group whose calls count for ``when``, if the process uses several.
+
+    A fetch from a partition names no group, so it does not count.
+    """
+
+    @property
+    def needs_client_links(self) -> bool:
+        return self.manner == "cut"
 
     @model_validator(mode="after")
     def _check_moment(self) -> Self:
         if self.when and (self.manner != "kill" or self.count > 1 or self.after_output):
             raise ValueError("'when' kills all instances, so it takes no 'count', 'after_output' or other 'manner'")
-        if self.topic and not self.when:
-            raise ValueError("'topic' needs 'when'")
+        if (self.topic or self.group) and not self.when:
+            raise ValueError("'topic' and 'group' need 'when'")
         return self
 
     @model_validator(mode="after")

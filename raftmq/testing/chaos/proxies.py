@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from raftmq.testing.chaos.port_relay import PortRelay
 from raftmq.testing.history.cluster_launcher import HOST, free_ports
 
 if TYPE_CHECKING:
@@ -84,14 +85,16 @@ class Proxies:
         self.listen = dict(listen)
         """The loopback port of each proxy, by name."""
         self._proxies: dict[str, Proxy] = {}
+        self._relays: dict[str, PortRelay] = {}
         self._holding: tuple[str, dict[str, int]] = ("", {})
         self.version = ""
 
     @classmethod
-    async def start(cls, routes: Mapping[str, tuple[int, int]], log: Path) -> Proxies:
+    async def start(cls, routes: Mapping[str, tuple[int, int]], log: Path, keep_ports: Sequence[str] = ()) -> Proxies:
         """Start the server with `routes`, which maps each proxy's name to its listen port and upstream port.
 
-        Raises OSError if the server does not start.
+        Behind the proxies in `keep_ports`, a node sees its clients' own source ports. Raises OSError if the server does
+        not start.
         """
         binary = find_server()
         assert binary is not None, "ask why_missing() first"
@@ -115,7 +118,12 @@ class Proxies:
             api = proxies._select_server()
             await _answering(process, port, log)
             proxies.version = version_of(await asyncio.to_thread(api.version) or b"")
-            for name, (listen, target) in routes.items():
+            inner, spare = dict(routes), free_ports(2 * len(keep_ports))
+            for name in keep_ports:
+                relay = proxies._relays[name] = PortRelay(routes[name][0], spare.pop(), spare.pop(), routes[name][1])
+                await relay.open()
+                inner[name] = relay.proxy_port, relay.exit_port
+            for name, (listen, target) in inner.items():
                 proxies._proxies[name] = await asyncio.to_thread(
                     api.create, upstream=f"{HOST}:{target}", name=name, listen=f"{HOST}:{listen}", enabled=True
                 )
@@ -148,6 +156,11 @@ class Proxies:
         for name in names:
             proxy = self._proxies[name]
             await asyncio.to_thread(proxy.enable if enabled else proxy.disable)
+            if (relay := self._relays.get(name)) is not None:
+                if enabled:
+                    await relay.open()
+                else:
+                    relay.close()
 
     def _select_server(self) -> Toxiproxy:
         """Point Toxiproxy's client at this server, because another cluster of this process may have used it since."""
@@ -190,6 +203,8 @@ class Proxies:
         raise OSError(f"toxiproxy-server failed to remove the toxic {toxic.name} from the proxy {toxic.proxy}")
 
     async def stop(self) -> None:
+        for relay in self._relays.values():
+            relay.close()
         self._process.terminate()
         try:
             await asyncio.to_thread(self._process.wait, 5)

@@ -52,12 +52,23 @@ class Topology:
         return found + [link(name, node) for node in nodes for name in PROTOCOLS if link(name, node) in self.routes]
 
     @property
+    def client_links(self) -> list[str]:
+        """The names of the proxies through which an application dials the nodes."""
+        return self.with_protocols(name for node in self.nodes if (name := link("clients", node)) in self.routes)
+
+    def dialed_ports(self, node: NodeId) -> dict[str, int]:
+        """Return the port at which an application reaches a node, by protocol. It may be that of a proxy."""
+        config = self.config.node(node)
+        direct = {protocol: getattr(config.entry, f"{protocol}_port") for protocol in PROTOCOLS}
+        ports = {protocol: self.routes.get(link(protocol, node), (port, 0))[0] for protocol, port in direct.items()}
+        return ports | {"grpc": config.client_address.port}
+
+    @property
     def client_environment(self) -> dict[str, str]:
         """The variables that give an application the addresses of all listeners, through their proxies if any."""
 
         def addresses(protocol: str) -> list[str]:
-            direct = {node.id: getattr(node, f"{protocol}_port") for node in self.config.nodes}
-            return [f"{HOST}:{self.routes.get(link(protocol, node), (port, 0))[0]}" for node, port in direct.items()]
+            return [f"{HOST}:{self.dialed_ports(node)[protocol]}" for node in self.nodes]
 
         amqp = [f"amqp://guest:guest@{address}/%2F" for address in addresses("amqp")]
         sqs = [f"http://{address}" for address in addresses("sqs")]
@@ -106,17 +117,20 @@ def build(
     amqp: bool = False,
     sqs: bool = False,
     for_applications: bool = False,
+    client_links: bool = True,
 ) -> Topology:
     """Configure nodes 1 to n on free ports, with their data in `directory`.
 
     Each of `workers` gets its own links. `kafka`, `amqp` and `sqs` add a listener for that protocol, which is not
-    proxied. `for_applications` adds all three, each with a proxy.
+    proxied. `for_applications` adds all three, each with a proxy. Without `client_links`, clients other than
+    `workers` dial the nodes directly.
     """
     kafka, amqp, sqs = (wanted or for_applications for wanted in (kafka, amqp, sqs))
     numbers = range(1, plan.nodes + 1)
     links: list[tuple[int | str, int]] = []
+    client_links = client_links and proxied
     if proxied:
-        links = [*permutations(numbers, 2), *product(["clients", *workers], numbers)]
+        links = [*permutations(numbers, 2), *product(["clients", *workers] if client_links else workers, numbers)]
     ports = free_ports((3 + kafka + amqp + sqs) * plan.nodes + len(links))
     own = {i: (ports.pop(), ports.pop(), ports.pop()) for i in numbers}
     # Nodes dial each other's peer port, all others the client port.
@@ -129,12 +143,12 @@ def build(
             kafka_port=ports.pop() if kafka else None,
             amqp_port=ports.pop() if amqp else None,
             sqs_port=ports.pop() if sqs else None,
-            advertised_client_port=routes[link("clients", i)][0] if proxied else None,
+            advertised_client_port=routes[link("clients", i)][0] if client_links else None,
             peer_overrides={j: Address(HOST, routes[link(i, j)][0]) for j in numbers if j != i and proxied},
         )
         for i in numbers
     )
-    if proxied and for_applications:
+    if client_links and for_applications:
         listeners = list(product(PROTOCOLS, nodes))
         for (name, node), port in zip(listeners, free_ports(len(listeners)), strict=True):
             routes[link(name, node.id)] = port, getattr(node, f"{name}_port")

@@ -633,6 +633,8 @@ class History:
     """Partitions in which some offsets have no readable record, because of transaction markers and aborted records."""
     progress: dict[str, list[Progress]] = field(default_factory=dict)
     """The counts of the application's queues and groups, by names such as "queue orders/billing" and "group audit"."""
+    consumers: dict[str, frozenset[str]] = field(default_factory=dict)
+    """The application's processes that consume each of those queues and groups, where that is known."""
     is_drained: bool | None = None
     """Whether the final counts showed that the application had no backlog. None if there is no application."""
     output: list[OutputLine] = field(default_factory=list)

@@ -74,6 +74,7 @@ The user's own application::
     {"f": "progress", "source": "queue orders/billing", "done": 40, "backlog": 2, ...}      see ``history.Progress``
     {"f": "output", "process": "worker.1", "text": "billed order 7"}
     {"f": "process", "process": "worker.1", "event": "crashed", "status": 1, "output": [...]}
+    {"f": "consumers", "source": "queue orders/billing", "processes": ["worker.1"]}
     {"f": "drained", "complete": true}                         the end of the wait for the backlog
     {"f": "life", "title": "...", "steps": [[1200, "delivered"], ...]}                   see ``history.MessageLife``
 
@@ -286,6 +287,7 @@ class Reader:
             "progress": self._progress,
             "output": self._output,
             "process": self._process,
+            "consumers": self._consumers,
             "drained": self._drained,
             "life": self._life,
             "queue": queues.queue,
@@ -433,6 +435,9 @@ class Reader:
 
     def _life(self, event: Mapping[str, Any]) -> None:
         self.history.life = MessageLife(event["title"], [(time, text) for time, text in event["steps"]])
+
+    def _consumers(self, event: Mapping[str, Any]) -> None:
+        self.history.consumers[event["source"]] = frozenset(event["processes"])
 
     def _drained(self, event: Mapping[str, Any]) -> None:
         self.history.is_drained = event["complete"]

@@ -1,6 +1,7 @@
-"""A ledger for chaos experiments, over each protocol: ``ledger_app.py PROTOCOL setup|send|early|correct|check``.
+"""A ledger for chaos experiments, over each protocol: ``ledger_app.py PROTOCOL setup|send|WORKER|check``.
 
-The worker ``early`` acknowledges a payment 2 ms before it commits it, and ``correct`` commits first.
+The worker ``early`` acknowledges a payment 2 ms before it commits it, and ``correct`` commits first. ``slow`` prints
+each payment and takes its time, and ``bystander`` is a fast worker beside it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from typing import Any
 
 Deliveries = Iterator[tuple[str, Callable[[], object]]]
 """Each message's text, with the function that acknowledges it."""
+GROUP = "audit" if sys.argv[-1] == "bystander" else "billing"
+"""The consumer group. Members of one group cannot share a partition, so a bystander needs its own."""
 
 
 class Grpc:
@@ -40,11 +43,31 @@ class Grpc:
                 yield (message.value or b"").decode(), message.ack
 
 
+class Group(Grpc):
+    def receive(self) -> Deliveries:
+        with self.client.group_consumer("orders", GROUP, session_timeout_ms=2_000, commit="manual") as consumer:
+            for record in consumer:
+                yield (record.value or b"").decode(), lambda record=record: consumer.commit(record)
+
+
+class Share(Grpc):
+    def receive(self) -> Deliveries:
+        from confluent_kafka import ShareConsumer
+
+        settings = {"bootstrap.servers": os.environ["RAFTMQ_KAFKA_BOOTSTRAP"], "max.poll.records": 1}
+        consumer = ShareConsumer({"group.id": "billing", **settings})
+        consumer.subscribe(["orders"])
+        while True:
+            for message in consumer.poll(1):
+                if not message.error():
+                    yield (message.value() or b"").decode(), consumer.commit_sync
+
+
 class Kafka(Grpc):
     def receive(self) -> Deliveries:
         from confluent_kafka import Consumer
 
-        settings = {"group.id": "billing", "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        settings = {"group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
         settings |= {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 1_000}
         consumer = Consumer({"bootstrap.servers": os.environ["RAFTMQ_KAFKA_BOOTSTRAP"], **settings})
         consumer.subscribe(["orders"])
@@ -104,8 +127,12 @@ def send(client: Any, database: sqlite3.Connection, numbers: Iterator[int]) -> N
         time.sleep(0.2)
 
 
-def work(client: Any, database: sqlite3.Connection, *, is_early: bool) -> None:
+def work(client: Any, database: sqlite3.Connection, worker: str) -> None:
+    is_early = worker == "early"
     for text, acknowledge in client.receive():
+        print(os.getpid(), "has", text)
+        if worker == "slow":
+            time.sleep(0.15)
         if is_early:
             with suppress(Exception):  # otherwise killing a node would be enough to lose a payment
                 acknowledge()
@@ -118,7 +145,7 @@ def work(client: Any, database: sqlite3.Connection, *, is_early: bool) -> None:
 def main(protocol: str, command: str) -> str | None:
     database = sqlite3.connect(Path(os.environ["RAFTMQ_CHAOS_DIR"]) / "ledger.db", timeout=30, isolation_level=None)
     database.execute("PRAGMA synchronous = OFF")
-    connect = {"grpc": Grpc, "kafka": Kafka, "amqp": Amqp, "sqs": Sqs}[protocol]
+    connect = {"grpc": Grpc, "group": Group, "kafka": Kafka, "share": Share, "amqp": Amqp, "sqs": Sqs}[protocol]
     if command == "setup":
         database.executescript("CREATE TABLE sent (id); CREATE TABLE booked (id PRIMARY KEY)")
         connect().setup()
@@ -132,7 +159,7 @@ def main(protocol: str, command: str) -> str | None:
             if command == "send":
                 send(connect(), database, numbers)
             else:
-                work(connect(), database, is_early=command == "early")
+                work(connect(), database, command)
         except Exception as error:  # noqa: BLE001  a node was killed
             print(f"reconnecting after {error!r}")
             time.sleep(0.2)

@@ -135,7 +135,7 @@ async def test_faults_overlap_unless_they_take_turns(tmp_path: Path, one_at_a_ti
         arena.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
         run = engine._Run(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
         occurrence, began = Occurrence(0, 0, Kill(fault="kill", at=0, target=1)), asyncio.get_running_loop().time()
-        await asyncio.gather(*(run._occur(number, occurrence, began) for number in range(2)))
+        await asyncio.gather(*(run._occur(occurrence, began) for _ in range(2)))
     assert [step.split()[0] for step in done[:3]] == order.split()
 
 
@@ -148,9 +148,9 @@ async def test_a_fault_repeats_until_it_has_its_hits_or_has_missed(
     async with fake_arena.arena(tmp_path) as (arena, _):
         run = engine._Run(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
 
-        async def run_fault(number: int, *_: object) -> None:
-            run.log.append({"repeat_of": 0, "fired": outcomes[number]})
+        async def run_fault(*_: object) -> None:
+            run.log.append({"repeat_of": 0, "fired": outcomes[len(run.log)]})
 
         run._run_fault = run_fault  # type: ignore[method-assign]
-        await run._repeat_until_hit(iter(range(9)))
+        await run._repeat_until_hit()
     assert len(run.log) == runs

@@ -1,8 +1,7 @@
-"""Tests the kills at a delivery or an acknowledgement, and how a failure of the application is explained."""
+"""Tests how a failure of the application is explained."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from pathlib import Path
@@ -18,10 +17,9 @@ from raftmq.testing.chaos import topology
 from raftmq.testing.chaos.application import message_life
 from raftmq.testing.chaos.application.message_life import Kill, Position
 from raftmq.testing.chaos.application.runner import Application
-from raftmq.testing.chaos.application.traced_node import Span, Tracer
-from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger, TriggerFiles
+from raftmq.testing.chaos.application.triggers import EventKind, MessageEvent
 from raftmq.testing.chaos.experiment import ClusterPlan, ExperimentError, parse
-from raftmq.testing.chaos.faults.processes import stopped
+from raftmq.testing.chaos.fault_schema import Moment
 from raftmq.testing.chaos.verdict import Level, Verdict, judge
 from raftmq.testing.history.jsonl_recorder import Recorder, of
 from tests.support.chaos.verdict import FIRED
@@ -37,40 +35,38 @@ application:
 SECOND = 1_000_000
 
 
-async def test_one_node_fires_a_trigger_and_only_for_its_moment_and_topic(tmp_path: Path) -> None:
-    files = TriggerFiles(tmp_path)
-    worker = await asyncio.create_subprocess_exec("sleep", "600", start_new_session=True)
-    with (tmp_path / "1.jsonl").open("w") as log:
-        try:
-            first, second = (Tracer(TriggerFiles(tmp_path), log, "records") for _ in range(2))
-            trigger = Trigger("acknowledged", "orders", [worker.pid])
-            files.arm(trigger)
-            assert first.observe("delivered", [Span("orders", 0, 7, 8)]) is None
-            assert first.observe("acknowledged", [Span("other", 0, 7, 8), Span("records", 0, 7, 8)]) is None
-            assert first.observe("acknowledged", [Span("orders", 0, 7, 8)]) == trigger
-            assert second.observe("acknowledged", [Span("orders", 0, 8, 9)]) is None
-            assert await stopped({"worker": worker.pid}) == {"worker": "T"}
-        finally:
-            worker.kill()
-            await worker.wait()
-    assert not files.disarm()
-    assert [event.fired for event in files.events()] == [None, None, "acknowledged", None]
+NAMES = {10: "worker.1", 20: "auditor.1"}
+
+
+def billing(time_ns: int, kind: EventKind, offset: int, text: str = "", fired: Moment | None = None) -> MessageEvent:
+    return MessageEvent(time_ns, kind, "orders", 0, offset, offset + 1, text, "billing", pid=10, fired=fired)
 
 
 async def test_the_life_is_that_of_the_message_that_the_check_names() -> None:
     events = [
-        MessageEvent(1, "delivered", "orders", 0, 0, 1, "order a-1"),
-        MessageEvent(2, "acknowledged", "orders", 0, 0, 1, fired="acknowledged"),
-        MessageEvent(4, "delivered", "orders", 0, 1, 2, "order a-2"),
-        MessageEvent(5, "acknowledged", "orders", 0, 1, 2, fired="acknowledging"),
-        MessageEvent(7, "delivered", "orders", 0, 1, 2, "order a-2"),
-        MessageEvent(8, "acknowledged", "orders", 0, 1, 2),
+        billing(1, "delivered", 0, "order a-1"),
+        billing(2, "acknowledged", 0, fired="acknowledged"),
+        billing(4, "delivered", 1, "order a-2"),
+        billing(5, "acknowledged", 1, fired="acknowledging"),
+        billing(7, "delivered", 1, "order a-2"),
+        billing(8, "acknowledged", 1),
     ]
     kills = [Kill(3, "worker.1"), Kill(6, "worker.1")]
     for complaint, times in (("order a-2 was billed twice", [4, 5, 6, 7, 8, 8]), ("order lost", [1, 2, 3, 3])):
-        life = await message_life.describe(cast(Any, None), events, kills, complaint)
+        life = await message_life.describe(cast(Any, None), events, kills, complaint, NAMES)
         assert life is not None
         assert [time for time, _ in life.steps] == times
+
+
+async def test_the_life_of_a_message_omits_the_calls_and_kills_of_another_group() -> None:
+    events = [
+        billing(1, "delivered", 0, "order a-1"),
+        MessageEvent(2, "delivered", "orders", 0, 0, 1, pid=20),
+        MessageEvent(3, "committed", "orders", 0, 0, 1, group="audit", pid=20),
+    ]
+    life = await message_life.describe(cast(Any, None), events, [Kill(4, "auditor.1"), Kill(5, "worker.1")], "", NAMES)
+    assert life is not None
+    assert life.steps == [(1, "delivered to worker.1"), (5, "worker.1 killed"), (5, "never acknowledged")]
 
 
 def test_a_record_that_was_never_committed_is_the_first_suspect() -> None:
@@ -81,7 +77,7 @@ def test_a_record_that_was_never_committed_is_the_first_suspect() -> None:
     assert message_life.suspects(events, []) == [Position("orders", 0, 2), Position("orders", 0, 1)]
 
 
-def resuming(after_s: int, *, killed: bool) -> Verdict:
+def resuming(after_s: int, *, killed: bool, member: str = "worker.1") -> Verdict:
     """Judge a run whose consumer group, with a session of 45 s, makes no progress for `after_s` after a fault."""
     counts = {"f": "progress", "source": "group audit", "takeover_ms": 45_000}
     events = [
@@ -91,6 +87,7 @@ def resuming(after_s: int, *, killed: bool) -> Verdict:
         {"t": 2 * SECOND, "f": "fault", "type": "heal", "fault": 0},
         {"t": 3 * SECOND, "done": 1, "backlog": 15, **counts},
         {"t": (1 + after_s) * SECOND, "done": 16, "backlog": 0, **counts},
+        {"t": (1 + after_s) * SECOND, "f": "consumers", "source": "group audit", "processes": [member]},
     ]
     return judge(parse(TEXT.replace("epoch-order", "application-runs"), source="x"), of(events), [FIRED])
 
@@ -104,6 +101,10 @@ def test_only_the_session_of_a_killed_consumer_extends_the_time_to_resume(
     verdict = resuming(after_s, killed=killed)
     assert verdict.level is level
     assert ("45 s" in verdict.figures["application"]["group audit"]["takeover"]) is killed
+
+
+def test_the_kill_of_a_bystander_does_not_extend_the_time_to_resume() -> None:
+    assert resuming(46, killed=True, member="auditor.1").level is Level.FAIL
 
 
 def test_the_properties_of_the_application_come_first() -> None:

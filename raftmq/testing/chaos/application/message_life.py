@@ -1,14 +1,15 @@
 """Chooses the message that best explains a failure of the application, and lists what happened to it.
 
 Only the application's check knows which message is wrong. So the suspects are the messages that were in flight at a
-kill or were never acknowledged, and one whose key or value the check printed is preferred.
+kill or were never acknowledged, and one whose key or value the check printed is preferred. A message has a
+separate life in each group that consumes it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -35,6 +36,7 @@ class Position(NamedTuple):
 class Kill(NamedTuple):
     time_ns: int
     processes: str
+    """The names of the instances, separated by commas."""
 
 
 class Life(NamedTuple):
@@ -42,23 +44,59 @@ class Life(NamedTuple):
     steps: list[tuple[int, str]]
 
 
+def command_of(instance: str) -> str:
+    """Return the name of the command behind an instance such as ``worker.2``."""
+    return instance.rpartition(".")[0]
+
+
 async def describe(
-    client: Client, events: Sequence[MessageEvent], kills: Sequence[Kill], complaint: str
+    client: Client, events: Sequence[MessageEvent], kills: Sequence[Kill], complaint: str, names: Mapping[int, str]
 ) -> Life | None:
-    """Return the life of the likeliest victim, given the output of a failed check. None means there is no suspect."""
-    found = suspects(events, kills)
-    if not found:
-        return None
-    known = {Position(event.topic, event.partition, event.first): event.text for event in events if event.text}
-    wanted = found if complaint else found[:1]
-    texts = {position: known[position] for position in wanted if position in known}
-    texts |= await _read(client, [position for position in wanted if position not in known])
-    named = named_in(complaint, texts)
-    position = named or found[0]
-    which = "a message that the check names" if named else "a message that may be affected"
-    content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
-    title = f"The life of {which} ({position.topic}/{position.partition}, offset {position.offset}{content}):"
-    return Life(title, steps(position, events, kills))
+    """Return the life of the likeliest victim, given the output of a failed check. None means there is no suspect.
+
+    `names` has the application's instances by process id. The calls of other processes are ignored.
+    """
+    likeliest = None
+    for own, own_kills in _by_consumer(events, kills, names):
+        if not (found := suspects(own, own_kills)):
+            continue
+        known = {Position(event.topic, event.partition, event.first): event.text for event in own if event.text}
+        wanted = found if complaint else found[:1]
+        texts = {position: known[position] for position in wanted if position in known}
+        texts |= await _read(client, [position for position in wanted if position not in known])
+        named = named_in(complaint, texts)
+        position = named or found[0]
+        which = "a message that the check names" if named else "a message that may be affected"
+        content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
+        title = f"The life of {which} ({position.topic}/{position.partition}, offset {position.offset}{content}):"
+        life = Life(title, steps(position, own, own_kills, names))
+        if named or not complaint:
+            return life
+        likeliest = likeliest or life
+    return likeliest
+
+
+def _by_consumer(
+    events: Sequence[MessageEvent], kills: Sequence[Kill], names: Mapping[int, str]
+) -> list[tuple[list[MessageEvent], list[Kill]]]:
+    """Split the events by group, and add the kills of each group's processes. Groups that faults hit come first.
+
+    A plain fetch belongs to the groups in which its command commits, and otherwise to that command alone.
+    """
+    calls = [(command_of(names[event.pid]), event) for event in events if event.pid in names]
+    commits_in: defaultdict[str, set[str]] = defaultdict(set)
+    for command, event in calls:
+        if event.kind == "committed":
+            commits_in[command].add(event.group)
+    by_group: defaultdict[str, list[MessageEvent]] = defaultdict(list)
+    for command, event in calls:
+        for group in [event.group] if event.group else sorted(commits_in[command]) or [command]:
+            by_group[group].append(event)
+    found = []
+    for own in by_group.values():
+        instances = {names[event.pid] for event in own}
+        found.append((own, [kill for kill in kills if instances & set(kill.processes.split(", "))]))
+    return sorted(found, key=lambda part: (not any(event.fired for event in part[0]), not part[1]))
 
 
 async def _read(client: Client, positions: Sequence[Position]) -> dict[Position, str]:
@@ -113,7 +151,9 @@ def named_in(output: str, texts: Mapping[Position, str]) -> Position | None:
     return next((owners[word] for word in _WORD.findall(output) if word in owners), None)
 
 
-def steps(position: Position, events: Sequence[MessageEvent], kills: Sequence[Kill]) -> list[tuple[int, str]]:
+def steps(
+    position: Position, events: Sequence[MessageEvent], kills: Sequence[Kill], names: Mapping[int, str]
+) -> list[tuple[int, str]]:
     """Return the deliveries and acknowledgements of a message and the kills among them, with their times."""
     found: list[tuple[int, str]] = []
     deliveries, is_done = 0, False
@@ -124,14 +164,17 @@ def steps(position: Position, events: Sequence[MessageEvent], kills: Sequence[Ki
             continue
         if event.kind != "committed" and position.offset < event.first:
             continue
+        name = names[event.pid]
         if event.kind == "delivered":
             deliveries, is_done = deliveries + 1, False
-            text = "delivered" if deliveries == 1 else f"delivered again (delivery {deliveries})"
+            text = f"delivered to {name}" if deliveries == 1 else f"delivered again to {name} (delivery {deliveries})"
         else:
             is_done = event.fired != "acknowledging"
-            text = "acknowledged" if event.kind == "acknowledged" else f"acknowledged by a commit of offset {event.end}"
+            text = f"acknowledged by {name}" + (
+                f", which committed offset {event.end}" if event.kind == "committed" else ""
+            )
             if event.fired:
-                text += "; the application was stopped at once" + ("" if is_done else ", and this was lost")
+                text += "; it was stopped at once" + ("" if is_done else ", and this was lost")
         found.append((event.time_ns, text))
     if not found:
         return []

@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Coroutine, Sequence
+from dataclasses import replace
 from pathlib import Path
 from string import Template
 from typing import Any
@@ -14,7 +15,7 @@ from typing import Any
 from raftmq.client import Client
 from raftmq.testing.chaos.application import message_life, triggers
 from raftmq.testing.chaos.application.consumer_progress import POLL_S, ProgressWatcher
-from raftmq.testing.chaos.application.message_life import Kill
+from raftmq.testing.chaos.application.message_life import Kill, command_of
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess, Environment
 from raftmq.testing.chaos.application.schema import ApplicationPlan, arguments_of
 from raftmq.testing.chaos.topology import Topology
@@ -23,6 +24,17 @@ from raftmq.testing.history.jsonl_recorder import Recorder
 
 class ApplicationError(Exception):
     """The application could not be run, so the experiment cannot check it."""
+
+
+class _Instance(ApplicationProcess):
+    """An instance that remembers the ids of all its processes, by which the nodes name the callers."""
+
+    pids: tuple[int, ...] = ()
+
+    def start(self) -> None:
+        super().start()
+        assert self.pid is not None
+        self.pids += (self.pid,)
 
 
 class Application:
@@ -36,6 +48,7 @@ class Application:
         self._recorder = recorder
         self._kills: list[Kill] = []
         self.triggers = triggers.TriggerFiles(folder.resolve() / triggers.FOLDER)
+        self.triggers.publish_ports({node: topology.dialed_ports(node) for node in topology.nodes})
         self.trigger_lock = asyncio.Lock()
         """Held by the fault that uses the trigger, until it is healed."""
         self._progress = ProgressWatcher(plan, client, recorder)
@@ -55,7 +68,7 @@ class Application:
         self._environment = Environment(Path(plan.directory), variables, own, recorder)
         self.instances = {
             process.name: [
-                ApplicationProcess(f"{process.name}.{number + 1}", arguments_of(process.command), self._environment)
+                _Instance(f"{process.name}.{number + 1}", arguments_of(process.command), self._environment)
                 for number in range(process.instances)
             ]
             for process in plan.processes
@@ -65,6 +78,17 @@ class Application:
     @property
     def consumers(self) -> list[ApplicationProcess]:
         return self._with_role("consumer")
+
+    @property
+    def names(self) -> dict[int, str]:
+        """The name of the instance behind each process id that the application has had."""
+        return {pid: one.name for instances in self.instances.values() for one in instances for pid in one.pids}
+
+    def commands_reaching(self, trigger: triggers.Trigger) -> list[str]:
+        """Return the consumer commands that have made a call at which `trigger` could have been aimed."""
+        anyone, names = replace(trigger, pids=list(self.names)), self.names
+        active = {command_of(names[event.pid]) for event in self.triggers.events() if anyone.matches(event)}
+        return [plan.name for plan in self._plan.processes if plan.role == "consumer" and plan.name in active]
 
     @property
     def wait_limit_s(self) -> float:
@@ -88,9 +112,9 @@ class Application:
             if status:
                 raise ApplicationError(f"the application's setup exited with status {status}: {' | '.join(output)}")
         for plan in self._plan.processes:
-            for process in self.instances[plan.name]:
-                process.start()
-                self._spawn(process.supervise(restart=plan.restart))
+            for instance in self.instances[plan.name]:
+                instance.start()
+                self._spawn(instance.supervise(restart=plan.restart))
         self._spawn(self._progress.run())
         deadline = asyncio.get_running_loop().time() + self._plan.timeout
         while idle := self._progress.idle:
@@ -119,11 +143,12 @@ class Application:
         await self._stop("consumer")
         await self._end_tasks()
         status, events = 0, list(self.triggers.events())  # the check may read messages too
+        self._record_consumers(events)
         if self._plan.check is not None:
             status, output = await self._run_once("check", self._plan.check)
             self._recorder.write("process", process="check", event="checked", status=status, output=output)
         complaint = (self._environment.logs / "check.log").read_text(errors="replace") if status else ""
-        if life := await message_life.describe(self._client, events, self._kills, complaint):
+        if life := await message_life.describe(self._client, events, self._kills, complaint, self.names):
             steps = [((time_ns - self._recorder.began_ns) // 1000, text) for time_ns, text in life.steps]
             self._recorder.write("life", title=life.title, steps=steps)
 
@@ -132,6 +157,20 @@ class Application:
             task.cancel()
         await asyncio.gather(*(process.kill() for process in self._processes()))
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _record_consumers(self, events: Sequence[triggers.MessageEvent]) -> None:
+        """Record which instances consume each queue and group. Only their deaths can excuse a pause in it."""
+        names = self.names
+        calls = {(event.topic, event.group, command_of(names[event.pid])) for event in events if event.pid in names}
+        commands = {
+            f"group {name}": {command for _, group, command in calls if group == name} for name in self._plan.groups
+        }
+        for queue in self._plan.queues:
+            commands[queue.title] = {command for *address, command in calls if tuple(address) == queue.address}
+        for source, found in commands.items():
+            if found:
+                processes = [one.name for command in sorted(found) for one in self.instances[command]]
+                self._recorder.write("consumers", source=source, processes=processes)
 
     def _processes(self) -> list[ApplicationProcess]:
         return [process for instances in self.instances.values() for process in instances]

@@ -1,8 +1,8 @@
 """Runs a node that logs every delivery and acknowledgement, and stops the application at the one that a fault chose.
 
 ``python -m raftmq.testing.chaos.application.traced_node -m raftmq serve ...`` otherwise equals ``python -m raftmq
-serve ...``. Messages leave through Receive, Fetch or Kafka's Fetch. All protocols but AMQP acknowledge with a call on
-behalf of the client. The AMQP front end first collects acknowledgements, so they are seen where they arrive.
+serve ...``. Calls are observed on the node to which the client is connected, before they are forwarded or merged with
+those of other clients. The connection then tells which process made the call.
 """
 
 from __future__ import annotations
@@ -14,64 +14,96 @@ import runpy
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple, TextIO
+from typing import Any, TextIO
+from weakref import WeakKeyDictionary
 
-from raftmq.common.auth.principals import CallerKind
-from raftmq.errors import InvalidArgument, Outcome, Unavailable
-from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.errors import Outcome, Unavailable
+from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.fetch import FetchMethod
-from raftmq.node.broker.queues.receive import ReceiveMethod, partition_of, unpack_token
-from raftmq.protocols.amqp.leased_delivery import LeasedQueue
-from raftmq.protocols.amqp.queue_interface import Settlement
+from raftmq.node.broker.dispatch.streaming_rpc import Stream
+from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber, Unacknowledged
+from raftmq.protocols.amqp.queue_interface import Queue, Settlement
 from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.kafka.fetches import _Fetch as KafkaFetch
+from raftmq.testing.chaos.application.client_calls import Span, acknowledged_by, amqp_spans, delivered_by
+from raftmq.testing.chaos.application.socket_owners import ClientSocket
 from raftmq.testing.chaos.application.triggers import (
     DIRECTORY_VARIABLE,
     IGNORED_VARIABLE,
+    NODE_VARIABLE,
     EventKind,
     MessageEvent,
     Trigger,
     TriggerFiles,
-    text_of,
 )
-from raftmq.v1 import groups_pb2, queue_pb2
-
-
-class Span(NamedTuple):
-    topic: str
-    partition: int
-    first: int
-    end: int
-    text: str = ""
+from raftmq.v1 import queue_pb2
 
 
 class Tracer:
     """Logs message events, and fires the experiment's trigger."""
 
-    def __init__(self, files: TriggerFiles, log: TextIO, ignored_topic: str) -> None:
+    def __init__(self, files: TriggerFiles, log: TextIO, node: str, ignored_topic: str) -> None:
         self.files = files
         self._log = log
+        self._node = node
         self._ignored_topic = ignored_topic
+        self._sockets: WeakKeyDictionary[ClientActivity, ClientSocket] = WeakKeyDictionary()
+        self._first_delivered: dict[tuple[int, str, int], int] = {}
+        """The lowest offset that a process has received from any node, by process, topic and partition."""
+        self._committed: dict[tuple[int, str, int, str], int] = {}
+        """The highest offset that a process has committed, by process, topic, partition and group."""
 
-    def observe(self, kind: EventKind, spans: Sequence[Span]) -> Trigger | None:
-        """Log an event, and return the trigger that it fired. After an acknowledgement, the caller finishes that."""
+    def observe(
+        self, client: ClientActivity, kind: EventKind, spans: Sequence[Span], *, may_fire: bool = True
+    ) -> Trigger | None:
+        """Log a client's call, and return the trigger that it fired. The caller finishes that of an acknowledgement."""
         spans = [span for span in spans if span.topic != self._ignored_topic]
         if not spans:
             return None
-        now_ns = time.monotonic_ns()
-        claims = (self.files.claim(kind, topic) for topic in {span.topic for span in spans})
-        trigger = next(filter(None, claims), None)
-        if trigger is not None and kind == "delivered":
-            asyncio.get_running_loop().call_later(trigger.delay_s, self._stop_and_finish, trigger)
-        elif trigger is not None:
-            _stop(trigger)
-        fired = None if trigger is None else trigger.moment
-        self._log.write("".join(json.dumps(MessageEvent(now_ns, kind, *span, fired)) + "\n" for span in spans))
+        now_ns, pid = time.monotonic_ns(), self._socket(client).process_group()
+        events = [MessageEvent(now_ns, kind, *span, pid, client.label) for span in spans]
+        trigger = self._claim(events) if may_fire else None
+        if trigger is not None:
+            if kind == "delivered":
+                asyncio.get_running_loop().call_later(trigger.delay_s, self._stop_and_finish, trigger)
+            else:
+                _stop(trigger)
+            events = [event._replace(fired=trigger.moment) for event in events]
+        self._log.write("".join(json.dumps(event) + "\n" for event in events))
         return trigger
+
+    def _socket(self, client: ClientActivity) -> ClientSocket:
+        if client not in self._sockets:
+            source_port = int(client.address.rpartition(":")[2])
+            self._sockets[client] = ClientSocket(source_port, self.files.dialed_port(self._node, client.protocol))
+        return self._sockets[client]
+
+    def _claim(self, events: Sequence[MessageEvent]) -> Trigger | None:
+        armed = self.files.armed()
+        matching = [event for event in events if armed is not None and armed.matches(event)]
+        if matching and matching[0].kind == "committed":
+            matching = self._advancing(matching)
+        return self.files.claim() if matching else None
+
+    def _advancing(self, commits: Sequence[MessageEvent]) -> list[MessageEvent]:
+        """Return the commits that acknowledge a record. Clients also commit where they start, and repeat commits."""
+        for event in self.files.new_events():
+            place = event.pid, event.topic, event.partition
+            if event.kind == "delivered":
+                self._first_delivered[place] = min(event.first, self._first_delivered.get(place, event.first))
+            elif event.kind == "committed":
+                self._committed[*place, event.group] = max(event.end, self._committed.get((*place, event.group), 0))
+        return [
+            commit
+            for commit in commits
+            if commit.end > self._first_delivered.get((commit.pid, commit.topic, commit.partition), commit.end)
+            and commit.end > self._committed.get((commit.pid, commit.topic, commit.partition, commit.group), 0)
+        ]
 
     def _stop_and_finish(self, trigger: Trigger) -> None:
         _stop(trigger)
@@ -85,98 +117,93 @@ def _stop(trigger: Trigger) -> None:
             os.killpg(pid, signal.SIGSTOP)
 
 
-def _spans_of(topic: str, tokens: Sequence[bytes]) -> list[Span]:
-    try:
-        places = [(partition_of(token, 0), unpack_token(token).offset) for token in tokens]
-    except InvalidArgument:
-        return []  # the broker rejects the request
-    return [Span(topic, partition, offset, offset + 1) for partition, offset in places]
-
-
-def _acknowledged_by(request: object) -> tuple[EventKind, list[Span]]:
-    match request:
-        case queue_pb2.AckRequest() | queue_pb2.AckAndPublishRequest():
-            return "acknowledged", _spans_of(request.topic, request.tokens)
-        case queue_pb2.ReceiveRequest():
-            return "acknowledged", _spans_of(request.topic, request.acks)
-        case groups_pb2.CommitOffsetsRequest():
-            offsets = [one for one in request.offsets if one.offset]
-            return "committed", [Span(one.topic, one.partition, one.offset - 1, one.offset) for one in offsets]
-        case _:
-            return "acknowledged", []
-
-
 def trace_deliveries(tracer: Tracer) -> None:
-    receive, fetch = ReceiveMethod.receive, FetchMethod.fetch
-    kafka_fetch = KafkaFetch.run
+    """Observe the responses to gRPC and SQS clients and to Kafka's share consumers, and Kafka's fetches."""
+    responded, kafka_fetch = ClientActivity.responded, KafkaFetch.run
 
-    async def around_receive(methods: ReceiveMethod, request: Any, context: CallContext) -> Any:
-        response = await receive(methods, request, context)
-        if request.HasField("partition"):  # a request for any partition is split into such requests
-            spans = [
-                Span(
-                    request.topic, one.partition, one.offset, one.offset + 1, text_of(one.record.key, one.record.value)
-                )
-                for one in response.messages
-            ]
-            tracer.observe("delivered", spans)
-        return response
-
-    async def around_fetch(methods: FetchMethod, request: Any, context: CallContext) -> Any:
-        response = await fetch(methods, request, context)
-        if response.records or response.batches:
-            tracer.observe("delivered", [Span(request.topic, request.partition, request.offset, response.next_offset)])
-        return response
+    def around_response(client: ClientActivity, source: Source | None, response: Any) -> None:
+        responded(client, source, response)
+        if source is not None:
+            tracer.observe(client, "delivered", delivered_by(source, response))
 
     async def around_kafka_fetch(request: KafkaFetch, *arguments: Any) -> Any:
         response = await kafka_fetch(request, *arguments)
-        found = request._records.items()
-        tracer.observe("delivered", [Span(at.topic, at.index, at.fetch_offset, read.next_offset) for at, read in found])
+        if (client := request._session.activity) is not None:
+            found = request._records.items()
+            spans = [Span(at.topic, at.index, at.fetch_offset, read.next_offset) for at, read in found]
+            tracer.observe(client, "delivered", [span for span in spans if span.first < span.end])
         return response
 
+    ClientActivity.responded = around_response  # type: ignore[method-assign, assignment]
     KafkaFetch.run = around_kafka_fetch  # type: ignore[method-assign, assignment]
-    ReceiveMethod.receive = around_receive  # type: ignore[method-assign, assignment]
-    FetchMethod.fetch = around_fetch  # type: ignore[method-assign, assignment]
 
 
 def trace_acknowledging_calls(tracer: Tracer) -> None:
-    call = CallDispatcher._call
+    """Observe the requests of all clients but AMQP's as they arrive, and drop or finish the one that fired."""
+    begin, requests, call = ClientActivity.begin, Stream.requests, CallDispatcher._call
+    fired: object = None
     lost: object = None
 
-    async def around(
-        dispatcher: CallDispatcher, method: Any, request: Any, data: bytes | None, context: CallContext, *rest: Any
-    ) -> Any:
-        nonlocal lost
-        trigger = None
-        if request is not lost and not context.forwarded and context.caller.kind is not CallerKind.NODE:
-            trigger = tracer.observe(*_acknowledged_by(request))
-        try:
-            if trigger is not None and trigger.moment == "acknowledging":
+    def arrived(client: ClientActivity, request: object) -> None:
+        nonlocal fired, lost
+        if request is not lost and (trigger := tracer.observe(client, *acknowledged_by(request))):
+            fired = request
+            if trigger.moment == "acknowledging":
                 lost = request  # a front end retries with the same object, and its retries must fail too
+
+    def around_begin(client: ClientActivity, request: Any) -> Source | None:
+        arrived(client, request)
+        return begin(client, request)
+
+    async def around_requests(stream: Stream) -> AsyncIterator[Any]:
+        async for request in requests(stream):
+            is_work = isinstance(request, queue_pb2.WorkRequest)
+            if is_work and stream._activity is not None and (field := request.WhichOneof("request")):
+                arrived(stream._activity, getattr(request, field))
+            yield request
+
+    async def around_call(dispatcher: CallDispatcher, method: Any, request: Any, *rest: Any) -> Any:
+        nonlocal fired
+        try:
             if request is lost:
                 raise Unavailable("a chaos experiment dropped this acknowledgement", outcome=Outcome.NOT_APPLIED)
-            return await call(dispatcher, method, request, data, context, *rest)
+            return await call(dispatcher, method, request, *rest)
         finally:
-            if trigger is not None:
+            if request is fired:
+                fired = None
                 tracer.files.finish()
 
-    CallDispatcher._call = around  # type: ignore[method-assign, assignment]
+    ClientActivity.begin = around_begin  # type: ignore[method-assign, assignment]
+    Stream.requests = around_requests  # type: ignore[method-assign, assignment]
+    CallDispatcher._call = around_call  # type: ignore[method-assign, assignment]
 
 
-def trace_amqp_acknowledgements(tracer: Tracer) -> None:
-    settle = LeasedQueue.settle
+def trace_amqp_channels(tracer: Tracer) -> None:
+    """Observe AMQP clients at their channels. Beyond those, all consumers of a queue on a node act as one worker."""
+    deliver, settle = ChannelSubscriber.deliver, ChannelSubscriber._settle
 
-    def around(queue: LeasedQueue, settlement: Settlement, messages: Sequence[Message]) -> None:
-        topic = getattr(queue.source, "_name", None)  # only a durable queue has a topic
-        if settlement is Settlement.ACK and topic:
-            trigger = tracer.observe("acknowledged", _spans_of(topic, [message.token for message in messages]))
-            if trigger is not None:
+    def around_deliver(
+        channel: ChannelSubscriber, queue: Queue, consumer: Any, messages: Sequence[Message], **options: Any
+    ) -> None:
+        client, spans = channel.connection.activity, amqp_spans(queue, messages)
+        tracer.observe(client, "delivered", spans)
+        if options["no_ack"]:  # the node acknowledges these itself
+            tracer.observe(client, "acknowledged", spans, may_fire=False)
+        deliver(channel, queue, consumer, messages, **options)
+
+    def around_settle(channel: ChannelSubscriber, settlement: Settlement, settled: Iterable[Unacknowledged]) -> None:
+        if settlement is Settlement.ACK:
+            settled = list(settled)
+            runs = groupby(settled, itemgetter(0))
+            spans = [span for queue, run in runs for span in amqp_spans(queue, [one[2] for one in run])]
+            if trigger := tracer.observe(channel.connection.activity, "acknowledged", spans):
                 tracer.files.finish()
                 if trigger.moment == "acknowledging":
                     settlement = Settlement.REQUEUE  # as when a connection closes before the acknowledgement
-        settle(queue, settlement, messages)
+        settle(channel, settlement, settled)
 
-    LeasedQueue.settle = around  # type: ignore[method-assign, assignment]
+    ChannelSubscriber.deliver = around_deliver  # type: ignore[method-assign, assignment]
+    ChannelSubscriber._settle = around_settle  # type: ignore[method-assign, assignment]
 
 
 def main() -> None:
@@ -184,10 +211,10 @@ def main() -> None:
     _, option, module, *arguments = sys.argv
     assert option == "-m", "started by raftmq.testing.chaos.application.triggers only"
     with (directory / f"{os.getpid()}.jsonl").open("a", buffering=1) as log:
-        tracer = Tracer(TriggerFiles(directory), log, os.environ[IGNORED_VARIABLE])
+        tracer = Tracer(TriggerFiles(directory), log, os.environ[NODE_VARIABLE], os.environ[IGNORED_VARIABLE])
         trace_deliveries(tracer)
         trace_acknowledging_calls(tracer)
-        trace_amqp_acknowledgements(tracer)
+        trace_amqp_channels(tracer)
         sys.argv = [module, *arguments]
         runpy.run_module(module, run_name="__main__", alter_sys=True)
 

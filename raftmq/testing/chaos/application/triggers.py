@@ -3,12 +3,14 @@
     experiment ──writes──> armed ──a node renames it──> claimed ──that node renames it──> done
 
 A rename is atomic, so exactly one node fires a trigger. That node stops the processes itself, because a detour through
-the experiment would take longer than the window of the bug. ``traced_node`` is the nodes' side.
+the experiment would take longer than the window of the bug. Only a call of one of those processes fires the trigger.
+``traced_node`` is the nodes' side.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -18,6 +20,7 @@ from raftmq.testing.chaos.log_tail import LogTail
 
 FOLDER = "deliveries"
 DIRECTORY_VARIABLE, IGNORED_VARIABLE = "RAFTMQ_CHAOS_DELIVERIES", "RAFTMQ_CHAOS_IGNORED_TOPIC"
+NODE_VARIABLE = "RAFTMQ_CHAOS_NODE"
 TEXT_BYTES_MAX = 2_000
 
 EventKind = Literal["delivered", "acknowledged", "committed"]
@@ -40,21 +43,36 @@ class MessageEvent(NamedTuple):
     end: int
     text: str = ""
     """The content of a message that a queue delivered, because the queue may delete it once it is acknowledged."""
+    group: str = ""
+    """The queue group or consumer group. It is empty for a plain fetch, which names none."""
+    pid: int = 0
+    """The process group that owns the client's socket, or 0 if it is unknown."""
+    connection: str = ""
+    """The client's protocol and address."""
     fired: Moment | None = None
     """The moment of the trigger that this event fired. With "acknowledging", the event did not take effect."""
 
 
 @dataclass(frozen=True)
 class Trigger:
-    """An order to stop the process groups `pids`, `delay_s` after the next `moment` on `topic` or on any topic."""
+    """An order to stop the process groups `pids`, `delay_s` after one of them has reached `moment`.
+
+    A `topic` or `group` of None stands for any.
+    """
 
     moment: Moment
     topic: str | None
     pids: list[int]
     delay_s: float = 0.0
+    group: str | None = None
 
-    def matches(self, kind: EventKind, topic: str) -> bool:
-        return (self.moment == "received") == (kind == "delivered") and self.topic in (None, topic)
+    def matches(self, event: MessageEvent) -> bool:
+        return (
+            event.pid in self.pids
+            and (self.moment == "received") == (event.kind == "delivered")
+            and self.topic in (None, event.topic)
+            and self.group in (None, event.group)
+        )
 
 
 class TriggerFiles:
@@ -63,6 +81,7 @@ class TriggerFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._armed, self._claimed, self._done = (directory / name for name in ("armed", "claimed", "done"))
+        self._ports = directory / "ports"
         self._tails: dict[Path, LogTail] = {}
         self._events: list[MessageEvent] = []
 
@@ -71,8 +90,14 @@ class TriggerFiles:
         self._directory.mkdir(exist_ok=True)
         return (
             f'export {DIRECTORY_VARIABLE}="{self._directory}" {IGNORED_VARIABLE}="{ignored_topic}"',
+            f'export {NODE_VARIABLE}="$5"',
             'set -- -m raftmq.testing.chaos.application.traced_node "$@"',
         )
+
+    def publish_ports(self, ports: Mapping[int, Mapping[str, int]]) -> None:
+        """Tell the nodes which port the application dials, by node and protocol."""
+        self._directory.mkdir(exist_ok=True)
+        self._ports.write_text(json.dumps(ports))
 
     def arm(self, trigger: Trigger) -> None:
         self._done.unlink(missing_ok=True)
@@ -99,22 +124,34 @@ class TriggerFiles:
 
     def events(self) -> list[MessageEvent]:
         """Return all events so far. Later calls append to the same list, which is not in time order."""
-        for path in self._directory.glob("*.jsonl"):
-            lines = self._tails.setdefault(path, LogTail(path)).new_lines()
-            self._events += (MessageEvent(*json.loads(line)) for line in lines)
+        self._events += self.new_events()
         return self._events
 
     # -- in a node ---------------------------------------------------------------------------------------------------
 
-    def claim(self, kind: EventKind, topic: str) -> Trigger | None:
-        """Return the armed trigger if it waits for such an event and no other node has claimed it."""
+    def new_events(self) -> Iterator[MessageEvent]:
+        """Yield the events that any node has logged since the last call."""
+        for path in self._directory.glob("*.jsonl"):
+            lines = self._tails.setdefault(path, LogTail(path)).new_lines()
+            yield from (MessageEvent(*json.loads(line)) for line in lines)
+
+    def dialed_port(self, node: str, protocol: str) -> int:
+        port: int = json.loads(self._ports.read_bytes())[node][protocol]
+        return port
+
+    def armed(self) -> Trigger | None:
         try:
-            if not Trigger(**json.loads(self._armed.read_bytes())).matches(kind, topic):
-                return None
+            return Trigger(**json.loads(self._armed.read_bytes()))
+        except FileNotFoundError:
+            return None
+
+    def claim(self) -> Trigger | None:
+        """Take the armed trigger, unless another node has. The experiment may have replaced it since `armed`."""
+        try:
             self._armed.rename(self._claimed)
         except FileNotFoundError:
             return None
-        return Trigger(**json.loads(self._claimed.read_bytes()))  # its pids may have been replaced meanwhile
+        return Trigger(**json.loads(self._claimed.read_bytes()))
 
     def finish(self) -> None:
         self._claimed.replace(self._done)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 
 from raftmq.testing.chaos.application.process_runner import ApplicationProcess
 from raftmq.testing.chaos.application.runner import Application
-from raftmq.testing.chaos.application.triggers import Trigger
+from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger
 from raftmq.testing.chaos.fault_schema import StrikeApplication
+from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.faults.base import NotAsPlanned, until
 from raftmq.testing.chaos.faults.clients import ClientProcessFault
 from raftmq.testing.chaos.topology import link
@@ -28,6 +30,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
     """
 
     _triggered: ApplicationProcess | None = None
+    _printer_pid: int | None = None
 
     @property
     def subject(self) -> str:
@@ -43,6 +46,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
         try:
             done, _ = await asyncio.wait(waits, timeout=OUTPUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             self._triggered = next((process for wait, process in waits.items() if wait in done), None)
+            self._printer_pid = self._triggered.pid if self._triggered else None
         finally:
             for wait in waits:
                 wait.cancel()
@@ -55,6 +59,10 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
             await self._cut(topology.with_protocols(link("clients", node) for node in topology.nodes))
             return
         running = self._running
+        if self._triggered is not None:
+            if self._triggered.pid is None or self._triggered.pid != self._printer_pid:
+                raise NotAsPlanned(f"{self._triggered.name} exited after it printed '{self.plan.after_output}'")
+            self.proof.evidence["printed_by"] = {self._triggered.name: self._printer_pid}
         if len(running) < self.plan.count:
             raise NotAsPlanned(f"only {len(running)} of the required {self.plan.count} processes are running")
         self.arena.rng.shuffle(running)
@@ -82,13 +90,23 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
 
 
 class KillAtMomentFault(StrikeApplicationFault):
-    """Kills the application when it receives or acknowledges a message.
+    """Kills all instances of a command when one of them receives or acknowledges a message.
 
-    A node cannot tell which instance is behind a connection, so it stops all of them (see ``application.triggers``).
+    The proof is the call that fired the trigger, with the process that owned its connection.
     """
 
     means = "a trigger in the nodes"
-    _has_fired = False
+    _call: MessageEvent | None = None
+
+    @classmethod
+    def split(cls, plan: StrikeApplication, arena: RunContext) -> Sequence[StrikeApplication]:
+        """Aim at each consumer in turn if the plan names none. Otherwise the busiest one would take every kill."""
+        assert plan.when is not None
+        assert arena.application is not None
+        if plan.process is not None:
+            return [plan]
+        commands = arena.application.commands_reaching(Trigger(plan.when, plan.topic, [], group=plan.group))
+        return [plan.model_copy(update={"process": command}) for command in commands] or [plan]
 
     @property
     def title(self) -> str:
@@ -100,43 +118,53 @@ class KillAtMomentFault(StrikeApplicationFault):
         application = self._application
         await application.trigger_lock.acquire()  # `heal` releases it
         delay_s = 10 ** self.arena.rng.uniform(-3, -1) if self.plan.when == "received" else 0.0
-        trigger = Trigger(self.plan.when, self.plan.topic, [], delay_s)
+        trigger = Trigger(self.plan.when, self.plan.topic, [], delay_s, self.plan.group)
         deadline = asyncio.get_running_loop().time() + application.wait_limit_s
         # Let one message pass. Otherwise each kill would hit the same redelivered message, until it is dead-lettered.
         seen = len(application.triggers.events())
 
         def has_passed() -> bool:
-            return any(trigger.matches(event.kind, event.topic) for event in application.triggers.events()[seen:])
+            return any(map(replace(trigger, pids=self._pids()).matches, application.triggers.events()[seen:]))
 
-        if await until(has_passed, application.wait_limit_s):
-            self._has_fired = await self._fire(trigger, deadline)
+        if await until(has_passed, application.wait_limit_s) and (claimed := await self._fire(trigger, deadline)):
+            events = application.triggers.events()[seen:]
+            self._call = next((event for event in events if event.fired and claimed.matches(event)), None)
 
-    async def _fire(self, trigger: Trigger, deadline: float) -> bool:
-        """Keep the trigger armed with the current process ids until a node claims it. Return False at the deadline."""
+    def _pids(self) -> list[int]:
+        return [pid for process in self._candidates if (pid := process.pid) is not None]
+
+    async def _fire(self, trigger: Trigger, deadline: float) -> Trigger | None:
+        """Keep the trigger armed with the current process ids, and return it once a node has claimed it."""
         files, loop = self._application.triggers, asyncio.get_running_loop()
-
-        def pids() -> list[int]:
-            return [pid for process in self._candidates if (pid := process.pid) is not None]
-
         while loop.time() < deadline:
-            trigger = replace(trigger, pids=pids())
+            trigger = replace(trigger, pids=self._pids())
             files.arm(trigger)
             try:
                 armed = trigger.pids
-                await until(lambda: not files.is_armed or pids() != armed, deadline - loop.time())  # noqa: B023
+                await until(lambda: not files.is_armed or self._pids() != armed, deadline - loop.time())  # noqa: B023
             finally:
                 is_claimed = not files.disarm()
             if is_claimed:
                 await until(lambda: files.is_done, HANDLED_SECONDS)  # the node may have been killed meanwhile
-                return True
-        return False
+                return trigger
+        return None
 
     async def inject(self) -> None:
-        if not self._has_fired:
+        if (call := self._call) is None:
             what = "received" if self.plan.when == "received" else "acknowledged"
-            raise NotAsPlanned(f"the application {what} no messages in time")
-        if not self._running:
-            raise NotAsPlanned("none of the processes is running")
+            raise NotAsPlanned(f"{self.subject} {what} no messages in time")
+        caller = self._application.names[call.pid]
+        if call.pid not in self._pids():
+            raise NotAsPlanned(f"{caller} exited between its call and the kill")
+        self.proof.evidence["call"] = {
+            "process": caller,
+            "pid": call.pid,
+            "connection": call.connection,
+            "event": call.kind,
+            "group": call.group,
+            "partition": f"{call.topic}/{call.partition}",
+            "offset": call.end - 1,
+        }
         await self._hit(self._running)
 
     async def heal(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -53,6 +53,11 @@ class Fault(ABC, Generic[PlanT]):
     def available(cls, plan: PlanT, means: Capabilities) -> str:
         """Return why this machine cannot inject the fault, or an empty string. Called before the load starts."""
         return ""
+
+    @classmethod
+    def split(cls, plan: PlanT, arena: RunContext) -> Sequence[PlanT]:
+        """Return the plans that make up one occurrence of the fault. They are injected one after the other."""
+        return [plan]
 
     @property
     def title(self) -> str:

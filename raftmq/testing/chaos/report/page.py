@@ -11,7 +11,7 @@ from typing import Any
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_targets import TOPIC
 from raftmq.testing.chaos.report import application, charts
-from raftmq.testing.chaos.report.summary import sentences
+from raftmq.testing.chaos.report.summary import cause, sentences
 from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
 
@@ -165,7 +165,7 @@ def _faults(verdict: Verdict) -> str:
     rows = "".join(
         f"<tr><td class='word'>{escape(fault['name'])}</td><td class='num'>{fault['injected_s']:.1f} s to "
         f"{fault['healed_s']:.1f} s</td><td class='word {'holds' if fault['fired'] else 'empty'}'>"
-        f"{'fired' if fault['fired'] else 'did not fire'}</td><td>{escape(fault.get('means', ''))}</td>"
+        f"{'fired' if fault['fired'] else 'did not fire'}</td><td>{escape(cause(fault))}</td>"
         f"<td>{_evidence(fault)}</td></tr>"
         for fault in verdict.faults
     )

@@ -102,9 +102,17 @@ def _faults(verdict: Verdict) -> Table:
             f"{fault['injected_s']:.1f} s",
             f"{fault['healed_s']:.1f} s",
             "yes" if fault["fired"] else "NO",
-            fault.get("means", ""),
+            Text(cause(fault)),
         )
     return table
+
+
+def cause(fault: dict[str, Any]) -> str:
+    """Return the mechanism that injected a fault or, for an aimed kill, the call that fired it."""
+    if (call := fault["evidence"].get("call")) is None:
+        return str(fault.get("means", ""))
+    group = f" in group {call['group']}" if call["group"] else ""
+    return f"a call of {call['process']}{group}, for {call['partition']} offset {call['offset']}"
 
 
 def _properties(verdict: Verdict) -> Table:

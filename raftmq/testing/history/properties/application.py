@@ -94,7 +94,12 @@ def _unexcused_s(history: History, source: str, begin: int, end: int) -> float:
 def _takeovers(history: History, source: str) -> list[tuple[int, int]]:
     """Return the periods in which the broker had to assume that a killed consumer of `source` was still alive."""
     lasts = history.progress[source][-1].takeover_ms * 1000
-    return [(event.time, event.time + lasts) for event in history.process_events if lasts and event.event == "killed"]
+    consumers = history.consumers.get(source)
+    return [
+        (event.time, event.time + lasts)
+        for event in history.process_events
+        if lasts and event.event == "killed" and (consumers is None or consumers & set(event.process.split(", ")))
+    ]
 
 
 def takeover(history: History, source: str) -> str:

@@ -1,0 +1,86 @@
+"""Reads from a client's requests and responses which messages it acknowledges and receives."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftmq.errors import InvalidArgument
+from raftmq.node.broker.dispatch.client_activity import Source
+from raftmq.node.broker.queues.receive import partition_of, unpack_token
+from raftmq.protocols.amqp import declarations, stream_arguments
+from raftmq.protocols.amqp.queue_interface import Queue
+from raftmq.protocols.amqp.queued_message import Message
+from raftmq.protocols.amqp.stream_delivery import Stream
+from raftmq.testing.chaos.application.triggers import EventKind, text_of
+from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2
+
+
+class Span(NamedTuple):
+    """The fields of a ``MessageEvent`` that say which messages it concerns."""
+
+    topic: str
+    partition: int
+    first: int
+    end: int
+    text: str = ""
+    group: str = ""
+
+
+def acknowledged_by(request: object) -> tuple[EventKind, list[Span]]:
+    """Return what a broker request acknowledges or commits, which is nothing for most requests."""
+    match request:
+        case queue_pb2.AckRequest() | queue_pb2.AckAndPublishRequest():
+            return "acknowledged", _spans_of(request.topic, request.group, request.tokens)
+        case queue_pb2.ReceiveRequest():
+            return "acknowledged", _spans_of(request.topic, request.group, request.acks)
+        case groups_pb2.CommitOffsetsRequest():
+            return "committed", [
+                Span(one.topic, one.partition, one.offset - 1, one.offset, group=request.group)
+                for one in request.offsets
+                if one.offset
+            ]
+        case _:
+            return "acknowledged", []
+
+
+def delivered_by(source: Source, response: object) -> list[Span]:
+    """Return the messages in a response to a request that consumes from `source`."""
+    topic, group, _, partition = source
+    match response:
+        case queue_pb2.WorkResponse():
+            return delivered_by(source, response.messages)
+        case queue_pb2.ReceiveResponse():
+            return [
+                Span(topic, one.partition, one.offset, one.offset + 1, text_of(one.record.key, one.record.value), group)
+                for one in response.messages
+            ]
+        case groups_pb2.PollResponse() if response.records:
+            at = response.next
+            return [Span(at.topic, at.partition, response.records[0].offset, at.offset, group=group)]
+        case broker_pb2.FetchResponse() if response.records:
+            return [Span(topic, partition or 0, response.records[0].offset, response.next_offset)]
+        case broker_pb2.FetchResponse() | broker_pb2.SubscribeResponse() if response.batches:
+            return [Span(topic, partition or 0, response.batches[0].base_offset, response.next_offset)]
+        case _:
+            return []
+
+
+def amqp_spans(queue: Queue, messages: Sequence[Message]) -> list[Span]:
+    """Return the positions of an AMQP queue's messages. Those of a transient queue have none."""
+    if isinstance(queue, Stream):
+        offsets = (message.envelope.headers.get(stream_arguments.OFFSET) for message in messages)
+        return [Span(queue.key, 0, offset, offset + 1) for offset in offsets if offset is not None]
+    topic = getattr(getattr(queue, "source", None), "_name", None)  # only a durable queue has a topic
+    if not topic:
+        return []
+    spans = _spans_of(topic, declarations.GROUP, [message.token for message in messages])
+    return [span._replace(text=text_of(None, one.body)) for span, one in zip(spans, messages, strict=True)]
+
+
+def _spans_of(topic: str, group: str, tokens: Sequence[bytes]) -> list[Span]:
+    try:
+        places = [(partition_of(token, 0), unpack_token(token).offset) for token in tokens]
+    except InvalidArgument:
+        return []  # the broker rejects the request
+    return [Span(topic, partition, offset, offset + 1, group=group) for partition, offset in places]

@@ -1,0 +1,60 @@
+"""Finds the process group that owns the client's end of a local TCP connection, from ``/proc``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+"""gRPC connects to an IPv4 address through an IPv6 socket."""
+
+
+@dataclass
+class ClientSocket:
+    """A client's socket, identified by its own port and the port that it dialed."""
+
+    source_port: int
+    dialed_port: int
+    _link: str = ""
+    _descriptor: Path | None = None
+    _process_group: int = 0
+
+    def process_group(self) -> int:
+        """Return the process group of the socket's owner, or 0 if it is unknown.
+
+        A closed socket keeps its last owner until another socket takes its port.
+        """
+        if not self._is_still_held() and (inode := _inode(self.source_port, self.dialed_port)):
+            self._link = f"socket:[{inode}]"
+            self._descriptor, self._process_group = next(_holders(self._link), (None, 0))
+        return self._process_group
+
+    def _is_still_held(self) -> bool:
+        with suppress(OSError):
+            return self._descriptor is not None and str(self._descriptor.readlink()) == self._link
+        return False
+
+
+def _inode(source_port: int, dialed_port: int) -> int:
+    """Return the inode of an open socket, or 0 if there is none."""
+    source, dialed = f":{source_port:04X}", f":{dialed_port:04X}"
+    for table in _TABLES:
+        with suppress(FileNotFoundError), table.open() as rows:  # IPv6 may be turned off
+            for row in rows:
+                _, local, remote, *rest = row.split()
+                if local.endswith(source) and remote.endswith(dialed) and (inode := int(rest[6])):
+                    return inode
+    return 0
+
+
+def _holders(link: str) -> Iterator[tuple[Path, int]]:
+    """Yield each descriptor of a socket with its process group. The newest processes are the likeliest owners."""
+    for pid in sorted((int(path.name) for path in Path("/proc").glob("[0-9]*")), reverse=True):
+        with suppress(OSError):  # the process has ended, or belongs to another user
+            for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    if str(descriptor.readlink()) == link:
+                        yield descriptor, os.getpgid(pid)

@@ -1,0 +1,193 @@
+"""Tests that an aimed kill fires only on its target's own calls, and that the evidence names the caller."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raftmq.node.broker.dispatch.client_activity import ClientActivity
+from raftmq.testing.chaos import proxies
+from raftmq.testing.chaos.application.client_calls import Span
+from raftmq.testing.chaos.application.socket_owners import ClientSocket
+from raftmq.testing.chaos.application.traced_node import Tracer
+from raftmq.testing.chaos.application.triggers import Trigger, TriggerFiles
+from raftmq.testing.chaos.experiment import Experiment, parse
+from raftmq.testing.chaos.faults.processes import stopped
+from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.history.cluster_launcher import HOST, free_ports
+from tests.testing.chaos import short_runs
+
+needs_toxiproxy = pytest.mark.skipif(proxies.why_missing() is not None, reason=proxies.why_missing() or "")
+
+
+@contextmanager
+def client_process(port: int) -> Iterator[tuple[int, int]]:
+    """Yield the id of a new process group that holds a connection to `port`, and the connection's source port."""
+    with socket.create_connection((HOST, port)) as connection:
+        source_port = connection.getsockname()[1]
+        process = subprocess.Popen(["sleep", "600"], pass_fds=[connection.fileno()], start_new_session=True)
+    try:
+        yield process.pid, source_port
+    finally:
+        process.kill()
+        process.wait()
+
+
+@dataclass
+class Scene:
+    """Two nodes' tracers, and the connections of a worker and of a bystander."""
+
+    files: TriggerFiles
+    first: Tracer
+    second: Tracer
+    pid: int
+    worker: ClientActivity
+    bystander: ClientActivity
+
+
+@pytest.fixture
+async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+    with socket.create_server((HOST, 0)) as listener, (tmp_path / "1.jsonl").open("w", buffering=1) as log:
+        port, files = listener.getsockname()[1], TriggerFiles(tmp_path)
+        files.publish_ports({1: {"grpc": port}})
+        tracers = [Tracer(TriggerFiles(tmp_path), log, "1", "records") for _ in range(2)]
+        with client_process(port) as (pid, worker_port), client_process(port) as (_, bystander_port):
+            clients = [ClientActivity("grpc", HOST, source, print) for source in (worker_port, bystander_port)]
+            yield Scene(files, tracers[0], tracers[1], pid, *clients)
+
+
+def message_7(topic: str = "orders", group: str = "billing") -> list[Span]:
+    return [Span(topic, 0, 7, 8, group=group)]
+
+
+async def test_a_trigger_fires_once_and_only_for_its_moment_topic_and_group(scene: Scene) -> None:
+    trigger = Trigger("acknowledged", "orders", [scene.pid], group="billing")
+    scene.files.arm(trigger)
+    assert scene.first.observe(scene.worker, "delivered", message_7()) is None
+    assert scene.first.observe(scene.worker, "acknowledged", message_7("other") + message_7("records")) is None
+    assert scene.first.observe(scene.worker, "acknowledged", message_7(group="audit")) is None
+    assert scene.first.observe(scene.worker, "acknowledged", message_7()) == trigger
+    assert scene.second.observe(scene.worker, "acknowledged", message_7()) is None
+    assert await stopped({"worker": scene.pid}) == {"worker": "T"}
+    assert [event.fired for event in scene.files.events()] == [None, None, None, "acknowledged", None]
+
+
+@pytest.mark.parametrize(("moment", "kind"), [("received", "delivered"), ("acknowledging", "acknowledged")])
+async def test_a_bystander_in_the_same_group_does_not_fire_a_trigger(scene: Scene, moment, kind) -> None:
+    scene.files.arm(Trigger(moment, None, [scene.pid]))
+    assert scene.first.observe(scene.bystander, kind, message_7()) is None
+    assert scene.first.observe(scene.worker, kind, message_7()) is not None
+    assert [event.pid for event in scene.files.events() if event.fired] == [scene.pid]
+
+
+async def test_a_commit_that_acknowledges_no_record_does_not_fire_a_trigger(scene: Scene) -> None:
+    scene.second.observe(scene.bystander, "delivered", [Span("orders", 0, 0, 20)])
+    scene.second.observe(scene.worker, "delivered", [Span("orders", 0, 8, 20)])
+    scene.second.observe(scene.worker, "committed", [Span("orders", 1, 4, 5, group="billing")])
+    scene.second.observe(scene.worker, "delivered", [Span("orders", 1, 0, 5)])
+    scene.files.arm(Trigger("acknowledging", None, [scene.pid]))
+    start, repeat, advance = (Span("orders", *at, group="billing") for at in ((0, 7, 8), (1, 4, 5), (0, 8, 9)))
+    assert scene.first.observe(scene.worker, "committed", [start, repeat]) is None
+    assert scene.first.observe(scene.worker, "committed", [advance]) is not None
+
+
+def test_a_source_port_has_no_owner_for_another_destination() -> None:
+    with (
+        socket.create_server((HOST, 0)) as listener,
+        client_process(port := listener.getsockname()[1]) as (pid, source),
+    ):
+        assert ClientSocket(source, port).process_group() == pid != os.getpgrp()
+        assert ClientSocket(source, port + 1).process_group() == 0
+
+
+@needs_toxiproxy
+@pytest.mark.integration
+async def test_a_relayed_proxy_keeps_the_source_port_and_refuses_when_disabled(tmp_path: Path) -> None:
+    async def tell_port(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(await reader.readline() + b"%d" % writer.get_extra_info("peername")[1])
+        writer.close()
+
+    entrance, node = free_ports(2)
+    server = await Proxies.start({"clients-1": (entrance, node)}, tmp_path / "log", keep_ports=["clients-1"])
+    try:
+        async with await asyncio.start_server(tell_port, HOST, node):
+            await server.enable(["clients-1"], False)
+            with pytest.raises(ConnectionRefusedError):
+                await asyncio.open_connection(HOST, entrance)
+            await server.enable(["clients-1"], True)
+            reader, writer = await asyncio.open_connection(HOST, entrance)
+            writer.write(b"port\n")
+            assert await reader.read() == b"port\n%d" % writer.get_extra_info("sockname")[1]
+            writer.close()
+    finally:
+        await server.stop()
+
+
+SOURCES = {
+    "grpc": {"queues": [{"topic": "orders", "group": "billing"}]},
+    "group": {"groups": ["billing"]},
+    "kafka": {"groups": ["billing"]},
+    "share": {"queues": [{"topic": "orders", "group": "billing"}]},
+    "amqp": {"queues": [{"amqp": "orders"}]},
+    "sqs": {"queues": [{"sqs": "orders"}]},
+}
+
+
+def beside_a_bystander(protocol: str, *faults: dict[str, object]) -> Experiment:
+    """Return an experiment in which a slow worker and a fast bystander consume the same topic on the same node."""
+    command = [sys.executable, str(Path(__file__).with_name("ledger_app.py")), protocol]
+    processes = [
+        {"name": "shop", "command": [*command, "send"], "role": "producer"},
+        {"name": "worker", "command": [*command, "slow"]},
+        {"name": "bystander", "command": [*command, "bystander"]},
+    ]
+    document = {
+        "name": "bystander",
+        "shows": "Aimed kills hit the worker.",
+        "cluster": {"nodes": 1, "replicas": 1},
+        "application": {"setup": [*command, "setup"], "processes": processes, **SOURCES[protocol]},
+        "faults": [{"fault": "application", "at": 2, "lasts": 0.2} | fault for fault in faults],
+        "one_at_a_time": True,
+        "duration": 3,
+        "settle": 2,
+    }
+    return parse(yaml.safe_dump(document), source="bystander.yml")
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("is_proxied", [False, pytest.param(True, marks=needs_toxiproxy)])
+@pytest.mark.parametrize("protocol", SOURCES)
+async def test_each_moment_fires_on_a_message_that_the_target_held(
+    tmp_path: Path, protocol: str, is_proxied: bool
+) -> None:
+    kills = [{"process": "worker", "when": moment} for moment in ("acknowledging", "acknowledged", "received")]
+    plan = beside_a_bystander(protocol, *kills, *[{"manner": "cut", "at": 2.5}] * is_proxied)
+    folder, verdict, _ = await short_runs.run(plan, tmp_path)
+    assert verdict.level is Level.PASS, verdict.reasons
+    calls = [fault["evidence"]["call"] for fault in verdict.faults if "call" in fault["evidence"]]
+    assert [call["process"] for call in calls] == ["worker.1"] * 3
+    # The worker's own output is independent of the nodes' attribution.
+    printed = (folder / "application/worker.1.log").read_text().splitlines()
+    acknowledged = [f"{call['pid']} has payment-{call['offset'] + 1}" for call in calls if call["event"] != "delivered"]
+    assert len(acknowledged) == 2
+    assert set(acknowledged) <= set(printed)
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+async def test_a_kill_without_a_process_is_aimed_at_each_consumer_in_turn(tmp_path: Path) -> None:
+    plan = beside_a_bystander("grpc", {"when": "acknowledging", "at": 2.9})
+    _, verdict, _ = await short_runs.run(plan, tmp_path)
+    assert [fault["evidence"]["call"]["process"] for fault in verdict.faults] == ["worker.1", "bystander.1"]
