@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.cli.commands.bench.overload.client import Protocol
 from raftmq.cli.commands.bench.overload.probes import ProbeResults, Send
 from raftmq.cli.commands.bench.overload.report import Cell
 from raftmq.cli.commands.bench.overload.scenarios import Scenario
+from raftmq.testing.load.client import Protocol
 from tests.cli.conftest import Command
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 
-from raftmq.cli.commands.bench.overload.client import LOAD_USER, Client, Protocol
-from raftmq.cli.commands.bench.overload.connections.amqp import AmqpConnection
-from raftmq.cli.commands.bench.overload.connections.base import Address, Queue, Tally
-from raftmq.cli.commands.bench.overload.connections.sqs import SqsConnection
-from raftmq.cli.commands.bench.overload.tasks import run_all
-from raftmq.cli.commands.bench.overload.traffic import Batch, Traffic
+from raftmq.testing.load.client import LOAD_USER, Client, Protocol
+from raftmq.testing.load.connections.amqp import AmqpConnection
+from raftmq.testing.load.connections.base import Address, Queue, Tally
+from raftmq.testing.load.connections.sqs import SqsConnection
+from raftmq.testing.load.tasks import run_all
+from raftmq.testing.load.traffic import Batch, Traffic
 
 _DECLARING_CLIENTS = 48
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from raftmq.cli.commands.bench import resource_usage
 from raftmq.cli.commands.bench.load_processes import Worker, working
 from raftmq.cli.commands.bench.overload.broker import Broker
-from raftmq.cli.commands.bench.overload.connections.base import Closed, Rejected, Tally
 from raftmq.cli.commands.bench.overload.own_cluster import OwnCluster
 from raftmq.cli.commands.bench.overload.probes import RECOVERY_SECONDS_MAX, ProbeResults, Probes
 from raftmq.cli.commands.bench.overload.report import Cell
 from raftmq.cli.commands.bench.overload.scenarios import SCENARIOS, Stage
-from raftmq.cli.commands.bench.overload.traffic import Traffic
 from raftmq.cli.exit_codes import CommandError
 from raftmq.errors import RaftmqError
+from raftmq.testing.load.connections.base import Closed, Rejected, Tally
+from raftmq.testing.load.traffic import Traffic
 
 SCENARIO_SECONDS_MAX = 240.0
 """The limit for a scenario with its set-up. Its load has a much shorter limit of its own."""

@@ -17,8 +17,6 @@ from raftmq.cli.command_runner import JsonOption, run
 from raftmq.cli.commands.bench.harness import DIRECTORY, where_the_load_is
 from raftmq.cli.commands.bench.overload import report
 from raftmq.cli.commands.bench.overload.cell import measure
-from raftmq.cli.commands.bench.overload.client import Protocol
-from raftmq.cli.commands.bench.overload.connections.base import Address
 from raftmq.cli.commands.bench.overload.external_broker import external_broker
 from raftmq.cli.commands.bench.overload.own_cluster import PORTS, own_cluster
 from raftmq.cli.commands.bench.overload.report import Cell
@@ -28,6 +26,8 @@ from raftmq.cli.commands.rabbitmq import amqp_consumer
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.client._net.connection import parse_addresses
 from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.testing.load.client import Protocol
+from raftmq.testing.load.connections.base import Address
 
 _OPEN_FILES = 65_536
 

@@ -9,12 +9,12 @@ from contextlib import asynccontextmanager, suppress
 
 from raftmq.cli import output
 from raftmq.cli.commands.bench.overload.broker import Broker
-from raftmq.cli.commands.bench.overload.client import LOAD_USER, Client, Protocol, by_leader
-from raftmq.cli.commands.bench.overload.connections.amqp import AmqpConnection
-from raftmq.cli.commands.bench.overload.connections.base import Address, Closed, Queue, Tally
-from raftmq.cli.commands.bench.overload.connections.kafka import KafkaConnection
-from raftmq.cli.commands.bench.overload.tasks import in_background, run_all, within
-from raftmq.cli.commands.bench.overload.traffic import Batch, Traffic
+from raftmq.testing.load.client import LOAD_USER, Client, Protocol, by_leader
+from raftmq.testing.load.connections.amqp import AmqpConnection
+from raftmq.testing.load.connections.base import Address, Closed, Queue, Tally
+from raftmq.testing.load.connections.kafka import KafkaConnection
+from raftmq.testing.load.tasks import in_background, run_all, within
+from raftmq.testing.load.traffic import Batch, Traffic
 
 SILENCE_SECONDS = 15.0
 """A message counts as lost if it has not arrived, and no other one has for this long."""

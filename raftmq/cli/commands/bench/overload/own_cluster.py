@@ -11,10 +11,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from raftmq.cli.commands.bench.overload.broker import Broker
-from raftmq.cli.commands.bench.overload.client import CONNECTIONS, Protocol
-from raftmq.cli.commands.bench.overload.connections.base import WORKER_GROUP, Address, Queue, Tally
-from raftmq.cli.commands.bench.overload.tasks import run_all
-from raftmq.cli.commands.bench.overload.traffic import Batch, Traffic
 from raftmq.cli.commands.bench.target_cluster import SETTLE_SECONDS
 from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.local_cluster import LocalCluster
@@ -28,6 +24,10 @@ from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.topology import Launcher
 from raftmq.testing.history import cluster_launcher, statistics
 from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.load.client import CONNECTIONS, Protocol
+from raftmq.testing.load.connections.base import WORKER_GROUP, Address, Queue, Tally
+from raftmq.testing.load.tasks import run_all
+from raftmq.testing.load.traffic import Batch, Traffic
 
 MEMORY_BYTES = 512 * 1024 * 1024
 PORTS = 3 * cluster_launcher.PORTS_PER_NODE

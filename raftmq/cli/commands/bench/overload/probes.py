@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from raftmq.cli.commands.bench import resource_usage
 from raftmq.cli.commands.bench.load_processes import Signals
-from raftmq.cli.commands.bench.overload.client import QUIET_USER, Client, Protocol
-from raftmq.cli.commands.bench.overload.connections.base import NUMBER_BYTES, Address, Queue, Tally
-from raftmq.cli.commands.bench.overload.tasks import in_background, until, within
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.testing.load.client import QUIET_USER, Client, Protocol
+from raftmq.testing.load.connections.base import NUMBER_BYTES, Address, Queue, Tally
+from raftmq.testing.load.tasks import in_background, until, within
 
 PAUSE_SECONDS = 0.05
 NORMAL_SENDS = 20

@@ -10,8 +10,8 @@ from rich.console import RenderableType
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.commands.bench.overload.client import Protocol
 from raftmq.cli.commands.bench.overload.scenarios import Scenario
+from raftmq.testing.load.client import Protocol
 
 
 class Goal(NamedTuple):

@@ -15,12 +15,12 @@ from enum import StrEnum
 from itertools import cycle, islice
 
 from raftmq.cli.commands.bench.overload.broker import Broker
-from raftmq.cli.commands.bench.overload.client import Client, Protocol, by_leader
-from raftmq.cli.commands.bench.overload.connections.base import Address, Closed, Connection, Queue, Tally
 from raftmq.cli.commands.bench.overload.own_cluster import OwnCluster
-from raftmq.cli.commands.bench.overload.tasks import in_background, run_all, until, within
-from raftmq.cli.commands.bench.overload.traffic import Batch, Traffic, in_turns
 from raftmq.testing.chaos import shim
+from raftmq.testing.load.client import Client, Protocol, by_leader
+from raftmq.testing.load.connections.base import Address, Closed, Connection, Queue, Tally
+from raftmq.testing.load.tasks import in_background, run_all, until, within
+from raftmq.testing.load.traffic import Batch, Traffic, in_turns
 
 SMALL_DIVISOR = 5
 OVERLOAD_FACTOR = 10

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from itertools import cycle
 from typing import Any
 
-from raftmq.cli.commands.bench.overload.connections.base import Address, Connection, Queue, Rejected, Tally, User
 from raftmq.protocols.sqs.attributes import ACCOUNT
+from raftmq.testing.load.connections.base import Address, Connection, Queue, Rejected, Tally, User
 
 BATCH_MAX = 10
 _WAIT_S = 5

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 import hpack
 
-from raftmq.cli.commands.bench.overload.connections.base import Address, Connection, Rejected, Tally, User
+from raftmq.testing.load.connections.base import Address, Connection, Rejected, Tally, User
 
 CALLS_MAX = 500
 """The number of concurrent calls on a connection, as in the Python client."""

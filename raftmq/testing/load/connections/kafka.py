@@ -12,7 +12,14 @@ from functools import cache
 from itertools import count
 from typing import Any
 
-from raftmq.cli.commands.bench.overload.connections.base import (
+from raftmq.core.records import kafka_batch
+from raftmq.core.records.compression import compress as compressed
+from raftmq.core.records.log_entry import crc32c
+from raftmq.core.records.protobuf_wire import varint
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.encoding import Read, Write, reader, skip_tags, writer
+from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.testing.load.connections.base import (
     WORKER_GROUP,
     Address,
     Closed,
@@ -22,13 +29,6 @@ from raftmq.cli.commands.bench.overload.connections.base import (
     Tally,
     User,
 )
-from raftmq.core.records import kafka_batch
-from raftmq.core.records.compression import compress as compressed
-from raftmq.core.records.log_entry import crc32c
-from raftmq.core.records.protobuf_wire import varint
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import Read, Write, reader, skip_tags, writer
-from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.v1.types_pb2 import CODEC_ZSTD
 
 _VERSIONS = {

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 
-from raftmq.cli.commands.bench.overload.connections.amqp import AmqpConnection
-from raftmq.cli.commands.bench.overload.connections.base import (
+from raftmq.testing.load.connections.amqp import AmqpConnection
+from raftmq.testing.load.connections.base import (
     NUMBER_BYTES,
     Address,
     Closed,
@@ -20,10 +20,10 @@ from raftmq.cli.commands.bench.overload.connections.base import (
     Tally,
     User,
 )
-from raftmq.cli.commands.bench.overload.connections.grpc import GrpcConnection
-from raftmq.cli.commands.bench.overload.connections.kafka import KafkaConnection, NotLeader
-from raftmq.cli.commands.bench.overload.connections.sqs import SqsConnection
-from raftmq.cli.commands.bench.overload.tasks import run_all
+from raftmq.testing.load.connections.grpc import GrpcConnection
+from raftmq.testing.load.connections.kafka import KafkaConnection, NotLeader
+from raftmq.testing.load.connections.sqs import SqsConnection
+from raftmq.testing.load.tasks import run_all
 
 LOAD_USER = User("load", "127.0.0.1")
 QUIET_USER = User("quiet", "127.0.0.2")

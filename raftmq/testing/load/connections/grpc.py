@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from raftmq.cli.commands.bench.overload.connections.base import WORKER_GROUP, Queue
-from raftmq.cli.commands.bench.overload.connections.http2 import Http2Connection
-from raftmq.cli.commands.bench.overload.tasks import run_all
 from raftmq.core.records.batch import make_batch
+from raftmq.testing.load.connections.base import WORKER_GROUP, Queue
+from raftmq.testing.load.connections.http2 import Http2Connection
+from raftmq.testing.load.tasks import run_all
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 _FETCH_BYTES = 1024 * 1024

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from raftmq.cli.commands.bench.overload.connections.base import Address, Connection, Queue, Rejected, Tally, User
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.methods import BODY, FRAME_HEAD, FRAME_OVERHEAD, METHOD
+from raftmq.testing.load.connections.base import Address, Connection, Queue, Rejected, Tally, User
 
 PREFETCH = 10
 _CHANNEL = 1

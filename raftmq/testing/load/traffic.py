@@ -1,4 +1,4 @@
-"""Provides the producers and consumers of which the scenarios consist."""
+"""Provides the producers and consumers that overload a cluster."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from contextlib import asynccontextmanager, contextmanager
 from itertools import cycle, islice
 from typing import NamedTuple
 
-from raftmq.cli.commands.bench.overload.client import CONNECTIONS, LOAD_USER, Client, Protocol
-from raftmq.cli.commands.bench.overload.connections.base import NUMBER_BYTES, Queue, Tally
-from raftmq.cli.commands.bench.overload.tasks import in_background, run_all, within
+from raftmq.testing.load.client import CONNECTIONS, LOAD_USER, Client, Protocol
+from raftmq.testing.load.connections.base import NUMBER_BYTES, Queue, Tally, User
+from raftmq.testing.load.tasks import in_background, run_all, within
 
 PRODUCERS = 48
 UNPIPELINED_PRODUCERS_MAX = 600
@@ -49,7 +49,8 @@ def in_turns(queues: Sequence[Queue], messages: int, message_bytes: int) -> Iter
 class Traffic:
     """The clients of the user who causes the overload. Each message that they send has a number of its own."""
 
-    def __init__(self, protocol: Protocol) -> None:
+    def __init__(self, protocol: Protocol, user: User = LOAD_USER) -> None:
+        self._user = user
         self.protocol = protocol
         self.kind = CONNECTIONS[protocol]
         self.tally = Tally()
@@ -60,7 +61,7 @@ class Traffic:
     def clients(
         self, number: int, protocol: Protocol | None = None, tally: Tally | None = None
     ) -> Iterator[list[Client]]:
-        clients = [Client(protocol or self.protocol, LOAD_USER, tally or self.tally) for _ in range(number)]
+        clients = [Client(protocol or self.protocol, self._user, tally or self.tally) for _ in range(number)]
         try:
             yield clients
         finally:
