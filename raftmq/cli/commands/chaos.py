@@ -62,7 +62,7 @@ Exit codes:
   0  PASS: every property was checked and holds, and every fault took effect
   1  FAIL: a property does not hold
   2  invalid usage, or the experiment file is invalid
-  5  INVALID: the run is inconclusive (a fault had no effect, or too few operations ran)
+  5  INVALID: the run is inconclusive (a fault had no effect, or the load or the schedule was missed)
   6  UNAVAILABLE: this machine cannot inject the experiment's faults
 """
 _EXIT = {level: ChaosExit[level.name] for level in Level}
@@ -183,6 +183,15 @@ def run_experiment(
             help="How much data each node holds before the load begins, such as 5GB, in an experiment with 'storage'.",
         ),
     ] = None,
+    rate: Annotated[
+        str | None,
+        typer.Option(
+            "--rate",
+            metavar="RATE",
+            help="The rate of the experiment's first 'produce' workload: records per second, 'max' for as many as the "
+            "nodes can carry, or a multiple such as '0.5x max'.",
+        ),
+    ] = None,
     keep_data: Annotated[
         bool, typer.Option("--keep-data", help="Keep the nodes' data directories even if the experiment passes.")
     ] = False,
@@ -192,7 +201,7 @@ def run_experiment(
     """Run an experiment on a temporary cluster, and report the verdict."""
 
     async def command() -> None:
-        plan = _plan(name, config, duration, fill, tls=tls)
+        plan = _plan(name, config, duration, fill, rate, tls=tls)
         chosen = seed if seed is not None else random.randrange(1_000_000)
         folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():
@@ -335,7 +344,9 @@ def check_folder(
 
 
 @_usage_errors()
-def _plan(name: str, config: Path | None, duration: float | None, fill: str | None, *, tls: bool) -> Experiment:
+def _plan(
+    name: str, config: Path | None, duration: float | None, fill: str | None, rate: str | None, *, tls: bool
+) -> Experiment:
     """Load an experiment by name or file, and apply the user's overrides."""
     plan = experiment.load(experiment.find(name))
     if config is not None:
@@ -345,6 +356,13 @@ def _plan(name: str, config: Path | None, duration: float | None, fill: str | No
     if fill is not None:
         storage = plan.storage.model_dump() if plan.storage else {}
         plan = experiment.changed(plan, {"storage": storage | {"fill_bytes": fill}})
+    if rate is not None:
+        workloads = plan.model_dump(mode="json")["workloads"]
+        first = next((workload for workload in workloads if workload["workload"] == "produce"), None)
+        if first is None:
+            raise CommandError(f"--rate needs a 'produce' workload, and {plan.name} has none", code=ExitCode.USAGE)
+        first["rate"] = int(rate) if rate.isdecimal() else rate
+        plan = experiment.changed(plan, {"workloads": workloads})
     if duration is not None:
         faults = plan.model_dump(mode="json")["faults"]
         for fault in faults:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 
 from raftmq.client import Client
@@ -12,25 +12,31 @@ from raftmq.testing.chaos.workloads import bulk, shared_state
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 
-async def record_contents(client: Client, cluster: str, recorder: Recorder) -> None:
-    """Record the records, compacted topics, queues and committed offsets of `cluster`. Raises RaftmqError."""
-    logs = await _logs(client, TOPIC, shared_state.decode) | await _logs(client, bulk.TOPIC, bulk.decode)
+async def record_contents(client: Client, cluster: str, topics: Iterable[str], recorder: Recorder) -> None:
+    """Record the records of `topics` and of the bulk topic, and the compacted topics, queues and committed offsets of
+    `cluster`. Raises RaftmqError."""
+    logs = await _logs(client, bulk.TOPIC, bulk.decode)
+    for topic in topics:
+        logs |= await _logs(client, topic, shared_state.decode)
     recorder.write("contents", cluster=cluster, logs=logs, state=await _state(client))
 
 
 async def _logs(client: Client, topic: str, decode: Callable[[bytes | None], int]) -> dict[str, object]:
-    rows: dict[int, list[tuple[int, int]]] = {}
+    runs: dict[int, list[tuple[int, list[int]]]] = {}
     async with client.consumer(
         topic, start="earliest", until="high_watermark", on_trimmed="earliest", unavailable_timeout_ms=READ_TIMEOUT_MS
     ) as reader:
         async for record in reader:
-            rows.setdefault(record.partition, []).append((record.offset, decode(record.value)))
+            own = runs.setdefault(record.partition, [])
+            if not own or own[-1][0] + len(own[-1][1]) != record.offset:
+                own.append((record.offset, []))
+            own[-1][1].append(decode(record.value))
     # The bounds are requested last, because retention may have moved them during the read.
     return {
         f"{topic}/{bounds.partition}": {
             "start": bounds.log_start_offset,
             "end": bounds.high_watermark,
-            "rows": rows.get(bounds.partition, []),
+            "runs": runs.get(bounds.partition, []),
         }
         for bounds in await client.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS)
     }

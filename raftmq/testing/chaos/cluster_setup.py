@@ -121,8 +121,6 @@ async def _arena(
             traced = built.client_links if experiment.application else ()
             server = await Proxies.start(built.routes, folder / "toxiproxy.log", keep_ports=traced)
             stack.push_async_callback(server.stop)
-        without = "the nodes will simulate network faults themselves, without the optional Toxiproxy"
-        view.note(f"toxiproxy-server {server.version}" if server else f"{without} ({means.why_no_proxies})")
         for node in built.nodes:
             stack.push_async_callback(processes.kill, node)
         for node in built.nodes:

@@ -28,11 +28,15 @@ from raftmq.testing.chaos.fault_schema import (
     Timed,
     Upgrade,
 )
+from raftmq.testing.chaos.rates import Rate, multiple_of
 from raftmq.testing.chaos.validation_errors import problems_of
 from raftmq.testing.history import properties
 
 FOLDERS = (Path("chaos"), Path(__file__).parent / "experiments")
 """The folders in which experiments are looked up by name: ``./chaos`` first, then the built-in experiments."""
+
+TOPIC, BULK_TOPIC, BURST_TOPIC = "records", "bulk", "burst"
+"""The topics of the workloads, of the ``storage`` section, and of the fault ``burst``."""
 
 NAME_PATTERN = r"^[a-z0-9][a-z0-9-]{0,60}$"
 
@@ -111,8 +115,17 @@ class Produce(Model):
     workload: Literal["produce"]
     producers: Annotated[int, Field(ge=1, le=64)] = 2
     """The number of producers."""
-    rate: Annotated[int, Field(ge=1, le=100_000)] = 200
-    """The total rate of all producers, in records per second."""
+    rate: Rate = 200
+    """The total rate of all producers: a number of records per second, ``max``, or a multiple such as ``0.5x max``.
+
+    With ``max``, the run first measures how many of these records the nodes can acknowledge, and then keeps the nodes
+    that busy. A multiple above 1 overloads them. Each producer then has a process of its own.
+    """
+    topic: Annotated[str, Field(pattern=NAME_PATTERN)] | None = None
+    """The name of a separate topic for these records, which only the final read consumes.
+
+    It has at least one partition for each node. The default is the topic that all workloads share.
+    """
     keys: Annotated[int, Field(ge=1)] = 64
     """The number of distinct keys."""
     batch: Annotated[int, Field(ge=1, le=1000)] = 1
@@ -127,6 +140,17 @@ class Produce(Model):
     """The time after which a producer gives up on a record."""
     deliver_after_ms: Annotated[int, Field(ge=0, le=60_000), IN_MILLISECONDS] = 0
     """The delay before queues deliver the records. 0 means no delay. Consumers of the log are not affected."""
+
+    @property
+    def multiple(self) -> float | None:
+        """The rate as a multiple of the measured capacity, or None if it is a fixed number."""
+        return multiple_of(self.rate) if isinstance(self.rate, str) else None
+
+    @model_validator(mode="after")
+    def _check_topic(self) -> Self:
+        if self.topic in (TOPIC, BULK_TOPIC, BURST_TOPIC):
+            raise ValueError(f"the experiment itself uses the topic '{self.topic}', so choose another name")
+        return self
 
 
 class Consume(Model):
@@ -345,7 +369,7 @@ def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> li
     applies: dict[str, bool] = {}
     match plan:
         case Produce():
-            has_queue = any(isinstance(other, WorkQueue) for other in others)
+            has_queue = plan.topic is None and any(isinstance(other, WorkQueue) for other in others)
             applies = {"batch-atomicity": plan.batch > 1, "queue-schedule": plan.deliver_after_ms > 0 and has_queue}
         case WorkQueue():
             applies = dict.fromkeys((*_QUEUE, "queue-leases"), True) | {
@@ -366,6 +390,19 @@ def properties_of(plan: WorkloadPlan, others: Sequence[WorkloadPlan] = ()) -> li
             names = {"churn": "topics", "zombie": "fencing", "transactions": "transaction-atomicity"}
             applies = {name: workload == plan.workload for workload, name in names.items()}
     return [name for name, does in applies.items() if does]
+
+
+def planned_rate(plan: WorkloadPlan) -> float:
+    """Return the records per second that a workload should have acknowledged, or 0 if it has no fixed rate."""
+    match plan:
+        case Produce(rate=int(rate)) | NewestOfEachKey(rate=rate):
+            return rate
+        case KafkaClients(producers=senders) | AmqpClients(publishers=senders) | SqsClients(senders=senders):
+            return plan.rate if senders else 0
+        case Transactions():
+            return plan.rate * (1 - plan.given_up)
+        case _:
+            return 0
 
 
 class StoragePlan(Model):
@@ -396,6 +433,13 @@ class Minimum(Model):
     """The minimum number of messages that the application acknowledged or committed, in each of its ``queues`` and
     ``groups``. Dead letters do not count.
     """
+    rate: Annotated[float, Field(ge=0, le=1)] = 0.5
+    """The minimum share of each workload's ``rate`` that is acknowledged, either overall or while no fault is active.
+
+    Under overload, it is a share of the measured capacity.
+    """
+    succeeded: Annotated[float, Field(ge=0, le=1)] = 0.5
+    """The minimum share of each workload's records that are acknowledged. Deliberate aborts do not count."""
     faults: Annotated[int, Field(ge=0)] = 1
     """The minimum number of faults that took effect."""
     repeats_fired: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -467,8 +511,7 @@ class Experiment(Model):
     one_at_a_time: bool = False
     """Whether each fault waits until the previous one is healed and all nodes are ready.
 
-    A fault that is still waiting at the end of ``duration`` is skipped if it repeats. A fault of the application
-    occurs at least once.
+    A fault that is still waiting at the end of ``duration`` is skipped if it repeats, and has occurred before.
     """
     duration: Annotated[float, Field(gt=0, le=24 * 3600), IN_SECONDS] = 30
     """The duration of the load with faults, in seconds. Faults that are still active at its end are healed."""
@@ -503,6 +546,16 @@ class Experiment(Model):
         if isinstance(minimum, dict):
             minimum = {"acknowledged": 0, "polled": 0, "in_faults": 0} | minimum
         return {"workloads": (), "checks": CLUSTER_CHECKS} | data | {"minimum": minimum}
+
+    @property
+    def has_measured_rate(self) -> bool:
+        return any(isinstance(plan, Produce) and plan.multiple for plan in self.workloads)
+
+    @property
+    def separate_topics(self) -> dict[str, int]:
+        """The number of partitions of each topic that a ``produce`` workload has to itself."""
+        names = [plan.topic for plan in self.workloads if isinstance(plan, Produce) and plan.topic]
+        return dict.fromkeys(names, max(self.cluster.partitions, self.cluster.nodes))
 
     @property
     def _has_coordinator(self) -> bool:

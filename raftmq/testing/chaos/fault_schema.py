@@ -449,6 +449,19 @@ class SlowConsumers(Timed):
     """The number of consumers."""
 
 
+class Burst(Timed):
+    """Floods a separate topic with gRPC requests from another tenant, and retries those that the nodes reject.
+
+    The workloads are the quiet tenant, so ``bounds`` limit how much the burst may disturb them.
+    """
+
+    fault: Literal["burst"]
+    in_flight: Annotated[int, Field(ge=1, le=100_000)] = 2_000
+    """The number of requests in flight, on up to 48 clients' connections. Each has ten records of 100 bytes."""
+    partitions: Annotated[int, Field(ge=1, le=1000)] = 12
+    """The number of partitions over which the requests are spread."""
+
+
 class StrikeWorkers(Timed):
     """Kills, pauses or cuts off the workers of a work queue or consumer group workload that has ``processes: true``."""
 
@@ -565,6 +578,6 @@ class LeaderStorm(Timed):
 FaultPlan = Annotated[
     Kill | Pause | RollingRestart | Starve | Cut | Disturb | Messages | SyncError | SlowSync | ReadError | SlowRead
     | Die | DiskFull | PowerCut | ClockJump | ClockRate | Damage | Twin | LeaderStorm | SlowConsumers | Outlive
-    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication | Upgrade | BitRot | FlipBit,
+    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication | Upgrade | BitRot | FlipBit | Burst,
     Field(discriminator="fault"),
 ]  # fmt: skip

@@ -12,6 +12,7 @@ from raftmq.client import Client
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.cluster_monitor import Observer
+from raftmq.testing.chaos.experiment import TOPIC as TOPIC
 from raftmq.testing.chaos.fault_schema import Role, Targeted
 from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.proxies import Proxies
@@ -21,8 +22,6 @@ from raftmq.testing.chaos.topology import Launcher, Topology
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
 from raftmq.testing.history.cluster_launcher import Processes
 
-TOPIC = "records"
-"""The topic that the workloads use."""
 ROLE_SECONDS = 15.0
 """How long a fault waits for a node to have the role that it targets."""
 

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 import grpc
 import grpc.aio
@@ -19,9 +21,12 @@ from raftmq.common.tls.client import open_channel
 from raftmq.core.records.batch import FLAG_CONTROL, decode_records
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.fault_targets import RunContext
+from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads.produce_consume import record
-from raftmq.testing.chaos.workloads.shared_state import Load, decode, lag_of
+from raftmq.testing.chaos.workloads.runner import WorkloadRunner
+from raftmq.testing.chaos.workloads.shared_state import Load, decode
 from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.history.properties.log_integrity import TOGETHER, fingerprints
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 
@@ -33,25 +38,16 @@ COPY_SECONDS = 30.0
 READ_TIMEOUT_MS = 60_000
 
 
-async def wait_drained(arena: RunContext, load: Load) -> None:
-    """Wait until the queue and consumer group workloads have no backlog. The history shows whether they finished."""
-
-    async def backlog() -> int:
-        return sum([await ask(arena.admin) for ask in load.backlogs])
-
-    await _wait_while_shrinking(backlog)
-
-
-async def wait_consumed(arena: RunContext, load: Load) -> None:
-    """Wait until every consumer has received all records. The history shows whether they did."""
-
-    async def backlog() -> int:
-        return sum([await lag_of(arena.admin, load.topic, offsets) for offsets in load.positions.values()])
-
-    await _wait_while_shrinking(backlog)
+async def drain(workloads: Workloads) -> None:
+    """Stop the workers once their queues and groups have no backlog, and then the consumers once they have received all
+    records. The history shows whether they finished."""
+    await _wait_while_shrinking(partial(workloads.total, WorkloadRunner.backlog))
+    await workloads.each(WorkloadRunner.stop_workers)
+    await _wait_while_shrinking(partial(workloads.total, WorkloadRunner.lag))
+    await workloads.each(WorkloadRunner.stop_consumers)
 
 
-async def _wait_while_shrinking(backlog: Callable[[], Awaitable[int]]) -> None:
+async def _wait_while_shrinking(backlog: Callable[[], Awaitable[float]]) -> None:
     """Wait until a backlog is empty, or has not reached a new low for DONE_SECONDS.
 
     A fixed limit would cut off workers that are merely slow, after a long run or on a busy machine.
@@ -78,7 +74,7 @@ async def _wait(is_done: Callable[[], Awaitable[bool]], seconds: float) -> bool:
     return False
 
 
-async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
+async def read_out(arena: RunContext, workloads: Workloads) -> list[tuple[str, bool]]:
     """Wait until the replicas are equal, then record their contents and the final log.
 
     Returns the problems found, each with a flag that is true if it was only a timeout.
@@ -89,27 +85,34 @@ async def read_out(arena: RunContext, load: Load) -> list[tuple[str, bool]]:
     if not await _write_metadata(arena):
         amiss.append((f"nodes still had different metadata {METADATA_SECONDS:.0f} s after the load ended", True))
     try:
-        bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
-        async with arena.admin.consumer(
-            load.topic,
-            start="earliest",
-            until={b.partition: b.high_watermark for b in bounds},
-            on_trimmed="earliest",
-            unavailable_timeout_ms=READ_TIMEOUT_MS,
-        ) as consumer:
-            async for batch in consumer.batches():
-                record(load, "final", batch)
-        ends = await _write_bounds(arena, load)
-        for end in ends:
-            if end.log_start_offset:
-                await _read_below(arena, load, end.partition, end.log_start_offset)
-        for read in load.last_readings:
-            await read(arena.admin)
-        amiss += [(answer, True) for answer in await _write_replicas(arena, load, ends)]
-        await _write_bounds(arena, load)
+        loads = workloads.topics()
+        ends = {load.partition_name(end.partition): end for load in loads for end in await _read_log(arena, load)}
+        failures = [failure for failure in await workloads.each(WorkloadRunner.read_final_state) if failure]
+        amiss += [(answer, True) for answer in await _write_replicas(arena, loads[0].recorder, ends)]
+        for load in loads:
+            await _write_bounds(arena, load)
     except RaftmqError as error:
-        amiss.append((f"the log cannot be read after the run: {error.reason}: {error.message}", False))
-    return amiss
+        failures = [f"{error.reason}: {error.message}"]
+    return amiss + [(f"the log cannot be read after the run: {failure}", False) for failure in failures]
+
+
+async def _read_log(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
+    """Record all records of a topic, and return the bounds of its partitions."""
+    bounds = await arena.admin.list_offsets(load.topic, timeout_ms=READ_TIMEOUT_MS)
+    async with arena.admin.consumer(
+        load.topic,
+        start="earliest",
+        until={b.partition: b.high_watermark for b in bounds},
+        on_trimmed="earliest",
+        unavailable_timeout_ms=READ_TIMEOUT_MS,
+    ) as consumer:
+        async for batch in consumer.batches():
+            record(load, "final", batch)
+    ends = await _write_bounds(arena, load)
+    for end in ends:
+        if end.log_start_offset:
+            await _read_below(arena, load, end.partition, end.log_start_offset)
+    return ends
 
 
 async def _write_bounds(arena: RunContext, load: Load) -> Sequence[PartitionOffsets]:
@@ -149,25 +152,24 @@ def _broken_nodes(arena: RunContext) -> Iterator[str]:
             yield f"node {node} logged a traceback, at byte {position} of its log file"
 
 
-async def _write_replicas(arena: RunContext, load: Load, ends: Sequence[PartitionOffsets]) -> list[str]:
-    """Record each replica's state and its records of the workload topic.
+async def _write_replicas(arena: RunContext, recorder: Recorder, bounds: Mapping[str, PartitionOffsets]) -> list[str]:
+    """Record each replica's state and its records of the partitions in `bounds`.
 
     Returns a message for each replica whose records could not be read in time.
     """
     silent = []
-    bounds = {load.partition_name(end.partition): end for end in ends}
     # Use the state of one moment, because a slow node may still be fenced, which appends to the controller's log.
     held = await _settled(arena) or {node: await arena.admin.cluster.list_replicas(node) for node in _expected(arena)}
     for node, replicas in held.items():
         for replica in replicas:
             given: dict[str, object] = {}
             if (bound := bounds.get(_name(replica))) is not None:
-                given["given"] = await _read_copy(arena, node, load.topic, bound)
+                given["given"] = await _read_copy(arena, node, replica.topic, bound)
                 if given["given"] is None:
                     silent.append(
                         f"node {node} did not serve its replica of {_name(replica)} within {COPY_SECONDS:.0f} s"
                     )
-            load.recorder.write(
+            recorder.write(
                 "replica",
                 node=node,
                 partition=_name(replica),
@@ -244,6 +246,7 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
     The read is never forwarded to another node.
     """
     rows: list[tuple[int, int, int]] = []
+    found: dict[int, str] = {}
     first = offset = _first_full_block(bound)
     end, gives_up = bound.high_watermark, asyncio.get_running_loop().time() + COPY_SECONDS
     port = arena.topology.config.node(node).entry.client_port
@@ -270,6 +273,10 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
                 rows += [(at, decode(record.value), stored.leader_epoch) for at, record in records]
             if answer.next_offset > offset:
                 offset = answer.next_offset
+                gives_up = asyncio.get_running_loop().time() + COPY_SECONDS
+                complete = bisect_left(rows, (offset // TOGETHER * TOGETHER,))
+                found |= fingerprints(row for row in rows[:complete] if first <= row[0] < end)
+                del rows[:complete]
             elif asyncio.get_running_loop().time() > gives_up:
                 return None
             else:
@@ -277,7 +284,8 @@ async def _read_copy(arena: RunContext, node: NodeId, topic: str, bound: Partiti
                 now = (await arena.admin.list_offsets(topic, timeout_ms=READ_TIMEOUT_MS))[bound.partition]
                 if now.log_start_offset > offset:  # retention has removed the next records
                     first = offset = _first_full_block(now)
-    return fingerprints(row for row in rows if first <= row[0] < end)
+    found |= fingerprints(row for row in rows if first <= row[0] < end)
+    return {block: digest for block, digest in found.items() if block >= first}
 
 
 def _first_full_block(bound: PartitionOffsets) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -27,6 +28,8 @@ class View:
     observer: Observer | None = None
     active: dict[int, str] = field(default_factory=dict)
     events: list[str] = field(default_factory=list)
+    counts: Counter[str] = field(default_factory=Counter)
+    """The operations of all load processes, as ``Recorder.counts`` has them."""
     phase: str = ""
     ends_s: float = 0.0
     has_begun: bool = False
@@ -54,8 +57,7 @@ class View:
         of = f" of {self.ends_s:.0f} s" if now < self.ends_s else ""  # the phases after the load have no fixed duration
         grid.add_row("time", f"{now:5.1f} s{of}   {self.phase}")
         grid.add_row("faults", Text(", ".join(self.active.values()) or "none now", style="red" if self.active else ""))
-        if self.recorder is not None:
-            counts = self.recorder.counts
+        if counts := self.counts:
             grid.add_row(
                 "sends",
                 f"{counts['send ok']:,} ok   {counts['send fail']:,} failed   {counts['send info']:,} unknown   "

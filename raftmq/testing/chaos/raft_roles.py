@@ -19,6 +19,7 @@ from raftmq.testing.chaos.cluster_monitor import Observer
 from raftmq.testing.chaos.fault_schema import Role
 from raftmq.testing.chaos.log_tail import LogTail
 from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.history.jsonl_recorder import Recorder
 
 CONTROLLER = "/0"
 """The name of the controller's Raft group among the partitions."""
@@ -81,6 +82,14 @@ class Roles:
         self._pids: dict[NodeId, int] = {}
         """The process that wrote the latest lines of each log."""
         self._latest_terms: defaultdict[int, int] = defaultdict(int)
+        self._unrecorded: list[tuple[int, int, NodeId]] = []
+
+    def record_terms(self, recorder: Recorder) -> None:
+        """Add the leaderships that the nodes have logged since the last call to the history."""
+        self._read(self._logs)
+        for term, group, node in sorted(self._unrecorded):
+            recorder.write("term", node=node, group=group, term=term)
+        self._unrecorded.clear()
 
     def now(self, partition: str) -> Leadership:
         """Return the current leadership of a partition, which is named as in ``orders/0``."""
@@ -133,4 +142,5 @@ class Roles:
                 self._leading[node].pop(group, None)
             else:
                 self._leading[node][group] = term
+                self._unrecorded.append((term, group, node))
                 self._latest_terms[group] = max(self._latest_terms[group], term)

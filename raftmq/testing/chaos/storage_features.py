@@ -14,6 +14,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import patch
@@ -30,6 +31,7 @@ from raftmq.testing.chaos.cluster_monitor import disk_bytes
 from raftmq.testing.chaos.cluster_setup import CONFIG_FILE, Settings
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
+from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads import bulk
 from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history import seaweedfs
@@ -41,10 +43,13 @@ DATA_FOLDERS = ("store/data", f"{STANDBY}/n1", f"{RESTORED}/n1")
 LOCAL_BYTES = 64 << 10
 """How much of the main topic stays on the disks. The bulk topic keeps half of its records there."""
 SEGMENT_MS = 20_000
+CHECKPOINT_BYTES = 1 << 20
+"""The checkpoint size after an upgrade from an earlier release. With the default, retention and tiering can leave a
+node without a segment file to damage."""
 UPLOADED = 0.8
 """The share of the bulk topic's older half that must be in the bucket before the retained data counts as steady."""
 FINISH_S, FINISH_BYTES_PER_S = 300, 2 << 20
-"""The time limit for the promotion and the restore is a constant, and more for each byte of the fill."""
+"""The time limit for the promotion and the restore is a constant, and more for each byte that a node holds."""
 _POLL_S = 1.0
 _TIMEOUT_MS = 60_000
 
@@ -74,6 +79,7 @@ class StorageFeatures:
         assert experiment.storage is not None
         self._plan, self._duration_s = experiment.storage, experiment.duration
         self._settings, self._arena, self._load, self._note = settings, arena, load, note
+        self._topics = [TOPIC, *experiment.separate_topics]
         self._bulk = bulk.BulkTopic(self._plan, load, arena.nodes)
         self._folder = folder = settings.folder.resolve()
         (folder / "backup.key").write_text(secrets.token_hex(32))
@@ -87,19 +93,24 @@ class StorageFeatures:
         self._running, self._copying = AsyncExitStack(), AsyncExitStack()
         self._standby: Processes | None = None
         self._restore_points = 0
+        self.steady = asyncio.Event()
+        """Set when the first full backup and the upload of the fill are over."""
 
-    async def fill(self) -> None:
-        """Fill the disks, and start the load that replaces the oldest records."""
+    async def fill(self, workloads: Workloads) -> None:
+        """Fill the disks, and add the load that replaces the oldest records."""
         await self._bulk.fill(self._arena.admin)
-        sizes = [await asyncio.to_thread(disk_bytes, self._arena.data_directory(node)) for node in self._arena.nodes]
+        sizes = await self._disk_sizes()
         self._load.recorder.write("storage", filled_bytes=min(sizes), bucket=self._backup_url.partition(":")[0])
-        self._load.start("bulk", self._bulk.run())
+        start = partial(bulk.start, self._plan, self._arena.nodes, self._bulk.next_value)
+        await workloads.add("storage", self._plan.rate, start)
 
     def configure(self) -> None:
         """Add the object store to cluster.yml. From now on, no node can start with an earlier release."""
         file = self._folder / CONFIG_FILE
         section = {"tiered_storage": self._tiered.model_dump(exclude_defaults=True)}
-        file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | section))
+        document = yaml.safe_load(file.read_text()) | section
+        document["limits"] = {"checkpoint_bytes": CHECKPOINT_BYTES} | document.get("limits", {})
+        file.write_text(yaml.safe_dump(document))
 
     async def join(self) -> None:
         """Turn on tiering, and start the backup and the mirror."""
@@ -121,9 +132,10 @@ class StorageFeatures:
     async def finish(self) -> None:
         """Promote the standby, kill the idle cluster, restore it from the bucket, and record what all three hold."""
         recorder = self._load.recorder
+        held = max(self._plan.fill_bytes, *await self._disk_sizes())
         try:
-            async with asyncio.timeout(FINISH_S + self._plan.fill_bytes / FINISH_BYTES_PER_S):
-                await record_contents(self._arena.admin, SOURCE, recorder)
+            async with asyncio.timeout(FINISH_S + held / FINISH_BYTES_PER_S):
+                await record_contents(self._arena.admin, SOURCE, self._topics, recorder)
                 sizes = [await self._remote_bytes(topic) for topic in (TOPIC, bulk.TOPIC)]
                 recorder.write("storage", tiered_bytes=sizes, restore_points=self._restore_points)
                 if self._standby is not None:
@@ -136,6 +148,9 @@ class StorageFeatures:
     async def close(self) -> None:
         async with self._running:
             await self._copying.aclose()
+
+    async def _disk_sizes(self) -> list[int]:
+        return [await asyncio.to_thread(disk_bytes, self._arena.data_directory(node)) for node in self._arena.nodes]
 
     async def _recover(self, standby: Processes) -> None:
         # The next restore point may have begun under load, but the one after it has everything.
@@ -157,7 +172,7 @@ class StorageFeatures:
     async def _take_over(self, cluster: Processes) -> None:
         """Record what a copy holds, and write to it. Raises RaftmqError if it is still read-only."""
         async with connect(addresses(cluster)) as client:
-            await record_contents(client, cluster.config.cluster, self._load.recorder)
+            await record_contents(client, cluster.config.cluster, self._topics, self._load.recorder)
             async with client.transaction("successor") as transaction:
                 await transaction.send(TOPIC, b"new")
 
@@ -187,6 +202,7 @@ class StorageFeatures:
             await asyncio.sleep(_POLL_S)
         self._load.recorder.write("steady")
         self._note("the retained data is steady")
+        self.steady.set()
 
     async def _remote_bytes(self, topic: str) -> int:
         while True:

@@ -4,8 +4,8 @@
   targets, and there were enough operations. ``minimum.repeats_fired`` can allow a repeating fault some misses.
 - FAIL: a property is violated. The verdict includes the first violations.
 - INVALID: no violation was found, but the run proves nothing. A fault did not fire or hit too rarely, there were
-  too few operations, a property had nothing to examine, a bound was missed while the machine stalled, or the run was
-  aborted.
+  too few operations or most failed, the run missed its rate or its schedule, a property had nothing to examine, a bound
+  was missed while the machine stalled, or the run was aborted.
 - UNAVAILABLE: this machine cannot inject the experiment's faults, so it was not run.
 """
 
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.testing.chaos import load_figures, run_validity
 from raftmq.testing.chaos.experiment import Experiment, StoragePlan
 from raftmq.testing.chaos.raft_roles import RoleProof
 from raftmq.testing.history import jsonl_recorder, properties
@@ -113,6 +114,8 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     broken += wrong
     (empty if _is_strained(events) else broken).extend(events.late)
     empty += _shows_nothing(experiment, judged, figures, faults)
+    empty += run_validity.missed_rates(load_figures.of_workloads(events), experiment.minimum)
+    empty += run_validity.missed_schedule(faults)
     level = Level.FAIL if broken else Level.INVALID if empty else Level.PASS
     if events.life and any(one.violations and one.name.startswith("application-") for one in judged):
         steps = [f"{time / 1e6:9.3f} s  {text}" for time, text in events.life.steps]
@@ -231,6 +234,8 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         **latencies(events),
         **service(events),
     }
+    if workloads := load_figures.of_workloads(events):
+        figures["rates"] = {name: _rate_figures(found) for name, found in workloads.items()}
     if events.storage:
         figures["storage"] = events.storage | {"bulk_records": len(events.bulk.times)}
     if levels := resource_leaks.cluster_levels(events):
@@ -252,6 +257,12 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
 
 NOISE_MS = 20.0
 """Latencies below this are noise, so a doubling is not significant."""
+
+
+def _rate_figures(found: load_figures.WorkloadFigures) -> dict[str, Any]:
+    rates = {"planned": found.overall.planned, "reached": found.overall.reached, "without_faults": found.calm.reached}
+    measured = {"capacities": found.capacities, "multiple": found.multiple} if found.capacities else {}
+    return {name: round(rate, 1) for name, rate in rates.items()} | measured
 
 
 def count_in_faults(events: History, times: Sequence[int]) -> int:
@@ -277,12 +288,15 @@ def latencies(events: History) -> dict[str, Any]:
 
 
 def service(events: History) -> dict[str, Any]:
-    """Return the longest outage and the number of elections of the worst partition during the faults."""
+    """Return the longest outage and the number of elections of the worst partition during the faults, and the
+    elections of each partition from the first fault on."""
+    later = elections.since_first_fault(events)
     unavailable = [outage.seconds for outage in availability.longest_in_faults(events).values()]
     held = [sum(finding.terms for finding in found) for found in elections.in_faults(events).values()]
     return {
         "unavailable_in_faults_s": round(max(unavailable), 1) if unavailable else None,
         "elections_in_faults": max(held, default=None),
+        "elections": {partition: sum(one.terms for one in found) for partition, found in later.items()},
     }
 
 

@@ -25,7 +25,8 @@ STOP = b"stop\n"
 """The command that a worker receives when the load ends. It exits when its input is closed."""
 BEGIN_SECONDS = 60.0
 END_SECONDS = 20.0
-_lives = itertools.count(1)
+first_values = itertools.count(FAR, FAR)
+"""The number above which the next process counts its operations and values."""
 
 
 class Task(BaseModel):
@@ -75,7 +76,7 @@ class Worker:
             while True:
                 await self._may_live.wait()
                 life += 1
-                own = {"history": beside(self._history, f"{self.name}.{life}"), "first": next(_lives) * FAR}
+                own = {"history": beside(self._history, f"{self.name}.{life}"), "first": next(first_values)}
                 process = await self._start(task.model_copy(update=own))
                 stopper = asyncio.create_task(_stop_process(process, stopping))
                 try:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 FOREIGN = -1
 """Stands for the value of a record that no workload wrote."""
 FAR = 2**40
-"""Values from this number on come from separate worker processes. There are few of them, and they are far apart."""
+"""Each process of a run counts its values up from another multiple of this number."""
 NEVER = 2**62
 """The return time of an operation that did not return."""
 
@@ -154,6 +154,44 @@ class Observation(NamedTuple):
     time: int
     node: int
     leads: Mapping[str, Sequence[int]]
+
+
+class Term(NamedTuple):
+    """A node's log shows that it has become the leader of a Raft group. `time` is when that line was read."""
+
+    time: int
+    group: int
+    term: int
+
+
+class RateSample(NamedTuple):
+    """The totals of one load process at one time."""
+
+    time: int
+    planned: float
+    """The records per second that it should have had acknowledged since its previous sample, or 0 for no plan."""
+    acknowledged: int
+    unsuccessful: int
+    """The records that failed or have an unknown outcome."""
+
+
+class Capacity(NamedTuple):
+    """The records per second that the nodes acknowledged to one producer that sent as many as it could."""
+
+    time: int
+    rate: float
+    multiple: float
+    """The multiple of `rate` at which the producer went on."""
+    cpu_share: float
+    """The share of a core that the producer's event loop used meanwhile."""
+
+
+@dataclass
+class Throughput:
+    """The planned and the real rate of one load process."""
+
+    samples: list[RateSample] = field(default_factory=list)
+    capacities: list[Capacity] = field(default_factory=list)
 
 
 class Below(NamedTuple):
@@ -609,6 +647,11 @@ class History:
     latest: list[Latest] = field(default_factory=list)
     topics: list[TopicOperation] = field(default_factory=list)
     observations: list[Observation] = field(default_factory=list)
+    terms: list[Term] = field(default_factory=list)
+    throughput: dict[str, dict[int, Throughput]] = field(default_factory=dict)
+    """The rates of each workload, by its name and the number of its process."""
+    unconsumed: set[int] = field(default_factory=set)
+    """Partitions that only the final read consumes. No consumer or queue is expected to receive their records."""
     windows: list[Window] = field(default_factory=list)
     final: dict[int, FinalLog] = field(default_factory=dict)
     replicas: list[Replica] = field(default_factory=list)
@@ -652,18 +695,19 @@ class History:
     """The time of the last line."""
 
     @cached_property
-    def row_of(self) -> tuple[array[int], dict[int, int]]:
-        """Indexes from values to rows in ``sends``: an array for values below `FAR` (-1: never sent), and a dictionary
-        for the others. Use `sent_row` to look up a value.
+    def row_of(self) -> dict[int, array[int]]:
+        """Indexes from values to rows in ``sends`` (-1: never sent), one for each multiple of `FAR`. Use `sent_row` to
+        look up a value.
         """
-        near = array("q", [-1]) * (max((value for value in self.sends.value if value < FAR), default=0) + 1)
-        far: dict[int, int] = {}
+        indexes: dict[int, array[int]] = {}
         for row, value in enumerate(self.sends.value):
-            if value < FAR:
-                near[value] = row
-            else:
-                far[value] = row
-        return near, far
+            process, number = divmod(value, FAR)
+            if (index := indexes.get(process)) is None:
+                index = indexes[process] = array("q")
+            if number >= len(index):
+                index.extend(array("q", [-1]) * (number + 1 - len(index)))
+            index[number] = row
+        return indexes
 
     @cached_property
     def fault_spans(self) -> list[tuple[int, int]]:
@@ -683,8 +727,8 @@ class History:
 
     def sent_row(self, value: int) -> int:
         """Return the row in ``sends`` with this value, or -1 if the value was not sent."""
-        near, far = self.row_of
-        return near[value] if 0 <= value < len(near) else far.get(value, -1)
+        index, number = self.row_of.get(value // FAR, ()), value % FAR
+        return index[number] if number < len(index) else -1
 
     def stalled_s(self, begin: int, end: int) -> float:
         """Return how many seconds the nodes or the experiment waited for a CPU between `begin` and `end`."""

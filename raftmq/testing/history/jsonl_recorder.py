@@ -11,6 +11,10 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
     {"f": "latest", "type": "invoke" | "ok" | "fail", "op": 8, "bounds": {"records/0": [start, high_watermark]}}
     {"f": "topic", "type": ..., "op": 9, "action": "create" | "delete" | "list", "topic": ..., "topics": {name: id}}
     {"f": "observe", "node": 1, "leads": {"records/0": [term, high_watermark, group]}}
+    {"f": "term", "node": 1, "group": 3, "term": 2}            a node's log shows that it has become a leader
+    {"f": "rate", "workload": ..., "process": 0, "planned": 200, "acknowledged": 950, "unsuccessful": 2}    periodic
+    {"f": "capacity", "workload": ..., "process": 0, "rate": 9000, "multiple": 0.5, "cpu_share": 0.3}
+    {"f": "unconsumed", "partitions": ["load/0"]}              only the final read consumes these
     {"f": "fault", "type": "inject" | "heal", "fault": 2, "name": "kill node 3"}
     {"f": "final", "partition": ..., "offset": 0, "epoch": 1, "values": [...]}    the log after the run, in order
     {"f": "end", "partition": ..., "start": 0, "high_watermark": 812}    the log's bounds, requested after it was read
@@ -67,7 +71,7 @@ Retention, backups and mirrors::
     {"f": "steady"}                                            the retained data has reached its final size
     {"f": "storage", "filled_bytes": 70000000, "bucket": "s3", "tiered_bytes": [9000, 40000000], "restore_points": 20}
     {"f": "contents", "cluster": "source" | "restored" | "standby", "state": {"the offset of group ...": 12},
-     "logs": {"bulk/0": {"start": 4, "end": 5, "rows": [[4, 16]]}}}
+     "logs": {"bulk/0": {"start": 4, "end": 5, "runs": [[4, [16]]]}}}      each run's first offset and its values
 
 The user's own application::
 
@@ -98,6 +102,7 @@ from typing import Any, Self, TextIO
 from raftmq.testing.history.history import (
     NEVER,
     Below,
+    Capacity,
     Commit,
     Contents,
     Delivery,
@@ -117,11 +122,14 @@ from raftmq.testing.history.history import (
     ProcessEvent,
     Progress,
     Queue,
+    RateSample,
     Read,
     Replica,
     Resources,
     Settlement,
     Strain,
+    Term,
+    Throughput,
     TopicLayout,
     TopicOperation,
     Transaction,
@@ -142,7 +150,8 @@ class Recorder:
         self._next_op = 0
         self._next_value = 0
         self.counts: Counter[str] = Counter()
-        """The numbers of finished sends and polled records, for the live view."""
+        """The numbers of finished operations by kind and outcome. Sends and polls count their records."""
+        self._batch_sizes: dict[int, int] = {}
         self.errors: Counter[str] = Counter()
 
     def begin(self) -> None:
@@ -150,13 +159,15 @@ class Recorder:
         self.began_ns = time.monotonic_ns()
 
     @classmethod
-    def of_worker(cls, path: Path, began_ns: int, first: int) -> Self:
-        """Create an unbuffered recorder for a worker process that may be killed at any time.
+    def of_worker(cls, path: Path, began_ns: int, first: int, *, may_be_killed: bool = True) -> Self:
+        """Create a recorder for another process of the run, whose operation numbers and values are above `first`.
 
-        The process's operation numbers and record values are higher than `first`.
+        If a fault may kill the process, the recorder writes each line at once.
         """
         recorder = cls(path)
-        recorder.began_ns, recorder._buffering = began_ns, 1
+        recorder.began_ns = began_ns
+        if may_be_killed:
+            recorder._buffering = 1
         recorder._next_op = recorder._next_value = first
         return recorder
 
@@ -183,12 +194,14 @@ class Recorder:
     def invoke(self, f: str, **fields: object) -> int:
         """Record the start of an operation, and return its number."""
         self._next_op += 1
+        if isinstance(values := fields.get("values"), list) and len(values) > 1:
+            self._batch_sizes[self._next_op] = len(values)
         self.write(f, type="invoke", op=self._next_op, **fields)
         return self._next_op
 
     def settle(self, f: str, op: int, outcome: str, **fields: object) -> None:
         """Record an operation's outcome: ``ok``, ``fail``, or ``info`` if it is unknown."""
-        self.counts[f"{f} {outcome}"] += 1
+        self.counts[f"{f} {outcome}"] += self._batch_sizes.pop(op, 1)
         if "error" in fields:
             self.errors[str(fields["error"])] += 1
         self.write(f, type=outcome, op=op, **fields)
@@ -265,6 +278,10 @@ class Reader:
             "latest": self._latest_bounds,
             "topic": self._topic,
             "observe": self._observe,
+            "term": self._term,
+            "rate": self._rate,
+            "capacity": self._capacity,
+            "unconsumed": self._unconsumed,
             "fault": self._fault,
             "final": self._final,
             "end": self._end,
@@ -403,6 +420,23 @@ class Reader:
     def _observe(self, event: Mapping[str, Any]) -> None:
         self.history.observations.append(Observation(event["t"], event["node"], event["leads"]))
 
+    def _term(self, event: Mapping[str, Any]) -> None:
+        self.history.terms.append(Term(event["t"], event["group"], event["term"]))
+
+    def _throughput(self, event: Mapping[str, Any]) -> Throughput:
+        return self.history.throughput.setdefault(event["workload"], {}).setdefault(event["process"], Throughput())
+
+    def _rate(self, event: Mapping[str, Any]) -> None:
+        sample = RateSample(event["t"], event["planned"], event["acknowledged"], event["unsuccessful"])
+        self._throughput(event).samples.append(sample)
+
+    def _capacity(self, event: Mapping[str, Any]) -> None:
+        capacity = Capacity(event["t"], event["rate"], event["multiple"], event["cpu_share"])
+        self._throughput(event).capacities.append(capacity)
+
+    def _unconsumed(self, event: Mapping[str, Any]) -> None:
+        self.history.unconsumed.update(map(self.history.partitions.of, event["partitions"]))
+
     def _fault(self, event: Mapping[str, Any]) -> None:
         windows = self.history.windows
         if event["type"] == "inject":
@@ -481,10 +515,11 @@ class Reader:
         logs = {}
         for name, read in event["logs"].items():
             log = logs[name] = FinalLog(read["start"], read["end"])
-            for offset, value in read["rows"]:
-                log.offset.append(offset)
-                log.value.append(value)
-                log.epoch.append(0)
+            # Earlier versions wrote "rows", with one offset and value for each record.
+            for offset, values in read["runs"] if "runs" in read else [(at, [value]) for at, value in read["rows"]]:
+                log.offset.extend(range(offset, offset + len(values)))
+                log.value.extend(values)
+                log.epoch.extend([0] * len(values))
         self.history.contents[event["cluster"]] = Contents(logs, event["state"])
 
     def _machine(self, event: Mapping[str, Any]) -> None:

@@ -19,6 +19,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
+from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
@@ -114,13 +115,19 @@ class Worker(Generic[OutcomeT]):
     """The modules that are imported once for all workers. Only those of a program's first worker count."""
 
     def __init__(self, load: Load[OutcomeT]) -> None:
-        _CONTEXT.set_forkserver_preload(list(self.preloaded))
+        self.preload()
         self._thread = ThreadPoolExecutor(1)
         """Waits for the process. Many workers would use up the threads of the event loop's own executor."""
         self._connection, theirs = _CONTEXT.Pipe()
         self._process = _CONTEXT.Process(target=_main, args=(theirs, load, dict(os.environ)), daemon=True)
         self._process.start()
         theirs.close()  # so that the connection closes when the worker dies
+
+    @classmethod
+    def preload(cls) -> None:
+        """Begin the imports in the background, unless that has been done. They take seconds."""
+        _CONTEXT.set_forkserver_preload(list(cls.preloaded))
+        forkserver.ensure_running()
 
     @property
     def pid(self) -> int:

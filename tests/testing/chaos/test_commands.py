@@ -52,6 +52,8 @@ def test_a_run_that_shows_nothing_is_exit_code_5(tmp_path: Path) -> None:
         ["run", "no-such-experiment"],
         ["run", "{folder}/none.yml"],
         ["run", "kill-leader", "--duration", "2"],
+        ["run", "kill-leader", "--rate", "fast"],
+        ["run", "examples/chaos/orders-naive.yml", "--rate", "max"],
         ["run", "mixed", "--previous-release", "{folder}/raftmq"],
         ["run", "kill-leader", "--previous-release", "/bin/sh"],
     ],

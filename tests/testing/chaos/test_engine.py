@@ -20,6 +20,7 @@ from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Occurrence, parse
+from raftmq.testing.chaos.fault_scheduler import FaultScheduler
 from raftmq.testing.chaos.fault_schema import Kill
 from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.live_view import View
@@ -133,7 +134,7 @@ async def test_faults_overlap_unless_they_take_turns(tmp_path: Path, one_at_a_ti
     )
     async with fake_arena.arena(tmp_path) as (arena, done):
         arena.processes.pid = lambda node: None if done else 1  # type: ignore[method-assign]
-        run = engine._Run(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
+        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
         occurrence, began = Occurrence(0, 0, Kill(fault="kill", at=0, target=1)), asyncio.get_running_loop().time()
         await asyncio.gather(*(run._occur(occurrence, began) for _ in range(2)))
     assert [step.split()[0] for step in done[:3]] == order.split()
@@ -146,7 +147,7 @@ async def test_a_fault_repeats_until_it_has_its_hits_or_has_missed(
     repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"
     plan = parse(f"name: x\nshows: y\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]", source="x")
     async with fake_arena.arena(tmp_path) as (arena, _):
-        run = engine._Run(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
+        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
 
         async def run_fault(*_: object) -> None:
             run.log.append({"repeat_of": 0, "fired": outcomes[len(run.log)]})
@@ -154,3 +155,15 @@ async def test_a_fault_repeats_until_it_has_its_hits_or_has_missed(
         run._run_fault = run_fault  # type: ignore[method-assign]
         await run._repeat_until_hit()
     assert len(run.log) == runs
+
+
+async def test_a_repeating_fault_whose_turn_comes_after_the_end_still_runs_once(tmp_path: Path) -> None:
+    repeat = "{end: 9, lasts: [1, 1], pause: [1, 1]}"
+    text = f"name: x\nshows: y\none_at_a_time: true\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]"
+    plan = parse(text, source="x")
+    async with fake_arena.arena(tmp_path) as (arena, _):
+        run = FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), View(Console(quiet=True), "x"), [])
+        for _attempt in range(2):
+            await run._occur(Occurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60)
+    (entry,) = run.log
+    assert entry["began_late_s"] >= 60

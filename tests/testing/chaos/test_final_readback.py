@@ -60,7 +60,7 @@ async def test_workers_get_time_for_as_long_as_their_backlog_shrinks(
 ) -> None:
     remaining = list(backlogs)
 
-    async def backlog(_client: Client) -> int:
+    async def backlog() -> int:
         return remaining.pop(0)
 
     async def time_out_after_one_attempt(is_done: Any, _seconds: float) -> bool:
@@ -68,6 +68,5 @@ async def test_workers_get_time_for_as_long_as_their_backlog_shrinks(
 
     monkeypatch.setattr(final_readback, "_wait", time_out_after_one_attempt)
     monkeypatch.setattr(final_readback, "AGAIN_S", 0)
-    load = SimpleNamespace(backlogs=[backlog])
-    await final_readback.wait_drained(cast(Any, SimpleNamespace(admin=None)), cast(Any, load))
+    await final_readback._wait_while_shrinking(backlog)
     assert remaining == left

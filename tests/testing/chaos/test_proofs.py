@@ -58,6 +58,7 @@ PROXIED: list[dict[str, Any]] = [
     {"fault": "bit-rot"},
     {"fault": "flip-bit"},
     {"fault": "twin"},
+    {"fault": "burst"},
     {"fault": "leader-storm"},
     {"fault": "slow-consumers", "consumers": 1},
     {"fault": "outlive", "manner": "kill"},

@@ -27,7 +27,7 @@ def test_a_recorded_run_is_read_back(tmp_path: Path) -> None:
     assert list(found.sends.offset) == [5, 6, -1]
     assert list(found.sends.outcome) == [Outcome.OK, Outcome.OK, Outcome.INFO]
     assert found.sends.returned[0] >= found.sends.invoked[0]
-    assert recorder.counts == {"send ok": 1, "send info": 1}
+    assert recorder.counts == {"send ok": 2, "send info": 1}
     assert recorder.errors == {"DEADLINE_EXCEEDED": 1}
 
 

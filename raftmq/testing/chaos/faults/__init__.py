@@ -12,6 +12,7 @@ from raftmq.testing.chaos.fault_schema import Die, FaultPlan, StrikeApplication
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults import (
     application,
+    burst,
     clients,
     cluster,
     crash_points,
@@ -48,6 +49,7 @@ _CLASSES: dict[str, type[Fault[Any]]] = {
     "twin": cluster.TwinFault,
     "leader-storm": cluster.LeaderStormFault,
     "slow-consumers": clients.SlowConsumersFault,
+    "burst": burst.BurstFault,
     "outlive": cluster.OutliveFault,
     "move-replicas": cluster.MoveReplicasFault,
     "drain-node": cluster.DrainNodeFault,

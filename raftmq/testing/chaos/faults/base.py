@@ -41,6 +41,8 @@ class Fault(ABC, Generic[PlanT]):
     """The mechanism that injects the fault, for the report. It can differ between machines."""
     keeps_synced: ClassVar[bool] = False
     """Whether the preloaded library must track synced data from the start of the nodes."""
+    is_punctual: bool = False
+    """Whether `inject` and `heal` are quick, so that the whole fault must take about the planned time."""
     targets: tuple[NodeId, ...] = ()
     """The affected nodes. It is empty until `inject` has chosen them."""
 

@@ -18,7 +18,7 @@ from raftmq.client.types import OperationDescription
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.default_paths import environment_without_overrides
-from raftmq.errors import PreconditionFailed, RaftmqError
+from raftmq.errors import ClusterTooOld, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.testing.chaos.fault_schema import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
@@ -124,9 +124,13 @@ BACK_OFF_S = 0.5
 class MoveReplicasFault(Fault[MoveReplicas]):
     """Moves replicas one at a time to nodes that do not hold their partition, and waits for the last move to finish."""
 
-    words = "move replicas"
     means = "operations"
     _task: asyncio.Task[None] | None = None
+    _resized = 0
+
+    @property
+    def title(self) -> str:
+        return "move replicas" + (" and change their number" if self.plan.resize else "")
 
     async def inject(self) -> None:
         self._ended: Counter[str] = Counter()
@@ -139,10 +143,15 @@ class MoveReplicasFault(Fault[MoveReplicas]):
             turn += 1
             await self._carry_out(self._begin(turn))
             if self.plan.resize:
-                resize = partial(self.arena.admin.cluster.change_replication_factor, TOPIC)
-                await self._carry_out(resize(factor + 1))
-                while not await self._carry_out(resize(factor)):  # the run must end with the original factor
-                    pass
+                await self._resize(factor)
+
+    async def _resize(self, factor: int) -> None:
+        resize = partial(self.arena.admin.cluster.change_replication_factor, TOPIC)
+        self._resized += await self._carry_out(resize(factor + 1))
+        if self._ended.keys() & {ClusterTooOld.reason, Unimplemented.reason}:
+            raise NotAsPlanned("the cluster's release cannot change a replication factor")
+        while not await self._carry_out(resize(factor)):  # the run must end with the original factor
+            pass
 
     async def _carry_out(self, beginning: Awaitable[OperationDescription]) -> bool:
         """Start an operation, wait for its end, and return whether it succeeded."""
@@ -173,8 +182,8 @@ class MoveReplicasFault(Fault[MoveReplicas]):
         if not self._task.done():
             self._task.cancel()
             await asyncio.wait([self._task])
-        self.proof.evidence = {"operations": dict(self._ended)}
-        self.proof.fired = self._ended["done"] > 0
+        self.proof.evidence = {"operations": dict(self._ended), "factor_raised": self._resized}
+        self.proof.fired = (self._resized if self.plan.resize else self._ended["done"]) > 0
         if not self._task.cancelled() and (error := self._task.exception()) is not None:
             raise error
 

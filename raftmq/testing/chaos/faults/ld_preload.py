@@ -80,6 +80,7 @@ class _Adjustment(Shimmed[AdjustmentT]):
 
 class SlowSyncFault(_Adjustment[SlowSync]):
     words = "fsync takes {plan.delay_ms} ms on {where}"
+    is_punctual = True
     cell, counter, evidence = shim.SLOW_SYNC_US, shim.SLOWED, "syncs_slowed"
 
     @property

@@ -180,6 +180,7 @@ class CutFault(Proxied[Cut]):
 
     async def inject(self) -> None:
         proxies, tls = proxies_of(self.arena), self.arena.topology.tls
+        self.is_punctual = self.plan.manner != "hold"  # releasing held data takes seconds for each dead connection
         target, peers = choose(self)
         ways = [
             (proxy, stream)

@@ -29,6 +29,7 @@ class KillFault(Fault[Kill]):
     """Kills nodes with SIGKILL. The fault took effect if their processes no longer exist."""
 
     words = "kill {where}"
+    is_punctual = True
 
     async def inject(self) -> None:
         before = self.choose_running()
@@ -45,6 +46,7 @@ class PauseFault(Fault[Pause]):
     """Pauses nodes with SIGSTOP. The fault took effect if the kernel reports the processes as stopped."""
 
     words = "pause {where}"
+    is_punctual = True
 
     async def inject(self) -> None:
         chosen = self.choose_running()

@@ -12,6 +12,12 @@ from rich.text import Text
 from raftmq.testing.chaos.verdict import REPORT_FILE, Level, Verdict
 
 STYLES = {Level.PASS: "bold green", Level.FAIL: "bold red", Level.INVALID: "bold yellow", Level.UNAVAILABLE: "bold"}
+MEANINGS = {
+    Level.PASS: "PASS means that the faults took effect, and that every property was checked and holds.",
+    Level.FAIL: "FAIL means that a property is violated.",
+    Level.INVALID: "INVALID means that no violation was found, but that the run proves nothing.",
+    Level.UNAVAILABLE: "UNAVAILABLE means that this machine cannot run the experiment.",
+}
 EVIDENCE_SHOWN = 3
 
 UNOBSERVED_S = 3
@@ -25,6 +31,8 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
         parts += map(Text, sentences(figures))
     parts.append(Text(f"{verdict.experiment}: {verdict.level.value}", style=STYLES[verdict.level]))
     parts += [Text(f"  {reason}") for reason in verdict.reasons]
+    if verdict.level in (Level.INVALID, Level.UNAVAILABLE):
+        parts.append(Text(MEANINGS[verdict.level], style="dim"))
     parts += map(Text, figures.get("message_life", ()))
     if figures:
         parts.append(Text(f"report: {folder / REPORT_FILE}", style="dim"))
@@ -40,11 +48,13 @@ def sentences(figures: dict[str, Any]) -> list[str]:
             f"{figures['failed']:,} failed, and {figures['unknown']:,} had an unknown outcome. "
             f"Consumers received {figures['polled']:,}."
         )
+    said += _rates(figures.get("rates", {}))
     if (outage := figures.get("unavailable_in_faults_s")) is not None:
         said.append(f"During the faults, the longest wait for an acknowledgement was {outage:g} s.")
-    if (elections := figures.get("elections_in_faults")) is not None:
-        most = f"more than {_counted(elections, 'election')}" if elections else "an election"
-        said.append(f"No partition had {most} during the faults.")
+    if elections := figures.get("elections"):
+        counts = elections.values()
+        most = f", at most {max(counts)} in one partition" if any(counts) else ""
+        said.append(f"From the first fault on, the nodes' terms show {_counted(sum(counts), 'election')}{most}.")
     for name, what in (("leader_after_heal_s", "a leader"), ("acknowledged_after_heal_s", "acknowledged a record")):
         if name in figures and figures[name] is None:
             said.append(f"After the last fault, not every partition had {what} by the end of the run.")
@@ -66,6 +76,23 @@ def sentences(figures: dict[str, Any]) -> list[str]:
         )
     if stalled := figures.get("stalled_s"):
         said.append(f"The nodes or the experiment waited for a CPU for {stalled:g} s of {figures['seconds']:g} s.")
+    return said
+
+
+def _rates(rates: dict[str, dict[str, Any]]) -> list[str]:
+    """Describe each measured rate, and the fixed rates together."""
+    said = []
+    for name, rate in rates.items():
+        if "capacities" in rate:
+            capacities = ", then ".join(f"{capacity:,}" for capacity in rate["capacities"])
+            load = "At full load" if rate["multiple"] == 1 else f"At {rate['multiple']:g} times that"
+            said.append(
+                f"The nodes could carry {capacities} records/s of {name}. {load}, they "
+                f"acknowledged {rate['reached']:,.0f} records/s, and {rate['without_faults']:,.0f} between faults."
+            )
+    if fixed := [rate for rate in rates.values() if "capacities" not in rate]:
+        planned, reached = (sum(rate[key] for rate in fixed) for key in ("planned", "reached"))
+        said.append(f"The workloads with a fixed rate reached {reached:,.0f} of {planned:,.0f} records/s.")
     return said
 
 
@@ -95,7 +122,7 @@ def _counted(count: int, noun: str) -> str:
 
 
 def _faults(verdict: Verdict) -> Table:
-    table = Table("FAULT", "FROM", "TO", "FIRED", "BY", box=None, pad_edge=False)
+    table = Table("FAULT", "FROM", "TO", "TOOK EFFECT", "CAUSED BY", box=None, pad_edge=False)
     for fault in verdict.faults:
         table.add_row(
             Text(fault["name"]),
@@ -117,7 +144,7 @@ def cause(fault: dict[str, Any]) -> str:
 
 def _properties(verdict: Verdict) -> Table:
     """List the properties. For an application, those of the broker that hold share the last row."""
-    table = Table("PROPERTY", "", "EXAMINED", "", box=None, pad_edge=False)
+    table = Table("PROPERTY", "RESULT", "CASES CHECKED", "", box=None, pad_edge=False)
     others = [judged for judged in verdict.judged if not judged.name.startswith("application-")]
     merged = [judged for judged in others if judged.word == "holds"] if len(others) < len(verdict.judged) else []
     for judged in verdict.judged:

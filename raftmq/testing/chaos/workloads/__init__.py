@@ -38,13 +38,16 @@ from raftmq.testing.chaos.workloads import (
 from raftmq.testing.chaos.workloads.shared_state import Load
 
 
-def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
-    """Start the tasks of the workload at index `number`. They end when ``load.stopping`` is set."""
+def start(plan: WorkloadPlan, load: Load, number: int, seed: int, producer: int | None = None) -> None:
+    """Start the tasks of the workload at index `number`. They end when ``load.stopping`` is set.
+
+    `producer` selects a single producer of the workload ``produce``.
+    """
     match plan:
         case Produce():
-            for i in range(plan.producers):
-                producer = produce_consume.ProducerLoop(plan, load, f"producer-{number + 1}.{i + 1}")
-                load.start(f"produce-{number}-{i}", producer.run())
+            for i in range(plan.producers) if producer is None else [producer]:
+                sender = produce_consume.ProducerLoop(plan, load, f"producer-{number + 1}.{i + 1}")
+                load.start(f"produce-{number}-{i}", sender.run())
         case Consume():
             for i in range(plan.consumers):
                 load.start_endless(

@@ -14,11 +14,11 @@ from functools import partial
 
 from raftmq.client import Client, Producer, RecordReceipt
 from raftmq.errors import RaftmqError
-from raftmq.testing.chaos.experiment import StoragePlan
-from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.chaos.experiment import BULK_TOPIC, StoragePlan
+from raftmq.testing.chaos.workloads.shared_state import Load, outcome_of
 from raftmq.testing.history.history import FOREIGN
 
-TOPIC = "bulk"
+TOPIC = BULK_TOPIC
 RECORD_BYTES = 32 << 10
 _BATCH = 4
 """The records per request after the fill. Each request costs CPU time on three nodes, the mirror and the standby."""
@@ -38,12 +38,17 @@ def decode(data: bytes | None) -> int:
     return value if data == encode(value) else FOREIGN
 
 
+def start(plan: StoragePlan, nodes: Sequence[int], first_value: int, load: Load) -> None:
+    """Start the load that follows the fill, which has used the values below `first_value`."""
+    load.start(TOPIC, BulkTopic(plan, load, nodes, first_value).run())
+
+
 class BulkTopic:
     """Writes to a topic that has a partition for each node, and records the offset of every acknowledged record."""
 
-    def __init__(self, plan: StoragePlan, load: Load, nodes: Sequence[int]) -> None:
+    def __init__(self, plan: StoragePlan, load: Load, nodes: Sequence[int], first_value: int = 0) -> None:
         self._plan, self._load, self._nodes = plan, load, nodes
-        self._values = itertools.count()
+        self.next_value = first_value
         self._partitions = itertools.cycle(range(len(nodes)))
         self.retention_bytes = 0
         """The size of each partition, which is known after the fill."""
@@ -73,10 +78,13 @@ class BulkTopic:
 
     async def _send(self, producer: Producer, records: int) -> None:
         partition = next(self._partitions)
-        for value in itertools.islice(self._values, records):
+        self.next_value += records
+        for value in range(self.next_value - records, self.next_value):
             receipt = await producer.enqueue(encode(value), None, partition)
             receipt.add_done_callback(partial(self._settled, partition, value))
 
     def _settled(self, partition: int, value: int, done: asyncio.Future[RecordReceipt]) -> None:
-        if not done.cancelled() and done.exception() is None and (offset := done.result().offset) is not None:
+        error = asyncio.CancelledError() if done.cancelled() else done.exception()
+        self._load.recorder.counts[f"bulk {outcome_of(error) if error else 'ok'}"] += 1
+        if error is None and (offset := done.result().offset) is not None:
             self._load.recorder.write("bulk", partition=f"{TOPIC}/{partition}", offset=offset, value=value)

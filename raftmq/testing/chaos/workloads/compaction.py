@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 
-from raftmq.client import Client
+from raftmq.client import Client, Producer
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import NewestOfEachKey
 from raftmq.testing.chaos.workloads.shared_state import Load, outcome_of
@@ -19,6 +20,8 @@ class Keys:
         self._plan, self._load = plan, load
         self._topic = f"{load.topic}-newest-{number + 1}"
         self._rng = random.Random(f"{seed}/{number}")
+        self._idle = [b"%d" % key for key in range(plan.keys)]
+        """The keys without an update in flight. Each key has one at a time, so its latest value is known."""
         self._possible: dict[bytes, set[bytes | None]] = {}
         """The possible latest values of each key: the last acknowledged one, and later ones with an unknown outcome.
 
@@ -31,19 +34,27 @@ class Keys:
             await client.admin.create_topic(
                 self._topic, partitions=2, cleanup_policy="compact", min_dirty_percent=0, exist_ok=True
             )
-            async with client.producer(self._topic, request_timeout_ms=REQUEST_TIMEOUT_MS) as producer:
+            producer = client.producer(self._topic, request_timeout_ms=REQUEST_TIMEOUT_MS)
+            async with producer, asyncio.TaskGroup() as updates:
                 async for count in self._load.batches_due(self._plan.rate):
-                    for _ in range(count):
-                        key = b"%d" % self._rng.randrange(self._plan.keys)
-                        value = None if self._rng.random() < self._plan.deleted else b"%d" % self._rng.getrandbits(60)
-                        try:
-                            await producer.send(value, key)
-                        except RaftmqError as error:
-                            if outcome_of(error) != "fail":
-                                self._possible.setdefault(key, {None}).add(value)
-                        else:
-                            self._possible[key] = {value}
-                            self._load.recorder.counts["newest ok"] += 1
+                    for _ in range(min(count, len(self._idle))):
+                        updates.create_task(
+                            self._update(producer, self._idle.pop(self._rng.randrange(len(self._idle))))
+                        )
+
+    async def _update(self, producer: Producer, key: bytes) -> None:
+        counts = self._load.recorder.counts
+        value = None if self._rng.random() < self._plan.deleted else b"%d" % self._rng.getrandbits(60)
+        try:
+            await producer.send(value, key)
+        except RaftmqError as error:
+            counts[f"newest {outcome_of(error)}"] += 1
+            if outcome_of(error) != "fail":
+                self._possible.setdefault(key, {None}).add(value)
+        else:
+            counts["newest ok"] += 1
+            self._possible[key] = {value}
+        self._idle.append(key)
 
     async def _compare(self, client: Client) -> None:
         """Read the compacted topic, and record an error if any key is missing, unexpected or has a stale value."""

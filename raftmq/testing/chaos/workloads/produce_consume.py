@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Awaitable
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
@@ -24,11 +25,14 @@ from raftmq.common.tls.client import open_channel
 from raftmq.core.records.batch import make_batch
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.chaos.experiment import AskLatest, Churn, Produce, Zombie
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode, outcome_of, reason_of
+from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode, outcome_of, reason_of
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 
 T = TypeVar("T")
 REQUEST_TIMEOUT_MS = 3_000
+IN_FLIGHT_MAX = 64
+"""The most batches per partition that the client allows in flight. With fewer, it would absorb an overload itself."""
 
 
 @dataclass
@@ -38,6 +42,8 @@ class ProducerLoop:
     name: str
     number: int = 0
     """The number of the last record or batch."""
+    in_flight: Counter[int] = field(default_factory=Counter)
+    """The number of sends without an outcome, by partition."""
 
     async def run(self) -> None:
         load, plan = self.load, self.plan
@@ -45,11 +51,27 @@ class ProducerLoop:
             try:
                 # Leaving the block waits until everything is settled.
                 async with load.client() as client, self._producer(client) as producer:
-                    async for count in load.batches_due(plan.rate / plan.producers, plan.batch):
+                    async for count in self._batches_due():
                         for _ in range(count):
                             await self._hand_in(producer, name)
             except RaftmqError as error:
                 await load.client_died(name, error)
+
+    def _batches_due(self) -> AsyncIterator[int]:
+        if isinstance(self.plan.rate, int):
+            return self.load.batches_due(self.plan.rate / self.plan.producers, self.plan.batch)
+        assert self.load.measured_rate is not None
+        return self._batches_at(self.load.measured_rate)
+
+    async def _batches_at(self, pace: MeasuredRate) -> AsyncIterator[int]:
+        loop, batch = asyncio.get_running_loop(), self.plan.batch
+        last, owed = loop.time(), 0.0
+        while await self.load.pause(TICK_S):
+            room = max(0, pace.window(batch) * self.load.partitions - self.in_flight.total())
+            owed = min(owed + (loop.time() - last) * pace.offered / batch, room)
+            last = loop.time()
+            yield int(owed)
+            owed %= 1
 
     def _producer(self, client: Client) -> Producer:
         return client.producer(
@@ -58,6 +80,7 @@ class ProducerLoop:
             idempotent=self.plan.idempotent,
             delivery_timeout_ms=self.plan.delivery_timeout_ms,
             request_timeout_ms=REQUEST_TIMEOUT_MS,
+            max_in_flight=IN_FLIGHT_MAX if self.load.measured_rate and self.plan.idempotent else None,
         )
 
     async def _hand_in(self, producer: Producer, name: str) -> None:
@@ -65,6 +88,8 @@ class ProducerLoop:
         self.number += 1
         key = b"%s %d" % (self.name.encode(), self.number % plan.keys)
         partition = load.partition_of(key)
+        if load.measured_rate is not None and self.in_flight[partition] >= load.measured_rate.window(plan.batch):
+            return
         values = [recorder.new_value() for _ in range(plan.batch)]
         due, at_ms = {}, 0
         if plan.deliver_after_ms:
@@ -76,16 +101,20 @@ class ProducerLoop:
                 record = await producer.enqueue(
                     encode(values[0], plan.value_bytes), key, partition, deliver_at_ms=at_ms
                 )
-                record.add_done_callback(partial(self._settled, op))
+                record.add_done_callback(partial(self._settled, op, partition))
             else:
                 records = [NewRecord(encode(value, plan.value_bytes), key, deliver_at_ms=at_ms) for value in values]
                 batch = await producer.enqueue_batch(records, partition)
-                batch.add_done_callback(partial(self._settled, op))
+                batch.add_done_callback(partial(self._settled, op, partition))
         except RaftmqError as error:
             recorder.settle("send", op, outcome_of(error), error=reason_of(error))
             raise
+        self.in_flight[partition] += 1
 
-    def _settled(self, op: int, done: asyncio.Future[RecordReceipt] | asyncio.Future[BatchReceipt]) -> None:
+    def _settled(
+        self, op: int, partition: int, done: asyncio.Future[RecordReceipt] | asyncio.Future[BatchReceipt]
+    ) -> None:
+        self.in_flight[partition] -= 1
         error = asyncio.CancelledError() if done.cancelled() else done.exception()
         if error is not None:
             reason, message = reason_of(error), str(error)[:200]

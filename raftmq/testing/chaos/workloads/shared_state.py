@@ -15,6 +15,7 @@ from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import Outcome, RaftmqError
 from raftmq.testing.chaos.experiment import WorkloadPlan
 from raftmq.testing.chaos.worker_supervisor import Task, WorkerProcesses
+from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 BACK_OFF_S = 0.2
@@ -23,7 +24,10 @@ TICK_S = 0.02
 
 @dataclass
 class Load:
-    """The addresses, history recorder and tasks that all workloads share. ``stopping`` is set when the load ends."""
+    """The addresses, history recorder and tasks that the clients of one process share.
+
+    ``stopping`` is set when the load ends.
+    """
 
     bootstrap: str
     topic: str
@@ -46,7 +50,9 @@ class Load:
     tls: Path | None = None
     """The clients' certificate, or None for plaintext."""
     worker_processes: WorkerProcesses | None = None
-    """The worker processes of the run. It is None inside a worker process."""
+    """The worker processes of the run. It is None outside the main process."""
+    measured_rate: MeasuredRate | None = None
+    """The pace of this process's producer, if its rate depends on the nodes' capacity."""
     backlogs: list[Callable[[Client], Awaitable[int]]] = field(default_factory=list)
     """Callbacks that count the messages which workers have yet to finish. They may raise RaftmqError."""
     last_readings: list[Callable[[Client], Awaitable[None]]] = field(default_factory=list)

@@ -13,6 +13,8 @@ from raftmq.testing.chaos.workloads.shared_state import Load, encode, outcome_of
 
 TIMEOUT_MS = 10_000
 """The transaction timeout, after which the cluster aborts an open transaction."""
+GIVEN_UP = "given up"
+"""The error of the records in a transaction that was aborted on purpose."""
 
 
 def producer_name(number: int, position: int) -> str:
@@ -70,7 +72,7 @@ class TransactionLoop:
                     raise GivenUp
             outcome, reason = "ok", ""
         except GivenUp:
-            outcome, reason = "fail", "given up"
+            outcome, reason = "fail", GIVEN_UP
         except RaftmqError as error:
             outcome, reason = outcome_of(error), reason_of(error)
             if isinstance(error, FencedProducer):

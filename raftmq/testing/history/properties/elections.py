@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
+from collections.abc import Iterator
+from operator import itemgetter
 from typing import NamedTuple
 
-from raftmq.testing.history.history import History
+from raftmq.testing.history.history import NEVER, History
 from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds
 
@@ -27,7 +30,7 @@ class Election(NamedTuple):
 def elections(history: History, bounds: Bounds) -> Findings:
     """During faults, neither a partition nor the controller has more elections than the experiment allows.
 
-    Every term that a leader reports counts as one election, and so does every earlier term without a winner.
+    Every term that a leader logs or reports counts as one election, and so does every earlier term without a winner.
     """
     found, most = Findings(), bounds.elections_max
     if most is None:
@@ -59,21 +62,40 @@ def in_faults(history: History) -> dict[str, list[Election]]:
     """Return the elections between the start of the first fault and the end of the last fault, for each partition that
     had a leader before.
     """
+    return since_first_fault(history, history.fault_spans[-1][1]) if history.fault_spans else {}
+
+
+def since_first_fault(history: History, end: int = NEVER) -> dict[str, list[Election]]:
+    """Return the elections from the start of the first fault until `end`, as `in_faults` does."""
     if not history.fault_spans:
         return {}
-    begin, end = history.fault_spans[0][0], history.fault_spans[-1][1]
+    begin = history.fault_spans[0][0]
     terms: dict[tuple[str, int], tuple[int, int]] = {}
     """For each partition and group: the newest term, and when a node last reported it."""
     found: dict[str, list[Election]] = {}
-    for time, _, leads in history.observations:
+    for time, partition, group, term in _reported_terms(history):
         if time > end:
             break
-        for partition, (term, _, group) in leads.items():
-            known, reported = terms.get((partition, group), (0, 0))
-            if time < begin:
-                found.setdefault(partition, [])
-            elif known and term > known:
-                found.setdefault(partition, []).append(Election(reported, time, term - known))
-            if term >= known:
-                terms[partition, group] = term, time
+        known, reported = terms.get((partition, group), (0, 0))
+        if time < begin:
+            found.setdefault(partition, [])
+        elif known and term > known:
+            found.setdefault(partition, []).append(Election(reported, time, term - known))
+        if term >= known:
+            terms[partition, group] = term, time
     return dict(sorted(found.items()))
+
+
+def _reported_terms(history: History) -> Iterator[tuple[int, str, int, int]]:
+    """Yield the time, partition, group and term of each leadership that a node has logged or reported, in time order.
+
+    A busy node may not answer for the whole length of a term, but it always logs it.
+    """
+    answered = [
+        (time, partition, group, term)
+        for time, _, leads in history.observations
+        for partition, (term, _, group) in leads.items()
+    ]
+    names = {group: partition for _, partition, group, _ in answered}
+    logged = [(time, names.get(group, f"group {group}"), group, term) for time, group, term in history.terms]
+    return heapq.merge(answered, logged, key=itemgetter(0))

@@ -39,6 +39,9 @@ def measure(history: History, noise_ms: float) -> Latency | None:
     first, healed = history.fault_spans[0][0], history.fault_spans[-1][1]
     sends = history.sends
     warm = WARM_US + (sends.invoked[0] if sends.invoked else 0)
+    # While the capacity is measured, the latency is not that of the planned rate.
+    processes = [process for workload in history.throughput.values() for process in workload.values()]
+    warm = max([warm, *(process.capacities[0].time + WARM_US for process in processes if process.capacities)])
     acknowledged = sorted(
         (returned, (returned - invoked) / 1000)
         for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True)

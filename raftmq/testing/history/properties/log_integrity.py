@@ -178,6 +178,8 @@ def _consumed(history: History, found: Findings) -> None:
             given[key][offset] = 1
     for consumer in sorted({consumer for consumer, _ in given}):
         for partition, log in sorted(history.final.items()):
+            if partition in history.unconsumed:
+                continue
             seen = given.get((consumer, partition), bytearray(log.high_watermark))
             found.examined += len(log.offset)
             missing = [offset for offset in log.offset if offset < len(seen) and not seen[offset]]

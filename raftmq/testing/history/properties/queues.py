@@ -114,14 +114,17 @@ def queue_no_vanish(history: History) -> Findings:
     Messages that are still in flight when the experiment times out are inconclusive.
     """
     found = Findings()
+    if not history.queues:
+        return found
     stored: dict[Message, int] = {}
     for partition, log in history.final.items():
-        stored.update({(history.name(partition), offset): value for offset, value, _ in log.rows()})
+        if partition not in history.unconsumed:
+            stored.update({(history.name(partition), offset): value for offset, value, _ in log.rows()})
     sends = history.sends
     acknowledged = {
         sends.value[row]: (history.name(sends.partition[row]), sends.offset[row])
         for row, outcome in enumerate(sends.outcome)
-        if outcome == Outcome.OK
+        if outcome == Outcome.OK and sends.partition[row] not in history.unconsumed
     }
     for queue in history.queues.values():
         if queue.counts:

@@ -45,8 +45,11 @@ def _check_copy(history: History, cluster: str) -> Findings:
         return found
     for partition, final in history.final.items():
         name = history.name(partition)
-        expected, log = dict(zip(final.offset, final.value, strict=True)), copy.logs[name]
-        found.examined += len(expected)
+        log = copy.logs[name]
+        found.examined += len(final.offset)
+        if (log.offset, log.value) == (final.offset, final.value):
+            continue
+        expected = dict(zip(final.offset, final.value, strict=True))
         held = {offset: value for offset, value, _ in log.rows()}
         for offset in sorted(expected.keys() | held.keys()):
             if offset >= final.start and held.get(offset) != expected.get(offset):

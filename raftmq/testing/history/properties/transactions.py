@@ -15,7 +15,8 @@ def transaction_atomicity(history: History) -> Findings:
     found = Findings()
     if not history.transactions:
         return found
-    there = {value for log in history.final.values() for value in log.value}
+    sent = {value for one in history.transactions for value in (*one.stored, *one.in_doubt)}
+    there = {value for log in history.final.values() for value in log.value if value in sent}
     for transaction in history.transactions:
         if _is_trimmed(history, transaction):
             continue

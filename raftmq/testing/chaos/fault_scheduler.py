@@ -1,0 +1,168 @@
+"""Injects and heals the faults of a run at their times, and logs each with its proof."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from raftmq.testing.chaos import faults
+from raftmq.testing.chaos.experiment import Experiment, Occurrence, schedule
+from raftmq.testing.chaos.fault_schema import FaultPlan, Targeted, Upgrade
+from raftmq.testing.chaos.fault_targets import RunContext
+from raftmq.testing.chaos.faults.base import Fault
+from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.storage_features import StorageFeatures
+from raftmq.testing.chaos.verdict import with_role_checked
+from raftmq.testing.history.jsonl_recorder import Recorder
+from raftmq.testing.load.tasks import in_background, run_all
+
+
+def described(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+@dataclass
+class FaultScheduler:
+    experiment: Experiment
+    seed: int
+    arena: RunContext
+    recorder: Recorder
+    view: View
+    log: list[dict[str, Any]]
+    """The log in which each fault records its result, even if the run is aborted."""
+    storage: StorageFeatures | None = None
+    measure_capacity: Callable[[], Awaitable[None]] | None = None
+    """Called again when the features of `storage` have joined and when they are steady, which changes the capacity."""
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the active fault if faults occur one at a time."""
+
+    async def run(self) -> None:
+        """Inject each scheduled fault at its time. Returns when the load period is over and all faults are healed."""
+        began = asyncio.get_running_loop().time()
+        occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
+        async with in_background([self._measure_when_steady()]):
+            await run_all([asyncio.sleep(self.experiment.duration), *(self._occur(one, began) for one in occurrences)])
+        await self._repeat_until_hit()
+
+    async def _measure_when_steady(self) -> None:
+        if self.storage is not None and self.measure_capacity is not None:
+            await self.storage.steady.wait()
+            async with self._turn:
+                await self.measure_capacity()
+
+    async def _repeat_until_hit(self) -> None:
+        """Repeat each fault that lacks hits, until it has them or has missed too often for a valid run."""
+        rng, plans = random.Random(f"{self.seed}/hits"), self.experiment.faults
+        for plan in plans:
+            while (repeat := plan.repeat) is not None:
+                own = (entry for entry in self.log if entry["repeat_of"] == plans.index(plan))
+                outcomes = Counter(with_role_checked(entry)["fired"] for entry in own)
+                best_share = repeat.hits / max(1, repeat.hits + outcomes[False])
+                if outcomes[True] >= repeat.hits or best_share < self.experiment.minimum.repeats_fired:
+                    break
+                await asyncio.sleep(rng.uniform(*repeat.pause))
+                await self._run_fault(plan, rng.uniform(*repeat.lasts))
+                with suppress(Exception):  # the checks report a cluster that does not recover
+                    await self.arena.processes.wait_ready()
+
+    async def _occur(self, occurrence: Occurrence, began: float) -> None:
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(began + occurrence.begin - loop.time())
+        late_s = loop.time() - began - occurrence.begin
+        if not self.experiment.one_at_a_time:
+            await self._run_fault(occurrence.plan, occurrence.end - occurrence.begin, late_s)
+            return
+        async with self._turn:
+            if self._must_run(occurrence.plan) or loop.time() < began + self.experiment.duration:
+                plan = occurrence.plan
+                joining = self.storage if isinstance(plan, Upgrade) and plan.raise_version else None
+                if joining is not None:
+                    joining.configure()
+                await self._run_fault(plan, occurrence.end - occurrence.begin, late_s)
+                with suppress(Exception):  # the checks report a cluster that does not recover
+                    await self.arena.processes.wait_ready()
+                if joining is not None and self.log[-1]["fired"]:
+                    await joining.join()
+                    if self.measure_capacity is not None:
+                        await self.measure_capacity()
+
+    def _must_run(self, plan: FaultPlan) -> bool:
+        """Return whether a fault runs even after the end of the duration, because it has not occurred yet."""
+        if plan.repeat is None:
+            return True
+        number = self.experiment.faults.index(plan)
+        return all(entry["repeat_of"] != number for entry in self.log)
+
+    async def _run_fault(self, plan: FaultPlan, lasts: float, late_s: float = 0.0) -> None:
+        kind = faults.kind(plan, self.arena.means)
+        for part in kind.split(plan, self.arena):
+            await self._run_part(kind(part, self.arena), plan, lasts, late_s)
+
+    async def _run_part(self, fault: Fault[Any], plan: FaultPlan, lasts: float, late_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        await fault.wait_until_due()
+        number = len(self.log)
+        ends = loop.time() + lasts
+        self.arena.roles.record_terms(self.recorder)
+        now_s = self.recorder.now_us / 1e6
+        entry: dict[str, Any] = {
+            "fault": number,
+            "injected_s": now_s,
+            "name": fault.title,
+            "means": fault.means,
+            "healed_s": now_s,
+            "planned_s": lasts,
+            "began_late_s": round(late_s, 3),
+            "fired": False,
+            "role": plan.role if isinstance(plan, Targeted) else None,
+            "repeat_of": None if plan.repeat is None else self.experiment.faults.index(plan),
+            "violation": "",
+            "evidence": {},
+        }
+        self.log.append(entry)
+        self.recorder.write("fault", type="inject", fault=number, name=fault.title)
+        self.view.active[number] = fault.title
+        try:
+            await self._attempt(fault.inject(), entry)
+            self.view.active[number] = fault.title
+            self.view.note(fault.title)
+            due = max(ends, loop.time())
+            await asyncio.sleep(ends - loop.time())
+            entry["ended_late_s"] = round(loop.time() - due, 3)
+        finally:
+            # Undo the changes to processes and proxies even if the run is aborted.
+            await asyncio.shield(self._attempt(fault.heal(), entry))
+            if fault.is_punctual:
+                entry["ended_late_s"] = round(loop.time() - ends, 3)
+            self._healed(number, fault, entry)
+
+    async def _attempt(self, step: Any, entry: dict[str, Any]) -> None:
+        """Run one step of a fault. A failure makes the run invalid but does not end it."""
+        try:
+            await step
+        except Exception as error:  # noqa: BLE001  the fault's log records the error
+            entry["error"] = f"{entry['error']}; then {described(error)}" if "error" in entry else described(error)
+
+    def _healed(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
+        self.view.active.pop(number, None)
+        self.arena.roles.record_terms(self.recorder)
+        self.recorder.write("fault", type="heal", fault=number, name=fault.title)
+        proof = fault.proof
+        entry |= {
+            "name": fault.title,
+            "means": fault.means,
+            "healed_s": self.recorder.now_us / 1e6,
+            "fired": proof.fired and "error" not in entry,
+            "violation": proof.violation,
+            "evidence": proof.evidence,
+        }
+        if proof.role is not None:
+            entry["role_proof"] = proof.role.model_dump(mode="json")
+        entry |= with_role_checked(entry)
+        reason = f": {entry['error']}" if "error" in entry else ""
+        self.view.note(f"healed: {fault.title}" + ("" if entry["fired"] else f"  (it did not fire{reason})"))

@@ -1,0 +1,106 @@
+"""Finds the reasons why a run cannot show what its experiment describes, before the run and after it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from raftmq.testing.chaos.experiment import Experiment, KafkaClients, Minimum, Produce, planned_rate
+from raftmq.testing.chaos.load_figures import WorkloadFigures
+
+LATE_S = 3.0
+"""A fault may begin or end this late, or half of its duration if that is longer."""
+CLIENT_CPU_SHARE_MAX = 0.9
+KEPT_UP = 0.95
+"""The nodes were not overloaded if they acknowledged this share of the offered rate."""
+
+_WRITERS = "produce zombie kafka amqp sqs transactions"
+_NEEDED_WORKLOADS = {
+    **dict.fromkeys(("no-duplicate", "no-lost-write", "no-phantom", "producer-order", "liveness"), _WRITERS),
+    **dict.fromkeys(("offset-agreement", "delivered", "real-time-order"), _WRITERS),
+    **dict.fromkeys(("poll-order", "no-dirty-read"), "consume kafka group"),
+    "latest-offset": "latest",
+    "topics": "churn",
+    "fencing": "zombie",
+    "batch-atomicity": "produce sqs",
+    "transaction-atomicity": "transactions",
+    "queue-": "work-queue kafka amqp sqs",
+    "group-": "group kafka",
+}
+"""The workloads of which a property needs one, by its name or the first word of its name."""
+_NEEDED_SECTIONS = {"application-": "application"} | dict.fromkeys(("retention", "restore", "promotion"), "storage")
+_NEEDED_BOUNDS = {"availability": ("unavailable_s_max", "unavailable_s_min"), "elections": ("elections_max",)}
+
+
+def why_pointless(experiment: Experiment) -> list[str]:
+    """Return the reasons, known from the file alone, why a run could not pass."""
+    reasons = [
+        f"the property {name} needs {needed}; add that, or leave the property out of 'checks' and 'also'"
+        for name in experiment.properties
+        if (needed := _missing_for(name, experiment))
+    ]
+    return [*reasons, *_unreachable_minimums(experiment)]
+
+
+def _missing_for(name: str, experiment: Experiment) -> str:
+    family = name.partition("-")[0] + "-"
+    kinds = (_NEEDED_WORKLOADS.get(name) or _NEEDED_WORKLOADS.get(family, "")).split()
+    if kinds and not any(plan.workload in kinds for plan in experiment.workloads):
+        return f"the workload {' or '.join(kinds)}"
+    section = _NEEDED_SECTIONS.get(name) or _NEEDED_SECTIONS.get(family)
+    if section and getattr(experiment, section) is None:
+        return f"the section '{section}'"
+    if (bounds := _NEEDED_BOUNDS.get(name)) and all(getattr(experiment.bounds, bound) is None for bound in bounds):
+        return f"'bounds.{bounds[0]}'"
+    return ""
+
+
+def _unreachable_minimums(experiment: Experiment) -> Iterator[str]:
+    minimum, plans = experiment.minimum, experiment.workloads
+    if minimum.faults and not experiment.faults:
+        yield "the experiment has no faults; add one, or set 'minimum.faults' to 0"
+    has_reader = any(
+        plan.workload in ("consume", "group") or (isinstance(plan, KafkaClients) and plan.members) for plan in plans
+    )
+    if minimum.polled and not has_reader:
+        yield "no workload reads the topic; add the workload consume, or set 'minimum.polled' to 0"
+    has_writer = any(planned_rate(plan) or isinstance(plan, Produce) or plan.workload == "zombie" for plan in plans)
+    if minimum.acknowledged and not has_writer:
+        yield "no workload writes records; add the workload produce, or set 'minimum.acknowledged' to 0"
+
+
+def missed_rates(workloads: Mapping[str, WorkloadFigures], minimum: Minimum) -> Iterator[str]:
+    """Describe each way in which a workload's load was far from the planned one."""
+    for name, figures in workloads.items():
+        overall, sent = figures.overall, figures.acknowledged + figures.unsuccessful
+        if not all(figures.capacities):
+            yield f"{name}: the nodes acknowledged nothing while their capacity was measured"
+        if overall.planned and max(overall.share, figures.calm.share) < minimum.rate:
+            yield (
+                f"{name} reached {overall.reached:,.0f} of {overall.planned:,.0f} records/s, and "
+                f"{figures.calm.reached:,.0f} while no fault was active; a valid run needs {minimum.rate:.0%}"
+            )
+        if figures.acknowledged < minimum.succeeded * sent:
+            yield (
+                f"{name}: {figures.unsuccessful:,} of {sent:,} records failed or had an unknown outcome; a valid run "
+                f"needs {minimum.succeeded:.0%} acknowledged"
+            )
+        if figures.cpu_share > CLIENT_CPU_SHARE_MAX:
+            yield (
+                f"{name}: a producer used {figures.cpu_share:.0%} of a core, so the measured capacity is not that of "
+                "the nodes; add producers"
+            )
+        if figures.multiple > 1 and overall.share >= KEPT_UP * figures.multiple:
+            yield f"{name} did not overload the nodes, which acknowledged {overall.reached:,.0f} records/s"
+
+
+def missed_schedule(faults: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Describe each fault that began or ended much too late. Waiting for a turn, a role or a message does not count."""
+    for fault in faults:
+        allowed_s = max(LATE_S, fault.get("planned_s", 0) / 2)
+        for edge in ("began", "ended"):
+            if (late_s := fault.get(f"{edge}_late_s", 0)) > allowed_s:
+                yield (
+                    f"{fault['name']}, at {fault['injected_s']:.1f} s, {edge} {late_s:.1f} s late; a valid run allows "
+                    f"{allowed_s:g} s"
+                )

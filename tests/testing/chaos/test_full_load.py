@@ -1,0 +1,140 @@
+"""Tests rates that depend on the nodes' capacity, separate topics, and load in processes of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import signal
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from raftmq.testing.chaos.experiment import Experiment, ExperimentError, Produce, parse
+from raftmq.testing.chaos.verdict import Level
+from raftmq.testing.chaos.workload_processes import Workloads
+from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
+from raftmq.testing.chaos.workloads.produce_consume import ProducerLoop
+from raftmq.testing.chaos.workloads.runner import WorkloadRunner
+from raftmq.testing.chaos.workloads.shared_state import Load
+from raftmq.testing.history.history import FAR
+from raftmq.testing.history.jsonl_recorder import Recorder, of
+from raftmq.testing.load.processes import LoadError
+from tests.testing.chaos import short_runs
+from tests.testing.history.events import client, final, history, poll, run, send
+
+
+def producing(keys: str, rest: str = "") -> Experiment:
+    return parse(f"name: x\nshows: y\nworkloads: [{{workload: produce, {keys}}}]\n{rest}", source="x")
+
+
+@pytest.mark.parametrize(("rate", "multiple"), [("200", None), ("max", 1), ("0.67x max", 0.67), ("10x max", 10)])
+def test_a_rate_is_a_number_or_a_multiple_of_the_capacity(rate: str, multiple: float | None) -> None:
+    plan = producing(f"rate: {rate}")
+    assert cast(Produce, plan.workloads[0]).multiple == multiple
+    assert Experiment.model_validate_json(plan.model_dump_json()) == plan
+
+
+@pytest.mark.parametrize("rate", ["0", "100001", "1.5", "true", "maximum", "0x max", "-1x max", "101x max", "[max]"])
+def test_an_invalid_rate_is_rejected_with_its_key(rate: str) -> None:
+    with pytest.raises(ExperimentError) as rejected:
+        producing(f"rate: {rate}")
+    assert [problem.partition(":")[0] for problem in rejected.value.problems] == ["workloads[0].rate"]
+
+
+def test_a_separate_topic_must_not_be_one_of_the_experiments_own() -> None:
+    with pytest.raises(ExperimentError, match="'burst'"):
+        producing("topic: burst")
+
+
+def test_an_overload_offers_more_and_keeps_more_in_flight_than_the_measurement() -> None:
+    pace = MeasuredRate(3)
+    window = pace.window(10)
+    assert (pace.offered, pace.expected) == (math.inf, 0)
+    pace.capacity = 100
+    assert (pace.offered, pace.expected) == (300, 100)
+    assert pace.window(10) >= 3 * window
+
+
+async def test_a_partition_without_acknowledgements_does_not_hold_up_the_others(tmp_path: Path) -> None:
+    class HalfAvailable:
+        async def enqueue_batch(self, _records: object, partition: int) -> asyncio.Future[Any]:
+            sent[partition] += 1
+            receipt: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+            if partition:
+                receipt.cancel()
+            return receipt
+
+    sent, pace = [0, 0], MeasuredRate(1)
+    load = Load("", "records", 2, Recorder(tmp_path / "history.jsonl"), measured_rate=pace)
+    producer = ProducerLoop(Produce(workload="produce", rate="max", batch=2), load, "producer")
+    async for count in producer._batches_due():
+        for _ in range(count):
+            await producer._hand_in(cast(Any, HalfAvailable()), "producer")
+        if sent[1] > 3 * pace.window(2):
+            load.stopping.set()
+    assert sent[0] == pace.window(2)
+
+
+def test_the_values_of_each_process_are_indexed_in_an_array_of_their_own() -> None:
+    events = of(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
+    assert [events.sent_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
+    assert sum(map(len, events.row_of.values())) == 7
+
+
+def test_a_separate_topic_needs_no_consumer_but_must_keep_its_records() -> None:
+    main = client("a"), send(1, 10, t=1, until=2, offset=0), poll(0, 10, t=3), final(10)
+    sent = send(2, 11, 12, t=1, until=2, offset=0, partition="load/0")
+    stored = [event | {"partition": "load/0"} for event in final(11, 12)]
+    damaged = [event | {"partition": "load/0"} for event in final(11, 13)]
+    separate = [{"t": 0, "f": "unconsumed", "partitions": ["load/0"]}]
+    assert run("delivered", *main, sent, stored).count == 1
+    assert run("delivered", *main, sent, stored, separate).count == 0
+    assert run("no-lost-write", *main, sent, damaged, separate).count == 1
+
+
+async def process_id(_runner: WorkloadRunner) -> int:
+    return os.getpid()
+
+
+@pytest.mark.integration
+async def test_a_load_process_that_dies_is_reported(tmp_path: Path) -> None:
+    history_file = tmp_path / "history.jsonl"
+    workloads = Workloads(producing("rate: 1"), 1, Load("", "records", 1, Recorder(history_file)), history_file)
+    try:
+        await workloads.add("idle", 0, print)
+        await workloads._processes[0][0].ready()
+        own, other = await workloads.each(process_id)
+        assert own == os.getpid() != other
+        os.kill(other, signal.SIGKILL)
+        with pytest.raises(LoadError, match="-9"):
+            await workloads.counts()
+    finally:
+        await workloads.close()
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+async def test_a_run_under_overload_keeps_its_schedule_and_counts_its_elections(tmp_path: Path) -> None:
+    text = """
+name: overload
+shows: The engine keeps up.
+duration: 10
+settle: 4
+workloads:
+  - {workload: produce, topic: load, rate: 4x max, batch: 10}
+  - {workload: produce, rate: 50}
+  - {workload: consume}
+  - {workload: latest}
+faults:
+  - {fault: kill, target: leader, topic: load, at: 1, lasts: 4}
+  - {fault: burst, in_flight: 100, partitions: 2, at: 7, lasts: 3}
+bounds: {leader_s: 60, acknowledged_s: 60, latency_s: 60}
+"""
+    _, verdict, events = await short_runs.run(parse(text, source="overload.yml"), tmp_path)
+    assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.figures["elections"]["load/0"] >= 1
+    assert verdict.figures["rates"]["workloads[0] (produce)"]["capacities"][0] > 0
+    assert verdict.figures["read_at_the_end"] >= verdict.figures["acknowledged"]
+    assert {events.name(partition) for partition in events.final} >= {"load/0", "records/0"}

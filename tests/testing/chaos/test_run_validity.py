@@ -1,0 +1,124 @@
+"""Tests that a run which misses its load or its schedule is INVALID, and that a pointless one does not start."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from raftmq.cli.local_cluster import LocalCluster
+from raftmq.testing.chaos import engine, experiment
+from raftmq.testing.chaos.experiment import parse
+from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.report import summary
+from raftmq.testing.chaos.run_validity import why_pointless
+from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge
+from raftmq.testing.history.jsonl_recorder import of
+from tests.support.chaos.verdict import FIRED, TEXT
+from tests.support.messages import says
+from tests.testing.history.events import Events, fault, good, history, observe
+
+SECOND = 1_000_000
+NAME = "workloads[0] (produce)"
+
+
+def rates(planned: int, *acknowledged: int, unsuccessful: int = 0, process: int = 0) -> Events:
+    """Return the samples of a load process, from the records that were acknowledged in each second."""
+    own = {"f": "rate", "workload": NAME, "process": process, "planned": planned, "unsuccessful": unsuccessful}
+    return [own | {"t": at * SECOND, "acknowledged": sum(acknowledged[:at])} for at in range(len(acknowledged) + 1)]
+
+
+def capacity(rate: int, multiple: float, cpu_share: float = 0.3, process: int = 0) -> Events:
+    fields = {"rate": rate, "multiple": multiple, "cpu_share": cpu_share}
+    return [{"t": 0, "f": "capacity", "workload": NAME, "process": process, **fields}]
+
+
+def verdict(*parts: Events, **logged: Any) -> Verdict:
+    return judge(parse(TEXT, source="x"), of(history(*good(), *parts)), [FIRED | logged])
+
+
+def only_reason(found: Verdict) -> str:
+    assert found.level is Level.INVALID
+    (reason,) = found.reasons
+    return reason
+
+
+def test_a_run_at_less_than_half_its_rate_is_invalid() -> None:
+    assert verdict(rates(1000, 500, 500, 500)).level is Level.PASS
+    assert says(only_reason(verdict(rates(1000, 490, 490, 490))), "reached-records-per-second", name=NAME)
+
+
+def test_an_outage_during_a_fault_does_not_count_against_the_rate() -> None:
+    events = of(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
+    found = judge(parse(TEXT, source="x"), events, [FIRED])
+    assert found.figures["rates"][NAME] == {"planned": 100, "reached": 40, "without_faults": 100}
+    assert not says(" ".join(found.reasons), "reached-records-per-second")
+
+
+def test_a_run_in_which_most_records_fail_is_invalid() -> None:
+    assert verdict(rates(100, 100, 100, unsuccessful=200)).level is Level.PASS
+    assert says(only_reason(verdict(rates(100, 100, 100, unsuccessful=201))), "records-failed-or-unknown", name=NAME)
+
+
+def test_a_capacity_that_the_producer_itself_limited_is_invalid() -> None:
+    found = verdict(capacity(100, 1, cpu_share=0.97), rates(100, 100, 100))
+    assert says(only_reason(found), "capacity-is-not-that-of-nodes", name=NAME)
+
+
+def test_a_capacity_of_zero_is_invalid() -> None:
+    assert says(only_reason(verdict(capacity(0, 0.5), rates(0, 0, 0))), "acknowledged-nothing-while-measured")
+
+
+def test_an_overload_with_which_the_nodes_keep_up_is_invalid() -> None:
+    assert verdict(capacity(100, 3), rates(100, 110, 110)).level is Level.PASS
+    assert says(only_reason(verdict(capacity(100, 3), rates(100, 300, 300))), "did-not-overload-nodes", name=NAME)
+
+
+def test_the_figures_add_up_the_processes_of_a_workload() -> None:
+    found = verdict(capacity(100, 0.5), rates(50, 40, 40), capacity(60, 0.5, process=1), rates(30, 30, 30, process=1))
+    figures = found.figures["rates"][NAME]
+    assert (figures["capacities"], figures["planned"], figures["reached"]) == ([160], 80, 70)
+
+
+@pytest.mark.parametrize("edge", ["began", "ended"])
+def test_a_fault_that_misses_its_schedule_by_much_is_invalid(edge: str) -> None:
+    assert verdict(planned_s=5, **{f"{edge}_late_s": 2.9}).level is Level.PASS
+    assert says(only_reason(verdict(planned_s=5, **{f"{edge}_late_s": 10.7})), "late-valid-run-allows", edge=edge)
+
+
+def test_the_summary_counts_elections_that_only_the_nodes_logs_show() -> None:
+    terms = [{"t": t, "f": "term", "node": 2, "group": 1, "term": term} for t, term in ((20, 2), (90, 4))]
+    events = of(history(observe(1, 5, term=1), fault(10, 30), terms))
+    figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
+    assert (figures["elections_in_faults"], figures["elections"]) == (1, {"records/0": 3})
+    assert "3 elections" in " ".join(summary.sentences(figures))
+
+
+KILL = "name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "missing"),
+    [
+        ("workloads: [{workload: produce}, {workload: consume}]", "latest"),
+        ("also: [queue-tokens]", "work-queue"),
+        ("also: [application-check]", "'application'"),
+        ("also: [elections]", "elections_max"),
+        ("workloads: [{workload: produce}]\nchecks: [no-lost-write]", "minimum.polled"),
+        ("workloads: [{workload: consume}]\nchecks: [epoch-order]", "minimum.acknowledged"),
+    ],
+)
+async def test_an_experiment_that_cannot_pass_is_invalid_before_a_node_starts(
+    tmp_path: Path, text: str, missing: str
+) -> None:
+    settings = engine.Settings(tmp_path / "run", 1, sys.executable, LocalCluster)
+    found, _ = await engine.run(parse(KILL + text, source="x"), settings, View(Console(quiet=True), "x"))
+    assert missing in only_reason(found)
+    assert not (settings.folder / HISTORY_FILE).exists()
+
+
+def test_no_shipped_experiment_is_pointless() -> None:
+    assert [name for name, path in experiment.available().items() if why_pointless(experiment.load(path))] == []
