@@ -7,7 +7,7 @@ cluster: {partitions: 1}
 workloads:
   - {workload: produce, producers: 1, rate: 20}
   - {workload: work-queue, workers: 2}
-  - {workload: transactions, users: 1, rate: 4, records: 2}
+  - {workload: transactions, users: 2, rate: 4, records: 2}
   - {workload: newest, rate: 20}
   - {workload: consume}
   - {workload: latest}

@@ -2,7 +2,7 @@ name: transactions-kill-leader
 shows: Readers get all records of a transaction or none when leaders and coordinators are killed or paused.
 duration: 24
 workloads:
-  - {workload: transactions}
+  - {workload: transactions, users: 4, rate: 40}
   - {workload: consume}
   - {workload: latest}
 faults:
