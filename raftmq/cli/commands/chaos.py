@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from rich.table import Table
+from rich.console import Group
+from rich.table import Column, Table
 from rich.text import Text
 
 from raftmq.cli import output
@@ -29,6 +30,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load as load_config
 from raftmq.testing.chaos import (
     bucket_restore,
+    catalog,
     engine,
     experiment,
     hanging_store,
@@ -132,15 +134,18 @@ def print_schema() -> None:
 @edge()
 @_usage_errors()
 def list_experiments(as_json: JsonOption = False) -> None:
-    """List the experiments, with their duration and what a PASS demonstrates."""
+    """List the experiments by kind, with their duration and what a PASS demonstrates."""
     found = [experiment.load(path) for _, path in sorted(experiment.available().items())]
     if as_json:
         output.show_json([listed.model_dump(mode="json") for listed in found])
         return
-    table = Table("EXPERIMENT", "SECONDS", "SHOWS", box=None, pad_edge=False)
-    for listed in found:
-        table.add_row(listed.name, f"{listed.duration + listed.settle:.0f}", listed.shows)
-    output.show(table)
+    output.show(Text(f"Run these five first: {', '.join(catalog.FIRST)}."))
+    width = max(len(listed.name) for listed in found)
+    for kind, members in catalog.by_kind(found).items():
+        table = Table(Column("EXPERIMENT", min_width=width), "SECONDS", "SHOWS", box=None, pad_edge=False)
+        for listed in members:
+            table.add_row(listed.name, f"{listed.duration + listed.settle:.0f}", Text(listed.shows))
+        output.show(Group(Text(f"\n{kind}", style="bold"), table))
 
 
 @app.command("run", epilog=EXITS_HELP)

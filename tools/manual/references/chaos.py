@@ -55,7 +55,7 @@ def reference_page() -> str:
             _keys(model, {"fault", "topic", "partition", *_TIMING}),
         ]
     rows = [
-        (f"`{check.name}`", "yes" if check.name in experiment.DEFAULT_CHECKS else "", _prose(check.statement))
+        (f"`{check.name}`", "yes" if check.name in experiment.DEFAULT_CHECKS else "", _prose(check.description))
         for check in properties.all_checks(Bounds())
     ]
     return page([*blocks, "## Properties", table(("Property", "Default", "Statement"), rows)])

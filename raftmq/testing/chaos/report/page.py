@@ -11,7 +11,7 @@ from typing import Any
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_targets import TOPIC
 from raftmq.testing.chaos.report import application, charts
-from raftmq.testing.chaos.report.summary import cause, sentences
+from raftmq.testing.chaos.report.summary import MEANINGS, cause, sentences
 from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
 
@@ -55,7 +55,7 @@ def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
         reasons += f"<p>{escape(life[0])}</p><pre>{escape(chr(10).join(life[1:]))}</pre>"
     return (
         f"<header><div><h1>{escape(experiment.name)}</h1><p>{escape(experiment.shows)}</p>"
-        f'<p class="soft">{escape(facts)}</p></div>'
+        f'<p class="soft">{escape(facts)}</p><p class="soft">{MEANINGS[verdict.level]}</p></div>'
         f'<div class="badge {verdict.level.value}">{verdict.level.value}</div></header>'
         + (f'<div class="reasons">{reasons}</div>' if reasons else "")
     )
@@ -74,7 +74,7 @@ def _numbers(verdict: Verdict) -> str:
         }
         shown += [(label, f"{figures[name]:,}") for name, label in names.items()]
     shown += [(f"finished in {name}", f"{counts['done']:,}") for name, counts in figures.get("application", {}).items()]
-    shown.append(("faults fired", f"{figures['faults_fired']:,}"))
+    shown.append(("faults took effect", f"{figures['faults_fired']:,}"))
     cells = "".join(f"<div><b>{value}</b><span>{escape(label)}</span></div>" for label, value in shown)
     return f'<div class="numbers">{cells}</div><p class="soft">{escape(" ".join(sentences(figures)))}</p>'
 
@@ -140,8 +140,8 @@ def _card(content: str) -> str:
 def _properties(verdict: Verdict) -> str:
     rows = "".join(_property(judged) for judged in verdict.judged)
     return (
-        "<h2>Properties</h2><table><tr><th>Property</th><th></th>"
-        f'<th style="text-align:right">Examined</th><th>Statement</th></tr>{rows}</table>'
+        "<h2>Properties</h2><table><tr><th>Property</th><th>Result</th>"
+        f'<th style="text-align:right">Cases checked</th><th>Statement</th></tr>{rows}</table>'
     )
 
 
@@ -165,11 +165,11 @@ def _faults(verdict: Verdict) -> str:
     rows = "".join(
         f"<tr><td class='word'>{escape(fault['name'])}</td><td class='num'>{fault['injected_s']:.1f} s to "
         f"{fault['healed_s']:.1f} s</td><td class='word {'holds' if fault['fired'] else 'empty'}'>"
-        f"{'fired' if fault['fired'] else 'did not fire'}</td><td>{escape(cause(fault))}</td>"
+        f"{'took effect' if fault['fired'] else 'had no effect'}</td><td>{escape(cause(fault))}</td>"
         f"<td>{_evidence(fault)}</td></tr>"
         for fault in verdict.faults
     )
-    head = "<tr><th>Fault</th><th></th><th></th><th>Mechanism</th><th>Evidence</th></tr>"
+    head = "<tr><th>Fault</th><th>Time</th><th>Result</th><th>Caused by</th><th>Evidence</th></tr>"
     return f"<h2>Faults and their proofs</h2><table>{head}{rows}</table>"
 
 
