@@ -32,6 +32,10 @@ ALIASES = {
         for package, names in _MOVED_INTO_CLIENT.items()
         for name in names.split()
     },
+    **{
+        f"raftmq.testing.history.{name}": f"raftmq.testing.{name}"
+        for name in ("charts", "cluster_launcher", "seaweedfs", "statistics")
+    },
     "raftmq.access": "raftmq.common.auth",
     "raftmq.assembly": "raftmq.node.wiring",
     "raftmq.client.blocking_parts": "raftmq.client._blocking.admin_wrappers",

@@ -18,7 +18,7 @@ from tests import rotation, suites
 from tests.forking import Forks, forked_commands
 
 if TYPE_CHECKING:
-    from raftmq.testing.history.seaweedfs import SeaweedFs
+    from raftmq.testing.seaweedfs import SeaweedFs
     from tests.integration.clusters import Spare
 
 pytest.register_assert_rewrite("tests.support")
@@ -91,7 +91,7 @@ def spare(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spare]:
 @pytest.fixture(scope="session")
 def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SeaweedFs]:
     """A real S3 server. Tests share its bucket, so each uses a prefix of its own."""
-    from raftmq.testing.history.seaweedfs import NOT_INSTALLED, PORT_COUNT, find_weed, running_seaweedfs
+    from raftmq.testing.seaweedfs import NOT_INSTALLED, PORT_COUNT, find_weed, running_seaweedfs
     from tests.integration.clusters import free_ports
 
     weed = find_weed() or pytest.skip(NOT_INSTALLED)

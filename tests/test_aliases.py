@@ -21,7 +21,10 @@ from raftmq.access import scram
 from raftmq.client import router
 from raftmq.records.batch import partition_for_key
 from raftmq.sim import Cluster
+from raftmq.testing.history import cluster_launcher
+from raftmq.testkit import charts
 from raftmq.tls import Tls
+assert (cluster_launcher.__name__, charts.__name__) == ("raftmq.testing.cluster_launcher", "raftmq.testing.charts")
 assert Tls is raftmq.Tls
 print(raftmq.survey.types.__name__, scram.__name__, router.__name__, partition_for_key.__module__)
 """

@@ -24,8 +24,8 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client, NewRecord, connect
 from raftmq.config.models import Limits, TieredStorage
 from raftmq.settings import QueueSettings
-from raftmq.testing.history import seaweedfs
-from raftmq.testing.history.cluster_launcher import HOST, PORTS, configuration, free_ports, started
+from raftmq.testing import seaweedfs
+from raftmq.testing.cluster_launcher import HOST, PORTS, configuration, free_ports, started
 
 MIB = 2**20
 BATCHES, RECORDS, RECORD_BYTES = 1_024, 64, 4_096

@@ -1,1 +1,11 @@
-"""Tools that test raftmq's guarantees: the deterministic simulator, chaos experiments and history checkers."""
+"""Tools that test raftmq's guarantees, and the parts that the benchmarks, the demo and the tests share with them.
+
+sim/                 the deterministic simulator
+chaos/               experiments with faults on real processes
+history/             histories of client operations, and the properties that they must have
+load/                load generators in processes of their own
+cluster_launcher.py  starts clusters of real nodes on free ports of this machine
+seaweedfs.py         starts a real S3 server on free ports of this machine
+statistics.py        percentiles, rates and time series of measurements
+charts.py            line charts as SVG
+"""

@@ -26,7 +26,7 @@ from raftmq.client import Acks
 from raftmq.client._net import protobuf_conversion
 from raftmq.common import rpc_methods
 from raftmq.errors import InvalidArgument, Outcome, Unavailable
-from raftmq.testing.history.statistics import Sample
+from raftmq.testing.statistics import Sample
 from tests.cli.repeating import Repeat
 from tests.support.cli.bench_loads import FLOORS
 from tests.support.client.cluster import Cluster, Fault

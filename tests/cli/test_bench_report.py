@@ -13,9 +13,9 @@ from raftmq.cli.commands.bench import markdown, resource_usage, suite
 from raftmq.cli.commands.bench.resource_usage import Reading, Usage
 from raftmq.cli.commands.bench.result import Check, Figure, Floor, Latency, Result, number
 from raftmq.cli.exit_codes import CommandError
-from raftmq.testing.history import charts
-from raftmq.testing.history.charts import Line, Panel
-from raftmq.testing.history.statistics import Percentiles
+from raftmq.testing import charts
+from raftmq.testing.charts import Line, Panel
+from raftmq.testing.statistics import Percentiles
 from tests.support.messages import message, says
 
 SVG = "{http://www.w3.org/2000/svg}"

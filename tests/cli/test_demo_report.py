@@ -16,7 +16,7 @@ from raftmq.cli.commands.demo import command
 from raftmq.cli.commands.demo.delivery_verification import Check
 from raftmq.cli.commands.demo.failover import Report
 from raftmq.cli.main import build
-from raftmq.testing.history.statistics import Percentiles
+from raftmq.testing.statistics import Percentiles
 
 GOOD = Report(
     dataset="flights.csv.zip",

@@ -13,7 +13,7 @@ import pytest
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.cli.run_node import parse_simple_arguments
 from raftmq.config import ClusterConfig
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.integration.clusters import free_ports
 from tests.server.observe.asking import ask, get
 

@@ -17,7 +17,7 @@ from raftmq.cli.local_cluster import LocalCluster, SupervisorError
 from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry, Timeouts
 from raftmq.testing.chaos.faults.processes import stopped
-from raftmq.testing.history.cluster_launcher import free_ports
+from raftmq.testing.cluster_launcher import free_ports
 from tests.support.messages import message
 
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)

@@ -13,7 +13,7 @@ import pytest
 
 from raftmq import config
 from raftmq.config import ClusterConfig, NodeEntry
-from raftmq.testing.history.cluster_launcher import free_ports
+from raftmq.testing.cluster_launcher import free_ports
 from tests.cli.conftest import Command
 from tests.support.messages import says
 

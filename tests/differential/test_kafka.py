@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.differential.kafka_driver import Driver
 from tests.differential.kafka_sequences import Step, sequence, share_sequence
 from tests.differential.kafka_server import KafkaCluster

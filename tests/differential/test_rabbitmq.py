@@ -28,7 +28,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import ClusterConfig
 from raftmq.errors import NotFound
 from raftmq.protocols.amqp.declarations import GROUP, own_name
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.differential.rabbitmq_delays import DelayGenerator
 from tests.differential.rabbitmq_sequences import Generator
 from tests.differential.rabbitmq_session import Address, Call, Operation, Session, TooSlow, View

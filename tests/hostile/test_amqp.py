@@ -21,7 +21,7 @@ from raftmq.config.models import Limits
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.field_tables import table
 from raftmq.protocols.amqp.message_envelope import write_properties
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import connected, dialled, rejection
 

@@ -15,8 +15,8 @@ from raftmq.common import rpc_methods
 from raftmq.config import ClusterConfig
 from raftmq.config.models import NodeEntry
 from raftmq.errors import RaftmqError, UnknownGroup
-from raftmq.testing.history import cluster_launcher
-from raftmq.testing.history.cluster_launcher import free_ports
+from raftmq.testing import cluster_launcher
+from raftmq.testing.cluster_launcher import free_ports
 from raftmq.v1 import groups_pb2
 from tests.integration.links import Links
 

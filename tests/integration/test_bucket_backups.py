@@ -17,7 +17,7 @@ from aiohttp import ClientSession
 import raftmq
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
+from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
 from tests.support.integration.processes import configuration, started

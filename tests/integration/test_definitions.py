@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.integration.clusters import free_ports
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.testing.history.cluster_launcher import HOST, configuration, started
+from raftmq.testing.cluster_launcher import HOST, configuration, started
 
 pytestmark = pytest.mark.integration
 

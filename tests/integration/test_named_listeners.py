@@ -24,7 +24,7 @@ from raftmq.config import ClusterConfig, dump, load
 from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.config.listeners import ListenerEntry
 from raftmq.errors import Unauthenticated
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 from tests.integration.clusters import free_ports
 

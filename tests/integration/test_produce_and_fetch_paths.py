@@ -25,7 +25,7 @@ from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import ClusterConfig
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, groups_pb2, groups_pb2_grpc, types_pb2
 from tests.common.tls.files import write_client
 from tests.integration.clusters import free_ports

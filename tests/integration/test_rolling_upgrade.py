@@ -14,7 +14,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.testing.chaos.verdict import Level
-from raftmq.testing.history.cluster_launcher import started
+from raftmq.testing.cluster_launcher import started
 from tests.integration.clusters import configuration, show_logs
 from tests.support.releases import RELEASES, Release
 from tests.testing.chaos import short_runs

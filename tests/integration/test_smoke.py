@@ -18,7 +18,7 @@ from botocore.config import Config
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import ClusterConfig
-from raftmq.testing.history.cluster_launcher import HOST, entry
+from raftmq.testing.cluster_launcher import HOST, entry
 from tests.integration.clusters import end, free_ports
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]

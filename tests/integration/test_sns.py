@@ -20,7 +20,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import PreconditionFailed
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.integration.clusters import configuration
 from tests.protocols.amqp import client as amqp
 from tests.protocols.sqs.amazon import Amazon, queue_arn, refused

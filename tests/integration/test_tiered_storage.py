@@ -19,8 +19,8 @@ from raftmq.config.models import TieredStorage
 from raftmq.errors import PreconditionFailed
 from raftmq.node.backup import offline_reader
 from raftmq.server.observe.metrics import CATALOGUE
-from raftmq.testing.history.cluster_launcher import HOST, entry, started, with_nodes
-from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
+from raftmq.testing.cluster_launcher import HOST, entry, started, with_nodes
+from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
 from tests.support.integration.kafka import configure_group, settle, share_consumer

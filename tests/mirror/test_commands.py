@@ -21,7 +21,7 @@ from raftmq.mirror.offset_sync import OffsetCopier
 from raftmq.mirror.positions import Commit
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import SourceGroup, SourceTopic
-from raftmq.testing.history.cluster_launcher import HOST, configuration, started
+from raftmq.testing.cluster_launcher import HOST, configuration, started
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import groups_pb2
 from tests.integration.clusters import free_ports

@@ -24,7 +24,7 @@ from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.runner import Mirror, MirrorOptions
 from raftmq.mirror.source import MirrorError
 from raftmq.settings import QueueSettings
-from raftmq.testing.history.cluster_launcher import configuration, started
+from raftmq.testing.cluster_launcher import configuration, started
 from tests.support.messages import message, says
 from tests.support.mirrors import TOPIC, differences, mirroring, read, write
 

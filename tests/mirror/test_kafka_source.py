@@ -20,7 +20,7 @@ from raftmq.mirror.destination import Destination
 from raftmq.mirror.kafka_source import KafkaSource, connect_kafka, read_configs
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.mirror.runner import Mirror, MirrorOptions
-from raftmq.testing.history.cluster_launcher import HOST, configuration, started
+from raftmq.testing.cluster_launcher import HOST, configuration, started
 
 pytestmark = pytest.mark.integration
 

@@ -22,7 +22,7 @@ from raftmq.errors import AlreadyExists, PermissionDenied
 from raftmq.mirror.connection import Connection
 from raftmq.mirror.definitions import AccessKeys, Users
 from raftmq.mirror.findings import Kind
-from raftmq.testing.history.cluster_launcher import started
+from raftmq.testing.cluster_launcher import started
 from raftmq.v1 import access_pb2, mirrors_pb2, types_pb2
 from tests.integration.clusters import free_ports
 from tests.protocols.amqp.client import until

@@ -26,7 +26,7 @@ from raftmq.mirror.findings import Kind
 from raftmq.mirror.source import Slice, SourceTopic
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.settings import QueueSettings
-from raftmq.testing.history.cluster_launcher import configuration, started
+from raftmq.testing.cluster_launcher import configuration, started
 from raftmq.v1 import admin_pb2, rules_pb2
 from tests.support.mirrors import differences, mirroring
 

@@ -28,6 +28,7 @@ from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load as load_config
+from raftmq.testing import seaweedfs
 from raftmq.testing.chaos import (
     bucket_restore,
     catalog,
@@ -45,7 +46,6 @@ from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
-from raftmq.testing.history import seaweedfs
 
 RUNS = Path("data/chaos")
 

@@ -27,8 +27,8 @@ from raftmq import config
 from raftmq.client import Client, connect
 from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError
-from raftmq.testing.history import seaweedfs
-from raftmq.testing.history.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
+from raftmq.testing import seaweedfs
+from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
 TOPIC, QUEUE_GROUP = "payments", "booking"
 PARTITIONS = 3

@@ -22,7 +22,7 @@ from raftmq.client import Client, connect
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.client import open_channel
 from raftmq.errors import RaftmqError
-from raftmq.testing.history.cluster_launcher import HOST, Processes
+from raftmq.testing.cluster_launcher import HOST, Processes
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 

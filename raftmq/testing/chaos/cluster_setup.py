@@ -30,7 +30,7 @@ from raftmq.testing.chaos.verdict import (
     HISTORY_FILE,
 )
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
-from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import Processes
 
 CONFIG_FILE = "cluster.yml"
 START_SECONDS = 60.0

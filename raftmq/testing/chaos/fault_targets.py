@@ -20,7 +20,7 @@ from raftmq.testing.chaos.raft_roles import CONTROLLER, Leadership, RoleProof, R
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.topology import Launcher, Topology
 from raftmq.testing.chaos.worker_supervisor import WorkerProcesses
-from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import Processes
 
 ROLE_SECONDS = 15.0
 """How long a fault waits for a node to have the role that it targets."""

@@ -25,7 +25,7 @@ from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads.produce_consume import record
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
 from raftmq.testing.chaos.workloads.shared_state import Load, decode
-from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.history.properties.log_integrity import TOGETHER, fingerprints
 from raftmq.v1 import broker_pb2, broker_pb2_grpc

@@ -23,8 +23,8 @@ from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits, TieredStorage
 from raftmq.errors import LeaseExpired, RaftmqError
 from raftmq.settings import QueueSettings
-from raftmq.testing.history import seaweedfs
-from raftmq.testing.history.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
+from raftmq.testing import seaweedfs
+from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
 TOPIC, QUEUE_GROUP = "orders", "shipping"
 RECORD_BYTES, SEGMENT_BYTES, BACKLOG_BYTES = 2_000, 64_000, 1_000_000

@@ -27,7 +27,7 @@ from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
 from raftmq.testing.chaos import failover_routing
 from raftmq.testing.chaos.proxies import Proxies, Toxic
-from raftmq.testing.history.cluster_launcher import HOST, Processes, entry, free_ports, started, with_nodes
+from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports, started, with_nodes
 
 TOPIC, CONSUMER_GROUP, QUEUE_GROUP = "orders", "billing", "shipping"
 PARTITIONS = 2

@@ -13,7 +13,7 @@ import socket
 import struct
 from contextlib import closing, suppress
 
-from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.cluster_launcher import HOST
 
 _EXIT_HOST = "127.0.0.3"
 _PORT = struct.Struct(">H")

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from raftmq.testing.chaos.port_relay import PortRelay
-from raftmq.testing.history.cluster_launcher import HOST, free_ports
+from raftmq.testing.cluster_launcher import HOST, free_ports
 
 if TYPE_CHECKING:
     from toxiproxy import Proxy, Toxiproxy

@@ -18,7 +18,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.cluster_monitor import Observer
 from raftmq.testing.chaos.fault_schema import Role
 from raftmq.testing.chaos.log_tail import LogTail
-from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import Processes
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 CONTROLLER = "/0"

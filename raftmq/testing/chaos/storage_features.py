@@ -25,6 +25,7 @@ from raftmq.client import connect
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import TieredStorage
 from raftmq.errors import RaftmqError
+from raftmq.testing import seaweedfs
 from raftmq.testing.chaos.bucket_restore import CommandFailed, Commands
 from raftmq.testing.chaos.cluster_contents import record_contents
 from raftmq.testing.chaos.cluster_monitor import disk_bytes
@@ -34,8 +35,7 @@ from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
 from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads import bulk
 from raftmq.testing.chaos.workloads.shared_state import Load
-from raftmq.testing.history import seaweedfs
-from raftmq.testing.history.cluster_launcher import Processes, addresses, configuration, free_ports, started
+from raftmq.testing.cluster_launcher import Processes, addresses, configuration, free_ports, started
 from raftmq.testing.history.history import RESTORED, SOURCE, STANDBY
 
 DATA_FOLDERS = ("store/data", f"{STANDBY}/n1", f"{RESTORED}/n1")

@@ -16,7 +16,7 @@ from raftmq.config.default_paths import OVERRIDE_PREFIX
 from raftmq.config.models import ADMIN_FILE
 from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
-from raftmq.testing.history.cluster_launcher import HOST, Processes, entry, free_ports
+from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports
 
 PROTOCOLS = ("kafka", "amqp", "sqs")
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftmq.testing.history.seaweedfs import BUCKET, NOT_INSTALLED, PORT_COUNT, SeaweedFs, find_weed
+from raftmq.testing.seaweedfs import BUCKET, NOT_INSTALLED, PORT_COUNT, SeaweedFs, find_weed
 from tests.integration.containers import runtime
 from tests.integration.kubernetes.control_plane import GATEWAY, ControlPlane
 from tests.integration.kubernetes.release import Release
@@ -19,7 +19,7 @@ PORT = 8333
 URL = f"s3://{BUCKET}/kubernetes"
 _SERVE = f"""
 import pathlib, signal, sys
-from raftmq.testing.history.seaweedfs import running_seaweedfs
+from raftmq.testing.seaweedfs import running_seaweedfs
 with running_seaweedfs(sys.argv[1], pathlib.Path("bucket").resolve(), range({PORT}, {PORT + PORT_COUNT})):
     print("ready", flush=True)
     signal.pause()

@@ -10,7 +10,7 @@ from raftmq.common.ids import NodeId
 from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
-from raftmq.testing.history.cluster_launcher import started
+from raftmq.testing.cluster_launcher import started
 from tests.integration.clusters import configuration, show_logs
 from tests.integration.node_down import amqp_walk, grpc_walk, kafka_walk, sqs_walk
 from tests.protocols.amqp.client import until

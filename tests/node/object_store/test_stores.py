@@ -30,7 +30,7 @@ from raftmq.node.object_store.interface import (
 )
 from raftmq.node.object_store.opening import open_store, probe
 from raftmq.node.object_store.options import StoreOptions
-from raftmq.testing.history.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
+from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 
 UNUSED = StoreOptions("http://127.0.0.1:1", access_key_id="id", secret_access_key="hidden")

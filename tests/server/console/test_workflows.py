@@ -12,7 +12,7 @@ import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import TransactionAborted
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end
 from tests.server.console.api import Api
 from tests.server.console.conftest import TIMEOUT_MS, window

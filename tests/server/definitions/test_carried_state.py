@@ -21,7 +21,7 @@ from raftmq.mirror.findings import Kind
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.state_catalog import STATES, FileFormat
 from raftmq.server.definitions.file_schema import Definitions
-from raftmq.testing.history.cluster_launcher import configuration, started
+from raftmq.testing.cluster_launcher import configuration, started
 from raftmq.v1 import access_pb2, admin_pb2
 from tests.support.cli.subprocesses import run
 

@@ -17,7 +17,7 @@ from raftmq.protocols.listener import Listener
 from raftmq.server.observe.http import BODY_BYTES_MAX
 from raftmq.server.observe.http_listener import HttpFrontEnd
 from raftmq.server.observe.node_components import NodeParts
-from raftmq.testing.history.cluster_launcher import free_ports
+from raftmq.testing.cluster_launcher import free_ports
 from tests.server.observe.asking import ask, get
 
 PLAIN = "cluster: c\nnodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, data: n1}}]"

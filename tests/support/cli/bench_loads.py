@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftmq.cli.commands.bench.machine_baseline import Floors
-from raftmq.testing.history.statistics import Percentiles
+from raftmq.testing.statistics import Percentiles
 
 NOTHING = Percentiles(0.001, 0.001, 0.001, 0.001)
 FLOORS = Floors(NOTHING, 1000, 1000, 1000, NOTHING, NOTHING)

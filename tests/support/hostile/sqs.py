@@ -11,7 +11,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end, free_ports
 
 MIB = 2**20

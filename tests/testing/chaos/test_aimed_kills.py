@@ -25,7 +25,7 @@ from raftmq.testing.chaos.experiment import Experiment, parse
 from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.verdict import Level
-from raftmq.testing.history.cluster_launcher import HOST, free_ports
+from raftmq.testing.cluster_launcher import HOST, free_ports
 from tests.testing.chaos import short_runs
 
 needs_toxiproxy = pytest.mark.skipif(proxies.why_missing() is not None, reason=proxies.why_missing() or "")

@@ -14,7 +14,7 @@ from raftmq.testing.chaos.fault_schema import Cut, Disturb
 from raftmq.testing.chaos.faults import network, proxy_probe
 from raftmq.testing.chaos.proxies import BINARY_VARIABLE, HOLD, find_server, version_of, why_missing
 from raftmq.testing.chaos.topology import build
-from raftmq.testing.history.cluster_launcher import free_ports
+from raftmq.testing.cluster_launcher import free_ports
 
 
 def cut(shape: str, manner: str = "black-hole") -> Cut:

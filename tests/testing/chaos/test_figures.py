@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import cluster_monitor, verdict
-from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import Processes
 from raftmq.testing.history.jsonl_recorder import Recorder, of
 from tests.testing.history.events import Events, fault, history, machine, poll, resources, send
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic, why_missing
-from raftmq.testing.history.cluster_launcher import HOST, free_ports
+from raftmq.testing.cluster_launcher import HOST, free_ports
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(why_missing() is not None, reason=str(why_missing()))]
 BOTH: tuple[Stream, ...] = ("upstream", "downstream")

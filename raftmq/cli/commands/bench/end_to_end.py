@@ -28,8 +28,8 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.output import plural
 from raftmq.client import Acks
-from raftmq.testing.history import statistics
-from raftmq.testing.history.charts import Line, Panel
+from raftmq.testing import statistics
+from raftmq.testing.charts import Line, Panel
 
 
 def end_to_end(

@@ -21,8 +21,8 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.client import Acks, TopicDescription
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
-from raftmq.testing.history import statistics
-from raftmq.testing.history.statistics import Percentiles
+from raftmq.testing import statistics
+from raftmq.testing.statistics import Percentiles
 
 PAUSE_SECONDS = 0.005
 """The pause between two batches. It lets an outage be measured to a few milliseconds without loading the machine."""

@@ -23,7 +23,7 @@ from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.duration_options import duration_option
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import load
-from raftmq.testing.history import charts
+from raftmq.testing import charts
 
 DIRECTORY = Path("data/bench")
 FLOOR_SECONDS = 1.0

@@ -15,8 +15,8 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
 from raftmq.cli.commands.produce import AcksName
 from raftmq.client import Acks
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history import statistics
-from raftmq.testing.history.statistics import Sample
+from raftmq.testing import statistics
+from raftmq.testing.statistics import Sample
 
 
 @dataclass(slots=True)

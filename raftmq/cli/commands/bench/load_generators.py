@@ -17,7 +17,7 @@ from raftmq.cli.output import plural
 from raftmq.client import Acks, BatchReceipt, Consumer, NewRecord, Producer, RecordReceipt, TopicDescription
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.testing.history.statistics import Sample
+from raftmq.testing.statistics import Sample
 
 STAMP = struct.Struct("!q")
 """Each record starts with the time when it was enqueued, in nanoseconds of CLOCK_MONOTONIC."""

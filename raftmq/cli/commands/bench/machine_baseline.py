@@ -16,8 +16,8 @@ import grpc.aio
 from raftmq.cli.commands.bench.load_processes import Signals, working
 from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Latency, Result
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history.cluster_launcher import free_ports
-from raftmq.testing.history.statistics import Percentiles, percentiles
+from raftmq.testing.cluster_launcher import free_ports
+from raftmq.testing.statistics import Percentiles, percentiles
 
 MESSAGE = 100
 BATCH = 100_000

@@ -23,8 +23,8 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster, counted
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.exit_codes import CommandError
 from raftmq.client import Acks
-from raftmq.testing.history import statistics
-from raftmq.testing.history.charts import Line, Panel
+from raftmq.testing import statistics
+from raftmq.testing.charts import Line, Panel
 
 WARM_UP_SHARE, WARM_UP_SECONDS_MAX = 0.2, 60.0
 """The limits of the warm-up, which is not measured because caches and buffers are still filling."""

@@ -26,9 +26,9 @@ from raftmq.cli.output import plural
 from raftmq.client import Acks, TopicDescription
 from raftmq.client.queue_admin import QueueCounts
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history import statistics
-from raftmq.testing.history.charts import Line, Panel
-from raftmq.testing.history.statistics import Sample
+from raftmq.testing import statistics
+from raftmq.testing.charts import Line, Panel
+from raftmq.testing.statistics import Sample
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, groups_pb2, groups_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2
 
 WORK, HOLD = "work", "hold"

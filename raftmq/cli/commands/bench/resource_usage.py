@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history.statistics import slope
+from raftmq.testing.statistics import slope
 
 INTERVAL_SECONDS = 1.0
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")

@@ -12,9 +12,9 @@ from rich.text import Text
 from raftmq.cli import output
 from raftmq.cli.commands.bench.resource_usage import Usage
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history import statistics
-from raftmq.testing.history.charts import Line, Panel
-from raftmq.testing.history.statistics import Percentiles, Sample
+from raftmq.testing import statistics
+from raftmq.testing.charts import Line, Panel
+from raftmq.testing.statistics import Percentiles, Sample
 
 MEGABYTE = 1_000_000
 

@@ -30,7 +30,7 @@ from raftmq.cli.exit_codes import CommandError
 from raftmq.cli.output import plural
 from raftmq.client import Acks
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history import statistics
+from raftmq.testing import statistics
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 
 DEADLINE_SECONDS = 30.0

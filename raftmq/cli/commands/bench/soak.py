@@ -25,7 +25,7 @@ from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.cli.commands.produce import AcksName
 from raftmq.cli.duration_options import duration_option
 from raftmq.client import Acks
-from raftmq.testing.history import statistics
+from raftmq.testing import statistics
 
 MINUTES = 10.0
 KEPT_MEGABYTES = 500

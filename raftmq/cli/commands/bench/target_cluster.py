@@ -23,8 +23,8 @@ from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, load
 from raftmq.config.certificates import closed
 from raftmq.errors import RaftmqError
-from raftmq.testing.history import cluster_launcher
-from raftmq.testing.history.cluster_launcher import started
+from raftmq.testing import cluster_launcher
+from raftmq.testing.cluster_launcher import started
 
 SETTLE_SECONDS = 180.0
 

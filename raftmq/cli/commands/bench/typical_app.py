@@ -15,7 +15,7 @@ from raftmq.cli.commands.bench.machine_baseline import Floors
 from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
 from raftmq.cli.commands.bench.target_cluster import BenchCluster
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history import statistics
+from raftmq.testing import statistics
 
 CALLERS = 64
 BATCH_RECORDS = 1_000

@@ -23,7 +23,7 @@ from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.node.storage import space_reserve
-from raftmq.testing.history import cluster_launcher
+from raftmq.testing import cluster_launcher
 
 NODE = NodeId(1)
 POLL_SECONDS = 0.01

@@ -26,7 +26,7 @@ from raftmq.cli.input.options import DelimiterOption, EncodingOption, delimiter_
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import Address, ClusterConfig, load
 from raftmq.config.certificates import closed
-from raftmq.testing.history.cluster_launcher import HOST, entry, free_ports, with_nodes
+from raftmq.testing.cluster_launcher import HOST, entry, free_ports, with_nodes
 
 ROWS_MIN = 4
 """The minimum number of rows. A smaller dataset cannot be split at one half and at three quarters."""

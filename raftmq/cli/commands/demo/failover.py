@@ -22,9 +22,9 @@ from raftmq.client import Acks, BatchReceipt, Client, Producer, RecordReceipt
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
-from raftmq.testing.history import cluster_launcher, statistics
+from raftmq.testing import cluster_launcher, statistics
 from raftmq.testing.history.history import Replica
-from raftmq.testing.history.statistics import Percentiles, Sample
+from raftmq.testing.statistics import Percentiles, Sample
 
 TOPIC = "flights"
 PARTITIONS = 3

@@ -12,7 +12,7 @@ from raftmq.testing.chaos.experiment import BURST_TOPIC
 from raftmq.testing.chaos.fault_schema import Burst
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.workload_processes import LoadProcess
-from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.load.client import Protocol
 from raftmq.testing.load.connections.base import Address, Queue, User
 from raftmq.testing.load.processes import Signals
@@ -30,7 +30,7 @@ _TENANT = User("burst", "127.0.0.2")
 
 @frozen
 class Flood:
-    """Sends in a closed loop until it is told to end, and returns what its clients have seen."""
+    """Sends in a closed loop until the stop signal, and returns what its clients have seen."""
 
     queues: list[Queue]
     in_flight: int

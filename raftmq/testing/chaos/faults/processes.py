@@ -22,7 +22,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults.base import Fault, until
-from raftmq.testing.history.cluster_launcher import Processes
+from raftmq.testing.cluster_launcher import Processes
 
 
 class KillFault(Fault[Kill]):

@@ -9,8 +9,8 @@ from html import escape
 from itertools import pairwise
 from typing import NamedTuple
 
-from raftmq.testing.history import statistics
-from raftmq.testing.history.charts import ceiling
+from raftmq.testing import statistics
+from raftmq.testing.charts import ceiling
 from raftmq.testing.history.history import NEVER, History, Outcome, Window
 from raftmq.testing.history.properties import availability
 

@@ -8,7 +8,7 @@ import sys
 from raftmq.testing.chaos import workloads
 from raftmq.testing.chaos.worker_supervisor import STOP, Task
 from raftmq.testing.chaos.workloads.shared_state import Load
-from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import NamedTuple
 
-from raftmq.testing.history import statistics
+from raftmq.testing import statistics
 from raftmq.testing.history.history import NEVER, History, Outcome
 
 WARM_US = 1_000_000

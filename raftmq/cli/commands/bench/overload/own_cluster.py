@@ -20,10 +20,10 @@ from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
 from raftmq.settings import QueueSettings
+from raftmq.testing import cluster_launcher, statistics
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.topology import Launcher
-from raftmq.testing.history import cluster_launcher, statistics
-from raftmq.testing.history.cluster_launcher import HOST
+from raftmq.testing.cluster_launcher import HOST
 from raftmq.testing.load.client import CONNECTIONS, Protocol
 from raftmq.testing.load.connections.base import WORKER_GROUP, Address, Queue, Tally
 from raftmq.testing.load.tasks import run_all

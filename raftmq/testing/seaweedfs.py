@@ -25,7 +25,7 @@ NOT_INSTALLED = "SeaweedFS is not installed: run 'make seaweedfs', or set WEED t
 
 def find_weed() -> str | None:
     """Return the server's program: the one that WEED names, the one that ``make seaweedfs`` installs, or on PATH."""
-    installed = Path(__file__).parents[3] / ".tools/seaweedfs/bin/weed"
+    installed = Path(__file__).parents[2] / ".tools/seaweedfs/bin/weed"
     return shutil.which(os.environ.get("WEED") or installed) or shutil.which("weed")
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.history.statistics import Point
+from raftmq.testing.statistics import Point
 
 WIDTH, PANEL_HEIGHT = 860, 240
 LEFT, RIGHT, TOP, BOTTOM = 80, 20, 44, 40

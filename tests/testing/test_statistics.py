@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.testing.history import statistics
-from raftmq.testing.history.statistics import Sample
+from raftmq.testing import statistics
+from raftmq.testing.statistics import Sample
 
 
 def sample(at: float, latency: float = 0.0, records: int = 1, partition: int = 0) -> Sample:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.config import ClusterConfig, Limits, NodeEntry, Timeouts
-from raftmq.testing.history.cluster_launcher import HOST, configuration, free_ports
+from raftmq.testing.cluster_launcher import HOST, configuration, free_ports
 from tests.support.messages import message
 
 
