@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 from raftmq.testing.chaos.experiment import Experiment, KafkaClients, Minimum, Produce, planned_rate
@@ -11,6 +12,7 @@ from raftmq.testing.chaos.load_figures import WorkloadFigures
 LATE_S = 3.0
 """A fault may begin or end this late, or half of its duration if that is longer."""
 CLIENT_CPU_SHARE_MAX = 0.9
+COLLAPSE_FACTOR = 10
 KEPT_UP = 0.95
 """The nodes were not overloaded if they acknowledged this share of the offered rate."""
 
@@ -75,6 +77,8 @@ def missed_rates(workloads: Mapping[str, WorkloadFigures], minimum: Minimum) -> 
         overall, sent = figures.overall, figures.acknowledged + figures.unsuccessful
         if not all(figures.capacities):
             yield f"{name}: the nodes acknowledged nothing while their capacity was measured"
+        if any(later * COLLAPSE_FACTOR < earlier for earlier, later in pairwise(figures.capacities)):
+            yield f"{name}: the measured capacity collapsed during the run, so the load was far too light"
         if overall.planned and max(overall.share, figures.calm.share) < minimum.rate:
             yield (
                 f"{name} reached {overall.reached:,.0f} of {overall.planned:,.0f} records/s, and "

@@ -8,6 +8,7 @@ import os
 import signal
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -75,6 +76,15 @@ async def test_a_partition_without_acknowledgements_does_not_hold_up_the_others(
         if sent[1] > 3 * pace.window(2):
             load.stopping.set()
     assert sent[0] == pace.window(2)
+
+
+async def test_a_measurement_far_below_the_previous_one_is_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftmq.testing.chaos.workloads.runner.WARM_UP_S", 0)
+    monkeypatch.setattr(WorkloadRunner, "_measure_once", AsyncMock(side_effect=[(24, 0.1), (0, 0.1), (500, 0.2)]))
+    load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"), measured_rate=MeasuredRate(0.5, capacity=560))
+    assert await WorkloadRunner(load).measure() == 500
 
 
 def test_the_values_of_each_process_are_indexed_in_an_array_of_their_own() -> None:

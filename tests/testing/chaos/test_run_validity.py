@@ -72,6 +72,11 @@ def test_a_capacity_of_zero_is_invalid() -> None:
     assert says(only_reason(verdict(capacity(0, 0.5), rates(0, 0, 0))), "acknowledged-nothing-while-measured")
 
 
+def test_a_capacity_that_collapses_between_two_measurements_is_invalid() -> None:
+    assert verdict(capacity(560, 0.5), capacity(140, 0.5), rates(70, 70, 70)).level is Level.PASS
+    assert says(only_reason(verdict(capacity(560, 0.5), capacity(24, 0.5), rates(12, 12, 12))), "capacity-collapsed")
+
+
 def test_an_overload_with_which_the_nodes_keep_up_is_invalid() -> None:
     assert verdict(capacity(100, 3), rates(100, 110, 110)).level is Level.PASS
     assert says(only_reason(verdict(capacity(100, 3), rates(100, 300, 300))), "did-not-overload-nodes", name=NAME)

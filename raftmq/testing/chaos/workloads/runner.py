@@ -17,6 +17,7 @@ from raftmq.testing.chaos.workloads.transactions import GIVEN_UP
 DRAIN_SECONDS = 90.0
 """The time to wait for outstanding sends. It is longer than any delivery timeout."""
 WARM_UP_S, MEASURE_S = 2.0, 5.0
+REPEATS_MAX = 5
 SAMPLE_EVERY_S = 0.5
 _SENDS = ("send", "newest", "bulk")
 """The kinds of operation that write a workload's records."""
@@ -47,12 +48,12 @@ class WorkloadRunner:
         """Measure the capacity if the rate depends on it, and return it in records per second, or else 0."""
         if (pace := self._load.measured_rate) is None:
             return 0.0
-        pace.capacity = None
+        earlier, pace.capacity = pace.capacity or 0.0, None
         await asyncio.sleep(WARM_UP_S)
-        began, cpu_s, before = time.monotonic(), time.thread_time(), self._count("ok")
-        await asyncio.sleep(MEASURE_S)
-        seconds = time.monotonic() - began
-        rate, cpu_share = (self._count("ok") - before) / seconds, (time.thread_time() - cpu_s) / seconds
+        rate, cpu_share = await self._measure_once()
+        for _ in range(REPEATS_MAX):
+            if rate < earlier / 2:  # the clients may still be recovering from the last fault
+                rate, cpu_share = max((rate, cpu_share), await self._measure_once())
         self._sample(0.0)
         self._load.recorder.write("capacity", **self._identity, rate=rate, multiple=pace.multiple, cpu_share=cpu_share)
         pace.capacity = rate
@@ -112,6 +113,13 @@ class WorkloadRunner:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._closing.aclose()
+
+    async def _measure_once(self) -> tuple[float, float]:
+        """Return the acknowledged records per second, and the share of a core that the event loop used."""
+        began, cpu_s, before = time.monotonic(), time.thread_time(), self._count("ok")
+        await asyncio.sleep(MEASURE_S)
+        seconds = time.monotonic() - began
+        return (self._count("ok") - before) / seconds, (time.thread_time() - cpu_s) / seconds
 
     async def _connected(self) -> Client:
         if self._client is None:
