@@ -135,6 +135,7 @@ class ProduceRequest(_message.Message):
     FORMER_RECORD_IDS_FIELD_NUMBER: _builtins.int
     RESUME_SEQUENCE_FIELD_NUMBER: _builtins.int
     TOPIC_ID_FIELD_NUMBER: _builtins.int
+    CHECK_RECORDS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """If unset, each key's hash slot decides. Records without a key go with the others, or to a
@@ -163,6 +164,11 @@ class ProduceRequest(_message.Message):
     topic_id: _builtins.int
     """If nonzero, fail with UNKNOWN_TOPIC unless the topic has this id, which detects a recreated
     topic.
+    """
+    check_records: _builtins.bool
+    """Check the records inside `batch` as plain records are checked, and fail with INVALID_ARGUMENT
+    if one exceeds a limit. Otherwise a batch is stored unopened. This costs the node time, and a
+    record with only a key and a value needs no check. The batch may have up to 10,000 records.
     """
     @_builtins.property
     def batch(self) -> _types_pb2.RecordBatch:
@@ -221,10 +227,11 @@ class ProduceRequest(_message.Message):
         former_record_ids: _abc.Iterable[_builtins.str] | None = ...,
         resume_sequence: _builtins.bool = ...,
         topic_id: _builtins.int = ...,
+        check_records: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "topic_id", b"topic_id", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "check_records", b"check_records", "expected_offset", b"expected_offset", "former_record_ids", b"former_record_ids", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "resume_sequence", b"resume_sequence", "timeout", b"timeout", "topic", b"topic", "topic_id", b"topic_id", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015

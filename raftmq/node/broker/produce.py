@@ -33,6 +33,7 @@ from raftmq.core.records.batch import (
     in_transaction,
     make_batch,
     merge_records,
+    open_records,
     partition_for_key,
     plain_records,
 )
@@ -331,6 +332,9 @@ def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> Checked
         )  # fmt: skip
         if not topic.settings.deletes:
             check_keys(request.batch, "batch.records")
+        if request.check_records:
+            expect_at_most(PLAIN_RECORDS_MAX, checked.count, "batch.header.count")
+            check_records(open_records(request.batch.header, request.batch.records), "batch.records")
         return checked
     if request.record_ids:
         return named_batch(

@@ -5,7 +5,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from raftmq.common import grpc_status
 from raftmq.common.ids import GroupId, Offset
-from raftmq.core.records.batch import decode_records, make_batch, partition_for_key
+from raftmq.core.records.batch import decode_records, make_batch, partition_for_key, seal_batch
 from raftmq.errors import DeadlineExceeded, LeadershipLost, NotEnoughReplicas, NotLeader, NotReady, Outcome, RaftmqError
 from raftmq.node.broker.dispatch import deadlines
 from raftmq.node.replica.leader.append import Acks
@@ -91,6 +91,30 @@ async def test_call_deadline_limits_the_produce_timeout(node: Node) -> None:
     request = Produce(topic="orders", partition=0, records=records(b"v"), timeout=Duration(seconds=60))
     await node.broker.Produce(request, timeout=20)
     assert 0 < node.host.produced[0].timeout_ms < 19_000  # gRPC rounds the time up by a hundredth
+
+
+def unchecked_batch(*listed: types_pb2.Record) -> types_pb2.RecordBatch:
+    raw = types_pb2.RecordSet(records=listed).SerializeToString()
+    return seal_batch(types_pb2.BatchHeader(count=len(listed)), raw)
+
+
+async def test_check_records_rejects_a_batch_with_an_invalid_record(node: Node) -> None:
+    batch = unchecked_batch(*records(b"a"), types_pb2.Record(deliver_at_ms=1_700_000_000))
+    error = await rejection(node.broker.Produce(Produce(topic="orders", partition=0, batch=batch, check_records=True)))
+    assert (error.reason, error.field) == ("INVALID_ARGUMENT", "batch.records[1].deliver_at_ms")
+    assert not node.host.produced
+
+
+async def test_check_records_rejects_a_batch_with_too_many_records_to_check(node: Node) -> None:
+    batch = unchecked_batch(*records(*[b""] * 10_001))
+    error = await rejection(node.broker.Produce(Produce(topic="orders", partition=0, batch=batch, check_records=True)))
+    assert (error.reason, error.field) == ("INVALID_ARGUMENT", "batch.header.count")
+
+
+async def test_check_records_stores_a_valid_batch_unchanged(node: Node) -> None:
+    batch = unchecked_batch(types_pb2.Record(value=b"a", headers=[types_pb2.Header(name="trace", value=b"1")]))
+    await node.broker.Produce(Produce(topic="orders", partition=0, batch=batch, check_records=True))
+    assert node.host.produced[0].batch.payload == batch.records
 
 
 async def test_plain_records_become_one_batch(node: Node) -> None:
