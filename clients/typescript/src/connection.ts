@@ -1,0 +1,243 @@
+import { Readable, type Writable } from "node:stream";
+import {
+  type DescMethod,
+  type DescService,
+  fromBinary,
+  type Message,
+  type MessageInitShape,
+  type MessageShape,
+} from "@bufbuild/protobuf";
+import type { Duration } from "@bufbuild/protobuf/wkt";
+import * as grpc from "@grpc/grpc-js";
+import {
+  cancelled,
+  checkPositive,
+  deadlineExceeded,
+  errorFromStatus,
+  messageOf,
+  type Outcome,
+  RaftmqError,
+} from "./errors.js";
+import { Login } from "./login.js";
+import { Node, pathOf, serialize, unary } from "./node.js";
+import type { ConnectOptions } from "./options.js";
+import { abortable, onAbort, Scope, sleep } from "./signals.js";
+import { readOnlyMethods } from "./tables.js";
+import { loadCredentials } from "./tls.js";
+
+/** How long a node may be silent before the next one is tried. A long poll's wait is added. */
+const ATTEMPT_TIMEOUT_MS = 5_000;
+const FIRST_BACKOFF_MS = 20;
+const MAX_BACKOFF_MS = 500;
+/** How long a partition's leader is reached through other nodes after a call to it has failed. */
+const AVOID_MS = 15_000;
+/** How long a call waits for new credentials. The cluster and a password's file never change at the same moment. */
+const LOGIN_PATIENCE_MS = 15_000;
+
+export interface CallOptions {
+  signal?: AbortSignal;
+  /** The time limit of the call with all its retries, or of opening a stream. */
+  timeoutMs?: number;
+  /**
+   * Declares that the request is safe to repeat, as a Produce with a message id is. Otherwise a call that changes
+   * something is not retried once its outcome is unknown.
+   */
+  idempotent?: boolean;
+}
+
+export interface RetryPolicy extends CallOptions {
+  attemptTimeoutMs?: number;
+  /** The id of the node to prefer. */
+  leader?: number;
+  /** Accepts errors that the node does not call retriable. */
+  alsoRetry?: (error: RaftmqError) => boolean;
+}
+
+/** The methods of a service. A stream that fails is not resumed; open a new one, which goes to another node. */
+export type Stub<Service extends DescService, Options = CallOptions> = {
+  [Name in keyof Service["method"]]: Call<Service["method"][Name], Options>;
+};
+
+type Call<Method extends DescMethod, Options> = Method["methodKind"] extends "unary"
+  ? (request: MessageInitShape<Method["input"]>, options?: Options) => Promise<MessageShape<Method["output"]>>
+  : (
+      requests: Requests<MessageInitShape<Method["input"]>>,
+      options?: Options,
+    ) => AsyncIterable<MessageShape<Method["output"]>>;
+
+type Requests<Request> = Iterable<Request> | AsyncIterable<Request>;
+
+/** What an attempt is made with. */
+interface Route {
+  node: Node;
+  client: grpc.Client;
+  credentials: Promise<grpc.Metadata>;
+  metadata: grpc.Metadata;
+}
+type Attempt<Result> = (route: Route, signal: AbortSignal) => Promise<Result>;
+
+/** Gives up on a silent node early enough to renew a lease or session through another one. */
+export function keepAlivePolicy(lifetimeMs: number, signal?: AbortSignal): RetryPolicy {
+  return { idempotent: true, signal, attemptTimeoutMs: Math.min(Math.max(lifetimeMs / 4, 1_000), ATTEMPT_TIMEOUT_MS) };
+}
+
+/** Makes calls to whichever node answers. */
+export class Connection {
+  readonly #open = new Scope();
+  readonly #options: ConnectOptions;
+  readonly #login: Login;
+  readonly #nodes: Node[] = [];
+
+  constructor(options: ConnectOptions, credentials: grpc.ChannelCredentials) {
+    this.#options = options;
+    this.#login = new Login(options.user, options.password ?? options.token);
+    const reload = async () => {
+      credentials = await loadCredentials(options.tls).catch(() => credentials); // the file may be being replaced
+      return credentials;
+    };
+    for (const address of options.addresses) {
+      const position = Math.floor(Math.random() * (this.#nodes.length + 1)); // spreads the clients over the nodes
+      this.#nodes.splice(position, 0, new Node(address, reload, this.#open.signal));
+    }
+  }
+
+  close(): void {
+    this.#open.abort(new Error("the client is closed"));
+  }
+
+  warn(text: string, error?: unknown): void {
+    (this.#options.logger ?? console).warn(`raftmq: ${text}${error === undefined ? "" : `: ${messageOf(error)}`}`);
+  }
+
+  stub<Service extends DescService>(service: Service): Stub<Service, RetryPolicy> {
+    const entries = service.methods.map((method) => {
+      const call = method.methodKind === "unary" ? this.#call : this.#stream;
+      return [method.localName, (call as (method: DescMethod) => unknown).bind(this, method)];
+    });
+    return Object.fromEntries(entries);
+  }
+
+  async #call(
+    method: DescMethod,
+    request: { maxWait?: Partial<Duration> },
+    policy: RetryPolicy = {},
+  ): Promise<Message> {
+    const bytes = serialize(method, request);
+    const waitMs = Number(request.maxWait?.seconds ?? 0) * 1e3 + (request.maxWait?.nanos ?? 0) / 1e6;
+    const deadline = this.#deadline(policy, waitMs);
+    const idempotent = policy.idempotent ?? readOnlyMethods.has(pathOf(method));
+    let timeouts = 0;
+    return this.#retry({ ...policy, idempotent }, deadline, async ({ client, metadata }, signal) => {
+      // Once every node has timed out, the link or the request is slow. An attempt that cannot be repeated gets all
+      // the time.
+      const patienceMs =
+        (policy.attemptTimeoutMs ?? ATTEMPT_TIMEOUT_MS) * 2 ** Math.floor(timeouts / this.#nodes.length);
+      const timeoutMs = Math.min(deadline - performance.now(), idempotent ? waitMs + patienceMs : Infinity);
+      try {
+        const response = await unary(client, method, bytes, metadata, Math.ceil(timeoutMs), signal);
+        this.#login.wasAccepted = true;
+        return response;
+      } catch (error) {
+        if ((error as RaftmqError).code === grpc.status.DEADLINE_EXCEEDED) timeouts++;
+        throw error;
+      }
+    });
+  }
+
+  async *#stream(method: DescMethod, requests: Requests<object>, policy: RetryPolicy = {}): AsyncIterable<Message> {
+    const route = await this.#retry(policy, this.#deadline(policy, 0), async (route) => route);
+    const parse = (bytes: Buffer) => fromBinary(method.output, bytes);
+    const call = route.client.makeBidiStreamRequest(pathOf(method), (bytes: Buffer) => bytes, parse, route.metadata);
+    const scope = new Scope(policy.signal, this.#open.signal);
+    onAbort(scope.signal, () => call.cancel());
+    const source = Readable.from(requests, { highWaterMark: 1 }).map((request) => serialize(method, request));
+    source.on("error", (error) => scope.abort(error)).pipe(call as Writable);
+    try {
+      yield* call;
+    } catch (error) {
+      if (scope.signal.aborted) throw cancelled(scope.signal, "UNKNOWN");
+      const failure = errorFromStatus(error as grpc.ServiceError);
+      this.#learn(failure, route.node, route.credentials);
+      throw failure;
+    } finally {
+      scope.abort();
+      source.destroy();
+    }
+  }
+
+  #deadline({ timeoutMs }: CallOptions, waitMs: number): number {
+    checkPositive({ timeoutMs });
+    return performance.now() + (timeoutMs ?? waitMs + (this.#options.callTimeoutMs ?? 30_000));
+  }
+
+  /** Makes attempts until one succeeds or must not be repeated. The outcome of its error covers all of them. */
+  async #retry<Result>(policy: RetryPolicy, deadline: number, attempt: Attempt<Result>): Promise<Result> {
+    const scope = new Scope(policy.signal, this.#open.signal);
+    const { signal } = scope;
+    const timeUp = Symbol();
+    const timer = setTimeout(() => scope.abort(timeUp), deadline - performance.now());
+    let outcome: Outcome = "NOT_APPLIED";
+    let recent: RaftmqError[] = []; // one for each node, because a node that is down says nothing about the others
+    let rejectedSince: number | undefined;
+    try {
+      for (let backoffMs = FIRST_BACKOFF_MS; !signal.aborted; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
+        const node = this.#pick(policy.leader);
+        const credentials = this.#login.metadata();
+        try {
+          const route = await abortable<Route | undefined>(connect(node, credentials), signal, () => undefined);
+          if (route && !signal.aborted) return await attempt(route, signal);
+          if (signal.reason === timeUp) this.#login.reject(credentials); // the secret's function may hang
+        } catch (error) {
+          if (!(error instanceof RaftmqError)) throw error;
+          if (outcome !== "APPLIED" && error.outcome !== "NOT_APPLIED") outcome = error.outcome;
+          error.outcome = outcome;
+          if (!signal.aborted || signal.reason === timeUp) this.#learn(error, node, credentials);
+          if (signal.aborted) break; // the attempt was cut short, so its error says nothing new
+          rejectedSince = error.reason === "UNAUTHENTICATED" ? (rejectedSince ?? performance.now()) : undefined;
+          const mayRetry =
+            rejectedSince === undefined
+              ? error.retriable || policy.alsoRetry?.(error)
+              : this.#login.mayChange && performance.now() - rejectedSince < LOGIN_PATIENCE_MS;
+          if (!mayRetry || (outcome !== "NOT_APPLIED" && !policy.idempotent)) throw error;
+          recent = [...recent, error].slice(-this.#nodes.length);
+          await sleep(Math.max(error.retryAfterMs, Math.random() * backoffMs), signal);
+        }
+      }
+      throw signal.reason === timeUp ? deadlineExceeded(outcome, recent) : cancelled(signal, outcome);
+    } finally {
+      clearTimeout(timer);
+      scope.abort(null); // a reason of its own spares the cost of an exception
+    }
+  }
+
+  #learn(error: RaftmqError, node: Node, credentials: Promise<grpc.Metadata>): void {
+    if (error.code === grpc.status.UNAUTHENTICATED) this.#login.reject(credentials);
+    if (error.code === grpc.status.UNAVAILABLE || error.code === grpc.status.DEADLINE_EXCEEDED) {
+      node.failedAt = performance.now();
+    }
+  }
+
+  /**
+   * Returns the preferred node unless it has failed lately, and else the one that has gone longest without a failure.
+   * Any node serves any call, so the preference only saves a hop.
+   */
+  #pick(preferred = 0): Node {
+    const usable = preferred ? this.#nodes.filter((node) => performance.now() - node.failedAt > AVOID_MS) : [];
+    const leader = usable.find((node) => node.id === preferred);
+    if (leader) return leader;
+    for (const node of usable.filter((node) => node.id === 0)) this.#identify(node);
+    return this.#nodes.reduce((best, node) => (node.failedAt < best.failedAt ? node : best));
+  }
+
+  /** Learns in the background which node is behind an address. */
+  #identify(node: Node): void {
+    connect(node, this.#login.metadata()).catch(() => {
+      node.failedAt = performance.now();
+    });
+  }
+}
+
+async function connect(node: Node, credentials: Promise<grpc.Metadata>): Promise<Route> {
+  const metadata = await credentials;
+  return { node, client: await node.connect(metadata), credentials, metadata };
+}

@@ -1,0 +1,17 @@
+/**
+ * The Node.js client of the raftmq message broker. Begin with {@link connect}.
+ *
+ * The API's services and messages are in `raftmq-client/v1/broker`, `raftmq-client/v1/admin` and so on.
+ */
+
+export { type Client, connect } from "./client.js";
+export type { CallOptions, Stub } from "./connection.js";
+export type { ConsumerOptions } from "./consumer.js";
+export { errorFromProto, type Outcome, RaftmqError, type Reason } from "./errors.js";
+export { type Secret, secretFile } from "./login.js";
+export { type ConnectOptions, optionsFromEnv } from "./options.js";
+export type { Producer, ProducerOptions } from "./producer.js";
+export type { Handler, Message, NewRecord } from "./record.js";
+export type { Delivery, Receipt } from "./sender.js";
+export type { Tls } from "./tls.js";
+export { DeadLetter, type WorkerOptions } from "./worker.js";

@@ -1,0 +1,141 @@
+import { create, toBinary } from "@bufbuild/protobuf";
+import { invalidArgument, messageOf } from "./errors.js";
+import { RecordSchema, type Record as WireRecord } from "./gen/raftmq/v1/types_pb.js";
+
+/** Strings are encoded as UTF-8. */
+type Data = string | Uint8Array;
+
+/** A record to send. Times are in milliseconds since the Unix epoch. */
+export interface NewRecord {
+  key?: Data;
+  /** A record without a value is a tombstone. */
+  value?: Data;
+  headers?: readonly { name: string; value: Data }[];
+  timestampMs?: number;
+  /** Queues do not deliver the record before this time. */
+  deliverAtMs?: number;
+  /** Queues do not deliver the record after this time. */
+  expiresAtMs?: number;
+  /** Queues deliver higher priorities first. The range is 0 to 255. */
+  priority?: number;
+}
+
+/** A record that was delivered to a worker or a consumer. */
+export interface Message {
+  topic: string;
+  partition: number;
+  offset: bigint;
+  key: Buffer | undefined;
+  value: Buffer | undefined;
+  headers: { name: string; value: Buffer }[];
+  /** The producer's time, or 0 if it gave none. */
+  timestampMs: number;
+  appendTimeMs: number;
+  /** Counts the deliveries of a queue's message from 1. It is 0 in a consumer group. */
+  attempt: number;
+}
+
+/**
+ * Processes one message. Delivery is at least once, so it must tolerate duplicates. `signal` is aborted when the
+ * message's lease or the member's session is lost, but not at a shutdown, which waits for the handler. A handler that
+ * blocks the event loop also blocks the renewal of its lease or session.
+ */
+export type Handler = (message: Message, signal: AbortSignal) => unknown;
+
+export function toMessage(
+  topic: string,
+  partition: number,
+  stored: { offset: bigint; appendTimeMs: bigint; record?: WireRecord; attempt?: number },
+): Message {
+  const { key, value, headers = [], timestampMs = 0n } = stored.record ?? {};
+  return {
+    topic,
+    partition,
+    offset: stored.offset,
+    key: key && toBuffer(key),
+    value: value && toBuffer(value),
+    headers: headers.map((header) => ({ name: header.name, value: toBuffer(header.value) })),
+    timestampMs: Number(timestampMs),
+    appendTimeMs: Number(stored.appendTimeMs),
+    attempt: stored.attempt ?? 0,
+  };
+}
+
+export function toBuffer(data: Data): Buffer {
+  if (typeof data === "string") return Buffer.from(data);
+  if (!(data instanceof Uint8Array)) throw invalidArgument("record", "keys and values must be strings or Uint8Arrays");
+  return Buffer.isBuffer(data) ? data : Buffer.from(data.buffer, data.byteOffset, data.length);
+}
+
+const HASH_SLOTS = 16_384;
+
+/** An encoded record. With `needsCheck`, it has fields whose limits the node must check. */
+export type Entry = { data: Buffer; priority: number; needsCheck: boolean };
+
+/**
+ * Encodes a RecordSet of one record. A batch is a concatenation of such sets.
+ *
+ * The key and the value are written directly, which is ten times faster than the general encoder.
+ */
+export function encode(record: NewRecord, key: Buffer | undefined): Entry {
+  const value = record.value === undefined ? undefined : toBuffer(record.value);
+  const rest = encodeOtherFields(record);
+  const size = fieldSize(key?.length) + fieldSize(value?.length) + (rest?.length ?? 0);
+  const data = Buffer.allocUnsafe(fieldSize(size));
+  let position = writeFieldHead(data, 0, 1, size);
+  if (key) position = writeField(data, position, 1, key);
+  if (value) position = writeField(data, position, 2, value);
+  if (rest) data.set(rest, position);
+  return { data, priority: record.priority ?? 0, needsCheck: rest !== undefined };
+}
+
+function encodeOtherFields({
+  headers,
+  timestampMs,
+  deliverAtMs,
+  expiresAtMs,
+  priority,
+}: NewRecord): Uint8Array | undefined {
+  if ((headers ?? timestampMs ?? deliverAtMs ?? expiresAtMs ?? priority) === undefined) return;
+  try {
+    const fields = create(RecordSchema, {
+      headers: headers?.map(({ name, value }) => ({ name, value: toBuffer(value) })),
+      timestampMs: BigInt(timestampMs ?? 0),
+      deliverAtMs: BigInt(deliverAtMs ?? 0),
+      expiresAtMs: BigInt(expiresAtMs ?? 0),
+      priority,
+    });
+    return toBinary(RecordSchema, fields);
+  } catch (error) {
+    throw invalidArgument("record", messageOf(error));
+  }
+}
+
+/** Returns the encoded size of a length-delimited field: its tag, its length as a varint, and its content. */
+function fieldSize(length: number | undefined): number {
+  return length === undefined ? 0 : 1 + Math.ceil((32 - Math.clz32(length | 1)) / 7) + length;
+}
+
+function writeFieldHead(data: Buffer, position: number, field: number, length: number): number {
+  data[position++] = (field << 3) | 2;
+  for (; length > 0x7f; length >>>= 7) data[position++] = (length & 0x7f) | 0x80;
+  data[position++] = length;
+  return position;
+}
+
+function writeField(data: Buffer, start: number, field: number, content: Buffer): number {
+  const position = writeFieldHead(data, start, field, content.length);
+  data.set(content, position);
+  return position + content.length;
+}
+
+/** Maps a key as the broker does: CRC-16/XMODEM gives its hash slot, and each partition owns a range of slots. */
+export function partitionForKey(key: Uint8Array, partitions: number): number {
+  let crc = 0;
+  for (const byte of key) {
+    let x = (crc >> 8) ^ byte;
+    x ^= x >> 4;
+    crc = ((crc << 8) ^ (x << 12) ^ (x << 5) ^ x) & 0xffff;
+  }
+  return Math.floor((((crc % HASH_SLOTS) + 1) * partitions - 1) / HASH_SLOTS);
+}
