@@ -15,7 +15,7 @@ from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.models import Limits
 from raftmq.testing.chaos import faults, shim, topology, workloads
-from raftmq.testing.chaos.application import triggers
+from raftmq.testing.chaos.application import login, triggers
 from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
@@ -66,6 +66,9 @@ async def start_cluster(
     if settings.previous_release is None and cluster.limits.checkpoint_bytes == Limits().checkpoint_bytes:
         limits = cluster.limits.model_copy(update={"checkpoint_bytes": CHECKPOINT_BYTES})
         cluster = cluster.model_copy(update={"limits": limits})
+    login_method = experiment.application.login if experiment.application else None
+    if login_method:
+        cluster = cluster.model_copy(update={"tls": True})
     for left in range(ATTEMPTS, 0, -1):
         built = topology.build(
             cluster,
@@ -78,6 +81,8 @@ async def start_cluster(
             for_applications=settings.for_applications or experiment.application is not None,
             client_links=settings.for_applications or any(plan.needs_client_links for plan in experiment.faults),
         )
+        if login_method:
+            built = login.secure(built, login_method)
         try:
             return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
         except Exception as error:
@@ -127,6 +132,8 @@ async def _arena(
             await processes.start(node)
         await _ready(processes)
         admin = await stack.enter_async_context(direct_client(ports, dict(built.routes.values()), built.tls))
+        if isinstance(built, login.SecuredTopology):
+            await stack.enter_async_context(login.credentials(built, admin))
         assert view.recorder is not None
         view.observer = Observer(ports, admin, view.recorder, processes.pid, built.tls)
         stack.push_async_callback(view.observer.stop)

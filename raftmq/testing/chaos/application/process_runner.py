@@ -21,8 +21,8 @@ from raftmq.testing.history.jsonl_recorder import Recorder
 
 POLL_S = 0.02
 RESTART_DELAY_S = 1.0
-STOP_SECONDS = 10.0
-"""The time between SIGTERM and SIGKILL."""
+STOP_SECONDS = 30.0
+"""The time between SIGTERM and SIGKILL, as in Kubernetes. A producer needs it to flush into a full queue."""
 LINES_MAX, LINE_LENGTH_MAX = 20_000, 500
 """The limits on the output of one process in the history. Its log file has all output."""
 

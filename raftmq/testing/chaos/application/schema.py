@@ -29,6 +29,7 @@ def _checked(command: str | list[str]) -> str | list[str]:
 
 
 Command = Annotated[str | list[str], AfterValidator(_checked)]
+LoginMethod = Literal["certificate", "password", "token"]
 
 
 class ProcessPlan(Model):
@@ -94,6 +95,13 @@ class ApplicationPlan(Model):
     """The queues in which every message must be acknowledged or dead-lettered by the end."""
     groups: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """The consumer groups that must have no lag at the end."""
+    login: LoginMethod | None = None
+    """Secures the cluster with TLS and ACLs, and says how the application logs in. It may then produce and consume.
+
+    ``RAFTMQ_TLS`` names its PEM file. A password is in ``RAFTMQ_PASSWORD_FILE``, for the user ``RAFTMQ_USER``. A token
+    is in ``RAFTMQ_TOKEN_FILE``, expires after four seconds, and is replaced in time. ``RAFTMQ_CHAOS_ADMIN_TLS`` names
+    the administrator's PEM file, for ``setup``.
+    """
     env: dict[str, str] = Field(default_factory=dict)
     """Additional environment variables for all commands. ``${VARIABLE}`` is expanded in the values."""
     directory: str = "."
