@@ -65,6 +65,7 @@ SECTIONS = {
     "Test and measure": {
         "demo": "Show that no acknowledged record is lost when a node is killed.",
         "chaos": "Run chaos experiments on real processes, and check the results.",
+        "conformance": "Test a client library in any language under faults, and report a verdict.",
         "sim": "Simulate clusters under faults, and check that no acknowledged data is lost.",
         "bench": "Run benchmarks, and compare the results with raw gRPC and disk performance on the same machine.",
     },
