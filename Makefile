@@ -8,7 +8,10 @@ DEMO_STAMP := $(VENV)/.demo-installed
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PROTOS := $(shell find proto -name '*.proto')
 
-.PHONY: help demo test test-all durations upgrade life slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto console docs clean
+TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
+STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
+
+.PHONY: help demo test test-all durations upgrade life clients slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -56,6 +59,15 @@ upgrade: $(STAMP) ## Upgrade real clusters from the two newest releases, and dow
 
 life: $(STAMP) ## Grow, renew, repair and upgrade a cluster by the manual, in network namespaces; needs root
 	@$(BIN)/python -m pytest tests/integration/test_cluster_lifecycle.py
+
+# The tests mostly wait for faults to pass, so four run at a time. The stubs must be those that `make stubs` writes.
+clients: JOBS ?= 4
+clients: $(STAMP) $(TYPESCRIPT_STAMP) ## Check and test the Go and TypeScript clients, and run the conformance suite
+	$(BIN)/python -m tools.client_stubs --check
+	cd clients/go && test -z "$$(gofmt -l . ../../examples/grpc/go)" && go vet ./... && go run $(STATICCHECK) ./...
+	cd examples/grpc/go && go vet ./...
+	cd clients/typescript && npm run --silent check
+	@$(PYTEST) tests/integration/client_libraries
 
 slow: $(STAMP) ## Run the slow tests, such as clients in other languages, chaos experiments and benchmarks
 	@$(BIN)/python -m pytest -m slow $(if $(TURN),--turn $(TURN))
@@ -204,6 +216,13 @@ proto: $(STAMP) ## Generate the Python stubs and the API's descriptor set from p
 	@$(BIN)/python -m grpc_tools.protoc -Iproto --include_imports --include_source_info \
 		--descriptor_set_out=raftmq/v1/descriptors.binpb $(sort $(wildcard proto/raftmq/v1/*.proto))
 	@$(BIN)/python -m tools.descriptors raftmq/v1/descriptors.binpb
+
+$(TYPESCRIPT_STAMP): clients/typescript/package-lock.json
+	@cd clients/typescript && npm ci --silent --ignore-scripts
+	@touch $@
+
+stubs: $(STAMP) $(TYPESCRIPT_STAMP) ## Generate the stubs of the Go and TypeScript clients; needs Go and Node.js
+	@$(BIN)/python -m tools.client_stubs
 
 DOCS_STAMP := $(VENV)/.docs-installed
 

@@ -16,6 +16,8 @@ import pytest
 ROOT = Path(__file__).parent.parent.parent
 CLIENTS = ROOT / "tests" / "clients"
 GRPC_EXAMPLES = ROOT / "examples" / "grpc"
+LIBRARIES = ROOT / "clients"
+GO_MODULE = "raftmq.invalid/raftmq.git/clients/go"
 DESCRIPTORS = ROOT / "raftmq" / "v1" / "descriptors.binpb"
 LEFT_OVER = (CLIENTS / ".gitignore").read_text().split()
 

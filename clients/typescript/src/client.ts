@@ -5,13 +5,13 @@ import { Broker } from "./gen/raftmq/v1/broker_pb.js";
 import { type ConnectOptions, checkOptions } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import type { Handler } from "./record.js";
-import { loadCredentials } from "./tls.js";
+import { loadTls } from "./tls.js";
 import { type WorkerOptions, work } from "./worker.js";
 
 /** Returns a client once a node has accepted its credentials. */
 export async function connect(options: ConnectOptions): Promise<Client> {
   checkOptions(options);
-  const connection = new Connection(options, await loadCredentials(options.tls));
+  const connection = new Connection(options, await loadTls(options.tls));
   try {
     await connection.stub(Broker).getServerInfo({}, { signal: options.signal });
   } catch (error) {

@@ -1,4 +1,5 @@
 import { Readable, type Writable } from "node:stream";
+import type { SecureContext } from "node:tls";
 import {
   type DescMethod,
   type DescService,
@@ -23,7 +24,7 @@ import { Node, pathOf, serialize, unary } from "./node.js";
 import type { ConnectOptions } from "./options.js";
 import { abortable, onAbort, Scope, sleep } from "./signals.js";
 import { readOnlyMethods } from "./tables.js";
-import { loadCredentials } from "./tls.js";
+import { loadTls } from "./tls.js";
 
 /** How long a node may be silent before the next one is tried. A long poll's wait is added. */
 const ATTEMPT_TIMEOUT_MS = 5_000;
@@ -88,12 +89,12 @@ export class Connection {
   readonly #login: Login;
   readonly #nodes: Node[] = [];
 
-  constructor(options: ConnectOptions, credentials: grpc.ChannelCredentials) {
+  constructor(options: ConnectOptions, tls: SecureContext | undefined) {
     this.#options = options;
     this.#login = new Login(options.user, options.password ?? options.token);
     const reload = async () => {
-      credentials = await loadCredentials(options.tls).catch(() => credentials); // the file may be being replaced
-      return credentials;
+      tls = await loadTls(options.tls).catch(() => tls); // the file is unusable while it is being replaced
+      return tls;
     };
     for (const address of options.addresses) {
       const position = Math.floor(Math.random() * (this.#nodes.length + 1)); // spreads the clients over the nodes

@@ -1,3 +1,5 @@
+import { isIP } from "node:net";
+import { checkServerIdentity, type PeerCertificate, type SecureContext } from "node:tls";
 import { create, type DescMethod, fromBinary, type Message, toBinary } from "@bufbuild/protobuf";
 import * as grpc from "@grpc/grpc-js";
 import { errorFromStatus, invalidArgument, messageOf, type RaftmqError } from "./errors.js";
@@ -31,7 +33,7 @@ export function serialize(method: DescMethod, request: object): Buffer {
 /** The channel to one address. */
 export class Node {
   readonly #address: string;
-  readonly #credentials: () => Promise<grpc.ChannelCredentials>;
+  readonly #tls: () => Promise<SecureContext | undefined>;
   readonly #closed: AbortSignal;
   #client: grpc.Client | undefined;
   #connecting: Promise<grpc.Client> | undefined;
@@ -39,9 +41,9 @@ export class Node {
   id = 0;
   failedAt = Number.NEGATIVE_INFINITY;
 
-  constructor(address: string, credentials: () => Promise<grpc.ChannelCredentials>, closed: AbortSignal) {
+  constructor(address: string, tls: () => Promise<SecureContext | undefined>, closed: AbortSignal) {
     this.#address = address;
-    this.#credentials = credentials;
+    this.#tls = tls;
     this.#closed = closed;
     onAbort(closed, () => this.#client?.close());
   }
@@ -60,10 +62,10 @@ export class Node {
   }
 
   async #reconnect(metadata: grpc.Metadata): Promise<grpc.Client> {
-    const credentials = await this.#credentials();
+    const tls = await this.#tls();
     this.#closed.throwIfAborted();
     this.#client?.close(); // calls in flight go on
-    const client = new grpc.Client(this.#address, credentials, CHANNEL_OPTIONS);
+    const client = dial(this.#address, tls);
     this.#client = client;
     try {
       const method = Broker.method.getServerInfo;
@@ -76,6 +78,15 @@ export class Node {
     }
     return client;
   }
+}
+
+function dial(address: string, tls: SecureContext | undefined): grpc.Client {
+  if (!tls) return new grpc.Client(address, grpc.credentials.createInsecure(), CHANNEL_OPTIONS);
+  // gRPC would send an IP address as the TLS server name, which Node.js deprecates. The address is verified either way.
+  const host = address.replace(/^\[|\]?:\d+$/g, "");
+  const verify = { checkServerIdentity: (_: string, peer: PeerCertificate) => checkServerIdentity(host, peer) };
+  const options = isIP(host) ? { ...CHANNEL_OPTIONS, "grpc.ssl_target_name_override": "raftmq" } : CHANNEL_OPTIONS;
+  return new grpc.Client(address, grpc.credentials.createFromSecureContext(tls, verify), options);
 }
 
 /** Makes one attempt of a unary call. */

@@ -1,5 +1,4 @@
-import { createSecureContext } from "node:tls";
-import { type ChannelCredentials, credentials } from "@grpc/grpc-js";
+import { createSecureContext, type SecureContext } from "node:tls";
 import { invalidArgument, messageOf } from "./errors.js";
 import { readText } from "./login.js";
 
@@ -11,11 +10,10 @@ export interface Tls {
   key?: string | Buffer;
 }
 
-export async function loadCredentials(tls: string | Tls | undefined): Promise<ChannelCredentials> {
-  if (!tls) return credentials.createInsecure();
+export async function loadTls(tls: string | Tls | undefined): Promise<SecureContext | undefined> {
+  if (!tls) return undefined;
   try {
-    const parts = typeof tls === "string" ? parseBundle(await readText(tls)) : tls;
-    return credentials.createFromSecureContext(createSecureContext(parts));
+    return createSecureContext(typeof tls === "string" ? parseBundle(await readText(tls)) : tls);
   } catch (error) {
     throw invalidArgument("tls", `${typeof tls === "string" ? tls : "it"} cannot be used: ${messageOf(error)}`);
   }

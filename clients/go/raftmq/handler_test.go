@@ -1,0 +1,89 @@
+package raftmq_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"raftmq.invalid/raftmq.git/clients/go/raftmq"
+	pb "raftmq.invalid/raftmq.git/clients/go/raftmqv1"
+)
+
+func counts(t *testing.T, client *raftmq.Client, topic string) *pb.QueueCounts {
+	return must(pb.NewQueueClient(client).DescribeGroup(t.Context(), &pb.DescribeGroupRequest{Topic: topic, Group: "g"})).Partitions[0]
+}
+
+func TestWorkRetriesParksAndFinishesItsHandlerAtShutdown(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "flaky", "broken")
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	err := client.Work(ctx, raftmq.WorkerConfig{Topic: topic, Group: "g"}, func(leased context.Context, message *raftmq.Message) error {
+		switch {
+		case string(message.Value) == "broken":
+			return fmt.Errorf("%s: %w", strings.Repeat("é", 2000), raftmq.ErrDeadLetter)
+		case message.Attempt == 1:
+			return errors.New("not yet")
+		}
+		stop()
+		return leased.Err()
+	})
+	if got := counts(t, client, topic); err != nil || got.Acked != 1 || got.Parked != 1 || got.Retried != 1 {
+		t.Errorf("got %v and %v", err, got)
+	}
+}
+
+func TestWorkEndsTheHandlersContextWhenTheLeaseIsLost(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a")
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	var cause error
+	config := raftmq.WorkerConfig{Topic: topic, Group: "g", Lease: time.Second}
+	must(0, client.Work(ctx, config, func(leased context.Context, _ *raftmq.Message) error {
+		must(pb.NewQueueClient(client).SeekGroup(ctx, &pb.SeekGroupRequest{Topic: topic, Group: "g", Position: &pb.SeekGroupRequest_Offset{}}))
+		<-leased.Done()
+		cause = context.Cause(leased)
+		stop()
+		return cause
+	}))
+	if !errors.Is(cause, raftmq.ErrLeaseExpired) {
+		t.Errorf("got %v", cause)
+	}
+}
+
+func TestWorkAndConsumeReturnAPermissionError(t *testing.T) {
+	config := clusterConfig(t)
+	topic := fill(t, connect(t, config), "a")
+	config.TLSFile = testFile("chained.pem")
+	client := connect(t, config)
+	err := client.Work(t.Context(), raftmq.WorkerConfig{Topic: topic, Group: "g"}, nil)
+	expectError(t, err, raftmq.ErrPermissionDenied, raftmq.NotApplied)
+	err = client.Consume(t.Context(), raftmq.ConsumerConfig{Topics: []string{topic}, Group: "g"}, nil)
+	expectError(t, err, raftmq.ErrPermissionDenied, raftmq.NotApplied)
+}
+
+func TestConsumeResumesAtTheRecordWhoseHandlerFailed(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a", "b", "c")
+	var seen []string
+	failure := errors.New("the database is down")
+	for _, failing := range []string{"b", "c"} {
+		err := client.Consume(t.Context(), raftmq.ConsumerConfig{Topics: []string{topic}, Group: topic}, func(_ context.Context, message *raftmq.Message) error {
+			if seen = append(seen, string(message.Value)); string(message.Value) == failing {
+				return failure
+			}
+			return nil
+		})
+		if err != failure {
+			t.Fatalf("got %v", err)
+		}
+	}
+	if !slices.Equal(seen, []string{"a", "b", "b", "c"}) {
+		t.Errorf("got %q", seen)
+	}
+}

@@ -1,0 +1,69 @@
+// Helpers for tests on the secured cluster that `make clients` starts.
+
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { type AddressInfo, createConnection, createServer, type Socket } from "node:net";
+import { join } from "node:path";
+import type { TestContext } from "node:test";
+import { Admin } from "../src/gen/raftmq/v1/admin_pb.js";
+import { Broker } from "../src/gen/raftmq/v1/broker_pb.js";
+import { type Client, type ConnectOptions, connect, optionsFromEnv } from "../src/index.js";
+
+export const needsCluster = { skip: !process.env.RAFTMQ_TEST_FILES && "it needs the cluster of 'make clients'" };
+
+export function testFile(name: string): string {
+  return join(process.env.RAFTMQ_TEST_FILES ?? "", name);
+}
+
+export async function open(t: TestContext, options: Partial<ConnectOptions> = {}): Promise<Client> {
+  const client = await connect({ ...optionsFromEnv(), ...options });
+  t.after(() => client.close());
+  return client;
+}
+
+export async function createTopic(client: Client, settings: { partitions: number; maxBatchBytes?: number }) {
+  const name = `ts-${randomUUID()}`;
+  await client.stub(Admin).createTopic({ name, ...settings });
+  return name;
+}
+
+/** Creates a topic of one partition that holds the values. */
+export async function fill(client: Client, ...values: string[]): Promise<string> {
+  const topic = await createTopic(client, { partitions: 1 });
+  await client.stub(Broker).produce({ topic, records: values.map((value) => ({ value: Buffer.from(value) })) });
+  return topic;
+}
+
+/** Returns a partition's values, once it has at least `count`. */
+export async function stored(client: Client, topic: string, { partition = 0, count = 0n } = {}): Promise<string[]> {
+  const request = { topic, partition, offset: 0n, minOffset: count, plainRecords: true };
+  const { records } = await client.stub(Broker).fetch(request);
+  return records.map(({ record }) => Buffer.from(record?.value ?? []).toString());
+}
+
+/** Returns a proxy to one node. While `discards` is set, it forwards requests and discards the responses. */
+export async function proxy(t: TestContext, host = "127.0.0.1") {
+  const { hostname, port } = new URL(`tcp://${optionsFromEnv().addresses[0]}`);
+  const sockets: Socket[] = [];
+  const server = createServer((client) => {
+    const node = createConnection(Number(port), hostname);
+    for (const socket of [client, node]) sockets.push(socket.on("error", () => {}));
+    client.pipe(node).on("data", (data) => link.discards || client.write(data));
+  });
+  await once(server.listen(0, host), "listening");
+  const link = {
+    addresses: [`${host}:${(server.address() as AddressInfo).port}`],
+    discards: false,
+    /** Breaks the open connections, and lets new ones work. */
+    reset() {
+      for (const socket of sockets.splice(0)) socket.destroy();
+      link.discards = false;
+    },
+    close() {
+      server.close();
+      link.reset();
+    },
+  };
+  t.after(link.close);
+  return link;
+}

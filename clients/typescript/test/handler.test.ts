@@ -1,0 +1,52 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+import { Queue } from "../src/gen/raftmq/v1/queue_pb.js";
+import { DeadLetter } from "../src/index.js";
+import { fill, needsCluster, open, testFile } from "./cluster.js";
+
+test("work retries, parks, and finishes its handler at shutdown", needsCluster, async (t) => {
+  const client = await open(t);
+  const [topic, stop] = [await fill(client, "flaky", "broken"), new AbortController()];
+  await client.work({ topic, group: "g", signal: stop.signal }, (message, leased) => {
+    if (`${message.value}` === "broken") throw new DeadLetter("€".repeat(2_000));
+    if (message.attempt === 1) throw new Error("not yet");
+    stop.abort();
+    leased.throwIfAborted();
+  });
+  const [counts] = (await client.stub(Queue).describeGroup({ topic, group: "g" })).partitions;
+  assert.deepEqual([counts?.acked, counts?.parked, counts?.retried], [1n, 1n, 1n]);
+});
+
+test("work aborts the handler's signal when the lease is lost", needsCluster, async (t) => {
+  const client = await open(t);
+  const [topic, stop] = [await fill(client, "a"), new AbortController()];
+  await client.work({ topic, group: "g", leaseMs: 1_000, signal: stop.signal }, async (_, leased) => {
+    const seek = client.stub(Queue).seekGroup({ topic, group: "g", position: { case: "offset", value: 0n } });
+    await Promise.all([once(leased, "abort"), seek]);
+    stop.abort(leased.reason);
+  });
+  assert.equal(stop.signal.reason.reason, "LEASE_EXPIRED");
+});
+
+test("work and consume reject with a permission error", needsCluster, async (t) => {
+  const topic = await fill(await open(t), "a");
+  const client = await open(t, { tls: testFile("chained.pem") });
+  const handler = () => assert.fail("a message was delivered");
+  await assert.rejects(client.work({ topic, group: "g" }, handler), { reason: "PERMISSION_DENIED" });
+  await assert.rejects(client.consume({ topics: [topic], group: "g" }, handler), { reason: "PERMISSION_DENIED" });
+});
+
+test("consume resumes at the record whose handler failed", needsCluster, async (t) => {
+  const client = await open(t);
+  const topic = await fill(client, "a", "b", "c");
+  const [seen, failure] = [[] as string[], new Error("the database is down")];
+  for (const failing of ["b", "c"]) {
+    const consuming = client.consume({ topics: [topic], group: topic }, ({ value }) => {
+      seen.push(`${value}`);
+      if (`${value}` === failing) throw failure;
+    });
+    await assert.rejects(consuming, failure);
+  }
+  assert.deepEqual(seen, ["a", "b", "b", "c"]);
+});
