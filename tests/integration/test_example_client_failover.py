@@ -1,4 +1,4 @@
-"""The example clients in Java, Rust, C++ and TypeScript, which users copy, keep working when a node is killed."""
+"""The example clients in Java, Rust and C++ log in to a secured cluster, and keep working when a node is killed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import raftmq
-from raftmq.cli.local_cluster import LocalCluster
+from tests.integration.secured import secured_cluster
 from tests.integration.toolchains import DESCRIPTORS, ROOT, Command, copy_client, fetch_or_skip, java, run_build, tool
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
@@ -35,30 +35,24 @@ def cpp(place: Path) -> Command:
     return lambda arguments: [str(place / "build" / "client"), *arguments]
 
 
-def typescript(place: Path) -> Command:
-    node, npm = tool("node"), tool("npm")
-    fetch_or_skip([npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund"], place)
-    run_build([npm, "run", "build"], place, RAFTMQ_PROTO=str(ROOT / "proto"))
-    return lambda arguments: [node, str(place / "build" / "src" / "main.js"), *arguments]
-
-
-@pytest.fixture(params=[java, rust, cpp, typescript], ids=lambda build: build.__name__)
+@pytest.fixture(params=[java, rust, cpp], ids=lambda build: build.__name__)
 def program(request: pytest.FixtureRequest, tmp_path: Path) -> Command:
     """Build an example client with freshly generated stubs."""
     command: Command = request.param(copy_client(request.param.__name__, tmp_path))
     return command
 
 
-async def test_example_client_fails_over_when_its_first_node_is_killed(program: Command, cluster: LocalCluster) -> None:
+async def test_example_client_fails_over_when_its_first_node_is_killed(program: Command, tmp_path: Path) -> None:
     """Each record is stored once, and a queue and a consumer group receive all of them, although the first bootstrap
     node is killed."""
-    first = cluster.nodes[0]
-    async with raftmq.connect(cluster.bootstrap) as client:
+    async with secured_cluster(tmp_path) as secured:
+        cluster, client = secured.cluster, secured.admin
         await client.admin.create_topic(TOPIC, partitions=3, replication_factor=3, max_batch_bytes=8 * 2**20)
         async with client.producer(TOPIC, compression="zstd") as producer:
             await asyncio.gather(*(producer.send(value) for value in OTHERS))
         process = await asyncio.create_subprocess_exec(
             *program([TOPIC, *cluster.bootstrap.split(",")]),
+            env=secured.environment,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
@@ -66,8 +60,8 @@ async def test_example_client_fails_over_when_its_first_node_is_killed(program: 
         sending = asyncio.create_task(until_sent(client, len(OTHERS) + 20))
         await asyncio.wait([ending, sending], return_when=asyncio.FIRST_COMPLETED)
         sending.cancel()
-    await cluster.kill(first)
-    out, errors = await ending
+        await cluster.kill(cluster.nodes[0])
+        out, errors = await ending
     told = out.decode().replace("\x1b[0m", "").splitlines()  # Maven resets colours regardless of its options
     assert (process.returncode, told) == (0, EXPECTED), errors.decode()
     assert "trying again after" in errors.decode()

@@ -5,6 +5,7 @@ set(RAFTMQ_PROTO ${CMAKE_SOURCE_DIR}/../../../proto CACHE PATH "Where raftmq/v1 
 
 find_package(Protobuf REQUIRED)
 find_package(gRPC CONFIG REQUIRED)
+find_package(absl CONFIG REQUIRED)
 find_package(zstd CONFIG REQUIRED)
 
 foreach(name types broker queue groups)
@@ -21,4 +22,4 @@ endforeach()
 add_executable(client main.cc ${stubs})
 target_compile_features(client PRIVATE cxx_std_20)
 target_include_directories(client PRIVATE ${CMAKE_BINARY_DIR})
-target_link_libraries(client gRPC::grpc++ zstd::libzstd_shared)
+target_link_libraries(client gRPC::grpc++ absl::strings zstd::libzstd_shared)

@@ -13,6 +13,8 @@
 #include <thread>
 #include <vector>
 
+#include "login.h"
+
 struct CallFailed : std::runtime_error {
   CallFailed(const grpc::Status& status, std::string reason)
       : std::runtime_error(status.error_message()), reason(std::move(reason)) {}
@@ -34,7 +36,7 @@ class Cluster {
     grpc::ChannelArguments settings;
     settings.SetMaxReceiveMessageSize(-1);  // an answer may be larger than the 4 MiB of the default
     for (const auto& address : addresses)
-      nodes_.push_back(grpc::CreateCustomChannel(address, grpc::InsecureChannelCredentials(), settings));
+      nodes_.push_back(grpc::CreateCustomChannel(address, login_.credentials, settings));
   }
 
   // The answer of whichever node gives one. Only for calls that are safe to repeat: see `message_id` for Produce.
@@ -47,6 +49,7 @@ class Cluster {
       Stub stub(nodes_[turn % nodes_.size()]);
       grpc::ClientContext context;
       context.set_deadline(std::chrono::system_clock::now() + 10s);
+      if (!login_.authorization.empty()) context.AddMetadata("authorization", login_.authorization);
       Answer answer;
       const grpc::Status status = (stub.*method)(&context, request, &answer);
       if (status.ok()) return answer;
@@ -73,6 +76,7 @@ class Cluster {
     }
   }
 
+  const Login login_ = login_from_environment();
   std::vector<std::shared_ptr<grpc::Channel>> nodes_;
   std::atomic<unsigned> turn_ = 0;
 };

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.secured import Secured, secured_cluster
-from tests.integration.toolchains import GO_MODULE, LIBRARIES, built, copied, fetched, tool
+from tests.integration.toolchains import GO_MODULE, LIBRARIES, copy_client, fetch_or_skip, run_build, tool
 
 NPM_OPTIONS = ["--no-audit", "--no-fund", "--no-update-notifier", "--prefer-offline"]
 
@@ -23,7 +23,7 @@ async def secured(tmp_path: Path) -> AsyncIterator[Secured]:
 
 @pytest.fixture(scope="session")
 def go_library() -> Path:
-    fetched([tool("go"), "mod", "download"], LIBRARIES / "go")
+    fetch_or_skip([tool("go"), "mod", "download"], LIBRARIES / "go")
     return LIBRARIES / "go"
 
 
@@ -32,8 +32,8 @@ def typescript_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the library that is built, and packed as raftmq-client.tgz."""
     npm, place = tool("npm"), tmp_path_factory.mktemp("library") / "typescript"
     shutil.copytree(LIBRARIES / "typescript", place, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
-    fetched([npm, "ci", "--ignore-scripts", *NPM_OPTIONS], place)
-    built([npm, "pack", "--silent"], place)
+    fetch_or_skip([npm, "ci", "--ignore-scripts", *NPM_OPTIONS], place)
+    run_build([npm, "pack", "--silent"], place)
     next(place.glob("raftmq-client-*.tgz")).rename(place / "raftmq-client.tgz")
     return place
 
@@ -42,13 +42,13 @@ def typescript_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def go_examples(go_library: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Go examples' executables, built in a new module that gets the library from a Git URL with ``go get``."""
     go, git, directory = tool("go"), tool("git"), tmp_path_factory.mktemp("go")
-    repository, project = directory / "repository", copied("go", directory)
+    repository, project = directory / "repository", copy_client("go", directory)
     shutil.copytree(go_library, repository / "clients" / "go")
     # With a fixed date, the same sources are the same version in the module cache.
     author = {"NAME": "test", "EMAIL": "test@example.com", "DATE": "2026-01-01T00:00:00Z"}
     identity = {f"GIT_{role}_{name}": value for role in ("AUTHOR", "COMMITTER") for name, value in author.items()}
     for arguments in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--no-gpg-sign", "--message", "Test"]):
-        built([git, *arguments], repository, **identity)
+        run_build([git, *arguments], repository, **identity)
     commit = subprocess.check_output([git, "rev-parse", "HEAD"], cwd=repository, text=True).strip()
     redirected = {
         "GOPRIVATE": "raftmq.invalid",
@@ -58,16 +58,16 @@ def go_examples(go_library: Path, tmp_path_factory: pytest.TempPathFactory) -> P
     }
     for name in ("go.mod", "go.sum"):
         (project / name).unlink()
-    built([go, "mod", "init", "examples"], project)
-    built([go, "get", f"{GO_MODULE}/raftmq@{commit}"], project, **redirected)
-    built([go, "build", "-o", "bin/", "./..."], project, **redirected)
+    run_build([go, "mod", "init", "examples"], project)
+    run_build([go, "get", f"{GO_MODULE}/raftmq@{commit}"], project, **redirected)
+    run_build([go, "build", "-o", "bin/", "./..."], project, **redirected)
     return project / "bin"
 
 
 def _with_packed_library(language: str, library: Path, directory: Path) -> Path:
-    npm, project = tool("npm"), copied(language, directory)
-    built([npm, "pkg", "delete", "dependencies"], project)
-    built([npm, "install", "--ignore-scripts", *NPM_OPTIONS, str(library / "raftmq-client.tgz")], project)
+    npm, project = tool("npm"), copy_client(language, directory)
+    run_build([npm, "pkg", "delete", "dependencies"], project)
+    run_build([npm, "install", "--ignore-scripts", *NPM_OPTIONS, str(library / "raftmq-client.tgz")], project)
     return project
 
 
@@ -79,5 +79,5 @@ def node_examples(typescript_library: Path, tmp_path_factory: pytest.TempPathFac
 @pytest.fixture(scope="session")
 def typescript_examples(typescript_library: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     project = _with_packed_library("typescript", typescript_library, tmp_path_factory.mktemp("typescript"))
-    built([tool("npm"), "run", "--silent", "build"], project)
+    run_build([tool("npm"), "run", "--silent", "build"], project)
     return project / "build"

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftmq.testing.conformance import suite
-from tests.integration.toolchains import GRPC_EXAMPLES, ROOT, built, tool
+from tests.integration.toolchains import GRPC_EXAMPLES, ROOT, run_build, tool
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
@@ -36,7 +36,9 @@ def verdict_of(command: list[str], arguments: list[str], directory: Path, **vari
 @pytest.fixture(params=["python", "go", "typescript"])
 def program(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
     if request.param == "go":
-        built([tool("go"), "build", "-o", f"{tmp_path}/", "./cmd/conformance"], request.getfixturevalue("go_library"))
+        run_build(
+            [tool("go"), "build", "-o", f"{tmp_path}/", "./cmd/conformance"], request.getfixturevalue("go_library")
+        )
         return [str(tmp_path / "conformance")]
     if request.param == "typescript":
         return [tool("node"), str(request.getfixturevalue("typescript_library") / "dist/programs/conformance.js")]

@@ -1,10 +1,13 @@
 //! Calls to a cluster of which any node may die.
 
+use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use tonic::transport::{Channel, Endpoint, Error};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
+
+use crate::login::Login;
 
 const DEADLINE: Duration = Duration::from_secs(10); // of one attempt
 const TIMEOUT: Duration = Duration::from_secs(60); // for a call, retries included
@@ -14,12 +17,14 @@ const TIMEOUT: Duration = Duration::from_secs(60); // for a call, retries includ
 pub struct Cluster {
     nodes: Vec<Channel>,
     turn: AtomicUsize,
+    login: Login,
 }
 
 impl Cluster {
-    pub fn new(addresses: &[String]) -> Result<Self, Error> {
-        let connect = |address| Ok(Endpoint::from_shared(format!("http://{address}"))?.connect_lazy());
-        Ok(Self { nodes: addresses.iter().map(connect).collect::<Result<_, _>>()?, turn: AtomicUsize::new(0) })
+    pub fn new(addresses: &[String]) -> Result<Self, Box<dyn Error>> {
+        let login = Login::from_environment()?;
+        let nodes = addresses.iter().map(|address| login.connect(address)).collect::<Result<_, _>>()?;
+        Ok(Self { nodes, turn: AtomicUsize::new(0), login })
     }
 
     /// The answer of whichever node gives one. Only for calls that are safe to repeat: see `message_id` for Produce.
@@ -33,6 +38,7 @@ impl Cluster {
             let turn = self.turn.load(Relaxed);
             let mut attempt = Request::new(request.clone());
             attempt.set_timeout(DEADLINE);
+            self.login.authorize(&mut attempt);
             let status = match method(self.nodes[turn % self.nodes.len()].clone(), attempt).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) => status,

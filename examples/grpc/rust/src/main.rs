@@ -4,6 +4,7 @@
 //! meanwhile.
 
 mod cluster;
+mod login;
 
 use std::collections::HashSet;
 use std::error::Error;

@@ -1,11 +1,12 @@
 package client;
 
+import io.grpc.ChannelCredentials;
 import io.grpc.Grpc;
-import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
 import io.grpc.StatusRuntimeException;
 import io.grpc.stub.AbstractBlockingStub;
+import java.io.IOException;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.List;
@@ -22,12 +23,13 @@ final class Cluster implements AutoCloseable {
     private final List<ManagedChannel> nodes;
     private final AtomicInteger turn = new AtomicInteger();
 
-    Cluster(List<String> addresses) {
-        nodes = addresses.stream().map(Cluster::connect).toList();
+    Cluster(List<String> addresses) throws IOException {
+        ChannelCredentials credentials = Login.fromEnvironment();
+        nodes = addresses.stream().map(address -> connect(address, credentials)).toList();
     }
 
-    private static ManagedChannel connect(String address) {
-        return Grpc.newChannelBuilder(address, InsecureChannelCredentials.create())
+    private static ManagedChannel connect(String address, ChannelCredentials credentials) {
+        return Grpc.newChannelBuilder(address, credentials)
                 .maxInboundMessageSize(Integer.MAX_VALUE) // an answer may be larger than the 4 MiB of the default
                 .build();
     }

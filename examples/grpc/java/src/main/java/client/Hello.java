@@ -2,7 +2,6 @@ package client;
 
 import com.google.protobuf.ByteString;
 import io.grpc.Grpc;
-import io.grpc.InsecureChannelCredentials;
 import java.util.concurrent.TimeUnit;
 import raftmq.v1.BrokerGrpc;
 import raftmq.v1.BrokerOuterClass.FetchRequest;
@@ -10,8 +9,8 @@ import raftmq.v1.BrokerOuterClass.ProduceRequest;
 import raftmq.v1.Types.Record;
 
 public final class Hello {
-    public static void main(String[] arguments) throws InterruptedException {
-        var channel = Grpc.newChannelBuilder(arguments[0], InsecureChannelCredentials.create()).build();
+    public static void main(String[] arguments) throws Exception {
+        var channel = Grpc.newChannelBuilder(arguments[0], Login.fromEnvironment()).build();
         var broker = BrokerGrpc.newBlockingStub(channel).withDeadlineAfter(30, TimeUnit.SECONDS);
 
         var receipt = broker.produce(ProduceRequest.newBuilder()
