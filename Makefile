@@ -96,6 +96,12 @@ fuzz: $(STAMP) ## Send EXAMPLES random requests (default 500) to each gRPC metho
 bench: $(STAMP) ## Run the benchmarks, with plain gRPC and the disk as baselines
 	@$(BIN)/raftmq bench all
 
+.PHONY: compare-producers
+compare-producers: $(STAMP) $(TYPESCRIPT_STAMP) ## Measure the Python, Go and TypeScript producers side by side
+	@cd clients/go && go build -o build/ ./cmd/benchmark
+	@cd clients/typescript && npm run --silent build
+	@$(BIN)/python -m tools.compare_producers
+
 MINUTES ?= 10
 
 soak: $(STAMP) ## Run at full load for MINUTES (default 10), and check elections, memory use and stored records
