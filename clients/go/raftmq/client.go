@@ -3,7 +3,6 @@ package raftmq
 import (
 	"cmp"
 	"context"
-	"errors"
 	"log/slog"
 	"math"
 	"math/rand/v2"
@@ -74,7 +73,8 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 			}),
 		)
 		if err != nil {
-			return nil, errors.Join(invalidArgument("Addresses", "%v", err), c.Close())
+			c.Close()
+			return nil, invalidArgument("Addresses", "%v", err)
 		}
 		c.nodes = append(c.nodes, &node{conn: conn})
 	}
@@ -89,14 +89,12 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 }
 
 // Close ends all calls and closes the connections. Close producers first, or their buffered records fail.
-func (c *Client) Close() error {
+func (c *Client) Close() {
 	c.close()
 	c.background.Wait()
-	var errs []error
 	for _, n := range c.nodes {
-		errs = append(errs, n.conn.Close())
+		n.conn.Close() // it fails only if the connection is already closed
 	}
-	return errors.Join(errs...)
 }
 
 // identify learns which node is behind an address, so that batches can go straight to their partition's leader.

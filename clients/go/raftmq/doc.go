@@ -6,9 +6,6 @@
 //   - [Client.Work] runs a queue worker, which extends its leases while the handler runs.
 //   - [Client.Consume] runs a member of a consumer group, which sends heartbeats while the handler runs.
 //
-// For every other call, pass the client to a generated stub:
-//
-//	topics, err := raftmqv1.NewAdminClient(client).ListTopics(ctx, &raftmqv1.ListTopicsRequest{})
-//
+// For every other call, pass the client to a generated stub, as in raftmqv1.NewAdminClient(client).
 // A failed call returns an [*Error], which has a reason and says whether the request took effect.
 package raftmq

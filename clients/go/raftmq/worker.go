@@ -19,8 +19,10 @@ import (
 const (
 	// pollWait and pollTimeout are short, because a worker that stops waits for its last poll. Cancelling the poll
 	// could lose a response, whose messages would stay leased.
-	pollWait       = 2 * time.Second
-	pollTimeout    = 8 * time.Second
+	pollWait    = 2 * time.Second
+	pollTimeout = 8 * time.Second
+	// linger lets handlers that end together share one acknowledgement and one poll.
+	linger         = time.Millisecond
 	maxConcurrency = 1000 // a connection carries 1,024 calls at a time
 )
 
@@ -48,6 +50,7 @@ func (c *Client) Work(ctx context.Context, config WorkerConfig, handle Handler) 
 		return invalidArgument("Concurrency", "must be from 1 to %d", maxConcurrency)
 	}
 	w := &worker{config: config, queue: pb.NewQueueClient(c), logger: c.logger.With("topic", config.Topic, "group", config.Group)}
+	w.acks = map[uint32]*ackBatch{}
 	if config.Lease != 0 {
 		w.lease = durationpb.New(config.Lease)
 	}
@@ -57,7 +60,7 @@ func (c *Client) Work(ctx context.Context, config WorkerConfig, handle Handler) 
 	for {
 		slots <- struct{}{} // waits until there is capacity for a message
 		<-slots
-		if ctx.Err() != nil {
+		if sleep(ctx, linger); ctx.Err() != nil {
 			return nil
 		}
 		received, err := w.receive(cap(slots) - len(slots))
@@ -81,6 +84,14 @@ type worker struct {
 	queue  pb.QueueClient
 	logger *slog.Logger
 	lease  *durationpb.Duration
+
+	mu   sync.Mutex
+	acks map[uint32]*ackBatch // one for each partition, so that a call succeeds or is retried as a whole
+}
+
+type ackBatch struct {
+	tokens [][]byte
+	send   func() error
 }
 
 func (w *worker) receive(count int) (*pb.ReceiveResponse, error) {
@@ -110,7 +121,7 @@ func (w *worker) process(running context.Context, message *pb.QueueMessage, leas
 	description := strings.ToValidUTF8(fmt.Sprintf("%.256v", err), "") // at most the 1,024 bytes that a node accepts
 	switch {
 	case err == nil:
-		err = verdict(w.queue.Ack(settling, &pb.AckRequest{Topic: topic, Group: group, Tokens: tokens}, Idempotent()))
+		err = w.ack(settling, message)
 	case errors.Is(err, ErrDeadLetter):
 		err = verdict(w.queue.Park(settling, &pb.ParkRequest{Topic: topic, Group: group, Tokens: tokens, Error: description}, Idempotent()))
 	case running.Err() != nil: // the shutdown is not the message's fault
@@ -122,6 +133,25 @@ func (w *worker) process(running context.Context, message *pb.QueueMessage, leas
 	if err != nil {
 		w.logger.Warn("raftmq: a message may be delivered again", "error", err)
 	}
+}
+
+func (w *worker) ack(ctx context.Context, message *pb.QueueMessage) error {
+	w.mu.Lock()
+	b := w.acks[message.Partition]
+	if b == nil {
+		b = &ackBatch{}
+		b.send = sync.OnceValue(func() error {
+			time.Sleep(linger)
+			w.mu.Lock()
+			delete(w.acks, message.Partition)
+			w.mu.Unlock()
+			return verdict(w.queue.Ack(ctx, &pb.AckRequest{Topic: w.config.Topic, Group: w.config.Group, Tokens: b.tokens}, Idempotent()))
+		})
+		w.acks[message.Partition] = b
+	}
+	b.tokens = append(b.tokens, message.Token)
+	w.mu.Unlock()
+	return b.send()
 }
 
 // extend renews a lease until ctx ends, or returns the error with which the lease was lost. An outage does not count
@@ -136,7 +166,7 @@ func (w *worker) extend(ctx context.Context, tokens [][]byte, lease time.Duratio
 	return nil
 }
 
-// verdict returns the error of a call with one token, whether that is in the status or in the response.
+// verdict returns the error of a call, or else of its first token that failed.
 func verdict(response interface{ GetFailures() []*pb.VerdictFailure }, err error) error {
 	if failures := response.GetFailures(); len(failures) > 0 {
 		return ErrorFromProto(failures[0].Error)

@@ -1,8 +1,4 @@
-/**
- * The Node.js client of the raftmq message broker. Begin with {@link connect}.
- *
- * The API's services and messages are in `raftmq-client/v1/broker`, `raftmq-client/v1/admin` and so on.
- */
+// The Node.js client of the raftmq message broker. The API's services are in `raftmq-client/v1/broker` and so on.
 
 export { type Client, connect } from "./client.js";
 export type { CallOptions, Stub } from "./connection.js";

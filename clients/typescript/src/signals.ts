@@ -6,10 +6,8 @@ export class Scope extends AbortController {
     super();
     setMaxListeners(0, this.signal);
     for (const parent of parents) {
-      onAbort(
-        this.signal,
-        onAbort(parent, () => this.abort(parent?.reason)),
-      );
+      const forget = onAbort(parent, () => this.abort(parent?.reason));
+      onAbort(this.signal, forget);
     }
   }
 }

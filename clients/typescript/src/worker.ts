@@ -1,4 +1,5 @@
 import { hostname } from "node:os";
+import { setTimeout } from "node:timers/promises";
 import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
 import { type Connection, keepAlivePolicy } from "./connection.js";
 import { checkPositive, errorFromProto, isRetriable, messageOf } from "./errors.js";
@@ -40,6 +41,8 @@ export async function work(connection: Connection, options: WorkerOptions, handl
   const lease = leaseMs === undefined ? undefined : durationFromMs(leaseMs);
   const warn = (text: string, error: unknown) => connection.warn(`queue ${topic}/${group}: ${text}`, error);
   const tasks = new Set<Promise<void>>();
+  /** One for each partition, so that a call succeeds or is retried as a whole. */
+  const acks = new Map<number, { tokens: Uint8Array[]; sent: Promise<Verdict> }>();
   let onFinished = () => {};
   try {
     while (!signal?.aborted) {
@@ -87,7 +90,17 @@ export async function work(connection: Connection, options: WorkerOptions, handl
       warn("the handler failed", thrown);
       return queue.retry({ ...request, error }, policy);
     }
-    return queue.ack(request, policy);
+    const batch = acks.get(message.partition) ?? { tokens: [], sent: sendAcks(message.partition) };
+    acks.set(message.partition, batch);
+    batch.tokens.push(message.token);
+    return batch.sent;
+  }
+
+  async function sendAcks(partition: number): Promise<Verdict> {
+    await setTimeout(1); // lets handlers that end together share the call
+    const tokens = acks.get(partition)?.tokens;
+    acks.delete(partition);
+    return queue.ack({ topic, group, tokens }, { idempotent: true });
   }
 
   /**
