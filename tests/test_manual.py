@@ -86,8 +86,3 @@ def test_manual_build_reindents_code_blocks_in_list_items() -> None:
     github = "1. Run:\n\n   ```yaml\n   - a\n   ```\n\n   Then wait.\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
     site = "1. Run:\n\n    ```yaml\n    - a\n    ```\n\n    Then wait.\n\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
     assert markdown.from_github(github) == site
-
-
-def test_the_grpc_guide_shows_the_program_that_is_tested() -> None:
-    source = (ROOT / "examples/grpc/go/hello/main.go").read_text(encoding="utf-8")
-    assert source in (ROOT / "docs" / "grpc.md").read_text(encoding="utf-8")

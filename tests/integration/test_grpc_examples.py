@@ -53,7 +53,7 @@ async def test_java_hello_example_prints_the_record_it_sent(cluster: LocalCluste
 
 
 async def test_buf_curl_calls_the_api_with_the_descriptor_set(cluster: LocalCluster) -> None:
-    """These are the calls of docs/grpc.md. In JSON, bytes are base64 and 64-bit integers are strings."""
+    """These are the calls of examples/grpc/README.md. In JSON, bytes are base64 and 64-bit integers are strings."""
     buf = own_buf()
     address = str(cluster.config.node(NodeId(2)).client_address)
 
