@@ -225,6 +225,7 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         "raftmq.testing.chaos.application.traced_node",
         "raftmq.testing.chaos.faulty_node",
         "raftmq.testing.chaos.workloads.worker_process",
+        "raftmq.testing.conformance.program",
     }
     entry_points |= set(map(module_of, VERBS))
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in modules()}

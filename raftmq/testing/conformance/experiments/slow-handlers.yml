@@ -3,4 +3,5 @@ shows: A worker keeps its lease, and a member its partition, while a handler tak
 application: {login: certificate}
 duration: 3s
 faults:
-  - {fault: disturb, toxic: latency, attributes: {latency: 20}, at: 0.5s, lasts: 2s}
+  # An experiment needs a fault, and this one cannot cost a lease or a session.
+  - {fault: application, manner: pause, process: produce, at: 0.5s, lasts: 1s}
