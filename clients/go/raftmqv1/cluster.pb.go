@@ -3205,6 +3205,174 @@ func (x *DamagedCopy) GetEndOffset() uint64 {
 	return 0
 }
 
+type RestoreLostRecordsRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Topic     string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partition uint32                 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	// Consecutive entries of the partition's log. If they need several requests, send the newest
+	// first, because each entry proves the one before it.
+	Entries       []*LogEntryCopy `protobuf:"bytes,3,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreLostRecordsRequest) Reset() {
+	*x = RestoreLostRecordsRequest{}
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreLostRecordsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreLostRecordsRequest) ProtoMessage() {}
+
+func (x *RestoreLostRecordsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreLostRecordsRequest.ProtoReflect.Descriptor instead.
+func (*RestoreLostRecordsRequest) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *RestoreLostRecordsRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *RestoreLostRecordsRequest) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *RestoreLostRecordsRequest) GetEntries() []*LogEntryCopy {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+// An entry of a partition's log, as a backup stores it.
+type LogEntryCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Header        []byte                 `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	Payload       []byte                 `protobuf:"bytes,2,opt,name=payload,proto3" json:"payload,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LogEntryCopy) Reset() {
+	*x = LogEntryCopy{}
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LogEntryCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LogEntryCopy) ProtoMessage() {}
+
+func (x *LogEntryCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LogEntryCopy.ProtoReflect.Descriptor instead.
+func (*LogEntryCopy) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *LogEntryCopy) GetHeader() []byte {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *LogEntryCopy) GetPayload() []byte {
+	if x != nil {
+		return x.Payload
+	}
+	return nil
+}
+
+type RestoreLostRecordsResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
+	// The number of offsets that can be read again.
+	Offsets       uint64 `protobuf:"varint,2,opt,name=offsets,proto3" json:"offsets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreLostRecordsResponse) Reset() {
+	*x = RestoreLostRecordsResponse{}
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreLostRecordsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreLostRecordsResponse) ProtoMessage() {}
+
+func (x *RestoreLostRecordsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreLostRecordsResponse.ProtoReflect.Descriptor instead.
+func (*RestoreLostRecordsResponse) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *RestoreLostRecordsResponse) GetHeader() *ResponseHeader {
+	if x != nil {
+		return x.Header
+	}
+	return nil
+}
+
+func (x *RestoreLostRecordsResponse) GetOffsets() uint64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return 0
+}
+
 type GiveUpLostRecordsRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Topic     string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -3218,7 +3386,7 @@ type GiveUpLostRecordsRequest struct {
 
 func (x *GiveUpLostRecordsRequest) Reset() {
 	*x = GiveUpLostRecordsRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3398,7 @@ func (x *GiveUpLostRecordsRequest) String() string {
 func (*GiveUpLostRecordsRequest) ProtoMessage() {}
 
 func (x *GiveUpLostRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[40]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3243,7 +3411,7 @@ func (x *GiveUpLostRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpLostRecordsRequest.ProtoReflect.Descriptor instead.
 func (*GiveUpLostRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *GiveUpLostRecordsRequest) GetTopic() string {
@@ -3285,7 +3453,7 @@ type GiveUpLostRecordsResponse struct {
 
 func (x *GiveUpLostRecordsResponse) Reset() {
 	*x = GiveUpLostRecordsResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3297,7 +3465,7 @@ func (x *GiveUpLostRecordsResponse) String() string {
 func (*GiveUpLostRecordsResponse) ProtoMessage() {}
 
 func (x *GiveUpLostRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[41]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3310,7 +3478,7 @@ func (x *GiveUpLostRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpLostRecordsResponse.ProtoReflect.Descriptor instead.
 func (*GiveUpLostRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GiveUpLostRecordsResponse) GetHeader() *ResponseHeader {
@@ -3335,7 +3503,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3347,7 +3515,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[42]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3360,7 +3528,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 type ListOperationsResponse struct {
@@ -3374,7 +3542,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3386,7 +3554,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[43]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3399,7 +3567,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListOperationsResponse) GetHeader() *ResponseHeader {
@@ -3425,7 +3593,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3437,7 +3605,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[44]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3450,7 +3618,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *GetOperationRequest) GetOperationId() uint64 {
@@ -3470,7 +3638,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3482,7 +3650,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[45]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3495,7 +3663,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *GetOperationResponse) GetHeader() *ResponseHeader {
@@ -3521,7 +3689,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3533,7 +3701,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[46]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3546,7 +3714,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CancelOperationRequest) GetOperationId() uint64 {
@@ -3566,7 +3734,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3578,7 +3746,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_cluster_proto_msgTypes[47]
+	mi := &file_raftmq_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3591,7 +3759,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_raftmq_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *CancelOperationResponse) GetHeader() *ResponseHeader {
@@ -3868,7 +4036,17 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\vDamagedCopy\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x1d\n" +
 	"\n" +
-	"end_offset\x18\x02 \x01(\x04R\tendOffset\"\x92\x01\n" +
+	"end_offset\x18\x02 \x01(\x04R\tendOffset\"\x82\x01\n" +
+	"\x19RestoreLostRecordsRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\rR\tpartition\x121\n" +
+	"\aentries\x18\x03 \x03(\v2\x17.raftmq.v1.LogEntryCopyR\aentries\"@\n" +
+	"\fLogEntryCopy\x12\x16\n" +
+	"\x06header\x18\x01 \x01(\fR\x06header\x12\x18\n" +
+	"\apayload\x18\x02 \x01(\fR\apayload\"i\n" +
+	"\x1aRestoreLostRecordsResponse\x121\n" +
+	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12\x18\n" +
+	"\aoffsets\x18\x02 \x01(\x04R\aoffsets\"\x92\x01\n" +
 	"\x18GiveUpLostRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12!\n" +
@@ -3911,8 +4089,7 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\x17OPERATION_STATE_RUNNING\x10\x01\x12\x1e\n" +
 	"\x1aOPERATION_STATE_CANCELLING\x10\x02\x12\x18\n" +
 	"\x14OPERATION_STATE_DONE\x10\x03\x12\x1d\n" +
-	"\x19OPERATION_STATE_CANCELLED\x10\x042\xb7\n" +
-	"\n" +
+	"\x19OPERATION_STATE_CANCELLED\x10\x042\x9a\v\n" +
 	"\aCluster\x12X\n" +
 	"\x0fDescribeCluster\x12!.raftmq.v1.DescribeClusterRequest\x1a\".raftmq.v1.DescribeClusterResponse\x12O\n" +
 	"\fListReplicas\x12\x1e.raftmq.v1.ListReplicasRequest\x1a\x1f.raftmq.v1.ListReplicasResponse\x12U\n" +
@@ -3927,7 +4104,8 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"RepairNode\x12\x1c.raftmq.v1.RepairNodeRequest\x1a\x1d.raftmq.v1.RepairNodeResponse\x12@\n" +
 	"\aBalance\x12\x19.raftmq.v1.BalanceRequest\x1a\x1a.raftmq.v1.BalanceResponse\x12@\n" +
-	"\aRecover\x12\x19.raftmq.v1.RecoverRequest\x1a\x1a.raftmq.v1.RecoverResponse\x12^\n" +
+	"\aRecover\x12\x19.raftmq.v1.RecoverRequest\x1a\x1a.raftmq.v1.RecoverResponse\x12a\n" +
+	"\x12RestoreLostRecords\x12$.raftmq.v1.RestoreLostRecordsRequest\x1a%.raftmq.v1.RestoreLostRecordsResponse\x12^\n" +
 	"\x11GiveUpLostRecords\x12#.raftmq.v1.GiveUpLostRecordsRequest\x1a$.raftmq.v1.GiveUpLostRecordsResponse\x12U\n" +
 	"\x0eListOperations\x12 .raftmq.v1.ListOperationsRequest\x1a!.raftmq.v1.ListOperationsResponse\x12O\n" +
 	"\fGetOperation\x12\x1e.raftmq.v1.GetOperationRequest\x1a\x1f.raftmq.v1.GetOperationResponse\x12X\n" +
@@ -3948,7 +4126,7 @@ func file_raftmq_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_raftmq_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_raftmq_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_raftmq_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_raftmq_v1_cluster_proto_goTypes = []any{
 	(DiskLevel)(0),                          // 0: raftmq.v1.DiskLevel
 	(OperationKind)(0),                      // 1: raftmq.v1.OperationKind
@@ -3993,119 +4171,126 @@ var file_raftmq_v1_cluster_proto_goTypes = []any{
 	(*GivenUpDisk)(nil),                     // 40: raftmq.v1.GivenUpDisk
 	(*GroupRecovery)(nil),                   // 41: raftmq.v1.GroupRecovery
 	(*DamagedCopy)(nil),                     // 42: raftmq.v1.DamagedCopy
-	(*GiveUpLostRecordsRequest)(nil),        // 43: raftmq.v1.GiveUpLostRecordsRequest
-	(*GiveUpLostRecordsResponse)(nil),       // 44: raftmq.v1.GiveUpLostRecordsResponse
-	(*ListOperationsRequest)(nil),           // 45: raftmq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),          // 46: raftmq.v1.ListOperationsResponse
-	(*GetOperationRequest)(nil),             // 47: raftmq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),            // 48: raftmq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),          // 49: raftmq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),         // 50: raftmq.v1.CancelOperationResponse
-	nil,                                     // 51: raftmq.v1.NodeView.ClientCertificatesEntry
-	nil,                                     // 52: raftmq.v1.ReplicaState.LagEntry
-	(*NodeInfo)(nil),                        // 53: raftmq.v1.NodeInfo
-	(*durationpb.Duration)(nil),             // 54: google.protobuf.Duration
-	(*ResponseHeader)(nil),                  // 55: raftmq.v1.ResponseHeader
-	(*timestamppb.Timestamp)(nil),           // 56: google.protobuf.Timestamp
-	(*AccessRule)(nil),                      // 57: raftmq.v1.AccessRule
-	(*TopicInfo)(nil),                       // 58: raftmq.v1.TopicInfo
+	(*RestoreLostRecordsRequest)(nil),       // 43: raftmq.v1.RestoreLostRecordsRequest
+	(*LogEntryCopy)(nil),                    // 44: raftmq.v1.LogEntryCopy
+	(*RestoreLostRecordsResponse)(nil),      // 45: raftmq.v1.RestoreLostRecordsResponse
+	(*GiveUpLostRecordsRequest)(nil),        // 46: raftmq.v1.GiveUpLostRecordsRequest
+	(*GiveUpLostRecordsResponse)(nil),       // 47: raftmq.v1.GiveUpLostRecordsResponse
+	(*ListOperationsRequest)(nil),           // 48: raftmq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),          // 49: raftmq.v1.ListOperationsResponse
+	(*GetOperationRequest)(nil),             // 50: raftmq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),            // 51: raftmq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),          // 52: raftmq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),         // 53: raftmq.v1.CancelOperationResponse
+	nil,                                     // 54: raftmq.v1.NodeView.ClientCertificatesEntry
+	nil,                                     // 55: raftmq.v1.ReplicaState.LagEntry
+	(*NodeInfo)(nil),                        // 56: raftmq.v1.NodeInfo
+	(*durationpb.Duration)(nil),             // 57: google.protobuf.Duration
+	(*ResponseHeader)(nil),                  // 58: raftmq.v1.ResponseHeader
+	(*timestamppb.Timestamp)(nil),           // 59: google.protobuf.Timestamp
+	(*AccessRule)(nil),                      // 60: raftmq.v1.AccessRule
+	(*TopicInfo)(nil),                       // 61: raftmq.v1.TopicInfo
 }
 var file_raftmq_v1_cluster_proto_depIdxs = []int32{
-	53, // 0: raftmq.v1.ClusterNode.info:type_name -> raftmq.v1.NodeInfo
-	54, // 1: raftmq.v1.ClusterNode.last_heard:type_name -> google.protobuf.Duration
+	56, // 0: raftmq.v1.ClusterNode.info:type_name -> raftmq.v1.NodeInfo
+	57, // 1: raftmq.v1.ClusterNode.last_heard:type_name -> google.protobuf.Duration
 	0,  // 2: raftmq.v1.ClusterNode.disk_level:type_name -> raftmq.v1.DiskLevel
 	6,  // 3: raftmq.v1.ClusterVersion.hold:type_name -> raftmq.v1.VersionHold
-	54, // 4: raftmq.v1.VersionHold.rises_in:type_name -> google.protobuf.Duration
-	55, // 5: raftmq.v1.RaiseClusterVersionResponse.header:type_name -> raftmq.v1.ResponseHeader
+	57, // 4: raftmq.v1.VersionHold.rises_in:type_name -> google.protobuf.Duration
+	58, // 5: raftmq.v1.RaiseClusterVersionResponse.header:type_name -> raftmq.v1.ResponseHeader
 	5,  // 6: raftmq.v1.RaiseClusterVersionResponse.version:type_name -> raftmq.v1.ClusterVersion
 	9,  // 7: raftmq.v1.NodeView.links:type_name -> raftmq.v1.NodeLink
 	13, // 8: raftmq.v1.NodeView.restraints:type_name -> raftmq.v1.Restraint
-	56, // 9: raftmq.v1.NodeView.certificate_expires:type_name -> google.protobuf.Timestamp
-	57, // 10: raftmq.v1.NodeView.missing_rules:type_name -> raftmq.v1.AccessRule
+	59, // 9: raftmq.v1.NodeView.certificate_expires:type_name -> google.protobuf.Timestamp
+	60, // 10: raftmq.v1.NodeView.missing_rules:type_name -> raftmq.v1.AccessRule
 	11, // 11: raftmq.v1.NodeView.saturation:type_name -> raftmq.v1.Saturation
-	51, // 12: raftmq.v1.NodeView.client_certificates:type_name -> raftmq.v1.NodeView.ClientCertificatesEntry
+	54, // 12: raftmq.v1.NodeView.client_certificates:type_name -> raftmq.v1.NodeView.ClientCertificatesEntry
 	12, // 13: raftmq.v1.Saturation.users:type_name -> raftmq.v1.UserLoad
-	55, // 14: raftmq.v1.DescribeClusterResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 14: raftmq.v1.DescribeClusterResponse.header:type_name -> raftmq.v1.ResponseHeader
 	4,  // 15: raftmq.v1.DescribeClusterResponse.nodes:type_name -> raftmq.v1.ClusterNode
-	58, // 16: raftmq.v1.DescribeClusterResponse.topics:type_name -> raftmq.v1.TopicInfo
+	61, // 16: raftmq.v1.DescribeClusterResponse.topics:type_name -> raftmq.v1.TopicInfo
 	5,  // 17: raftmq.v1.DescribeClusterResponse.version:type_name -> raftmq.v1.ClusterVersion
 	10, // 18: raftmq.v1.DescribeClusterResponse.view:type_name -> raftmq.v1.NodeView
-	52, // 19: raftmq.v1.ReplicaState.lag:type_name -> raftmq.v1.ReplicaState.LagEntry
-	55, // 20: raftmq.v1.ListReplicasResponse.header:type_name -> raftmq.v1.ResponseHeader
+	55, // 19: raftmq.v1.ReplicaState.lag:type_name -> raftmq.v1.ReplicaState.LagEntry
+	58, // 20: raftmq.v1.ListReplicasResponse.header:type_name -> raftmq.v1.ResponseHeader
 	16, // 21: raftmq.v1.ListReplicasResponse.replicas:type_name -> raftmq.v1.ReplicaState
-	55, // 22: raftmq.v1.TransferLeaderResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 22: raftmq.v1.TransferLeaderResponse.header:type_name -> raftmq.v1.ResponseHeader
 	1,  // 23: raftmq.v1.Operation.kind:type_name -> raftmq.v1.OperationKind
 	2,  // 24: raftmq.v1.Operation.state:type_name -> raftmq.v1.OperationState
-	56, // 25: raftmq.v1.Operation.started:type_name -> google.protobuf.Timestamp
-	56, // 26: raftmq.v1.Operation.ended:type_name -> google.protobuf.Timestamp
+	59, // 25: raftmq.v1.Operation.started:type_name -> google.protobuf.Timestamp
+	59, // 26: raftmq.v1.Operation.ended:type_name -> google.protobuf.Timestamp
 	21, // 27: raftmq.v1.Operation.plan:type_name -> raftmq.v1.OperationPlan
 	22, // 28: raftmq.v1.OperationPlan.moves:type_name -> raftmq.v1.PlannedMove
-	54, // 29: raftmq.v1.OperationPlan.duration:type_name -> google.protobuf.Duration
+	57, // 29: raftmq.v1.OperationPlan.duration:type_name -> google.protobuf.Duration
 	23, // 30: raftmq.v1.OperationPlan.shares:type_name -> raftmq.v1.NodeShare
-	55, // 31: raftmq.v1.AddNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 31: raftmq.v1.AddNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 32: raftmq.v1.AddNodeResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 33: raftmq.v1.DrainNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 33: raftmq.v1.DrainNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 34: raftmq.v1.DrainNodeResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 35: raftmq.v1.RemoveNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 35: raftmq.v1.RemoveNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 36: raftmq.v1.RemoveNodeResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 37: raftmq.v1.ChangeReplicationFactorResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 37: raftmq.v1.ChangeReplicationFactorResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 38: raftmq.v1.ChangeReplicationFactorResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 39: raftmq.v1.MoveReplicaResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 39: raftmq.v1.MoveReplicaResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 40: raftmq.v1.MoveReplicaResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 41: raftmq.v1.RepairNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 41: raftmq.v1.RepairNodeResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 42: raftmq.v1.RepairNodeResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 43: raftmq.v1.BalanceResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 43: raftmq.v1.BalanceResponse.header:type_name -> raftmq.v1.ResponseHeader
 	20, // 44: raftmq.v1.BalanceResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 45: raftmq.v1.RecoverResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 45: raftmq.v1.RecoverResponse.header:type_name -> raftmq.v1.ResponseHeader
 	40, // 46: raftmq.v1.RecoverResponse.given_up:type_name -> raftmq.v1.GivenUpDisk
 	41, // 47: raftmq.v1.RecoverResponse.groups:type_name -> raftmq.v1.GroupRecovery
-	56, // 48: raftmq.v1.GroupRecovery.newest_entry:type_name -> google.protobuf.Timestamp
+	59, // 48: raftmq.v1.GroupRecovery.newest_entry:type_name -> google.protobuf.Timestamp
 	42, // 49: raftmq.v1.GroupRecovery.damaged:type_name -> raftmq.v1.DamagedCopy
-	55, // 50: raftmq.v1.GiveUpLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	55, // 51: raftmq.v1.ListOperationsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 52: raftmq.v1.ListOperationsResponse.operations:type_name -> raftmq.v1.Operation
-	55, // 53: raftmq.v1.GetOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 54: raftmq.v1.GetOperationResponse.operation:type_name -> raftmq.v1.Operation
-	55, // 55: raftmq.v1.CancelOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
-	20, // 56: raftmq.v1.CancelOperationResponse.operation:type_name -> raftmq.v1.Operation
-	56, // 57: raftmq.v1.NodeView.ClientCertificatesEntry.value:type_name -> google.protobuf.Timestamp
-	3,  // 58: raftmq.v1.Cluster.DescribeCluster:input_type -> raftmq.v1.DescribeClusterRequest
-	15, // 59: raftmq.v1.Cluster.ListReplicas:input_type -> raftmq.v1.ListReplicasRequest
-	18, // 60: raftmq.v1.Cluster.TransferLeader:input_type -> raftmq.v1.TransferLeaderRequest
-	7,  // 61: raftmq.v1.Cluster.RaiseClusterVersion:input_type -> raftmq.v1.RaiseClusterVersionRequest
-	24, // 62: raftmq.v1.Cluster.AddNode:input_type -> raftmq.v1.AddNodeRequest
-	26, // 63: raftmq.v1.Cluster.DrainNode:input_type -> raftmq.v1.DrainNodeRequest
-	28, // 64: raftmq.v1.Cluster.RemoveNode:input_type -> raftmq.v1.RemoveNodeRequest
-	30, // 65: raftmq.v1.Cluster.MoveReplica:input_type -> raftmq.v1.MoveReplicaRequest
-	31, // 66: raftmq.v1.Cluster.ChangeReplicationFactor:input_type -> raftmq.v1.ChangeReplicationFactorRequest
-	34, // 67: raftmq.v1.Cluster.RepairNode:input_type -> raftmq.v1.RepairNodeRequest
-	36, // 68: raftmq.v1.Cluster.Balance:input_type -> raftmq.v1.BalanceRequest
-	38, // 69: raftmq.v1.Cluster.Recover:input_type -> raftmq.v1.RecoverRequest
-	43, // 70: raftmq.v1.Cluster.GiveUpLostRecords:input_type -> raftmq.v1.GiveUpLostRecordsRequest
-	45, // 71: raftmq.v1.Cluster.ListOperations:input_type -> raftmq.v1.ListOperationsRequest
-	47, // 72: raftmq.v1.Cluster.GetOperation:input_type -> raftmq.v1.GetOperationRequest
-	49, // 73: raftmq.v1.Cluster.CancelOperation:input_type -> raftmq.v1.CancelOperationRequest
-	14, // 74: raftmq.v1.Cluster.DescribeCluster:output_type -> raftmq.v1.DescribeClusterResponse
-	17, // 75: raftmq.v1.Cluster.ListReplicas:output_type -> raftmq.v1.ListReplicasResponse
-	19, // 76: raftmq.v1.Cluster.TransferLeader:output_type -> raftmq.v1.TransferLeaderResponse
-	8,  // 77: raftmq.v1.Cluster.RaiseClusterVersion:output_type -> raftmq.v1.RaiseClusterVersionResponse
-	25, // 78: raftmq.v1.Cluster.AddNode:output_type -> raftmq.v1.AddNodeResponse
-	27, // 79: raftmq.v1.Cluster.DrainNode:output_type -> raftmq.v1.DrainNodeResponse
-	29, // 80: raftmq.v1.Cluster.RemoveNode:output_type -> raftmq.v1.RemoveNodeResponse
-	33, // 81: raftmq.v1.Cluster.MoveReplica:output_type -> raftmq.v1.MoveReplicaResponse
-	32, // 82: raftmq.v1.Cluster.ChangeReplicationFactor:output_type -> raftmq.v1.ChangeReplicationFactorResponse
-	35, // 83: raftmq.v1.Cluster.RepairNode:output_type -> raftmq.v1.RepairNodeResponse
-	37, // 84: raftmq.v1.Cluster.Balance:output_type -> raftmq.v1.BalanceResponse
-	39, // 85: raftmq.v1.Cluster.Recover:output_type -> raftmq.v1.RecoverResponse
-	44, // 86: raftmq.v1.Cluster.GiveUpLostRecords:output_type -> raftmq.v1.GiveUpLostRecordsResponse
-	46, // 87: raftmq.v1.Cluster.ListOperations:output_type -> raftmq.v1.ListOperationsResponse
-	48, // 88: raftmq.v1.Cluster.GetOperation:output_type -> raftmq.v1.GetOperationResponse
-	50, // 89: raftmq.v1.Cluster.CancelOperation:output_type -> raftmq.v1.CancelOperationResponse
-	74, // [74:90] is the sub-list for method output_type
-	58, // [58:74] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	44, // 50: raftmq.v1.RestoreLostRecordsRequest.entries:type_name -> raftmq.v1.LogEntryCopy
+	58, // 51: raftmq.v1.RestoreLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 52: raftmq.v1.GiveUpLostRecordsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	58, // 53: raftmq.v1.ListOperationsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	20, // 54: raftmq.v1.ListOperationsResponse.operations:type_name -> raftmq.v1.Operation
+	58, // 55: raftmq.v1.GetOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
+	20, // 56: raftmq.v1.GetOperationResponse.operation:type_name -> raftmq.v1.Operation
+	58, // 57: raftmq.v1.CancelOperationResponse.header:type_name -> raftmq.v1.ResponseHeader
+	20, // 58: raftmq.v1.CancelOperationResponse.operation:type_name -> raftmq.v1.Operation
+	59, // 59: raftmq.v1.NodeView.ClientCertificatesEntry.value:type_name -> google.protobuf.Timestamp
+	3,  // 60: raftmq.v1.Cluster.DescribeCluster:input_type -> raftmq.v1.DescribeClusterRequest
+	15, // 61: raftmq.v1.Cluster.ListReplicas:input_type -> raftmq.v1.ListReplicasRequest
+	18, // 62: raftmq.v1.Cluster.TransferLeader:input_type -> raftmq.v1.TransferLeaderRequest
+	7,  // 63: raftmq.v1.Cluster.RaiseClusterVersion:input_type -> raftmq.v1.RaiseClusterVersionRequest
+	24, // 64: raftmq.v1.Cluster.AddNode:input_type -> raftmq.v1.AddNodeRequest
+	26, // 65: raftmq.v1.Cluster.DrainNode:input_type -> raftmq.v1.DrainNodeRequest
+	28, // 66: raftmq.v1.Cluster.RemoveNode:input_type -> raftmq.v1.RemoveNodeRequest
+	30, // 67: raftmq.v1.Cluster.MoveReplica:input_type -> raftmq.v1.MoveReplicaRequest
+	31, // 68: raftmq.v1.Cluster.ChangeReplicationFactor:input_type -> raftmq.v1.ChangeReplicationFactorRequest
+	34, // 69: raftmq.v1.Cluster.RepairNode:input_type -> raftmq.v1.RepairNodeRequest
+	36, // 70: raftmq.v1.Cluster.Balance:input_type -> raftmq.v1.BalanceRequest
+	38, // 71: raftmq.v1.Cluster.Recover:input_type -> raftmq.v1.RecoverRequest
+	43, // 72: raftmq.v1.Cluster.RestoreLostRecords:input_type -> raftmq.v1.RestoreLostRecordsRequest
+	46, // 73: raftmq.v1.Cluster.GiveUpLostRecords:input_type -> raftmq.v1.GiveUpLostRecordsRequest
+	48, // 74: raftmq.v1.Cluster.ListOperations:input_type -> raftmq.v1.ListOperationsRequest
+	50, // 75: raftmq.v1.Cluster.GetOperation:input_type -> raftmq.v1.GetOperationRequest
+	52, // 76: raftmq.v1.Cluster.CancelOperation:input_type -> raftmq.v1.CancelOperationRequest
+	14, // 77: raftmq.v1.Cluster.DescribeCluster:output_type -> raftmq.v1.DescribeClusterResponse
+	17, // 78: raftmq.v1.Cluster.ListReplicas:output_type -> raftmq.v1.ListReplicasResponse
+	19, // 79: raftmq.v1.Cluster.TransferLeader:output_type -> raftmq.v1.TransferLeaderResponse
+	8,  // 80: raftmq.v1.Cluster.RaiseClusterVersion:output_type -> raftmq.v1.RaiseClusterVersionResponse
+	25, // 81: raftmq.v1.Cluster.AddNode:output_type -> raftmq.v1.AddNodeResponse
+	27, // 82: raftmq.v1.Cluster.DrainNode:output_type -> raftmq.v1.DrainNodeResponse
+	29, // 83: raftmq.v1.Cluster.RemoveNode:output_type -> raftmq.v1.RemoveNodeResponse
+	33, // 84: raftmq.v1.Cluster.MoveReplica:output_type -> raftmq.v1.MoveReplicaResponse
+	32, // 85: raftmq.v1.Cluster.ChangeReplicationFactor:output_type -> raftmq.v1.ChangeReplicationFactorResponse
+	35, // 86: raftmq.v1.Cluster.RepairNode:output_type -> raftmq.v1.RepairNodeResponse
+	37, // 87: raftmq.v1.Cluster.Balance:output_type -> raftmq.v1.BalanceResponse
+	39, // 88: raftmq.v1.Cluster.Recover:output_type -> raftmq.v1.RecoverResponse
+	45, // 89: raftmq.v1.Cluster.RestoreLostRecords:output_type -> raftmq.v1.RestoreLostRecordsResponse
+	47, // 90: raftmq.v1.Cluster.GiveUpLostRecords:output_type -> raftmq.v1.GiveUpLostRecordsResponse
+	49, // 91: raftmq.v1.Cluster.ListOperations:output_type -> raftmq.v1.ListOperationsResponse
+	51, // 92: raftmq.v1.Cluster.GetOperation:output_type -> raftmq.v1.GetOperationResponse
+	53, // 93: raftmq.v1.Cluster.CancelOperation:output_type -> raftmq.v1.CancelOperationResponse
+	77, // [77:94] is the sub-list for method output_type
+	60, // [60:77] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_cluster_proto_init() }
@@ -4122,7 +4307,7 @@ func file_raftmq_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftmq_v1_cluster_proto_rawDesc), len(file_raftmq_v1_cluster_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   50,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

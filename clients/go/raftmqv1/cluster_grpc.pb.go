@@ -31,6 +31,7 @@ const (
 	Cluster_RepairNode_FullMethodName              = "/raftmq.v1.Cluster/RepairNode"
 	Cluster_Balance_FullMethodName                 = "/raftmq.v1.Cluster/Balance"
 	Cluster_Recover_FullMethodName                 = "/raftmq.v1.Cluster/Recover"
+	Cluster_RestoreLostRecords_FullMethodName      = "/raftmq.v1.Cluster/RestoreLostRecords"
 	Cluster_GiveUpLostRecords_FullMethodName       = "/raftmq.v1.Cluster/GiveUpLostRecords"
 	Cluster_ListOperations_FullMethodName          = "/raftmq.v1.Cluster/ListOperations"
 	Cluster_GetOperation_FullMethodName            = "/raftmq.v1.Cluster/GetOperation"
@@ -71,6 +72,9 @@ type ClusterClient interface {
 	// Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
 	// no leader, and any surviving node answers.
 	Recover(ctx context.Context, in *RecoverRequest, opts ...grpc.CallOption) (*RecoverResponse, error)
+	// Repairs records that damage has destroyed on every replica with their entries from a backup.
+	// Entries that a replica's hash chain does not prove to be its own are ignored.
+	RestoreLostRecords(ctx context.Context, in *RestoreLostRecordsRequest, opts ...grpc.CallOption) (*RestoreLostRecordsResponse, error)
 	// Lets readers continue past records that damage has destroyed on every replica. Each replica
 	// must respond, and records that any of them still has are kept.
 	GiveUpLostRecords(ctx context.Context, in *GiveUpLostRecordsRequest, opts ...grpc.CallOption) (*GiveUpLostRecordsResponse, error)
@@ -210,6 +214,16 @@ func (c *clusterClient) Recover(ctx context.Context, in *RecoverRequest, opts ..
 	return out, nil
 }
 
+func (c *clusterClient) RestoreLostRecords(ctx context.Context, in *RestoreLostRecordsRequest, opts ...grpc.CallOption) (*RestoreLostRecordsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RestoreLostRecordsResponse)
+	err := c.cc.Invoke(ctx, Cluster_RestoreLostRecords_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) GiveUpLostRecords(ctx context.Context, in *GiveUpLostRecordsRequest, opts ...grpc.CallOption) (*GiveUpLostRecordsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GiveUpLostRecordsResponse)
@@ -284,6 +298,9 @@ type ClusterServer interface {
 	// Plans or applies a recovery of Raft groups that have permanently lost their majority. It needs
 	// no leader, and any surviving node answers.
 	Recover(context.Context, *RecoverRequest) (*RecoverResponse, error)
+	// Repairs records that damage has destroyed on every replica with their entries from a backup.
+	// Entries that a replica's hash chain does not prove to be its own are ignored.
+	RestoreLostRecords(context.Context, *RestoreLostRecordsRequest) (*RestoreLostRecordsResponse, error)
 	// Lets readers continue past records that damage has destroyed on every replica. Each replica
 	// must respond, and records that any of them still has are kept.
 	GiveUpLostRecords(context.Context, *GiveUpLostRecordsRequest) (*GiveUpLostRecordsResponse, error)
@@ -338,6 +355,9 @@ func (UnimplementedClusterServer) Balance(context.Context, *BalanceRequest) (*Ba
 }
 func (UnimplementedClusterServer) Recover(context.Context, *RecoverRequest) (*RecoverResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Recover not implemented")
+}
+func (UnimplementedClusterServer) RestoreLostRecords(context.Context, *RestoreLostRecordsRequest) (*RestoreLostRecordsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RestoreLostRecords not implemented")
 }
 func (UnimplementedClusterServer) GiveUpLostRecords(context.Context, *GiveUpLostRecordsRequest) (*GiveUpLostRecordsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GiveUpLostRecords not implemented")
@@ -588,6 +608,24 @@ func _Cluster_Recover_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_RestoreLostRecords_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RestoreLostRecordsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).RestoreLostRecords(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_RestoreLostRecords_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).RestoreLostRecords(ctx, req.(*RestoreLostRecordsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_GiveUpLostRecords_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GiveUpLostRecordsRequest)
 	if err := dec(in); err != nil {
@@ -714,6 +752,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Recover",
 			Handler:    _Cluster_Recover_Handler,
+		},
+		{
+			MethodName: "RestoreLostRecords",
+			Handler:    _Cluster_RestoreLostRecords_Handler,
 		},
 		{
 			MethodName: "GiveUpLostRecords",

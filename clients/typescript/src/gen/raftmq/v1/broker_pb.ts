@@ -1515,56 +1515,7 @@ export type GetServerInfoResponse = Message<"raftmq.v1.GetServerInfoResponse"> &
    * The API level of this node, for clients that need a particular call or field. It increases by
    * one with the first addition after a release, and what a level added keeps its meaning. During a
    * rolling upgrade, nodes may report different levels.
-   *
-   * - 1: everything not listed below.
-   * - 2: ProduceStream, Subscribe.
-   * - 3: `message_id`, operations.
-   * - 4: AlterTopic, `any_replica`.
-   * - 5: DescribeProducers, `InitProducerRequest.count`.
-   * - 6: the Queue, Exchanges and Groups services, quotas, `positions` and `as_far_as_known` of
-   *   ListOffsetsRequest, `FetchRequest.topic_id`.
-   * - 7: RaiseClusterVersion, Recover, the Backup service, `GetMetadataResponse.time_ms`.
-   * - 8: the Access service.
-   * - 9: DeleteRecords, more partitions by AlterTopic, `ResponseHeader.topic_partitions`,
-   *   `CommitOffsetsRequest.rewind`, DropParked, the Monitoring service.
-   * - 10: Balance, `Operation.plan`, Logout.
-   * - 11: the Transactions service, `transaction` of requests, `isolation` of reads, log
-   *   compaction.
-   * - 12: CreateTopics, topics created with their queue groups, topics that expire when unused,
-   *   labels of exchanges and bindings; Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest,
-   *   `ReceiveResponse.ready`, `ReleaseRequest.undelivered`, `ExtendRequest.alone`, the settings of
-   *   queue groups from `depth_counts_leased` on; ListTemporaryQueues; the Plans service;
-   *   ListConcerns, FindKey and the other Monitoring methods that the console uses.
-   * - 13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`, `only_existing_group`
-   *   and `reuse_attempt_id` of ReceiveRequest; `sqs_settings` of topics, `leader_node_id` and
-   *   `despite_absent_nodes` of CreateTopicRequest; CreateAccessKey, DeleteAccessKey,
-   *   ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
-   * - 14: `DeleteTopicRequest.protocol`; Publish reaches the transient queues of AMQP clients;
-   *   `worker_weight` and `worker_priority` of ReceiveRequest;
-   *   topics are created, and partitions added, while a minority of their replicas is down;
-   *   `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and
-   *   CancelScheduledRequest; priorities up to 255, `SeekGroupRequest.forget_record_ids`,
-   *   `ProduceRequest.former_record_ids`, and the settings of queue groups from `delay` on;
-   *   CreateVirtualHost, DeleteVirtualHost, ListVirtualHosts, RESOURCE_KIND_BINDING and
-   *   `ListRulesRequest.include_bindings`;
-   *   SetPolicy, DeletePolicy, ListPolicies and `QueueGroupInfo.effective_settings`;
-   *   `DeleteTopicRequest.topic_id`, `assignments` of CreateTopicRequest and
-   *   AlterTopicRequest; `resume_sequence`, `keeps_nulls`, `no_value` and `kafka_timestamp_ms`;
-   *   AlterScramCredentials and `User.scram_credentials`;
-   *   the Mirrors service, `mirror_source` of topics, and `CommitOffsetsRequest.from_mirror`;
-   *   ListConnections, CloseConnection, MoveBack and `GetHistoryRequest.queue`.
-   * - 15: `topic_id` of ProduceRequest, ReceiveRequest and PurgeRequest;
-   *   AlterVirtualHost, `VirtualHost.default_queue_type`, `ListConnectionsRequest.include_channels`;
-   *   DescribeLineage, DemoteTopic, DemotePartition, ReplaceTopic,
-   *   `AppendMirroredRequest.mirror_source`, `FenceMirrorRequest.epoch`;
-   *   ListQueuePages, ReadQueueRange, BeginQueueCopy, WriteQueueRange;
-   *   ListLogEnds;
-   *   VerifySeals, SignRecords, `ReportSourceRequest.comparison`,
-   *   `ListUsersRequest.include_verifiers`, `QueueCounts.done_after_unfinished`,
-   *   `MirroredPartition.inherited_comparison`, `CreateAccessKeyRequest.copy`,
-   *   `AccessKey.seed_fingerprint`.
-   * - 16: GiveUpLostRecords, ChangeReplicationFactor, `MoveReplicaRequest.node_ids`;
-   *   `ProduceRequest.check_records`.
+   * proto/README.md in raftmq's repository lists what each level added.
    *
    * @generated from field: uint32 api_level = 3;
    */
