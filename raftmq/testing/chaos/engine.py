@@ -129,7 +129,7 @@ def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
     ]
     if experiment.application is not None and tls:
         loads.append(
-            ("application", "TLS certificates cannot be passed to the application, so it needs a cluster without TLS")
+            ("application", "to run an application on a secured cluster, set its 'login' instead of 'cluster.tls'")
         )
     if experiment.storage is not None and tls:
         loads.append(("storage", "the backup and the mirror of an experiment need a cluster without TLS"))
