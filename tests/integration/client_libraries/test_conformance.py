@@ -33,13 +33,17 @@ def verdict_of(command: list[str], arguments: list[str], directory: Path, **vari
     return verdict
 
 
+@pytest.fixture(scope="session")
+def go_program(go_library: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("program")
+    run_build([tool("go"), "build", "-o", f"{directory}/", "./cmd/conformance"], go_library)
+    return directory / "conformance"
+
+
 @pytest.fixture(params=["python", "go", "typescript"])
-def program(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
+def program(request: pytest.FixtureRequest) -> list[str]:
     if request.param == "go":
-        run_build(
-            [tool("go"), "build", "-o", f"{tmp_path}/", "./cmd/conformance"], request.getfixturevalue("go_library")
-        )
-        return [str(tmp_path / "conformance")]
+        return [str(request.getfixturevalue("go_program"))]
     if request.param == "typescript":
         return [tool("node"), str(request.getfixturevalue("typescript_library") / "dist/programs/conformance.js")]
     return [sys.executable, "-m", "raftmq.testing.conformance.program"]
