@@ -7,6 +7,7 @@ import io.grpc.Metadata;
 import io.grpc.StatusRuntimeException;
 import io.grpc.stub.AbstractBlockingStub;
 import java.io.IOException;
+import java.security.cert.CertificateException;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.List;
@@ -23,7 +24,7 @@ final class Cluster implements AutoCloseable {
     private final List<ManagedChannel> nodes;
     private final AtomicInteger turn = new AtomicInteger();
 
-    Cluster(List<String> addresses) throws IOException {
+    Cluster(List<String> addresses) throws IOException, CertificateException {
         ChannelCredentials credentials = Login.fromEnvironment();
         nodes = addresses.stream().map(address -> connect(address, credentials)).toList();
     }

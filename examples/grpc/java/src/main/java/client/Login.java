@@ -13,11 +13,15 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.security.cert.CertificateException;
+import java.security.cert.CertificateFactory;
+import java.security.cert.X509Certificate;
+import java.util.ArrayList;
 import java.util.Base64;
+import java.util.List;
 import java.util.concurrent.Executor;
 import java.util.regex.MatchResult;
 import java.util.regex.Pattern;
-import java.util.stream.Collectors;
 
 /** TLS and a password, from the variables RAFTMQ_TLS, RAFTMQ_USER and RAFTMQ_PASSWORD_FILE. */
 final class Login extends CallCredentials {
@@ -27,15 +31,16 @@ final class Login extends CallCredentials {
         authorization = "Basic " + Base64.getEncoder().encodeToString((user + ":" + password).getBytes(UTF_8));
     }
 
-    static ChannelCredentials fromEnvironment() throws IOException {
+    static ChannelCredentials fromEnvironment() throws IOException, CertificateException {
         if (variable("RAFTMQ_TLS").isEmpty()) {
             return InsecureChannelCredentials.create();
         }
         // The file holds the certificate authorities, after the client's key and certificate if it has any.
         String pem = readFile("RAFTMQ_TLS");
-        var tls = TlsChannelCredentials.newBuilder().trustManager(blocks(pem, "CERTIFICATE"));
+        List<String> certificates = blocks(pem, "CERTIFICATE");
+        var tls = TlsChannelCredentials.newBuilder().trustManager(stream(certificates));
         if (pem.contains("PRIVATE KEY")) {
-            tls.keyManager(blocks(pem, "CERTIFICATE"), blocks(pem, "PRIVATE KEY"));
+            tls.keyManager(stream(chain(certificates)), stream(blocks(pem, "PRIVATE KEY")));
         }
         if (variable("RAFTMQ_USER").isEmpty()) {
             return tls.build();
@@ -63,9 +68,27 @@ final class Login extends CallCredentials {
         return Files.readString(Path.of(variable(name))).replaceFirst("^\uFEFF", "");
     }
 
-    private static InputStream blocks(String pem, String label) {
+    /** Returns the first certificate, followed by those that lead to its root. Java accepts no other order. */
+    private static List<String> chain(List<String> certificates) throws CertificateException {
+        var factory = CertificateFactory.getInstance("X.509");
+        List<X509Certificate> parsed = factory.generateCertificates(stream(certificates)).stream()
+                .map(X509Certificate.class::cast)
+                .toList();
+        var subjects = parsed.stream().map(X509Certificate::getSubjectX500Principal).toList();
+        List<String> chain = new ArrayList<>();
+        for (int i = 0; i >= 0 && !chain.contains(certificates.get(i)); ) {
+            chain.add(certificates.get(i));
+            i = subjects.indexOf(parsed.get(i).getIssuerX500Principal());
+        }
+        return chain;
+    }
+
+    private static List<String> blocks(String pem, String label) {
         var block = Pattern.compile("-----BEGIN %s-----[^-]+-----END %<s-----".formatted(label));
-        String found = block.matcher(pem).results().map(MatchResult::group).collect(Collectors.joining("\n"));
-        return new ByteArrayInputStream(found.getBytes(UTF_8));
+        return block.matcher(pem).results().map(MatchResult::group).toList();
+    }
+
+    private static InputStream stream(List<String> blocks) {
+        return new ByteArrayInputStream(String.join("\n", blocks).getBytes(UTF_8));
     }
 }
