@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.testing.history.cluster_launcher import configuration
+from raftmq.testing.cluster_launcher import configuration
 
 CLIENTS = Path(__file__).parent.parent / "clients"
 PROGRAMS = {
