@@ -26,7 +26,7 @@ def test_a_port_with_a_listener_is_not_free() -> None:
             free_ports(1, range(port, port + 1))
 
 
-def test_a_configuration_takes_times_and_limits_of_its_pattern(tmp_path: Path) -> None:
+def test_local_cluster_config_copies_timeouts_and_limits_from_a_template(tmp_path: Path) -> None:
     pattern = ClusterConfig(
         cluster="real",
         nodes=(NodeEntry(id=7, client_port=1, peer_port=2, http_port=3, data=tmp_path),),

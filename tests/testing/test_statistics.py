@@ -1,4 +1,4 @@
-"""From times to percentiles and series."""
+"""Tests the percentiles and time series that are computed from samples."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ def sample(at: float, latency: float = 0.0, records: int = 1, partition: int = 0
     return Sample(partition, at, latency, records)
 
 
-def test_percentiles_are_over_records_not_batches() -> None:
+def test_latency_percentiles_are_weighted_by_records() -> None:
     spread = statistics.latencies([sample(1, 0.5, records=1), sample(2, 0.1, records=99)])
     assert spread == (0.1, 0.1, 0.1, 0.5)
 
 
-def test_percentiles_by_nearest_rank() -> None:
+def test_percentiles_use_the_nearest_rank() -> None:
     assert statistics.percentiles([float(value) for value in range(100, 0, -1)]) == (50, 95, 99, 100)
     assert statistics.percentiles([7.0]) == (7, 7, 7, 7)
 
 
-def test_the_rate_is_to_the_last_answer() -> None:
+def test_rate_is_measured_up_to_the_last_response() -> None:
     assert statistics.rate([sample(12, records=30), sample(14, records=10)], began=10) == 10
     assert statistics.rate([], began=10) == 0
 
 
-def test_throughput_shows_seconds_in_which_nothing_came_and_leaves_the_last_out() -> None:
+def test_throughput_series_includes_empty_seconds_and_drops_the_last() -> None:
     samples = [sample(10.5, records=3), sample(10.9, records=4), sample(12.1, records=5), sample(13.2, records=1)]
     assert statistics.throughput(samples, began=10) == [(0, 7), (1, 0), (2, 5)]
 
 
-def test_a_run_of_less_than_a_second_is_one_point() -> None:
+def test_throughput_series_of_a_subsecond_run_has_one_point() -> None:
     assert statistics.throughput([sample(10.5, records=3)], began=10) == [(0, 3)]
     assert statistics.throughput([], began=10) == []
 
@@ -53,17 +53,17 @@ def test_latency_over_time_is_in_milliseconds_and_skips_empty_seconds() -> None:
         (7.0, 9.0, 0.0),  # nothing came afterwards that could end one
     ],
 )
-def test_the_longest_pause_that_touches_an_interval(since: float, until: float, pause: float) -> None:
+def test_longest_pause_includes_pauses_that_overlap_the_interval(since: float, until: float, pause: float) -> None:
     assert statistics.longest_pause([sample(at) for at in (5.5, 0, 1, 5, 6)], since, until) == pause
 
 
-def test_the_slope_of_a_line_and_of_nothing() -> None:
+def test_slope_is_the_linear_fit_or_zero_for_degenerate_input() -> None:
     assert statistics.slope([(0, 10), (1, 12), (2, 14)]) == pytest.approx(2)
     assert statistics.slope([(0, 10), (1, 10)]) == 0
     assert statistics.slope([(3, 10), (3, 20)]) == 0
     assert statistics.slope([]) == 0
 
 
-def test_what_has_risen_counts_only_what_was_there_before_and_still_is() -> None:
+def test_counter_increase_covers_only_keys_in_both_samples() -> None:
     assert statistics.risen({0: 3, 1: 1, 2: 7}, {0: 5, 1: 1, 9: 4}) == 2
     assert statistics.risen({}, {1: 1}) == 0

@@ -1,4 +1,4 @@
-"""A world in which no fault has any effect: what is asked of it is written down, and not done."""
+"""A fake run context in which no fault has any effect. Requested actions are recorded but not carried out."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ NOBODY = 2**22 + 1
 
 
 class StubbornProcesses:
-    """Nodes that no signal reaches. All of them have the id of one process that does nothing."""
+    """Fake nodes that ignore every signal. They all report the pid of one idle process."""
 
     def __init__(self, config: ClusterConfig, folder: Path, pid: int | None, done: list[str]) -> None:
         self.config = config
@@ -73,7 +73,7 @@ class StubbornProcesses:
 
 
 class StubbornWorker:
-    """A worker of the load that no signal reaches."""
+    """A fake workload worker that ignores every signal."""
 
     def __init__(self, name: str, pid: int, done: list[str]) -> None:
         self.name = name
@@ -94,7 +94,7 @@ class StubbornWorker:
 
 
 class IdleProxies:
-    """Links that carry everything, whatever is put on them."""
+    """Fake proxies that pass all traffic, whichever toxics are added."""
 
     def __init__(self, listen: dict[str, int], done: list[str]) -> None:
         self.listen = listen
@@ -114,7 +114,7 @@ class IdleProxies:
 
 
 class Idle:
-    """A client of a cluster that answers, and does nothing of what it is asked to."""
+    """A fake client whose cluster responds but carries out no request."""
 
     def __init__(self, done: list[str]) -> None:
         self._done = done
@@ -157,8 +157,8 @@ class Idle:
         raise NotReady("there is nothing to read")
 
 
-class LeadsAll:
-    """Node 1 leads everything, and answers."""
+class SingleLeaderObserver:
+    """A fake observer that reports node 1 as the leader of everything."""
 
     def __init__(self, nodes: Iterable[NodeId]) -> None:
         self.answering = dict.fromkeys(nodes, True)
@@ -175,7 +175,10 @@ class LeadsAll:
 async def arena(
     folder: Path, *, nodes: int = 3, proxied: bool = True, alive: bool = True
 ) -> AsyncIterator[tuple[RunContext, list[str]]]:
-    """The world, and what was asked of it. `alive`: nodes have a process, and a server answers behind each proxy."""
+    """Yield the run context and the list of requested actions.
+
+    With `alive`, the nodes have a process and a server responds behind each proxy.
+    """
     done: list[str] = []
     built = topology.build(ClusterPlan(nodes=nodes), folder, proxied=proxied, workers=[WORKER])
     for node in built.config.nodes:
@@ -203,7 +206,7 @@ async def arena(
     processes.log_file(N1).write_text(
         f"event='starting' pid={processes.pid(N1)}\nevent='leadership began' group=1 term=1\n"
     )
-    observer = cast(Any, LeadsAll(built.nodes))
+    observer = cast(Any, SingleLeaderObserver(built.nodes))
     try:
         yield (
             RunContext(
@@ -237,7 +240,7 @@ async def arena(
 
 
 async def _answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """As a gRPC server does: a pong for every ping; it ends the connection when the other side has."""
+    """Answer each ping with a pong, as a gRPC server does, and close the connection when the peer does."""
     buffered = b""
     with contextlib.suppress(ConnectionError):
         while data := await reader.read(65536):

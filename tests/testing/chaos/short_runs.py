@@ -1,5 +1,4 @@
-"""Short experiments on real nodes. A machine that stalls in the middle of one makes it INVALID: it has shown nothing,
-and runs again."""
+"""Runs short experiments on real nodes. If the machine stalls during one, its verdict is INVALID and it runs again."""
 
 from __future__ import annotations
 
@@ -30,13 +29,13 @@ faults: {faults}
 
 
 def short(faults: str, duration: int = 10, *, acknowledged: int = 300, tls: bool = False) -> Experiment:
-    """The bounds are for a cluster that never comes back, not for a slow machine."""
+    """Build a short experiment. Its bounds catch a cluster that never recovers, and tolerate a slow machine."""
     text = SHORT.format(faults=faults, duration=duration, acknowledged=acknowledged, tls=str(tls).lower())
     return parse(text, source="short.yml")
 
 
 async def run(plan: Experiment, folder: Path, previous_release: Path | None = None) -> tuple[Path, Verdict, History]:
-    """The folder of the run that counts, its verdict and its events."""
+    """Return the folder, verdict and events of the first valid attempt, or of the last one."""
     for attempt in range(1, ATTEMPTS + 1):
         place = folder / f"run{attempt}"
         settings = Settings(place, 1, sys.executable, LocalCluster, previous_release=previous_release)

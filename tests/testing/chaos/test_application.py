@@ -72,7 +72,7 @@ def verdict(events: History) -> Verdict:
     return judge(parse(TEXT, source="x"), events, [FIRED])
 
 
-def test_an_application_that_recovers_passes() -> None:
+def test_application_that_recovers_passes_the_experiment() -> None:
     found = verdict(recorded())
     assert (found.level, found.reasons) == (Level.PASS, ())
     assert found.figures["application"]["queue tasks"]["resumed_after_s"] == [2.0]
@@ -96,18 +96,18 @@ def test_a_report_describes_properties_without_their_ids() -> None:
         ),
     ],
 )
-def test_each_violation_fails_the_run(event: Event, reason: str) -> None:
+def test_each_application_violation_fails_the_chaos_run(event: Event, reason: str) -> None:
     found = verdict(recorded(event))
     assert found.level is Level.FAIL
     assert [one[: len(reason)] for one in found.reasons] == [reason]
 
 
-def test_resuming_too_late_fails_the_run() -> None:
+def test_application_that_resumes_too_late_fails_the_chaos_run() -> None:
     (reason,) = verdict(recorded(resumes_at=40)).reasons
     assert reason.startswith("application-resumes: queue tasks made progress 37.0 s after the fault")
 
 
-def test_an_application_that_is_idle_after_the_faults_makes_it_invalid() -> None:
+def test_chaos_run_is_invalid_if_the_application_is_idle_after_the_faults() -> None:
     late_fault = [
         {"t": 20 * SECOND, "f": "fault", "type": "inject", "fault": 1, "name": "kill node 1"},
         {"t": 21 * SECOND, "f": "fault", "type": "heal", "fault": 1},
@@ -117,7 +117,7 @@ def test_an_application_that_is_idle_after_the_faults_makes_it_invalid() -> None
     assert says(" ".join(found.reasons), "no-message-was-processed-after-last")
 
 
-def test_dead_letters_are_no_evidence_and_the_summary_counts_them() -> None:
+def test_dead_letters_do_not_count_as_application_progress() -> None:
     found = verdict(recorded(progress(50, 9, 0, dead_letters=9, retries=3)))
     assert found.level is Level.INVALID
     assert says(" ".join(found.reasons), "application-processed-only", source="queue tasks")
@@ -126,23 +126,23 @@ def test_dead_letters_are_no_evidence_and_the_summary_counts_them() -> None:
 
 
 @pytest.mark.parametrize(("hits", "level"), [(2, Level.INVALID), (3, Level.PASS)])
-def test_a_repeating_fault_must_hit_as_often_as_it_says(hits: int, level: Level) -> None:
+def test_chaos_run_is_invalid_if_a_repeating_fault_has_too_few_hits(hits: int, level: Level) -> None:
     kills = "faults: [{fault: application, when: received, repeat: {end: 9, lasts: [1, 1], pause: [1, 1], hits: 3}}]"
     assert judge(parse(TEXT + kills, source="x"), recorded(), [FIRED | {"repeat_of": 0}] * hits).level is level
 
 
-def test_the_summary_shows_output_with_brackets_as_it_is() -> None:
+def test_summary_prints_brackets_in_application_output_literally() -> None:
     console = Console(width=300)
     with console.capture() as captured:
         console.print(summary._properties(verdict(recorded(process(61, "checked", status=1, output=["[/tmp/x] [a]"])))))
     assert "[/tmp/x] [a]" in captured.get()
 
 
-def test_final_counts_that_could_not_be_read_make_it_invalid() -> None:
+def test_chaos_run_is_invalid_if_the_final_counts_are_unreadable() -> None:
     assert verdict(recorded({"t": 59 * SECOND, "f": "drained", "complete": False})).level is Level.INVALID
 
 
-def test_the_report_shows_the_output_among_the_faults(tmp_path: Path) -> None:
+def test_report_interleaves_application_output_with_the_faults(tmp_path: Path) -> None:
     events = recorded()
     page.write(tmp_path / "report.html", parse(TEXT, source="x"), verdict(events), events, seed=1)
     table = (tmp_path / "report.html").read_text().partition('class="card log"')[2]
@@ -168,12 +168,12 @@ def test_the_report_shows_the_output_among_the_faults(tmp_path: Path) -> None:
         ("  queues: [{amqp: tasks}]\n  groups: [audit]\n  check: verify", "", message("nothing-can-be-verified")),
     ],
 )
-def test_a_mistake_is_rejected(old: str, new: str, problem) -> None:
+def test_invalid_application_section_of_an_experiment_is_rejected(old: str, new: str, problem) -> None:
     with pytest.raises(ExperimentError, match=problem):
         parse(TEXT.replace(old, new), source="x")
 
 
-def test_an_application_replaces_the_built_in_workloads_and_runs_beside_its_file() -> None:
+def test_application_replaces_the_built_in_workloads_and_runs_in_its_directory() -> None:
     plan = load(EXAMPLES / "orders-naive.yml")
     assert plan.workloads == ()
     assert plan.application is not None
@@ -181,7 +181,7 @@ def test_an_application_replaces_the_built_in_workloads_and_runs_beside_its_file
     assert Experiment.model_validate_json(plan.model_dump_json()) == plan
 
 
-def test_every_address_of_an_application_is_a_proxy(tmp_path: Path) -> None:
+def test_application_reaches_every_listener_through_a_proxy(tmp_path: Path) -> None:
     built = topology.build(ClusterPlan(), tmp_path, proxied=True, for_applications=True)
     variables = built.client_environment
     names = {"clients": "BOOTSTRAP", "kafka": "KAFKA_BOOTSTRAP", "amqp": "AMQP_URLS", "sqs": "SQS_ENDPOINTS"}
@@ -225,7 +225,7 @@ async def test_signals_reach_the_children_and_a_killed_process_is_revived(enviro
     assert worker.pid is None
 
 
-async def test_a_crash_is_final_unless_restarts_are_allowed(
+async def test_application_process_restarts_after_a_crash_only_if_allowed(
     environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process_runner, "RESTART_DELAY_S", 0)
@@ -240,7 +240,9 @@ async def test_a_crash_is_final_unless_restarts_are_allowed(
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize(("version", "level"), [("naive", Level.FAIL), ("idempotent", Level.PASS)])
-async def test_the_order_example(tmp_path: Path, version: str, level: Level) -> None:
+async def test_naive_order_example_fails_and_the_idempotent_one_passes(
+    tmp_path: Path, version: str, level: Level
+) -> None:
     _, found, _ = await short_runs.run(load(EXAMPLES / f"orders-{version}.yml"), tmp_path)
     assert found.level is level, found.reasons
     assert bool(re.search("was billed [2-9] times", " ".join(found.reasons))) is (level is Level.FAIL)

@@ -30,14 +30,14 @@ GOOD = History(committed={0: 10, 2: 99}, aborted={1}, received=set(WHOLE), lost_
         ({"acknowledged": {WHOLE[0]: 20}, "received_after": {WHOLE[0]}}, ["two intervals"]),
     ],
 )
-def test_the_verdict_names_each_violation(changes: dict[str, Any], expected: list[str]) -> None:
+def test_bucket_restore_verdict_names_each_violation(changes: dict[str, Any], expected: list[str]) -> None:
     violations = replace(GOOD, **changes).violations()
     assert all(word in violation for word, violation in zip(expected, violations, strict=True)), violations
 
 
 @pytest.mark.slow
 @pytest.mark.integration
-async def test_the_cluster_comes_back_from_the_bucket_alone(tmp_path: Path) -> None:
+async def test_cluster_is_restored_from_the_bucket_after_losing_all_disks(tmp_path: Path) -> None:
     history = await bucket_restore.run(
         tmp_path, sys.executable, find_weed() or pytest.skip(NOT_INSTALLED), LocalCluster, print
     )

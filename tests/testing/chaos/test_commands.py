@@ -1,4 +1,4 @@
-"""``raftmq chaos``: exit codes, and words for people."""
+"""Tests the exit codes and output of ``raftmq chaos``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.testing.history.events import final, good
 runner = CliRunner()
 
 
-def test_check_judges_a_run_again_and_draws_its_report(tmp_path: Path) -> None:
+def test_chaos_check_writes_the_verdict_and_report_of_a_recorded_run(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "check", str(write_run_directory(tmp_path, *good()))])
     assert done.exit_code == 0, done.output
     assert "x: PASS" in done.output
@@ -29,7 +29,7 @@ def test_check_judges_a_run_again_and_draws_its_report(tmp_path: Path) -> None:
     assert "PASS" in (tmp_path / REPORT_FILE).read_text()
 
 
-def test_a_violation_is_exit_code_1_with_its_evidence(tmp_path: Path) -> None:
+def test_chaos_check_exits_with_1_and_evidence_on_a_violation(tmp_path: Path) -> None:
     done = runner.invoke(
         build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), final(99, offset=7))), "--json"]
     )
@@ -39,7 +39,7 @@ def test_a_violation_is_exit_code_1_with_its_evidence(tmp_path: Path) -> None:
     assert "no-phantom: records/0 offset 7: value 99 was never sent" in told["reasons"]
 
 
-def test_a_run_that_shows_nothing_is_exit_code_5(tmp_path: Path) -> None:
+def test_chaos_check_exits_with_5_if_a_fault_did_not_fire(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), fired=False))])
     assert done.exit_code == 5
     assert says(done.output, "did-not-fire")
@@ -58,33 +58,33 @@ def test_a_run_that_shows_nothing_is_exit_code_5(tmp_path: Path) -> None:
         ["run", "kill-leader", "--previous-release", "/bin/sh"],
     ],
 )
-def test_wrong_usage_is_exit_code_2(tmp_path: Path, arguments: list[str]) -> None:
+def test_chaos_command_exits_with_2_on_a_usage_error(tmp_path: Path, arguments: list[str]) -> None:
     done = runner.invoke(build(), ["chaos", *(argument.format(folder=tmp_path) for argument in arguments)])
     assert done.exit_code == 2, done.output
 
 
 @pytest.mark.parametrize("name", ["ring", "moving-replicas", "drained-node"])
-def test_a_configuration_with_too_few_nodes_is_refused(tmp_path: Path, name: str) -> None:
+def test_chaos_run_rejects_a_config_with_too_few_nodes(tmp_path: Path, name: str) -> None:
     done = runner.invoke(build(), ["chaos", "run", name, "--config", "cluster.yml", "--directory", str(tmp_path / "r")])
     assert done.exit_code == 2, done.output
     assert says(" ".join(done.output.split()), "nodes-to-have-effect-this-cluster", nodes=3)
     assert not (tmp_path / "r").exists()
 
 
-def test_a_folder_that_is_there_is_not_run_into(tmp_path: Path) -> None:
+def test_chaos_run_rejects_an_existing_output_directory(tmp_path: Path) -> None:
     done = runner.invoke(build(), ["chaos", "run", "kill-leader", "--directory", str(tmp_path)])
     assert done.exit_code == 2
     assert says(done.output, "already-exists")
 
 
-def test_list_names_every_experiment() -> None:
+def test_chaos_list_includes_the_shipped_experiments() -> None:
     done = runner.invoke(build(), ["chaos", "list", "--json"])
     assert done.exit_code == 0
     names = [listed["name"] for listed in json.loads(done.stdout)]
     assert {"kill-leader", "isolate-leader", "power-cut"} <= set(names)
 
 
-def test_make_chaos_names_experiments_that_there_are() -> None:
+def test_make_chaos_names_only_existing_experiments() -> None:
     text = Path("Makefile").read_text().partition("CHAOS ?= ")[2].partition("\n\n")[0]
     names = text.replace("\\\n", " ").split()
     assert len(names) >= 19
@@ -92,14 +92,14 @@ def test_make_chaos_names_experiments_that_there_are() -> None:
 
 
 @pytest.mark.parametrize("command", [["run"], ["check"], []])
-def test_help_tells_the_exit_codes(command: list[str]) -> None:
+def test_chaos_help_mentions_the_invalid_and_unavailable_verdicts(command: list[str]) -> None:
     done = runner.invoke(build(), ["chaos", *command, "--help"])
     assert "UNAVAILABLE" in done.output
     assert "INVALID" in done.output
 
 
 @pytest.mark.parametrize("options", [[], ["--application"]])
-def test_new_writes_a_valid_experiment_and_its_schema(tmp_path: Path, options: list[str]) -> None:
+def test_chaos_new_writes_a_valid_experiment_and_its_schema(tmp_path: Path, options: list[str]) -> None:
     file = tmp_path / "chaos" / "2024.yml"
     done = runner.invoke(build(), ["chaos", "new", str(file), *options])
     assert done.exit_code == 0, done.output
@@ -126,7 +126,9 @@ def test_new_writes_a_valid_experiment_and_its_schema(tmp_path: Path, options: l
         ([], {"fired": False, "error": "\x1b[31m<no>"}, {"verdict": "error", "fault 1: kill node 1": "error"}),
     ],
 )
-def test_junit_output(tmp_path: Path, more: list[Any], fault: dict[str, Any], results: dict[str, str]) -> None:
+def test_chaos_check_writes_failures_and_errors_as_junit_xml(
+    tmp_path: Path, more: list[Any], fault: dict[str, Any], results: dict[str, str]
+) -> None:
     file = tmp_path / "out" / "junit.xml"
     runner.invoke(
         build(), ["chaos", "check", str(write_run_directory(tmp_path, *good(), *more, **fault)), "--junit", str(file)]

@@ -1,4 +1,4 @@
-"""A run that breaks off ends in a verdict all the same."""
+"""Tests that a chaos run ends in a verdict even if it is aborted."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class NoTopics:
 
 @pytest.fixture
 def broken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The cluster comes up, and its topic cannot be made."""
+    """Start a fake cluster on which creating the topic fails."""
     monkeypatch.setattr(engine, "_mount_disks", lambda *_: "no root")
 
     async def come_up(_plan: Any, settings: Settings, _means: Any, _view: Any, stack: AsyncExitStack) -> RunContext:
@@ -64,7 +64,7 @@ async def run(folder: Path) -> Verdict:
     return verdict
 
 
-async def test_it_is_invalid_with_its_reason_and_a_report(broken: None, tmp_path: Path) -> None:
+async def test_aborted_chaos_run_is_invalid_and_still_gets_a_report(broken: None, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     verdict = await run(folder)
     assert verdict.level is Level.INVALID
@@ -76,7 +76,7 @@ async def test_it_is_invalid_with_its_reason_and_a_report(broken: None, tmp_path
     assert again == verdict
 
 
-async def test_who_judges_a_run_that_was_interrupted_is_told_so(
+async def test_interrupted_chaos_run_is_judged_invalid(
     broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     reached = asyncio.Event()
@@ -95,7 +95,9 @@ async def test_who_judges_a_run_that_was_interrupted_is_told_so(
     assert (verdict.level, verdict.reasons) == (Level.INVALID, ("the run was interrupted",))
 
 
-async def test_what_cannot_be_taken_down_is_told(broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_cleanup_failure_is_reported_in_the_verdict(
+    broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     def mount(_experiment: Any, _built: Any, stack: AsyncExitStack) -> str:
         stack.callback(lambda: (tmp_path / "nowhere").rmdir())
         return ""
@@ -106,7 +108,7 @@ async def test_what_cannot_be_taken_down_is_told(broken: None, monkeypatch: pyte
     assert verdict.reasons[1].startswith("cleanup after the run failed: FileNotFoundError")
 
 
-async def test_a_history_that_cannot_be_judged_is_told(
+async def test_exception_in_a_check_makes_the_verdict_invalid(
     broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def wrong(*_arguments: Any) -> Verdict:
@@ -118,7 +120,7 @@ async def test_a_history_that_cannot_be_judged_is_told(
     assert verdict.reasons == ("the history could not be checked: ZeroDivisionError: a check with a bug",)
 
 
-def test_the_command_ends_with_exit_code_5_and_leaves_a_report(broken: None, tmp_path: Path) -> None:
+def test_aborted_chaos_run_exits_with_5_and_leaves_a_report(broken: None, tmp_path: Path) -> None:
     file = tmp_path / "x.yml"
     file.write_text("name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n")
     done = CliRunner().invoke(build(), ["chaos", "run", str(file), "--directory", str(tmp_path / "run")])
@@ -128,7 +130,7 @@ def test_the_command_ends_with_exit_code_5_and_leaves_a_report(broken: None, tmp
 
 
 @pytest.mark.parametrize(("one_at_a_time", "order"), [(True, "kill start wait"), (False, "kill kill start")])
-async def test_faults_overlap_unless_they_take_turns(tmp_path: Path, one_at_a_time: bool, order: str) -> None:
+async def test_faults_overlap_unless_one_at_a_time_is_set(tmp_path: Path, one_at_a_time: bool, order: str) -> None:
     plan = parse(
         f"name: x\nshows: y\none_at_a_time: {one_at_a_time}\nfaults: [{{fault: kill, at: 0, lasts: 0}}]", source="x"
     )
@@ -141,7 +143,7 @@ async def test_faults_overlap_unless_they_take_turns(tmp_path: Path, one_at_a_ti
 
 
 @pytest.mark.parametrize(("outcomes", "runs"), [([True] * 9, 3), ([True, False] + [True] * 9, 2)])
-async def test_a_fault_repeats_until_it_has_its_hits_or_has_missed(
+async def test_fault_repeats_until_it_reaches_its_hit_count_or_misses(
     tmp_path: Path, outcomes: list[bool], runs: int
 ) -> None:
     repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"

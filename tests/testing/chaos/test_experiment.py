@@ -1,4 +1,5 @@
-"""Experiments are read strictly, name the path of what is wrong, and their schedules repeat."""
+"""Tests that experiment files are validated strictly, that errors name their path, and that schedules are
+reproducible."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ MINIMAL = "name: x\nshows: y\n"
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)
-def test_every_shipped_experiment_can_be_used(path: Path) -> None:
+def test_every_shipped_experiment_loads_and_schedules_faults(path: Path) -> None:
     found = experiment.load(path)
     assert found.name == path.stem
     assert found.faults
@@ -78,14 +79,14 @@ def test_every_shipped_experiment_can_be_used(path: Path) -> None:
         ),
     ],
 )
-def test_a_mistake_is_told_with_its_path(text: str, problem: str) -> None:
+def test_experiment_error_names_the_path_of_the_invalid_key(text: str, problem: str) -> None:
     with pytest.raises(ExperimentError) as refused:
         parse(MINIMAL + text, source="x.yml")
     assert any(line.startswith(problem) for line in refused.value.problems), refused.value.problems
     assert says(str(refused.value), "cannot-be-used", source="x.yml")
 
 
-def test_each_mistake_is_reported_once_with_its_line() -> None:
+def test_each_experiment_error_is_reported_once_with_its_line() -> None:
     text = MINIMAL + "faults:\n  - {fault: kill, at: 1}\n  - fault: pause\n    at: 5 sec\n    target: foller\n"
     with pytest.raises(ExperimentError) as refused:
         parse(text, source="x.yml")
@@ -95,13 +96,13 @@ def test_each_mistake_is_reported_once_with_its_line() -> None:
     ]
 
 
-def test_durations_take_units() -> None:
+def test_experiment_durations_accept_units() -> None:
     plain = "duration: 120\nworkloads: [{workload: work-queue, lease_ms: 1500}]\nfaults: [{fault: kill, at: 0.5}]"
     with_units = plain.replace("120", "2m").replace("1500", "1.5s").replace("0.5", "500ms")
     assert parse(MINIMAL + with_units, source="x") == parse(MINIMAL + plain, source="x")
 
 
-def test_every_key_is_documented() -> None:
+def test_every_experiment_key_has_a_description() -> None:
     schema = Experiment.model_json_schema()
     models = {"Experiment": schema, **schema["$defs"]}
     del models["Limits"]  # the reference of cluster.yml documents it
@@ -109,19 +110,19 @@ def test_every_key_is_documented() -> None:
     assert [(name, key) for name, key, about in keys if not about.keys() & {"description", "const"}] == []
 
 
-def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
+def test_binary_experiment_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x.yml").write_bytes(b"\xa4\xff\x00")
     with pytest.raises(ExperimentError, match=message("file-is-not-valid-text")):
         experiment.load(tmp_path / "x.yml")
 
 
 @pytest.mark.parametrize("text", ["[", "just words", ""])
-def test_what_is_no_experiment_is_refused(text: str) -> None:
+def test_malformed_or_empty_experiment_yaml_is_rejected(text: str) -> None:
     with pytest.raises(ExperimentError):
         parse(text, source="x.yml")
 
 
-def test_a_name_that_is_not_known_is_told_with_those_that_are() -> None:
+def test_unknown_experiment_error_lists_the_available_ones() -> None:
     with pytest.raises(ExperimentError, match="kill-leader"):
         experiment.find("no-such")
 
@@ -139,13 +140,13 @@ def test_experiments_are_found_from_any_directory(tmp_path: Path, monkeypatch: p
 REPEATED = "faults: [{fault: kill, repeat: {begin: 2, end: 28, lasts: [1, 2], pause: [0.5, 1]}}]"
 
 
-def test_a_random_schedule_is_the_seed_s_alone() -> None:
+def test_random_fault_schedule_depends_only_on_the_seed() -> None:
     plan = parse(MINIMAL + REPEATED, source="x.yml")
     assert schedule(plan.faults, 30, seed=7) == schedule(plan.faults, 30, seed=7)
     assert schedule(plan.faults, 30, seed=7) != schedule(plan.faults, 30, seed=8)
 
 
-def test_a_random_schedule_keeps_to_its_spans() -> None:
+def test_random_fault_schedule_stays_within_its_ranges() -> None:
     plan = parse(MINIMAL + REPEATED, source="x.yml")
     times = schedule(plan.faults, 30, seed=3)
     assert times[0].begin == 2
@@ -155,12 +156,12 @@ def test_a_random_schedule_keeps_to_its_spans() -> None:
         assert 0.5 <= following.begin - one.end <= 1
 
 
-def test_nothing_lasts_longer_than_the_load() -> None:
+def test_fault_ends_no_later_than_the_workload() -> None:
     plan = parse(MINIMAL + "faults: [{fault: kill, at: 28, lasts: 10}]", source="x.yml")
     assert [(one.begin, one.end) for one in schedule(plan.faults, plan.duration, seed=1)] == [(28, 30)]
 
 
-def test_what_is_written_can_be_read_again() -> None:
+def test_shipped_experiments_round_trip_through_json() -> None:
     for path in SHIPPED:
         plan = experiment.load(path)
         assert Experiment.model_validate_json(plan.model_dump_json()) == plan
@@ -185,7 +186,7 @@ def test_a_cluster_too_small_for_a_fault_is_refused(fault: str, fewest: int) -> 
         parse(text.format(fewest - 1, fault), source="x")
 
 
-def test_in_the_smallest_cluster_that_is_allowed_links_are_cut() -> None:
+def test_each_cut_shape_cuts_a_link_in_its_smallest_allowed_cluster() -> None:
     for shape in ("isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"):
         plan = Cut.model_validate({"fault": "cut", "shape": shape, "at": 1})
         fewest = plan.fewest_nodes(3)
@@ -201,7 +202,7 @@ limits: {{max_batch_bytes: 2048, snapshot_bytes_per_s: 50000}}
 """
 
 
-def test_a_cluster_like_that_of_a_configuration() -> None:
+def test_experiment_cluster_copies_the_settings_of_a_config_file() -> None:
     node = "{{id: {0}, client_port: 10{0}, peer_port: 20{0}, http_port: 30{0}, data: n{0}}}"
     config = config_of(CONFIG.format(nodes=", ".join(node.format(i) for i in range(1, 6))), source="cluster.yml")
     plan = parse(MINIMAL, source="x")
@@ -211,7 +212,7 @@ def test_a_cluster_like_that_of_a_configuration() -> None:
     assert (built.defaults, built.limits, built.timeouts) == (config.defaults, config.limits, config.timeouts)
 
 
-def test_what_an_experiment_says_of_its_topic_stays() -> None:
+def test_experiment_settings_override_those_of_the_config_file() -> None:
     config = config_of(Path("cluster.yml").read_text(), source="cluster.yml")
     plan = parse(MINIMAL + "cluster: {replicas: 1, snapshot_bytes_per_s: 20000}", source="x")
     like = plan.cluster.like(config)

@@ -1,4 +1,4 @@
-"""Numbers of a run that are no verdict, and how they are measured."""
+"""Tests the figures that a run reports beside its verdict, and how they are measured."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECOND = 1_000_000
 
 
 def acknowledged(begin_s: float, count: int, took_ms: int, first_op: int) -> Events:
-    """Acknowledgements, ten milliseconds apart."""
+    """Return acknowledged sends that are ten milliseconds apart."""
     rows = (
         send(first_op + i, first_op + i, t=at - took_ms * 1000, until=at, offset=first_op + i)
         for i in range(count)
@@ -25,7 +25,7 @@ def acknowledged(begin_s: float, count: int, took_ms: int, first_op: int) -> Eve
     return [event for row in rows for event in row]
 
 
-def test_latency_is_told_to_be_back_when_it_is() -> None:
+def test_figures_report_when_p99_latency_recovered_after_a_fault() -> None:
     events = of(
         history(
             acknowledged(1.9, 2, 900, 5000),  # they waited for connections
@@ -41,12 +41,12 @@ def test_latency_is_told_to_be_back_when_it_is() -> None:
     assert told["p99_back_after_s"] == 4.5
 
 
-def test_latency_that_does_not_come_back_is_told_as_such() -> None:
+def test_figures_have_no_recovery_time_if_latency_stays_high() -> None:
     events = of(history(acknowledged(4, 100, 30, 1), fault(6 * SECOND, 8 * SECOND), acknowledged(9, 300, 900, 1001)))
     assert verdict.latencies(events)["p99_back_after_s"] is None
 
 
-def test_what_happened_in_faults_counts_once_where_they_overlap() -> None:
+def test_operations_during_overlapping_faults_are_counted_once() -> None:
     later = [event | {"fault": 1} for event in fault(15, 40)]
     events = of(
         history(fault(10, 20), later, *(send(i, i, t=i, until=50, offset=i) for i in range(5, 45)), poll(0, 1, t=30))
@@ -55,19 +55,19 @@ def test_what_happened_in_faults_counts_once_where_they_overlap() -> None:
     assert verdict.count_in_faults(events, events.polls.time) == 1
 
 
-def test_resources_are_told_before_and_after() -> None:
+def test_figures_report_resource_usage_before_and_after_the_faults() -> None:
     events = of(history(resources(1, 5), resources(1, 900, threads=24, memory=200 << 20)))
     assert verdict.resources(events) == {"1": [[20, 50, 85], [24, 50, 200]]}
 
 
-def test_strain_adds_up_between_two_moments() -> None:
+def test_machine_stall_time_is_summed_over_an_interval() -> None:
     events = of(history(machine(2 * SECOND, lag=300_000, waited=100_000), machine(9 * SECOND, lag=0, waited=500_000)))
     assert events.stalled_s(0, 10 * SECOND) == 0.8
     assert events.stalled_s(0, 5 * SECOND) == 0.3
 
 
-class Ourselves:
-    """This process as a node."""
+class OwnProcess:
+    """Presents the test process as a node."""
 
     nodes = (NodeId(1),)
 
@@ -75,8 +75,8 @@ class Ourselves:
         return os.getpid()
 
 
-class Written:
-    """A recorder that keeps what it is given."""
+class MemoryRecorder:
+    """A recorder that keeps its events in memory."""
 
     def __init__(self) -> None:
         self.lines: list[dict[str, Any]] = []
@@ -87,18 +87,20 @@ class Written:
         self.any.set()
 
 
-async def test_this_process_is_measured() -> None:
-    written = Written()
-    cluster_monitor.write_resources(cast(Processes, Ourselves()), cast(Recorder, written))
+async def test_monitor_records_the_threads_files_and_memory_of_a_process() -> None:
+    written = MemoryRecorder()
+    cluster_monitor.write_resources(cast(Processes, OwnProcess()), cast(Recorder, written))
     (held,) = of(written.lines).resources
     assert held.threads >= 1
     assert held.files >= 3
     assert held.memory_bytes > 1 << 20
 
 
-async def test_strain_is_written_once_a_second() -> None:
-    written = Written()
-    watching = asyncio.create_task(cluster_monitor.watch_machine(cast(Processes, Ourselves()), cast(Recorder, written)))
+async def test_monitor_records_event_loop_lag_and_cpu_wait() -> None:
+    written = MemoryRecorder()
+    watching = asyncio.create_task(
+        cluster_monitor.watch_machine(cast(Processes, OwnProcess()), cast(Recorder, written))
+    )
     async with asyncio.timeout(60):
         await written.any.wait()
     watching.cancel()

@@ -17,7 +17,7 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.testing.chaos import fake_arena
 
 
-async def test_the_read_follows_a_log_start_that_retention_advances(
+async def test_final_readback_follows_a_log_start_that_retention_advances(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
@@ -55,7 +55,7 @@ def test_a_reader_has_caught_up_if_only_a_transaction_marker_is_left() -> None:
 
 
 @pytest.mark.parametrize(("backlogs", "left"), [([9, 5, 1, 0, 7], [7]), ([9, 5, 6, 0], [0])])
-async def test_workers_get_time_for_as_long_as_their_backlog_shrinks(
+async def test_drain_wait_continues_while_the_backlog_shrinks(
     monkeypatch: pytest.MonkeyPatch, backlogs: list[int], left: list[int]
 ) -> None:
     remaining = list(backlogs)

@@ -42,7 +42,7 @@ def billing(time_ns: int, kind: EventKind, offset: int, text: str = "", fired: M
     return MessageEvent(time_ns, kind, "orders", 0, offset, offset + 1, text, "billing", pid=10, fired=fired)
 
 
-async def test_the_life_is_that_of_the_message_that_the_check_names() -> None:
+async def test_message_timeline_follows_the_message_named_by_the_failed_check() -> None:
     events = [
         billing(1, "delivered", 0, "order a-1"),
         billing(2, "acknowledged", 0, fired="acknowledged"),
@@ -69,7 +69,7 @@ async def test_the_life_of_a_message_omits_the_calls_and_kills_of_another_group(
     assert life.steps == [(1, "delivered to worker.1"), (5, "worker.1 killed"), (5, "never acknowledged")]
 
 
-def test_a_record_that_was_never_committed_is_the_first_suspect() -> None:
+def test_message_timeline_picks_an_uncommitted_record_first() -> None:
     events = [
         MessageEvent(1, "delivered", "orders", 0, 0, 3),
         MessageEvent(2, "committed", "orders", 0, 1, 2, fired="acknowledged"),
@@ -95,9 +95,7 @@ def resuming(after_s: int, *, killed: bool, member: str = "worker.1") -> Verdict
 @pytest.mark.parametrize(
     ("after_s", "killed", "level"), [(74, True, Level.PASS), (76, True, Level.FAIL), (46, False, Level.FAIL)]
 )
-def test_only_the_session_of_a_killed_consumer_extends_the_time_to_resume(
-    after_s: int, killed: bool, level: Level
-) -> None:
+def test_only_a_killed_consumers_session_extends_the_resume_deadline(after_s: int, killed: bool, level: Level) -> None:
     verdict = resuming(after_s, killed=killed)
     assert verdict.level is level
     assert ("45 s" in verdict.figures["application"]["group audit"]["takeover"]) is killed
@@ -107,11 +105,13 @@ def test_the_kill_of_a_bystander_does_not_extend_the_time_to_resume() -> None:
     assert resuming(46, killed=True, member="auditor.1").level is Level.FAIL
 
 
-def test_the_properties_of_the_application_come_first() -> None:
+def test_verdict_lists_application_properties_first() -> None:
     assert judge(parse(TEXT, source="x"), of([]), []).judged[-1].name == "epoch-order"
 
 
-async def test_the_users_programs_come_before_those_of_raftmq(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_application_commands_resolve_on_the_users_path_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     python = tmp_path / "python"
     python.write_text(f'#!/bin/sh\necho "$RAFTMQ_CHAOS_PYTHON" > {tmp_path}/ran\n')
     python.chmod(0o755)
@@ -124,13 +124,13 @@ async def test_the_users_programs_come_before_those_of_raftmq(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("keys", ["when: received, manner: pause", "when: received, after_output: x", "topic: orders"])
-def test_a_moment_is_only_for_a_plain_kill(keys: str) -> None:
+def test_when_trigger_is_valid_only_for_a_plain_kill(keys: str) -> None:
     with pytest.raises(ExperimentError, match=r"faults\[0\].*'when'"):
         parse(f"{TEXT}faults: [{{fault: application, at: 1, {keys}}}]", source="x")
 
 
 @pytest.mark.parametrize("name", ["name: x", "name: worker"])
-def test_an_invalid_name_is_explained_in_words(name: str) -> None:
+def test_invalid_experiment_or_process_name_gets_a_readable_error(name: str) -> None:
     with pytest.raises(ExperimentError, match=r"'My Shop'.*lowercase letters"):
         parse(TEXT.replace(name, "name: My Shop"), source="x")
 

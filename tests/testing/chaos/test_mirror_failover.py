@@ -40,7 +40,7 @@ GOOD = History(
         ({"problems": ["the virtual host shop is missing"]}, "virtual host"),
     ],
 )
-def test_each_violation_is_found_alone(change: dict[str, Any], finding: str) -> None:
+def test_mirror_failover_verdict_detects_each_violation(change: dict[str, Any], finding: str) -> None:
     assert GOOD.violations() == []
     (violation,) = replace(GOOD, **change).violations()
     assert finding in violation
@@ -54,7 +54,7 @@ def test_each_violation_is_found_alone(change: dict[str, Any], finding: str) -> 
         ((failover_routing.declare, failover_routing.extend), []),
     ],
 )
-def test_missing_definitions_are_found(steps, expected: list[str]) -> None:
+def test_mirror_failover_check_finds_missing_routing_definitions(steps, expected: list[str]) -> None:
     async def scenario(client) -> list[str]:
         async with client:
             for step in steps:
@@ -69,7 +69,7 @@ def test_missing_definitions_are_found(steps, expected: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.integration
-async def test_the_copy_takes_over_from_a_lost_source(tmp_path: Path) -> None:
+async def test_mirror_takes_over_after_its_source_cluster_is_lost(tmp_path: Path) -> None:
     if missing := proxies.why_missing():
         pytest.skip(missing)
     history = await mirror_failover.run(tmp_path, sys.executable, LocalCluster, print)

@@ -1,4 +1,4 @@
-"""What experiments rely on in whatever toxiproxy-server there is: its versions differ."""
+"""Tests the toxiproxy-server behaviour that experiments rely on, which must hold in each of its versions."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def connected(proxies: Proxies) -> tuple[asyncio.StreamReader, asyncio.Str
 
 
 @pytest.mark.parametrize("stream", BOTH)
-async def test_what_is_held_arrives_in_order_once_it_is_released(proxies: Proxies, stream: Stream) -> None:
+async def test_proxy_delivers_held_bytes_in_order_after_release(proxies: Proxies, stream: Stream) -> None:
     reader, writer = await connected(proxies)
     held = [Toxic("echo", HOLD, stream, {})]
     await proxies.add(held)
@@ -57,7 +57,7 @@ async def test_what_is_held_arrives_in_order_once_it_is_released(proxies: Proxie
     writer.close()
 
 
-async def test_what_was_held_for_a_connection_that_died_is_let_go(proxies: Proxies) -> None:
+async def test_proxy_hold_can_be_removed_after_its_connection_died(proxies: Proxies) -> None:
     _, writer = await connected(proxies)
     held = [Toxic("echo", HOLD, stream, {}) for stream in BOTH]
     await proxies.add(held)
@@ -70,7 +70,7 @@ async def test_what_was_held_for_a_connection_that_died_is_let_go(proxies: Proxi
     another.close()
 
 
-async def test_a_black_hole_carries_nothing(proxies: Proxies) -> None:
+async def test_black_hole_proxy_passes_no_bytes(proxies: Proxies) -> None:
     await proxies.add([Toxic("echo", "timeout", "upstream", {"timeout": 0})])
     seen = await proxy_probe.look(proxies.listen["echo"], 0.2)
     assert (seen.connected, seen.bytes) == (True, 0)

@@ -107,11 +107,11 @@ def verdict(proof: RoleProof) -> Verdict:
     ("target", "meant"),
     [("leader", (2,)), ("controller", (3,)), ("coordinator", (1,)), ("all", (1, 2, 3, 4)), (1, (1,))],
 )
-def test_a_target_resolves_to_its_nodes(nodes: Nodes, target: Any, meant: tuple[int, ...]) -> None:
+def test_fault_target_resolves_to_the_nodes_with_that_role(nodes: Nodes, target: Any, meant: tuple[int, ...]) -> None:
     assert nodes.choose(target) == meant
 
 
-def test_a_follower_holds_a_replica_and_a_majority_includes_the_leader(nodes: Nodes) -> None:
+def test_follower_target_holds_a_replica_and_majority_includes_the_leader(nodes: Nodes) -> None:
     assert {nodes.choose("follower") for _ in range(30)} == {(1,), (3,)}
     assert {(len(chosen), 2 in chosen) for chosen in (nodes.choose("majority") for _ in range(30))} == {(3, True)}
 
@@ -122,14 +122,14 @@ def test_a_fault_that_hit_its_role_passes(nodes: Nodes, role: str) -> None:
 
 
 @pytest.mark.parametrize("role", [*GROUP_OF_ROLE, "follower"])
-def test_no_other_node_stands_in_for_a_missing_role(nodes: Nodes, role: str) -> None:
+def test_fault_is_not_injected_if_no_node_has_the_target_role(nodes: Nodes, role: str) -> None:
     for node, group in ((3, 0), (2, 1), (1, 2)):
         nodes.log(node, "ended", group, 1)
     with pytest.raises(NotAsPlanned, match=message("no-node-had-role", role=role)):
         nodes.choose(role)
 
 
-def test_a_leadership_ends_with_its_process(nodes: Nodes) -> None:
+def test_role_tracker_drops_a_leader_whose_process_ended(nodes: Nodes) -> None:
     for pid in (None, 999):  # the node is down, and then its next process has not logged anything yet
         nodes.pids[2] = pid
         assert nodes.arena.roles.now("records/0").leader is None
@@ -138,7 +138,7 @@ def test_a_leadership_ends_with_its_process(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("role", GROUP_OF_ROLE)
-def test_hitting_a_replaced_leader_is_invalid(nodes: Nodes, role: str) -> None:
+def test_fault_that_hit_a_replaced_leader_makes_the_run_invalid(nodes: Nodes, role: str) -> None:
     proof = nodes.aim(role)
     (successor, *_) = set(nodes.nodes) - set(proof.nodes)
     nodes.log(successor, "began", GROUP_OF_ROLE[role], 2)
@@ -148,7 +148,7 @@ def test_hitting_a_replaced_leader_is_invalid(nodes: Nodes, role: str) -> None:
     assert says(found.reasons[0], "was-hit-but-node-led", leader=successor)
 
 
-def test_hitting_a_follower_that_became_the_leader_is_invalid(nodes: Nodes) -> None:
+def test_fault_that_hit_a_newly_elected_follower_makes_the_run_invalid(nodes: Nodes) -> None:
     proof = nodes.aim("follower")
     (node,) = proof.nodes
     nodes.log(node, "began", 1, 2)
@@ -156,7 +156,7 @@ def test_hitting_a_follower_that_became_the_leader_is_invalid(nodes: Nodes) -> N
     assert says(verdict(proof).reasons[0], "node-was-not-follower", hit=node, group="records/0")
 
 
-def test_a_killed_leader_is_judged_by_its_own_last_lines(nodes: Nodes) -> None:
+def test_role_of_a_killed_leader_comes_from_its_own_last_log_lines(nodes: Nodes) -> None:
     proof = nodes.aim("leader")
     nodes.pids[2] = None
     nodes.log(1, "began", 1, 2)
@@ -166,13 +166,13 @@ def test_a_killed_leader_is_judged_by_its_own_last_lines(nodes: Nodes) -> None:
     assert says(verdict(proof).reasons[0], "had-no-leader-when-node", group="records/0", hit=2)
 
 
-def test_a_role_without_a_proof_is_invalid() -> None:
+def test_fault_without_proof_of_its_target_role_makes_the_run_invalid() -> None:
     found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
     assert found.level is Level.INVALID
     assert says(found.reasons[0], "there-is-no-evidence-that-target", fault="leader")
 
 
-async def test_a_fault_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fault_on_the_leader_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fault_targets, "ROLE_SECONDS", 3600)
     nodes.log(2, "ended", 1, 1)
     waiting = asyncio.create_task(nodes.arena.wait_for_role(kill("leader")))
@@ -186,7 +186,7 @@ async def test_a_fault_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.M
 @pytest.mark.parametrize(
     "plan", [{"fault": "cut"}, {"fault": "disturb", "toxic": "reset_peer", "links": "target"}], ids=["cut", "disturb"]
 )
-async def test_an_election_during_the_first_probe_is_noticed(
+async def test_election_during_the_first_probe_makes_the_run_invalid(
     plan: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with fake_arena.arena(tmp_path) as (world, _):
@@ -217,7 +217,7 @@ async def test_an_election_during_the_first_probe_is_noticed(
         ("churn", "topics"),
     ],
 )
-def test_a_workload_brings_its_properties(workload: str, brought: str) -> None:
+def test_each_workload_enables_its_own_property_checks(workload: str, brought: str) -> None:
     plan = parse(TEXT + f"cluster: {{partitions: 1}}\nworkloads: [{{workload: {workload}}}]", source="x")
     found = judge(plan, of(history(*good())), [FIRED])
     assert found.level is Level.INVALID

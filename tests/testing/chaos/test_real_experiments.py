@@ -31,7 +31,7 @@ async def run(plan: Experiment, folder: Path) -> Verdict:
 
 
 @pytest.mark.slow
-async def test_the_leader_dies(tmp_path: Path) -> None:
+async def test_leader_kill_experiment_passes_on_real_nodes(tmp_path: Path) -> None:
     verdict = await run(short("[{fault: kill, target: leader, at: 3, lasts: 3}]"), tmp_path / "run")
     assert verdict.level is Level.PASS, verdict.reasons
     again, _ = judge_folder(next((tmp_path / "run").iterdir()))
@@ -40,7 +40,7 @@ async def test_the_leader_dies(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @needs_proxies
-async def test_the_leader_of_a_closed_cluster_is_isolated(tmp_path: Path) -> None:
+async def test_leader_isolation_experiment_passes_on_a_tls_cluster(tmp_path: Path) -> None:
     faults = "[{fault: cut, shape: isolate, target: leader, at: 3, lasts: 6}]"
     verdict = await run(short(faults, duration=12, tls=True), tmp_path / "run")
     assert verdict.level is Level.PASS, verdict.reasons
@@ -49,7 +49,7 @@ async def test_the_leader_of_a_closed_cluster_is_isolated(tmp_path: Path) -> Non
     assert fault["evidence"]["during"]["pongs"] == 0
 
 
-async def test_layers_in_the_nodes_cut_links_and_kill_at_a_write(
+async def test_cut_and_crash_point_faults_work_without_toxiproxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
@@ -63,21 +63,25 @@ async def test_layers_in_the_nodes_cut_links_and_kill_at_a_write(
     assert killed["evidence"]["status"] == -signal.SIGKILL
 
 
-async def test_a_cluster_that_does_not_come_up_shows_nothing(tmp_path: Path) -> None:
+async def test_chaos_run_is_invalid_if_the_cluster_does_not_start(tmp_path: Path) -> None:
     settings = Settings(tmp_path / "run", 1, "/bin/false", LocalCluster)
     verdict, _ = await engine.run(short("[{fault: kill, at: 3}]"), settings, View(Console(stderr=True), "x"))
     assert verdict.level is Level.INVALID
     assert verdict.reasons[0].startswith("the cluster did not start: ")
 
 
-async def test_what_this_machine_cannot_do_is_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_experiment_that_needs_a_missing_toxiproxy_is_unavailable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
     verdict = await run(short("[{fault: cut, shape: clients, at: 3}]"), tmp_path / "run")
     assert verdict.level is Level.UNAVAILABLE
     assert not list((tmp_path / "run").rglob(HISTORY_FILE))
 
 
-async def test_without_its_library_a_load_is_not_begun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_kafka_experiment_is_unavailable_without_confluent_kafka(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftmq.testing.chaos.workloads.kafka.find_spec", lambda _: None)
     verdict = await run(load(find("kafka-kill-leader")), tmp_path / "run")
     assert verdict.level is Level.UNAVAILABLE
@@ -86,7 +90,7 @@ async def test_without_its_library_a_load_is_not_begun(tmp_path: Path, monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["kafka", "amqp", "sqs", "sqs-fifo"])
-async def test_the_leader_dies_under_clients_of_other_brokers(tmp_path: Path, protocol: str) -> None:
+async def test_leader_kill_experiment_passes_with_kafka_amqp_and_sqs_clients(tmp_path: Path, protocol: str) -> None:
     plan = load(find(f"{protocol}-kill-leader"))
     patient = plan.bounds.model_copy(update={"leader_s": 60, "acknowledged_s": 60, "latency_s": 60})
     verdict = await run(plan.model_copy(update={"bounds": patient}), tmp_path / "run")

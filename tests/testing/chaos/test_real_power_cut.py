@@ -1,4 +1,4 @@
-"""A power cut on real nodes, as it is made where nobody may mount a disk."""
+"""Tests a power cut on real nodes, simulated by the preloaded library where disks cannot be mounted."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ pytestmark = [
 ]
 
 
-async def test_all_nodes_lose_what_they_had_not_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_power_cut_experiment_discards_unsynced_writes_and_passes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(disk_mounts, "_needs_root", lambda: "no root")
     plan = short_runs.short("[{fault: power-cut, target: all, at: 2, lasts: 1}]", duration=6, acknowledged=100)
     _, verdict, _ = await short_runs.run(plan, tmp_path)

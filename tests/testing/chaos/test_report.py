@@ -1,4 +1,4 @@
-"""What the pictures show, and that the page stands on its own."""
+"""Tests the data behind the report's charts, and that its page is self-contained."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ from tests.testing.history.events import P, good, history, observe, send
 FAULT = FIRED | {"name": "kill <node> 1", "evidence": {"killed": {"1": 77}}}
 
 
-def test_buckets_hold_what_ended_in_them() -> None:
+def test_chart_buckets_count_sends_by_completion_time() -> None:
     found = charts.buckets(of(history(*good())), 50)
     assert [bucket.acknowledged for bucket in found[:3]] == [3, 0, 1]
     assert (found[1].unknown, found[1].failed) == (1, 2)
     assert found[0].percentile(0.5) == 0.015
 
 
-def test_an_empty_bucket_has_no_percentile() -> None:
+def test_empty_chart_bucket_has_no_percentile() -> None:
     assert charts.Bucket().percentile(0.5) is None
 
 
-def test_leadership_ends_when_the_node_says_so() -> None:
+def test_leadership_span_ends_when_the_node_stops_reporting_it() -> None:
     said = [*observe(1, 10, term=3), *observe(1, 500, term=3), {"t": 900, "f": "observe", "node": 1, "leads": {}}]
     assert charts.leadership(of(said)) == {P: [Span(10, 500, 1, 3)]}
 
 
-def test_a_later_term_ends_a_leader_that_does_not_know_it_yet() -> None:
+def test_leadership_span_of_a_stale_leader_ends_at_a_later_term() -> None:
     said = [*observe(1, 10, term=3), *observe(2, 500, term=4), *observe(1, 600, term=3), *observe(2, 700, term=4)]
     assert charts.leadership(of(said)) == {P: [Span(10, 10, 1, 3), Span(500, 700, 2, 4)]}
 
 
-def test_a_silent_leader_is_not_known_to_lead() -> None:
+def test_leadership_span_has_a_gap_while_the_leader_is_silent() -> None:
     said = [*observe(1, 10, term=3), *observe(1, 5_000_000, term=3)]
     assert charts.leadership(of(said)) == {P: [Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)]}
 
 
-def test_who_leads_a_term_again_was_only_silent() -> None:
+def test_gap_within_one_term_is_charted_as_leader_silence() -> None:
     before, after = Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)
     assert charts.silences([before, after, Span(6_000_000, 7_000_000, 1, 4)]) == [(before, after)]
 
 
-def test_a_partition_is_unavailable_while_somebody_waits() -> None:
+def test_chart_shows_a_partition_as_unavailable_while_a_send_waits() -> None:
     second = 1_000_000
     events = history(
         send(1, 10, t=0, until=10, offset=0),
@@ -76,7 +76,7 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
 
-def test_the_page_stands_on_its_own_and_escapes_what_it_shows(tmp_path: Path) -> None:
+def test_html_report_is_self_contained_and_escapes_its_text(tmp_path: Path) -> None:
     plan = parse("name: x\nshows: a < b\nfaults: [{fault: kill, at: 1}]", source="x")
     events = of(history(*good()))
     verdict = judge(plan, events, [FAULT])
@@ -92,12 +92,12 @@ def test_the_page_stands_on_its_own_and_escapes_what_it_shows(tmp_path: Path) ->
     assert "seed 5" in text
 
 
-def test_a_run_without_events_has_a_page_too(tmp_path: Path) -> None:
+def test_html_report_is_written_for_a_run_without_events(tmp_path: Path) -> None:
     plan = parse("name: x\nshows: y", source="x")
     page.write(tmp_path / "report.html", plan, judge(plan, of([]), []), of([]), seed=5)
     assert "INVALID" in (tmp_path / "report.html").read_text()
 
 
-def test_the_terminal_s_view_names_the_report(tmp_path: Path) -> None:
+def test_terminal_summary_renders_for_a_passing_run(tmp_path: Path) -> None:
     plan = parse("name: x\nshows: y\nfaults: [{fault: kill, at: 1}]", source="x")
     assert summary.render(judge(plan, of(history(*good())), [FAULT]), tmp_path)

@@ -1,4 +1,4 @@
-"""What a node's log says of its leaderships."""
+"""Tests the rolling restart and upgrade faults, and how leadership handovers are counted in a node's log."""
 
 from __future__ import annotations
 
@@ -30,28 +30,28 @@ def ended(group: int) -> str:
     return f"'leadership ended' group={group} term=4"
 
 
-def test_all_that_was_led_was_handed_over() -> None:
+def test_leaderships_that_end_during_shutdown_count_as_handed_over() -> None:
     assert handed_over(log("'starting' version='1'", began(0), began(1), "'stopping'", ended(1), ended(0))) == (2, 0)
 
 
-def test_what_was_led_to_the_end_was_not() -> None:
+def test_leadership_kept_until_exit_does_not_count_as_handed_over() -> None:
     assert handed_over(log("'starting'", began(0), began(1), "'stopping'", ended(1), "'stopped'")) == (2, 1)
 
 
-def test_what_had_ended_before_was_not_handed_over() -> None:
+def test_leadership_that_ended_before_shutdown_is_not_a_handover() -> None:
     assert handed_over(log("'starting'", began(0), ended(0), began(1), "'stopping'", ended(1))) == (1, 0)
 
 
-def test_only_the_last_process_counts() -> None:
+def test_handover_count_covers_only_the_last_process_in_the_log() -> None:
     before = log("'starting'", began(0), began(1), "'stopping'", ended(0))
     assert handed_over(before + log("'starting'", began(2), "'stopping'", ended(2))) == (1, 0)
 
 
-def test_a_node_that_was_never_told_has_handed_nothing_over() -> None:
+def test_node_that_never_began_shutdown_has_no_handovers() -> None:
     assert handed_over(log("'starting'", began(0), began(1))) == (2, 2)
 
 
-class Obedient(fake_arena.StubbornProcesses):
+class ExitingProcesses(fake_arena.StubbornProcesses):
     """Fake processes that exit with a given status and leave a log."""
 
     status = 0
@@ -75,7 +75,7 @@ class Obedient(fake_arena.StubbornProcesses):
 
 async def restarted(tmp_path: Path, **differently: Any) -> tuple[bool, str]:
     async with fake_arena.arena(tmp_path) as (arena, done):
-        arena.processes = Obedient(arena.topology.config, tmp_path, None, done)
+        arena.processes = ExitingProcesses(arena.topology.config, tmp_path, None, done)
         for name, value in differently.items():
             setattr(arena.processes, name, value)
         fault = RollingRestartFault(RollingRestart(fault="rolling-restart", at=1), arena)
@@ -84,23 +84,23 @@ async def restarted(tmp_path: Path, **differently: Any) -> tuple[bool, str]:
         return fault.proof.fired, fault.proof.violation
 
 
-async def test_nodes_that_end_by_themselves_and_hand_over_are_a_rolling_restart(tmp_path: Path) -> None:
+async def test_rolling_restart_fires_when_nodes_hand_over_and_exit_cleanly(tmp_path: Path) -> None:
     assert await restarted(tmp_path) == (True, "")
 
 
-async def test_one_that_had_to_be_killed_is_none(tmp_path: Path) -> None:
+async def test_rolling_restart_has_not_fired_if_a_node_had_to_be_killed(tmp_path: Path) -> None:
     assert await restarted(tmp_path, by_itself=False, status=-9) == (False, "")
 
 
-async def test_leaderships_that_were_kept_are_none(tmp_path: Path) -> None:
+async def test_rolling_restart_has_not_fired_if_leaderships_were_kept(tmp_path: Path) -> None:
     assert await restarted(tmp_path, said=log("'starting'", began(0), "'stopping'", "'stopped'")) == (False, "")
 
 
-async def test_nothing_to_hand_over_is_none(tmp_path: Path) -> None:
+async def test_rolling_restart_has_not_fired_if_no_node_was_a_leader(tmp_path: Path) -> None:
     assert await restarted(tmp_path, said=log("'starting'", "'stopping'", "'stopped'")) == (False, "")
 
 
-async def test_a_node_that_fails_while_it_stops_does_what_it_must_not(tmp_path: Path) -> None:
+async def test_nonzero_exit_during_a_rolling_restart_is_a_violation(tmp_path: Path) -> None:
     fired, violation = await restarted(tmp_path, status=3)
     assert not fired
     assert violation == "node 1 exited with status 3, node 2 exited with status 3, node 3 exited with status 3"
@@ -114,7 +114,7 @@ def command_of(launcher: Launcher, node: int) -> str:
 
 async def upgraded(tmp_path: Path, launcher: Launcher, **plan: Any) -> UpgradeFault:
     async with fake_arena.arena(tmp_path / "run") as (arena, done):
-        arena.processes, arena.launcher = Obedient(arena.topology.config, tmp_path, None, done), launcher
+        arena.processes, arena.launcher = ExitingProcesses(arena.topology.config, tmp_path, None, done), launcher
         fault = UpgradeFault(Upgrade(fault="upgrade", at=1, **plan), arena)
         await fault.inject()
         return fault

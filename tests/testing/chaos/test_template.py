@@ -37,7 +37,7 @@ def filled_in(protocol: str, worker: str) -> Experiment:
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", SOURCES)
-async def test_a_worker_that_acknowledges_2_ms_before_its_commit_fails(tmp_path: Path, protocol: str) -> None:
+async def test_chaos_template_fails_a_worker_that_acks_before_it_commits(tmp_path: Path, protocol: str) -> None:
     _, verdict, _ = await short_runs.run(filled_in(protocol, "early"), tmp_path)
     assert verdict.level is Level.FAIL, verdict.reasons
     (violated,) = (judged for judged in verdict.judged if judged.violations)
@@ -51,7 +51,7 @@ async def test_a_worker_that_acknowledges_2_ms_before_its_commit_fails(tmp_path:
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize("protocol", SOURCES)
-async def test_a_worker_that_commits_first_passes(tmp_path: Path, protocol: str) -> None:
+async def test_chaos_template_passes_a_worker_that_commits_before_it_acks(tmp_path: Path, protocol: str) -> None:
     _, verdict, _ = await short_runs.run(filled_in(protocol, "correct"), tmp_path)
     assert verdict.level is Level.PASS, verdict.reasons
     assert "message_life" not in verdict.figures

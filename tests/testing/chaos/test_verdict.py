@@ -1,4 +1,4 @@
-"""PASS has to be earned."""
+"""Tests when a run's verdict is PASS, FAIL or INVALID."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ def verdict(*parts: Events, text: str = "", **fault: Any) -> Verdict:
     return judge(parse(TEXT + text, source="x"), of(history(*parts)), [FIRED | fault])
 
 
-def test_pass() -> None:
+def test_good_history_gets_a_pass_verdict() -> None:
     found = verdict(*good())
     assert (found.level, found.reasons) == (Level.PASS, ())
     assert found.figures["acknowledged"] == 4
 
 
-def test_a_violated_property_fails_it_with_the_first_evidence() -> None:
+def test_violated_property_fails_the_run_with_its_evidence() -> None:
     found = verdict(*good(), send(9, 99, t=1, until=2, outcome="fail"), final(99, offset=7))
     assert found.level is Level.FAIL
     assert any(reason.startswith("no-phantom: records/0 offset 7: value 99") for reason in found.reasons)
 
 
-def test_a_violation_counts_where_the_experiment_does_not_name_the_property() -> None:
+def test_violation_of_an_unlisted_property_still_fails_the_run() -> None:
     found = verdict(*good(), send(9, 98, 99, t=1, until=2, outcome="info"), final(98, offset=7))
     assert "batch-atomicity" not in parse(TEXT, source="x").checks
     assert any(reason.startswith("batch-atomicity") for reason in found.reasons)
 
 
-def test_acknowledged_records_may_go_only_where_the_topic_has_a_limit() -> None:
+def test_trimmed_records_fail_the_run_unless_retention_is_set() -> None:
     parts = [part for part in good() if part[0]["f"] not in ("final", "end")]
     parts += [final(13, offset=3, start=3, end=5), [{"t": 902, "f": "final", "partition": "records/0", "offset": 4,
                                                      "epoch": 2, "values": [15]}]]  # fmt: skip
@@ -54,7 +54,7 @@ def test_acknowledged_records_may_go_only_where_the_topic_has_a_limit() -> None:
     assert [reason.partition(":")[0] for reason in found.reasons] == ["no-lost-write", "no-dirty-read", "log-start"]
 
 
-def test_a_fault_that_did_not_fire_makes_it_invalid() -> None:
+def test_fault_that_did_not_fire_makes_the_run_invalid() -> None:
     found = verdict(*good(), fired=False)
     assert found.level is Level.INVALID
     assert found.reasons[0] == "kill node 1, at 0.1 s, did not fire: it had no measurable effect"
@@ -64,9 +64,7 @@ def test_a_fault_that_did_not_fire_makes_it_invalid() -> None:
     ("fired", "repeat_of", "level"),
     [(3, 0, Level.PASS), (2, 0, Level.INVALID), (3, 1, Level.INVALID), (3, None, Level.INVALID)],
 )
-def test_a_repeating_fault_may_miss_if_enough_of_its_own_occurrences_fired(
-    fired: int, repeat_of: int | None, level: Level
-) -> None:
+def test_repeating_fault_may_miss_if_enough_occurrences_fired(fired: int, repeat_of: int | None, level: Level) -> None:
     plan = parse(TEXT, source="x")
     plan = plan.model_copy(update={"minimum": plan.minimum.model_copy(update={"repeats_fired": 0.75})})
     faults = [FIRED | {"repeat_of": 0}] * fired + [FIRED | {"repeat_of": repeat_of, "fired": False}]
@@ -74,16 +72,16 @@ def test_a_repeating_fault_may_miss_if_enough_of_its_own_occurrences_fired(
     assert judge(parse(TEXT, source="x"), of(history(*good())), faults).level is Level.INVALID
 
 
-def test_what_a_node_must_never_do_fails_it() -> None:
+def test_violation_reported_by_a_fault_fails_the_run() -> None:
     assert verdict(*good(), violation="it served").reasons == ("kill node 1: it served",)
 
 
-def test_what_no_operation_shows_fails_it() -> None:
+def test_unexpected_node_exit_fails_the_run() -> None:
     found = verdict(*good(), [{"t": 999, "f": "amiss", "message": "node 2 exited unexpectedly"}])
     assert (found.level, found.reasons) == (Level.FAIL, ("node 2 exited unexpectedly",))
 
 
-def test_too_few_operations_make_it_invalid() -> None:
+def test_too_few_operations_make_the_run_invalid() -> None:
     found = judge(
         parse("name: x\nshows: y\nminimum: {acknowledged: 5, polled: 5, faults: 0}", source="x"),
         of(history(*good())),
@@ -93,7 +91,7 @@ def test_too_few_operations_make_it_invalid() -> None:
     assert found.reasons == ("only 4 records acknowledged; a valid run needs at least 5",)
 
 
-def test_a_property_without_anything_to_examine_makes_it_invalid() -> None:
+def test_property_with_nothing_to_examine_makes_the_run_invalid() -> None:
     found = verdict(*good(), text="checks: [topics]")
     assert (found.level, found.reasons) == (Level.INVALID, ("there was nothing to examine for topics",))
 
@@ -105,7 +103,7 @@ def storage_verdict(*held: Events, **figures: Any) -> Verdict:
     return judge(plan, of(history(*good(), bulk(), storage_samples(), *held, [done])), [FIRED])
 
 
-def test_storage_features_that_all_worked_pass() -> None:
+def test_run_passes_when_retention_restore_and_promotion_all_worked() -> None:
     found = storage_verdict()
     assert (found.level, found.reasons) == (Level.PASS, ())
     assert {"retention", "restore", "promotion"} <= {one.name for one in found.judged if one.examined}
@@ -119,7 +117,7 @@ def test_storage_features_that_all_worked_pass() -> None:
         ({"restore_points": 0}, "backup"),
     ],
 )
-def test_a_storage_feature_that_did_nothing_makes_it_invalid(figures: dict[str, Any], subject: str) -> None:
+def test_unexercised_storage_feature_makes_the_run_invalid(figures: dict[str, Any], subject: str) -> None:
     found = storage_verdict(**figures)
     assert found.level is Level.INVALID
     assert [subject in reason for reason in found.reasons] == [True]
@@ -133,22 +131,22 @@ def test_a_storage_feature_that_did_nothing_makes_it_invalid(figures: dict[str, 
         ((contents(SOURCE, retained={0: 100, 1: 101} | RETAINED), contents(RESTORED), contents(STANDBY)), "retention"),
     ],
 )
-def test_a_missing_copy_or_idle_retention_makes_it_invalid(held: tuple[Events, ...], subject: str) -> None:
+def test_missing_copy_or_idle_retention_makes_the_run_invalid(held: tuple[Events, ...], subject: str) -> None:
     found = storage_verdict(*held)
     assert found.level is Level.INVALID
     assert [subject in reason for reason in found.reasons] == [True]
 
 
-def test_a_violation_outweighs_what_is_missing() -> None:
+def test_fail_verdict_takes_precedence_over_invalid() -> None:
     assert verdict(*good(), final(99, offset=7), fired=False).level is Level.FAIL
 
 
-def test_a_folder_is_judged_again_as_it_was(tmp_path: Path) -> None:
+def test_saved_run_gets_the_same_verdict_when_checked_again(tmp_path: Path) -> None:
     found, _ = judge_folder(write_run_directory(tmp_path, *good()))
     assert found == verdict(*good())
 
 
-def test_a_verdict_can_be_written(tmp_path: Path) -> None:
+def test_verdict_serializes_to_json(tmp_path: Path) -> None:
     found, _ = judge_folder(write_run_directory(tmp_path, *good()))
     content = json.loads(json.dumps(found.as_json()))
     assert content["level"] == "PASS"

@@ -24,12 +24,12 @@ def task() -> Task:
 
 
 def worker_processes(folder: Path, python: str = sys.executable) -> WorkerProcesses:
-    """Of a cluster that does not run: its workers wait for it."""
+    """Create the worker processes for a cluster that is not running, so that they keep waiting for it."""
     return WorkerProcesses(topology.build(ClusterPlan(), folder, proxied=False), folder / "history.jsonl", python)
 
 
-async def begun_again(folder: Path, working: asyncio.Task[None]) -> None:
-    """Wait for the worker's second life."""
+async def wait_for_restart(folder: Path, working: asyncio.Task[None]) -> None:
+    """Wait until the worker's second process has started."""
 
     async def has_begun() -> bool:
         return working.done() or beside(folder / "history.jsonl", f"{NAME}.2").exists()
@@ -38,7 +38,7 @@ async def begun_again(folder: Path, working: asyncio.Task[None]) -> None:
     assert not working.done()
 
 
-async def test_a_worker_lives_again_and_ends_when_nobody_needs_it(tmp_path: Path) -> None:
+async def test_killed_worker_is_revived_and_stops_when_cancelled(tmp_path: Path) -> None:
     workers = worker_processes(tmp_path)
     working = asyncio.create_task(workers.run(NAME, task(), asyncio.Event()))
     await workers.wait_begun([NAME])
@@ -48,7 +48,7 @@ async def test_a_worker_lives_again_and_ends_when_nobody_needs_it(tmp_path: Path
     pids.append(worker.pid)
     worker.revive()
 
-    await begun_again(tmp_path, working)
+    await wait_for_restart(tmp_path, working)
     pids.append(worker.pid)
     working.cancel()
     await asyncio.wait({working})
@@ -58,7 +58,7 @@ async def test_a_worker_lives_again_and_ends_when_nobody_needs_it(tmp_path: Path
     assert (tmp_path / f"{NAME}.log").read_text() == ""
 
 
-async def test_a_worker_may_live_again_before_its_end_is_noticed(tmp_path: Path) -> None:
+async def test_worker_can_be_revived_before_its_exit_is_noticed(tmp_path: Path) -> None:
     workers = worker_processes(tmp_path)
     working = asyncio.create_task(workers.run(NAME, task(), asyncio.Event()))
     await workers.wait_begun([NAME])
@@ -66,12 +66,12 @@ async def test_a_worker_may_live_again_before_its_end_is_noticed(tmp_path: Path)
     await asyncio.sleep(0)
     workers.workers[NAME].revive()
 
-    await begun_again(tmp_path, working)
+    await wait_for_restart(tmp_path, working)
     await killing
     working.cancel()
     await asyncio.wait({working})
 
 
-async def test_a_worker_that_ends_by_itself_is_told_of(tmp_path: Path) -> None:
+async def test_unexpected_worker_exit_raises_an_error(tmp_path: Path) -> None:
     with pytest.raises(OSError, match=message("exited-unexpectedly-with-status", name="worker-1.1", status=1)):
         await worker_processes(tmp_path, "/bin/false").run(NAME, task(), asyncio.Event())

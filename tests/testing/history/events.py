@@ -1,4 +1,4 @@
-"""Histories made by hand: a good one, and what it takes to make it bad."""
+"""Builders for handmade histories: a valid one, and the events that make it invalid."""
 
 from __future__ import annotations
 
@@ -97,18 +97,19 @@ def fault(t: int, until: int) -> Events:
 
 
 def history(*parts: Events) -> Events:
-    """In the order of time; what has one time stays in the order in which it is given."""
+    """Merge events in time order. Events with equal times keep their given order."""
     return sorted((event for part in parts for event in part), key=lambda event: event["t"])
 
 
 def run(check: str, *parts: Events, bounds: Bounds | None = None) -> Findings:
-    """What a check finds in a history."""
+    """Return the findings of one check for a history."""
     (found,) = (all_check for all_check in all_checks(bounds or Bounds()) if all_check.name == check)
     return found.run(of(history(*parts)))
 
 
 def good() -> tuple[Events, ...]:
-    """Two producers, one of them with a batch; a consumer; questions; two leaders; two replicas."""
+    """Return a valid history with two producers, one batch, a consumer, offset queries, two leaders and two
+    replicas."""
     return (
         client("a"),
         client("b"),

@@ -1,4 +1,4 @@
-"""Histories of a consumer group, made by hand."""
+"""Builders for handmade histories of a consumer group."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ def ask(op: int, offset: int | None, *, t: int, until: int) -> Events:
 
 
 def good_group() -> tuple[Events, ...]:
-    """One member reads, oversleeps, and is refused; another one goes on, and one commit's outcome is not known."""
+    """Return a valid history in which one member reads, stalls and is fenced, and another takes over.
+
+    The outcome of one commit is unknown.
+    """
     return (
         send(1, 10, 11, 12, 13, t=1, until=5, offset=0),
         observe(1, 6, term=1),

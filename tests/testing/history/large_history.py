@@ -31,7 +31,7 @@ Event = dict[str, Any]
 
 
 def leave(folder: Path, events: int) -> int:
-    """Write a run of about so many events into a folder. Returns how many records were sent."""
+    """Write a run of about `events` events into a folder, and return the number of records sent."""
     folder.mkdir(parents=True, exist_ok=True)
     records = max(1, events // (2 + CONSUMERS))
     (folder / EXPERIMENT_FILE).write_text(parse(PLAN, source="large").model_dump_json())
@@ -44,7 +44,7 @@ def leave(folder: Path, events: int) -> int:
 
 
 def history(records: int) -> Iterator[Event]:
-    """Lines of a history in the order of time."""
+    """Yield the events of a history in time order."""
     for producer in range(PRODUCERS):
         yield {"t": 0, "f": "client", "client": f"producer-{producer}", "idempotent": True}
     ends = [0] * PARTITIONS
@@ -65,7 +65,7 @@ def history(records: int) -> Iterator[Event]:
         if len(unread[partition]) == POLLED_TOGETHER:
             yield from _polls(now + 20, partition, ends[partition], unread)
         if value % 500 == 0:
-            yield from _told_meanwhile(now + 30, value, ends)
+            yield from _periodic_events(now + 30, value, ends)
     for partition in range(PARTITIONS):
         yield from _polls(now + 40, partition, ends[partition], unread)
     yield from _last(now + 1_000_000, ends, told)
@@ -80,8 +80,8 @@ def _polls(now: int, partition: int, end: int, unread: list[list[int]]) -> Itera
         }  # fmt: skip
 
 
-def _told_meanwhile(now: int, number: int, ends: list[int]) -> Iterator[Event]:
-    """Questions where the log ends, who leads, what nodes say; the one fault of the run."""
+def _periodic_events(now: int, number: int, ends: list[int]) -> Iterator[Event]:
+    """Yield log end queries, leader observations and node metadata, and the run's only fault."""
     op = -number
     yield {"t": now, "f": "latest", "type": "invoke", "op": op}
     bounds = {f"records/{p}": [0, end] for p, end in enumerate(ends)}

@@ -1,4 +1,4 @@
-"""Histories of a queue group, made by hand."""
+"""Builders for handmade histories of a queue group."""
 
 from __future__ import annotations
 
@@ -56,8 +56,11 @@ def counts(*, done: int, acked: int, retried: int = 0, parked: int = 0, unseen: 
 
 
 def good_queue() -> tuple[Events, ...]:
-    """Three messages of one key: done at once; done after a release, a retry and an expiry; failed three times. Then
-    one that is scheduled, one that overtakes it and is done together with a result, and the result.
+    """Return a valid history of a queue group.
+
+    Of three messages with one key, the first is acknowledged at once, the second after a release, a retry and an
+    expiry, and the third fails three times. Then come a scheduled message, one that overtakes it and is acknowledged
+    together with a result, and that result.
     """
     return (
         queue(attempts_max=3, ordered=True),

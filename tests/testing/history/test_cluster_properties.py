@@ -1,4 +1,4 @@
-"""The checks of what nodes say of the cluster and hold of the machine, and of what is too slow."""
+"""Tests the checks of delivery, node metadata, resource usage and liveness."""
 
 from __future__ import annotations
 
@@ -9,93 +9,93 @@ from tests.support.messages import says
 from tests.testing.history.events import fault, final, machine, metadata, observe, poll, resources, run, send
 
 
-def test_l4_a_consumer_is_never_given_the_end() -> None:
+def test_delivery_check_flags_a_consumer_that_misses_the_log_tail() -> None:
     found = run("delivered", poll(0, 10, 11, t=5), final(10, 11, 12))
     assert found.violations == ["records/0: c never received 1 of the records at offsets 2 to 2; the log ends at 3"]
 
 
-def test_l4_sessions_of_one_consumer_count_together() -> None:
+def test_delivery_check_combines_the_sessions_of_a_consumer() -> None:
     found = run("delivered", poll(0, 10, t=5), poll(1, 11, t=6, session=2), final(10, 11))
     assert (found.examined, found.violations) == (2, [])
 
 
-def test_l4_a_hole_between_sessions_is_seen() -> None:
+def test_delivery_check_flags_a_gap_between_sessions() -> None:
     assert run("delivered", poll(0, 10, t=5), poll(2, 12, t=6, session=2), final(10, 11, 12)).count == 1
 
 
 @pytest.mark.parametrize(("told", "violations"), [("OFFSET_OUT_OF_RANGE", 0), ("records", 1), ("NOT_READY", 1)])
-def test_l13_a_read_below_the_start_is_refused(told: str, violations: int) -> None:
+def test_log_start_check_requires_out_of_range_below_the_start(told: str, violations: int) -> None:
     below = [{"t": 5, "f": "below", "partition": "records/0", "offset": 4, "start": 5, "told": told}]
     found = run("log-start", below)
     assert (found.examined, found.count) == (1, violations)
 
 
-def test_c1_metadata_of_one_process_gets_older() -> None:
+def test_metadata_check_flags_a_version_that_decreases_in_one_process() -> None:
     found = run("metadata-versions", metadata(1, 5, version=7), metadata(1, 6, version=6))
     assert found.violations == ["node 1 served metadata version 6 at 0.000 s, after version 7"]
 
 
-def test_c1_a_process_that_starts_may_have_to_catch_up() -> None:
+def test_metadata_check_allows_an_older_version_after_a_restart() -> None:
     assert run("metadata-versions", metadata(1, 5, version=7), metadata(1, 6, version=6, boot=2)).count == 0
 
 
-def test_c1_one_version_says_two_things() -> None:
+def test_metadata_check_flags_different_contents_at_one_version() -> None:
     found = run("metadata-versions", metadata(1, 5), metadata(2, 6, replicas=(1, 3)))
     assert found.count == 1
     assert says(found.violations[0], "topic-is-on-first", name="records")
 
 
-def test_c1_in_the_end_versions_differ() -> None:
+def test_metadata_check_flags_different_final_versions() -> None:
     found = run("metadata-versions", metadata(1, 5, last=True), metadata(2, 6, version=6, last=True))
     assert found.violations == [
         "the nodes serve different metadata versions at the end of the run: node 1 has 5, node 2 has 6"
     ]
 
 
-def test_c3_assigned_to_one_node_twice() -> None:
+def test_assignment_check_flags_two_replicas_on_one_node() -> None:
     assert run("assignments", metadata(1, 5, replicas=(2, 2))).count == 1
 
 
-def test_c3_assigned_to_a_node_that_nobody_knows() -> None:
+def test_assignment_check_flags_a_replica_on_an_unknown_node() -> None:
     assert "[9]" in run("assignments", metadata(1, 5, replicas=(1, 9))).violations[0]
 
 
-def test_c3_assigned_to_too_few() -> None:
+def test_assignment_check_flags_too_few_replicas() -> None:
     assert run("assignments", metadata(1, 5, replicas=(1,))).count == 1
 
 
-def test_c3_more_than_asked_for_only_on_the_way() -> None:
+def test_assignment_check_allows_extra_replicas_only_before_the_end() -> None:
     assert run("assignments", metadata(1, 5, replicas=(1, 2, 3))).count == 0
     assert run("assignments", metadata(1, 5, replicas=(1, 2, 3), last=True)).count == 1
 
 
-def test_c6_two_processes_are_one_start_of_a_node() -> None:
+def test_incarnation_check_flags_two_processes_with_one_boot_count() -> None:
     found = run("incarnations", metadata(1, 5, pid=7), metadata(1, 6, pid=8))
     assert found.violations == ["processes 7 and 8 both served with boot count 1 as node 1, the latter at 0.000 s"]
 
 
-def test_c6_the_count_of_starts_goes_back() -> None:
+def test_incarnation_check_flags_a_decreasing_boot_count() -> None:
     assert run("incarnations", metadata(1, 5, boot=3), metadata(1, 6, boot=2)).count == 1
 
 
-def test_threads_pile_up() -> None:
+def test_resource_check_flags_a_thread_leak() -> None:
     assert run("resources", resources(1, 5), resources(1, 900, threads=53)).violations == []
     found = run("resources", resources(1, 5), resources(1, 900, threads=54))
     assert found.violations == ["node 1: threads grew from 20 before the faults to 54 after them"]
 
 
-def test_the_kinds_of_open_files_that_grew_are_named() -> None:
+def test_resource_check_names_the_kinds_of_leaked_files() -> None:
     before = resources(1, 5, files=50)[0] | {"kinds": {"socket": 40, "pipe": 6, ".log": 4}}
     after = resources(1, 900, files=140)[0] | {"kinds": {"socket": 68, "pipe": 6, ".log": 2, ".seg": 64}}
     (violation,) = run("resources", [before, after]).violations
     assert violation.endswith(" (.seg +64, socket +28)")
 
 
-def test_one_reading_shows_nothing() -> None:
+def test_resource_check_needs_more_than_one_sample() -> None:
     assert run("resources", resources(1, 5)).examined == 0
 
 
-def test_liveness_who_leads_the_same_term_again_was_only_silent() -> None:
+def test_liveness_check_accepts_a_silent_leader_that_kept_its_term() -> None:
     parts = (
         observe(1, 5, term=3), fault(10, 20), observe(1, 60 * SECOND, term=3), send(1, 10, t=30, until=40, offset=0),
     )  # fmt: skip
@@ -108,7 +108,8 @@ SECOND = 1_000_000
 
 
 def late(*stalls: int) -> tuple[int, int, int]:
-    """Violations, what is unclear and what was examined where a leader comes after 12 s of allowed 10."""
+    """Return the numbers of violations, inconclusive results and examined items for a leader that takes 12 s of an
+    allowed 10 s."""
     healed = 1 * SECOND
     found = run(
         "liveness", fault(5, healed), send(1, 10, t=10, until=20, offset=0),
@@ -119,16 +120,16 @@ def late(*stalls: int) -> tuple[int, int, int]:
     return found.count, len(found.unclear), found.examined
 
 
-def test_too_late_on_a_machine_that_was_there_all_the_time() -> None:
+def test_liveness_check_flags_a_late_leader_if_the_machine_did_not_stall() -> None:
     assert late() == (1, 0, 2)
     assert late(50_000, 20_000) == (1, 0, 2)
 
 
-def test_too_late_on_a_machine_that_stalled_is_no_violation() -> None:
+def test_liveness_check_is_inconclusive_if_the_machine_stalled() -> None:
     assert late(600_000) == (0, 1, 2)
 
 
-def test_a_stall_before_the_fault_was_healed_excuses_nothing() -> None:
+def test_liveness_check_ignores_a_stall_before_the_fault_was_healed() -> None:
     found = run(
         "liveness", machine(5, lag=9 * SECOND), fault(5, SECOND), send(1, 10, t=10, until=20, offset=0),
         observe(1, 30 * SECOND, term=1), bounds=Bounds(leader_s=10),
@@ -145,7 +146,9 @@ def test_a_stall_before_the_fault_was_healed_excuses_nothing() -> None:
         (900, 15, 0, (0, 0, 0)),  # the load ended before the bound
     ],
 )
-def test_liveness_latency_stays_up(took_ms: int, until_s: int, stall: int, judged: tuple[int, int, int]) -> None:
+def test_liveness_check_flags_latency_that_stays_high_after_a_fault(
+    took_ms: int, until_s: int, stall: int, judged: tuple[int, int, int]
+) -> None:
     """The last fault is healed at 8 s, and 8 s are allowed."""
     sends = [
         send(t, t, t=t * 50_000, until=t * 50_000 + (took_ms * 1000 if t >= 160 else 5000), offset=t)

@@ -22,7 +22,7 @@ def samples(count: int, pid: int = 7, **steps: int) -> list[dict[str, Any]]:
     ]
 
 
-def test_steady_usage_with_a_peak_holds() -> None:
+def test_growth_check_accepts_steady_usage_with_one_peak() -> None:
     events = samples(20)
     events[-2]["memory"] = 4 << 30
     found = growth(of(events))
@@ -30,12 +30,12 @@ def test_steady_usage_with_a_peak_holds() -> None:
 
 
 @pytest.mark.parametrize(("name", "step"), [("threads", 4), ("files", 5), ("memory", 30 << 20), ("disk", 30 << 20)])
-def test_each_leak_is_found(name: str, step: int) -> None:
+def test_growth_check_flags_thread_file_memory_and_disk_leaks(name: str, step: int) -> None:
     (violation,) = growth(of(samples(20, **{name: step}))).violations
     assert violation.startswith(f"node 1 (process 7): {name}")
 
 
-def test_short_lived_processes_show_nothing() -> None:
+def test_growth_check_ignores_short_lived_processes() -> None:
     assert growth(of(samples(8, pid=7) + samples(8, pid=8))).examined == 0
 
 
@@ -43,7 +43,7 @@ def with_storage(**changes: Any) -> Findings:
     return growth(of(history(bulk(), storage_samples(**changes))))
 
 
-def test_steady_tasks_disks_and_writes_hold() -> None:
+def test_growth_check_accepts_steady_tasks_disk_usage_and_writes() -> None:
     found = with_storage()
     assert (found.examined, found.violations, found.unclear) == (6, [], [])
 
@@ -57,30 +57,30 @@ def test_steady_tasks_disks_and_writes_hold() -> None:
         ("writes", 1_000 // 4 + DISK_BYTES // 4, "all nodes: bytes written per record"),
     ],
 )
-def test_growth_is_found_from_its_limit_on(name: str, allowed: int, subject: str) -> None:
+def test_growth_check_flags_growth_just_above_its_limit(name: str, allowed: int, subject: str) -> None:
     assert with_storage(**{name: allowed}).violations == []
     (violation,) = with_storage(**{name: allowed + 1}).violations
     assert violation.startswith(subject)
 
 
-def test_data_may_move_between_the_nodes() -> None:
+def test_growth_check_allows_data_to_move_between_nodes() -> None:
     assert with_storage(disk=5 << 30).violations == []
 
 
-def test_writes_during_a_fault_are_not_counted() -> None:
+def test_growth_check_ignores_writes_during_a_fault() -> None:
     events = storage_samples()
     events[-1]["written"] += 5 << 30
     assert growth(of(history(bulk(), events))).count == 1
     assert growth(of(history(bulk(), events, fault(events[-1]["t"] - 2, events[-1]["t"] - 1)))).count == 0
 
 
-def test_growth_before_the_data_is_steady_is_not_counted() -> None:
+def test_growth_check_ignores_growth_before_the_steady_state() -> None:
     assert with_storage(count=40, more_tasks=1_000, used=5 << 30).count == 2
     found = with_storage(count=40, more_tasks=1_000, used=5 << 30, steady_from=10)
     assert (found.examined, found.violations, found.unclear) == (6, [], [])
 
 
 @pytest.mark.parametrize("changes", [{"steady_from": None}, {"steady_from": 9}, {"tasks": None}, {"written": 0}])
-def test_too_few_samples_are_inconclusive(changes: dict[str, Any]) -> None:
+def test_growth_check_is_inconclusive_with_too_few_samples(changes: dict[str, Any]) -> None:
     found = with_storage(**changes)
     assert (found.count, len(found.unclear)) == (0, 1)

@@ -1,4 +1,4 @@
-"""What is recorded is what is read back."""
+"""Tests recording a history and loading it again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.messages import message
 from tests.testing.history.events import P, final, good, history, send
 
 
-def test_a_recorded_run_is_read_back(tmp_path: Path) -> None:
+def test_recorded_history_loads_with_its_values_and_outcomes(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     with Recorder(file) as recorder:
         recorder.write("client", client="a", idempotent=True)
@@ -31,7 +31,7 @@ def test_a_recorded_run_is_read_back(tmp_path: Path) -> None:
     assert recorder.errors == {"DEADLINE_EXCEEDED": 1}
 
 
-def test_what_is_written_after_the_end_is_dropped(tmp_path: Path) -> None:
+def test_recorder_drops_events_after_it_is_closed(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     with Recorder(file) as recorder:
         op = recorder.invoke("send", client="a", partition=P, values=[1])
@@ -39,13 +39,13 @@ def test_what_is_written_after_the_end_is_dropped(tmp_path: Path) -> None:
     assert list(load(file).sends.returned) == [NEVER]
 
 
-def test_a_last_line_that_was_cut_off_is_left_out(tmp_path: Path) -> None:
+def test_history_loader_skips_a_truncated_last_line(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     file.write_text('{"t":1,"f":"client","client":"a"}\n{"t":2,"f":"cli')
     assert load(file).end == 1
 
 
-def test_what_processes_wrote_is_put_in_the_order_of_time(tmp_path: Path) -> None:
+def test_history_loader_merges_worker_files_in_time_order(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     with Recorder(file) as recorder:
         recorder.write("queue", queue="q", attempts_max=1, ordered=False)
@@ -72,38 +72,38 @@ def test_what_processes_wrote_is_put_in_the_order_of_time(tmp_path: Path) -> Non
     ]
 
 
-def test_a_line_that_is_no_event_is_named(tmp_path: Path) -> None:
+def test_history_loader_names_the_line_of_an_invalid_event(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     file.write_text('{"t":1,"f":"client","client":"a"}\n{"t":2}\n')
     with pytest.raises(ValueError, match=message("line-is-not-valid-event", number=2)):
         load(file)
 
 
-def test_kinds_of_a_later_version_are_passed_over() -> None:
+def test_history_loader_tolerates_unknown_event_kinds() -> None:
     assert of([{"t": 1, "f": "something new"}]).events == 1
 
 
-def test_a_final_log_with_a_hole_is_still_found_by_offset() -> None:
+def test_final_log_lookup_by_offset_handles_gaps() -> None:
     parts = history(final(10, 11), [{"t": 902, "f": "final", "partition": P, "offset": 5, "epoch": 1, "values": [12]}])
     log = of(parts).final[0]
     assert [log.at(offset) for offset in (0, 1, 2, 4, 5, 6)] == [10, 11, None, None, 12, None]
 
 
-def test_events_are_counted_by_record() -> None:
+def test_history_counts_one_event_per_record_in_a_batch() -> None:
     assert of(history(send(1, 10, 11, 12, t=1, until=2, offset=0))).events == 4
 
 
-def test_the_good_history_is_good_to_the_reader() -> None:
+def test_history_finds_sent_values_and_not_unsent_ones() -> None:
     found = of(history(*good()))
     assert found.sent_row(14) >= 0
     assert found.sent_row(99) == found.sent_row(-1) == -1
 
 
 @pytest.mark.parametrize("size", [0, 3, 100])
-def test_values_survive_their_bytes(size: int) -> None:
+def test_workload_values_round_trip_through_their_encoding(size: int) -> None:
     assert decode(encode(12_340, size)) == 12_340
 
 
 @pytest.mark.parametrize("data", [None, b"", b"unknown", b"12x", b"...."])
-def test_foreign_bytes_are_no_value(data: bytes | None) -> None:
+def test_foreign_bytes_do_not_decode_as_a_workload_value(data: bytes | None) -> None:
     assert decode(data) == -1

@@ -1,4 +1,4 @@
-"""What is made up to measure the checks passes all of them, so that the measurement means something."""
+"""Tests that the synthetic history for benchmarking the checks passes them all, so that the benchmark is meaningful."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftmq.testing.chaos.verdict import Level, judge_folder
 from tests.testing.history import large_history
 
 
-def test_a_made_up_run_passes_every_check_and_gives_each_something_to_examine(tmp_path: Path) -> None:
+def test_synthetic_large_history_passes_every_check(tmp_path: Path) -> None:
     records = large_history.leave(tmp_path, 9_000)
     verdict, history = judge_folder(tmp_path)
     assert verdict.level is Level.PASS, verdict.reasons

@@ -1,4 +1,4 @@
-"""The checks of queues: each accepts a good history, and refuses one with the one fault that it is there for."""
+"""Tests that each queue check accepts a valid history and flags the violation that it is meant to find."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ def violations(check: str, *parts: Events) -> int:
     return run(check, *parts).count
 
 
-def test_there_are_nine() -> None:
+def test_there_are_nine_queue_checks() -> None:
     assert len(QUEUE_CHECKS) == 9
 
 
 @pytest.mark.parametrize("name", QUEUE_CHECKS)
-def test_a_good_history_is_accepted(name: str) -> None:
+def test_queue_checks_accept_a_valid_queue_history(name: str) -> None:
     found = run(name, *good_queue())
     assert (found.violations, found.unclear) == ([], [])
     assert found.examined > 0
 
 
 @pytest.mark.parametrize("name", [name for name in properties.NAMES if not name.startswith("queue-")])
-def test_the_other_checks_have_nothing_against_it(name: str) -> None:
+def test_non_queue_checks_accept_a_valid_queue_history(name: str) -> None:
     assert run(name, *good_queue(), observe(1, 6, term=1)).violations == []
 
 
-def test_q1_one_token_for_two_workers() -> None:
+def test_queue_token_check_flags_one_token_given_to_two_workers() -> None:
     assert violations("queue-tokens", queue(), deliver(0, 1, t=10), deliver(0, 1, t=11, by="w2")) == 1
 
 
-def test_q1_two_verdicts_on_one_token() -> None:
+def test_queue_token_check_flags_two_settlements_of_one_token() -> None:
     found = run(
         "queue-tokens", queue(), deliver(0, 1, t=10), say(2, "release", 0, 1, t=11, until=12),
         say(3, "ack", 0, 1, t=13, until=14),
@@ -48,7 +48,7 @@ def test_q1_two_verdicts_on_one_token() -> None:
     ]
 
 
-def test_q1_a_verdict_when_somebody_else_has_it() -> None:
+def test_queue_token_check_flags_an_ack_after_redelivery() -> None:
     late = deliver(0, 1, t=10), deliver(0, 2, t=120, attempt=2, failures=1, by="w2")
     assert violations("queue-tokens", queue(), *late, say(2, "ack", 0, 1, t=130, until=140)) == 1
     assert violations("queue-tokens", queue(), *late, say(2, "extend", 0, 1, t=130, until=140)) == 1
@@ -57,7 +57,7 @@ def test_q1_a_verdict_when_somebody_else_has_it() -> None:
     assert violations("queue-tokens", queue(), *late, say(2, "ack", 0, 1, t=119, until=140)) == 0
 
 
-def test_q1_what_was_said_before_may_be_said_again() -> None:
+def test_queue_token_check_allows_a_retried_settlement() -> None:
     parts = (
         queue(), deliver(0, 1, t=10), say(2, "release", 0, 1, t=11, until=12, outcome="info"),
         deliver(0, 2, t=20, attempt=2, by="w2"), say(3, "release", 0, 1, t=30, until=31),
@@ -66,46 +66,46 @@ def test_q1_what_was_said_before_may_be_said_again() -> None:
 
 
 @pytest.mark.parametrize("verdict", ["ack", "park"])
-def test_q2_what_is_done_comes_again(verdict: str) -> None:
+def test_redelivery_check_flags_a_message_delivered_after_ack_or_park(verdict: str) -> None:
     parts = queue(), deliver(0, 1, t=10), say(2, verdict, 0, 1, t=11, until=12)
     assert violations("queue-no-redelivery", *parts, deliver(0, 2, t=13, attempt=2)) == 1
     assert violations("queue-no-redelivery", *parts) == 0
 
 
-def test_q2_what_nobody_knows_may_come_again() -> None:
+def test_redelivery_check_allows_redelivery_after_an_unknown_ack() -> None:
     parts = queue(), deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="info")
     assert violations("queue-no-redelivery", *parts, deliver(0, 2, t=13, attempt=2)) == 0
 
 
-def test_q3_a_message_is_gone() -> None:
+def test_queue_loss_check_flags_a_message_that_vanished() -> None:
     found = run("queue-no-vanish", STORED, queue(), final(10), counts(done=1, acked=1))
     assert found.violations == [
         "workers, records/0 offset 0: value 10 is lost: it was stored, is not parked, and no worker acknowledged it"
     ]
 
 
-def test_q3_an_acknowledgement_that_surely_failed_is_none() -> None:
+def test_queue_loss_check_does_not_count_a_failed_ack() -> None:
     told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="fail", error="LEASE_EXPIRED")
     assert violations("queue-no-vanish", STORED, queue(), *told, final(10), counts(done=1, acked=1)) == 1
 
 
-def test_q3_one_of_unknown_outcome_may_have_counted() -> None:
+def test_queue_loss_check_accepts_an_ack_with_an_unknown_outcome() -> None:
     told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="info")
     assert violations("queue-no-vanish", STORED, queue(), *told, final(10), counts(done=1, acked=1)) == 0
 
 
-def test_q3_operations_still_in_flight_prove_nothing() -> None:
+def test_queue_loss_check_is_inconclusive_with_pending_messages() -> None:
     found = run("queue-no-vanish", STORED, queue(), final(10), left(0, state="ready"), counts(done=0, acked=0, ready=1))
     assert (found.count, len(found.unclear)) == (0, 1)
     assert len(run("queue-no-vanish", STORED, queue(), final(10), counts(done=0, acked=0, unseen=1)).unclear) == 1
 
 
-def test_q4_a_number_comes_twice() -> None:
+def test_attempts_check_flags_a_repeated_attempt_number() -> None:
     again = deliver(0, 1, t=10), say(2, "release", 0, 1, t=11, until=12), deliver(0, 2, t=13)
     assert violations("queue-attempts", queue(), *again) == 1
 
 
-def test_q4_a_share_group_repeats_only_the_number_of_a_delivery_that_was_not_settled() -> None:
+def test_attempts_check_lets_share_groups_repeat_an_unsettled_attempt() -> None:
     shared = [queue(attempts_max=0)[0] | {"attempts_repeat": True, "expiry_fails": False}]
     first, again = deliver(0, 1, t=10, attempt=2), deliver(0, 2, t=13, attempt=2)
     assert violations("queue-attempts", shared, first, again) == 0
@@ -114,131 +114,131 @@ def test_q4_a_share_group_repeats_only_the_number_of_a_delivery_that_was_not_set
     assert violations("queue-attempts", shared, first, deliver(0, 2, t=13, attempt=1)) == 1
 
 
-def test_q4_a_failure_is_not_counted() -> None:
+def test_attempts_check_flags_an_uncounted_failure() -> None:
     parts = queue(), deliver(0, 1, t=10), say(2, "retry", 0, 1, t=11, until=12)
     assert violations("queue-attempts", *parts, deliver(0, 2, t=13, attempt=2, failures=0)) == 1
     assert violations("queue-attempts", *parts, deliver(0, 2, t=13, attempt=2, failures=1)) == 0
 
 
-def test_q4_a_release_counts_as_a_failure() -> None:
+def test_attempts_check_flags_a_release_counted_as_a_failure() -> None:
     parts = queue(), deliver(0, 1, t=10), say(2, "release", 0, 1, t=11, until=12)
     assert violations("queue-attempts", *parts, deliver(0, 2, t=13, attempt=2, failures=1)) == 1
     # A grant between them whose answer nobody got may have failed.
     assert violations("queue-attempts", *parts, deliver(0, 3, t=13, attempt=3, failures=1)) == 0
 
 
-def test_q4_it_is_handed_out_after_its_last_failure() -> None:
+def test_attempts_check_flags_a_delivery_after_the_last_attempt() -> None:
     assert violations("queue-attempts", queue(), deliver(0, 9, t=10, attempt=4, failures=3)) == 1
 
 
-def test_q4_the_last_failure_does_not_park() -> None:
+def test_attempts_check_flags_a_last_failure_without_a_dead_letter() -> None:
     last = queue(), deliver(0, 3, t=10, attempt=3, failures=2), say(2, "retry", 0, 3, t=11, until=12, at_end=True)
     assert violations("queue-attempts", *last, counts(done=1, acked=0, retried=1)) == 1
     assert violations("queue-attempts", *last, left(0), counts(done=0, acked=0, retried=1, parked=1)) == 0
 
 
-def test_q4_it_is_parked_too_early() -> None:
+def test_attempts_check_flags_a_premature_dead_letter() -> None:
     assert violations("queue-attempts", queue(), left(0, failures=2), counts(done=0, acked=0, parked=1)) == 1
     parked = left(0, failures=2, reason="planned")
     assert violations("queue-attempts", queue(), parked, counts(done=0, acked=0, parked=1)) == 0
 
 
-def test_q4_a_first_failure_is_told_to_be_the_last() -> None:
+def test_attempts_check_flags_a_first_failure_reported_as_the_last() -> None:
     told = deliver(0, 1, t=10), say(2, "retry", 0, 1, t=11, until=12, at_end=True)
     assert violations("queue-attempts", queue(), *told, counts(done=0, acked=0, retried=1)) == 1
 
 
-def test_q5_two_have_it() -> None:
+def test_lease_check_flags_overlapping_leases() -> None:
     both = deliver(0, 1, t=10), deliver(0, 2, t=109, attempt=2, failures=1, by="w2")
     found = run("queue-leases", queue(), *both)
     assert found.count == 1
     assert says(found.violations[0], "held-message-under-lease", client="w1", lease=1)
 
 
-def test_q5_whoever_has_spoken_does_not_have_it() -> None:
+def test_lease_check_ends_a_lease_when_its_release_is_sent() -> None:
     parts = deliver(0, 1, t=10), say(2, "release", 0, 1, t=20, until=90), deliver(0, 2, t=30, attempt=2, by="w2")
     assert violations("queue-leases", queue(), *parts) == 0
 
 
-def test_q5_an_extension_counts() -> None:
+def test_lease_check_honours_only_accepted_extensions() -> None:
     parts = deliver(0, 1, t=10), say(2, "extend", 0, 1, t=90, until=95, left=95), deliver(0, 2, t=150, attempt=2)
     assert violations("queue-leases", queue(), *parts) == 1
     refused = say(2, "extend", 0, 1, t=90, until=95, outcome="fail")
     assert violations("queue-leases", queue(), parts[0], refused, parts[2]) == 0
 
 
-def test_q5_an_extension_that_is_told_when_it_may_be_over_says_nothing() -> None:
-    """The worker was stopped while the answer came."""
+def test_lease_check_ignores_an_extension_confirmed_after_it_expired() -> None:
+    """The worker was paused while the response arrived."""
     parts = deliver(0, 1, t=10), say(2, "extend", 0, 1, t=90, until=300, left=0), deliver(0, 2, t=250, attempt=2)
     assert violations("queue-leases", queue(), *parts) == 0
 
 
-def test_q6_a_record_is_in_no_state() -> None:
+def test_queue_counts_check_flags_a_record_in_no_state() -> None:
     found = run("queue-counts", queue(), final(10, 11), counts(done=1, acked=0))
     assert found.violations[0].startswith(
         "workers, records/0: 2 records are stored, but the counts add up to 1: 1 done, 0 ready"
     )
 
 
-def test_q6_transaction_markers_are_not_messages() -> None:
+def test_queue_counts_check_ignores_transaction_markers() -> None:
     log = queue(), final(10, 11, end=3), with_transactions()
     assert violations("queue-counts", *log, counts(done=2, acked=0)) == 0
     assert violations("queue-counts", *log, counts(done=1, acked=0)) == 1
 
 
-def test_q6_more_is_told_than_was_said() -> None:
+def test_queue_counts_check_flags_more_acks_than_were_sent() -> None:
     assert violations("queue-counts", queue(), final(10), counts(done=1, acked=1)) == 1
 
 
-def test_q6_less_is_told_than_was_accepted() -> None:
+def test_queue_counts_check_flags_fewer_retries_than_were_accepted() -> None:
     told = say(2, "retry", 0, 1, t=11, until=12)
     assert violations("queue-counts", queue(), told, final(10), counts(done=1, acked=0, retried=0)) == 1
 
 
-def test_q6_what_nobody_knows_may_count_or_not() -> None:
+def test_queue_counts_check_allows_either_count_for_an_unknown_ack() -> None:
     told = say(2, "ack", 0, 1, t=11, until=12, outcome="info")
     for acked in (0, 1):
         assert violations("queue-counts", queue(), told, final(10), counts(done=1, acked=acked)) == 0
 
 
-def test_q6_parked_messages_are_not_shown() -> None:
+def test_queue_counts_check_flags_dead_letters_that_are_not_listed() -> None:
     assert violations("queue-counts", queue(), final(10), counts(done=0, acked=0, parked=1)) == 1
 
 
-def test_q7_a_key_goes_backwards() -> None:
+def test_key_order_check_flags_out_of_order_delivery() -> None:
     order = deliver(1, 1, t=10), say(2, "ack", 1, 1, t=11, until=12), deliver(0, 2, t=13)
     assert violations("queue-key-order", queue(ordered=True), *order) == 1
     assert violations("queue-key-order", queue(ordered=False), *order) == 0
 
 
-def test_q7_the_next_one_comes_while_somebody_has_the_one_before() -> None:
+def test_key_order_check_flags_delivery_while_the_previous_is_leased() -> None:
     both = deliver(0, 1, t=10), deliver(1, 2, t=20)
     assert violations("queue-key-order", queue(ordered=True), *both) == 1
     assert violations("queue-key-order", queue(ordered=True), *both, say(2, "ack", 0, 1, t=11, until=30)) == 0
     assert violations("queue-key-order", queue(ordered=True), *both, say(2, "ack", 0, 1, t=21, until=30)) == 1
 
 
-def test_q7_two_of_a_key_come_together() -> None:
+def test_key_order_check_flags_two_messages_of_a_key_in_one_lease() -> None:
     assert violations("queue-key-order", queue(ordered=True), deliver(0, 1, t=10), deliver(1, 1, t=10)) == 1
 
 
-def test_q7_another_key_flows_past() -> None:
+def test_key_order_check_allows_other_keys_to_overtake() -> None:
     assert violations("queue-key-order", queue(ordered=True), deliver(0, 1, t=10), deliver(1, 2, t=11, key="l")) == 0
 
 
-def test_q7_what_is_parked_lets_the_next_one_pass() -> None:
+def test_key_order_check_lets_a_dead_letter_unblock_its_key() -> None:
     both = deliver(0, 1, t=10), deliver(1, 2, t=200)
     assert violations("queue-key-order", queue(ordered=True), *both, left(0, reason="LEASE_EXPIRED")) == 0
 
 
 @pytest.mark.parametrize(("failures", "retried_at", "expected"), [(2, 11, 0), (2, 21, 1), (1, 11, 1)])
-def test_q7_a_dead_letter_that_is_acknowledged_late_had_let_the_next_one_pass(failures, retried_at, expected) -> None:
+def test_key_order_check_lets_a_late_acked_dead_letter_unblock_its_key(failures, retried_at, expected) -> None:
     failed = deliver(0, 1, t=10, failures=failures), say(2, "retry", 0, 1, t=retried_at, until=25)
     parts = *failed, deliver(1, 2, t=20), say(3, "ack", 0, 1, t=30, until=31)
     assert violations("queue-key-order", queue(ordered=True, late_acks=True, attempts_max=3), *parts) == expected
 
 
-def test_q7_a_run_may_go_back_but_not_behind_what_is_done() -> None:
+def test_key_order_check_lets_a_key_run_rewind_only_to_unacked_messages() -> None:
     runs, again = queue(ordered=True, key_runs=True), deliver(0, 2, t=120, attempt=2)
     both = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=30, outcome="info"), deliver(1, 1, t=12)
     assert violations("queue-key-order", runs, *both, again) == 0
@@ -247,7 +247,7 @@ def test_q7_a_run_may_go_back_but_not_behind_what_is_done() -> None:
 
 
 @pytest.mark.parametrize(("acked_at", "expected"), [(110, 1), (130, 1), (230, 0)])
-def test_q5_a_late_acknowledgement_counts_only_where_nobody_has_the_message(acked_at: int, expected: int) -> None:
+def test_lease_check_allows_a_late_ack_only_if_no_worker_holds_the_message(acked_at: int, expected: int) -> None:
     twice = deliver(0, 1, t=10), deliver(0, 2, t=120, attempt=2, failures=1, by="w2")
     parts = queue(late_acks=True), *twice, say(2, "ack", 0, 1, t=acked_at, until=acked_at + 5)
     assert violations("queue-leases", *parts) == expected
@@ -255,7 +255,7 @@ def test_q5_a_late_acknowledgement_counts_only_where_nobody_has_the_message(acke
 
 
 @pytest.mark.parametrize(("alone", "next_at", "expected"), [(20, 35, 0), (20, 25, 1), (500, 300, 1)])
-def test_q5_a_lease_of_its_own_is_shorter_or_longer(alone: int, next_at: int, expected: int) -> None:
+def test_lease_check_honours_per_message_lease_durations(alone: int, next_at: int, expected: int) -> None:
     asked, answered = say(2, "extend", 0, 1, t=11, until=12, left=alone - 1)
     parts = queue(), deliver(0, 1, t=10), [{**asked, "alone": alone}, answered], deliver(0, 2, t=next_at, attempt=2)
     assert violations("queue-leases", *parts) == expected
@@ -267,7 +267,7 @@ LOST = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="info", 
 AGAIN = deliver(0, 2, t=120, attempt=2, failures=1, by="w2"), say(3, "ack", 0, 2, t=121, until=122, results=(21,))
 
 
-def test_q8_a_result_is_published_twice() -> None:
+def test_effectively_once_check_flags_a_result_published_twice() -> None:
     found = run(ONCE, queue(), *LOST, *AGAIN, final(10, 20, 21), counts(done=1, acked=1))
     assert found.violations == [
         "workers, records/0 offset 0: its output record, value 20 at offset 1 under lease 1, is in the log, and so is "
@@ -275,21 +275,21 @@ def test_q8_a_result_is_published_twice() -> None:
     ]
 
 
-def test_q8_a_second_result_counts_whatever_its_worker_was_told() -> None:
+def test_effectively_once_check_flags_a_stored_result_of_a_failed_ack() -> None:
     refused = say(3, "ack", 0, 1, t=13, until=14, outcome="fail", error="LEASE_EXPIRED", results=(21,))
     assert violations(ONCE, queue(), *HANDED, refused, final(10, 20, 21), counts(done=1, acked=1)) == 1
     assert violations(ONCE, queue(), *HANDED, refused, final(10, 20), counts(done=1, acked=1)) == 0
 
 
 @pytest.mark.parametrize("there", [20, 21])
-def test_q8_one_of_two_attempts_is_published(there: int) -> None:
+def test_effectively_once_check_accepts_one_result_from_two_attempts(there: int) -> None:
     again = AGAIN if there == 21 else ()
     found = run(ONCE, queue(), *LOST, *again, final(10, there), counts(done=1, acked=1))
     assert (found.violations, found.examined) == ([], 2)
 
 
 @pytest.mark.parametrize("outcome", ["ok", "info"])
-def test_q8_a_message_is_done_and_its_result_is_lost(outcome: str) -> None:
+def test_effectively_once_check_flags_an_acked_message_without_its_result(outcome: str) -> None:
     told = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome=outcome, results=(20,))
     found = run(ONCE, queue(), *told, final(10), counts(done=1, acked=1))
     assert found.violations == [
@@ -298,28 +298,28 @@ def test_q8_a_message_is_done_and_its_result_is_lost(outcome: str) -> None:
     ]
 
 
-def test_q8_what_is_not_done_needs_no_result() -> None:
+def test_effectively_once_check_needs_no_result_after_a_park_or_plain_ack() -> None:
     parked = left(0), counts(done=0, acked=0, parked=1)
     assert violations(ONCE, queue(), *LOST, final(10), *parked) == 0
     plainly = say(3, "ack", 0, 1, t=13, until=14)
     assert violations(ONCE, queue(), *LOST, plainly, final(10), counts(done=1, acked=1)) == 0
 
 
-def test_q8_what_was_removed_is_not_lost() -> None:
+def test_effectively_once_check_ignores_trimmed_results() -> None:
     assert violations(ONCE, queue(), *HANDED, final(30, offset=5, start=5), counts(done=1, acked=1)) == 0
 
 
-def test_q8_a_result_is_published_and_its_message_is_not_done() -> None:
+def test_effectively_once_check_flags_a_result_of_an_unacked_message() -> None:
     found = run(ONCE, queue(), *LOST, final(10, 20), left(0), counts(done=0, acked=0, parked=1))
     assert found.violations[0].endswith("is in the log, but the message is parked instead of done")
 
 
-def test_q8_a_result_is_published_and_its_message_is_handed_out_again() -> None:
+def test_effectively_once_check_flags_redelivery_after_a_result() -> None:
     found = run(ONCE, queue(), *LOST, AGAIN[0], final(10, 20), counts(done=1, acked=1))
     assert found.violations[0].endswith("is in the log, but the message was delivered again under lease 2 at 0.000 s")
 
 
-def test_q10_a_record_is_handed_out_before_its_time() -> None:
+def test_schedule_check_flags_a_message_delivered_early() -> None:
     record = scheduled(1, 10, t=1, until=2, offset=0, due=5_000_000)
     found = run("queue-schedule", record, queue(), deliver(0, 1, t=4_990_000))
     assert found.violations == [
@@ -328,7 +328,7 @@ def test_q10_a_record_is_handed_out_before_its_time() -> None:
     assert violations("queue-schedule", record, queue(), deliver(0, 1, t=5_000_000)) == 0
 
 
-def test_q10_what_nobody_overtook_shows_nothing() -> None:
+def test_schedule_check_examines_only_overtaken_messages() -> None:
     record, in_time = scheduled(1, 10, t=1, until=2, offset=0, due=50), deliver(0, 2, t=60)
     for behind, examined in ((deliver(1, 1, t=40), 1), (deliver(1, 3, t=70), 0)):
         assert run("queue-schedule", record, queue(), in_time, behind).examined == examined
@@ -341,7 +341,7 @@ def by_value(*more: Events) -> tuple[Events, ...]:
     return told, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more
 
 
-def test_messages_that_are_known_by_value_are_judged_as_others() -> None:
+def test_queue_checks_handle_messages_identified_by_value() -> None:
     second = deliver(11, 1, t=20, value=11), deliver(11, 2, t=200, attempt=2, value=11)
     good = by_value(*second, say(3, "ack", 11, 2, t=210, until=220), counts(done=2, acked=2))
     assert [violations(name, *good) for name in QUEUE_CHECKS] == [0] * len(QUEUE_CHECKS)
@@ -352,7 +352,7 @@ def test_messages_that_are_known_by_value_are_judged_as_others() -> None:
 
 
 @pytest.mark.parametrize("at_least_once", [True, False])
-def test_a_record_may_be_stored_twice_only_if_its_sender_is_promised_at_least_once(at_least_once: bool) -> None:
+def test_duplicates_are_allowed_only_for_at_least_once_producers(at_least_once: bool) -> None:
     client = [{"t": 0, "f": "client", "client": "a", "at_least_once": at_least_once}]
     told = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
     first = deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14)

@@ -30,7 +30,7 @@ def only_violation(cluster: str, **changes: Any) -> str:
     return violation
 
 
-def test_equal_contents_hold() -> None:
+def test_stored_copy_checks_accept_equal_contents() -> None:
     found = [(one.examined, one.violations, one.unclear) for one in check(SOURCE).values()]
     in_a_copy = len(RECORDS) + len(RETAINED) + len(STATE)
     assert found == [(len(RETAINED), [], []), (in_a_copy, [], []), (in_a_copy, [], [])]
@@ -42,17 +42,17 @@ def test_equal_contents_hold() -> None:
     [without(RETAINED, 3), RETAINED | {3: 99}, RETAINED | {6: 105}, RETAINED | {6: FOREIGN}, without(RETAINED, 2, 3)],
     ids=["lost", "replaced", "duplicated", "damaged", "trimmed-too-far"],
 )
-def test_a_wrong_bulk_topic_is_found(cluster: str, retained: dict[int, int]) -> None:
+def test_stored_copy_checks_flag_a_damaged_bulk_topic(cluster: str, retained: dict[int, int]) -> None:
     assert only_violation(cluster, retained=retained).startswith("bulk/0 ")
 
 
 @pytest.mark.parametrize("cluster", CHECKS)
 @pytest.mark.parametrize("more", [{1: 101}, {6: 106}], ids=["not-yet-trimmed", "not-acknowledged"])
-def test_the_bulk_topic_may_hold_more_records(cluster: str, more: dict[int, int]) -> None:
+def test_stored_copy_checks_allow_untrimmed_or_unacked_bulk_records(cluster: str, more: dict[int, int]) -> None:
     assert check(cluster, retained=RETAINED | more)[cluster].violations == []
 
 
-def test_retention_that_removed_nothing_is_inconclusive() -> None:
+def test_retention_check_is_inconclusive_if_nothing_was_removed() -> None:
     found = check(SOURCE, retained={0: 100, 1: 101} | RETAINED)[SOURCE]
     assert (found.count, len(found.unclear)) == (0, 1)
 
@@ -63,11 +63,13 @@ def test_retention_that_removed_nothing_is_inconclusive() -> None:
     [(without(RECORDS, 0), 0), (without(RECORDS, 4), 4), (RECORDS | {2: 99}, 2), (RECORDS | {5: 99}, 5)],
     ids=["first-lost", "last-lost", "replaced", "added"],
 )
-def test_a_copy_with_other_records_is_found(cluster: str, records: dict[int, int], offset: int) -> None:
+def test_restore_and_promotion_checks_flag_different_records(
+    cluster: str, records: dict[int, int], offset: int
+) -> None:
     assert only_violation(cluster, records=records).startswith(f"records/0 offset {offset} ")
 
 
 @pytest.mark.parametrize("cluster", [RESTORED, STANDBY])
 @pytest.mark.parametrize("state", [STATE | {"the backlog": 1}, {"the offset": 5}], ids=["different", "missing"])
-def test_a_copy_with_other_state_is_found(cluster: str, state: dict[str, int]) -> None:
+def test_restore_and_promotion_checks_flag_different_state(cluster: str, state: dict[str, int]) -> None:
     assert only_violation(cluster, state=state).startswith("the backlog ")

@@ -1,4 +1,4 @@
-"""Transactions in histories: whole, absent, or told."""
+"""Tests the check that a transaction is stored wholly or not at all, as its outcome says."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from tests.testing.history.events import run
 
 
 def history(outcome: str, *readable: int) -> list[dict[str, Any]]:
-    """One transaction of the values 1 and 2, which were stored, and 3, which is in doubt. `readable`: at the end."""
+    """Return one transaction with the stored values 1 and 2, and the value 3 in doubt. The final log holds
+    `readable`."""
     lines: list[dict[str, Any]] = [{"f": "client", "client": "user", "idempotent": True}]
     for value in (1, 2, 3):
         lines += [
@@ -46,7 +47,7 @@ def history(outcome: str, *readable: int) -> list[dict[str, Any]]:
         ("info", (2, 3), "can be read, but"),
     ],
 )
-def test_a_transaction_counts_as_a_whole_or_not_at_all(
+def test_transaction_check_requires_all_records_or_none(
     outcome: str, readable: tuple[int, ...], problem: str | None
 ) -> None:
     found = run("transaction-atomicity", history(outcome, *readable))
@@ -54,5 +55,5 @@ def test_a_transaction_counts_as_a_whole_or_not_at_all(
     assert [problem in text for text in found.violations] == ([] if problem is None else [True])
 
 
-def test_the_end_of_a_transaction_is_no_record_that_is_missing() -> None:
+def test_replica_check_does_not_treat_transaction_markers_as_missing() -> None:
     assert run("replicas-equal", history("ok", 1, 2)).violations == []

@@ -21,8 +21,8 @@ from raftmq.testing.chaos.faulty_node import FaultyReceiver
 from raftmq.testing.chaos.node_faults import Count, Frames, Order
 
 
-class Heard:
-    """A receiver that remembers the sequence numbers it was told."""
+class RecordingReceiver:
+    """A receiver that records the sequence numbers of its frames."""
 
     def __init__(self) -> None:
         self.numbers: list[int] = []
@@ -52,29 +52,31 @@ def cells(tmp_path: Path) -> Frames:
 
 
 @pytest.fixture
-def heard() -> Heard:
-    return Heard()
+def heard() -> RecordingReceiver:
+    return RecordingReceiver()
 
 
 @pytest.fixture
-def layer(cells: Frames, heard: Heard) -> FaultyReceiver:
+def layer(cells: Frames, heard: RecordingReceiver) -> FaultyReceiver:
     return FaultyReceiver(heard, cells, random.Random(1))
 
 
-async def until(heard: Heard, count: int) -> None:
+async def until(heard: RecordingReceiver, count: int) -> None:
     async with asyncio.timeout(60):
         while len(heard.numbers) < count:  # noqa: ASYNC110  the layer tells nobody
             await asyncio.sleep(0.001)
 
 
 async def end(*tasks: asyncio.Future[Any]) -> None:
-    """Calls that nobody answers."""
+    """Cancel calls that will never be answered."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def test_without_orders_all_is_handed_on_at_once(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
+def test_fault_layer_passes_frames_through_when_no_fault_is_set(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+) -> None:
     for number in range(5):
         layer.on_frame(peer(2), frame(number))
     assert heard.numbers == [0, 1, 2, 3, 4]
@@ -82,13 +84,15 @@ def test_without_orders_all_is_handed_on_at_once(layer: FaultyReceiver, heard: H
     assert not any(cells[count] for count in Count if count is not Count.ARRIVED)
 
 
-def test_ups_and_ends_of_streams_pass(layer: FaultyReceiver, heard: Heard) -> None:
+def test_fault_layer_passes_peer_up_and_peer_lost_events(layer: FaultyReceiver, heard: RecordingReceiver) -> None:
     layer.on_peer_up(NodeId(2), Channel.RAFT)
     layer.on_peer_lost(NodeId(2), BootCount(1))
     assert heard.numbers == [-1, -2]
 
 
-def test_a_node_that_is_not_to_be_heard_is_not(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
+def test_fault_layer_drops_frames_only_from_the_marked_node(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+) -> None:
     cells.mark(Order.DROP_FROM, [2], True)
     layer.on_frame(peer(2), frame(1))
     layer.on_frame(peer(3), frame(2))
@@ -98,8 +102,8 @@ def test_a_node_that_is_not_to_be_heard_is_not(layer: FaultyReceiver, heard: Hea
     assert cells[Count.DROPPED] == 1
 
 
-async def test_what_is_held_is_delivered_in_order_afterwards(
-    layer: FaultyReceiver, heard: Heard, cells: Frames
+async def test_fault_layer_releases_held_frames_in_order(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     cells.mark(Order.HOLD_FROM, [2, 3], True)
     layer.on_frame(peer(2), frame(1))
@@ -115,7 +119,9 @@ async def test_what_is_held_is_delivered_in_order_afterwards(
     assert cells[Count.HELD] == 3
 
 
-async def test_what_is_late_keeps_its_order(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
+async def test_fault_layer_keeps_delayed_frames_in_order(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+) -> None:
     cells[Order.DELAY_MS] = 5
     cells.mark(Order.DELAY_FROM, [2], True)
     for number in range(10):
@@ -126,7 +132,7 @@ async def test_what_is_late_keeps_its_order(layer: FaultyReceiver, heard: Heard,
     assert cells[Count.DELAYED] == 10
 
 
-async def test_frames_come_twice(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
+async def test_fault_layer_duplicates_frames(layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames) -> None:
     cells[Order.DUPLICATE] = 1000
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
@@ -135,7 +141,7 @@ async def test_frames_come_twice(layer: FaultyReceiver, heard: Heard, cells: Fra
     assert cells[Count.DUPLICATED] == 10
 
 
-async def test_frames_come_out_of_order(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
+async def test_fault_layer_reorders_frames(layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames) -> None:
     cells[Order.REORDER] = 500
     for number in range(40):
         layer.on_frame(peer(2), frame(number))
@@ -145,7 +151,7 @@ async def test_frames_come_out_of_order(layer: FaultyReceiver, heard: Heard, cel
     assert 0 < cells[Count.REORDERED] < 40
 
 
-async def test_frames_come_again_long_after(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
+async def test_fault_layer_replays_old_frames(layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames) -> None:
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
     cells[Order.REPLAY] = 1000
@@ -155,8 +161,8 @@ async def test_frames_come_again_long_after(layer: FaultyReceiver, heard: Heard,
     assert cells[Count.REPLAYED] == 1
 
 
-async def test_nothing_comes_again_of_a_process_that_is_over(
-    layer: FaultyReceiver, heard: Heard, cells: Frames
+async def test_fault_layer_does_not_replay_frames_from_before_a_peer_restart(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     layer.on_frame(peer(2, boot=1), frame(0))
     cells[Order.REPLAY] = 1000
@@ -164,7 +170,9 @@ async def test_nothing_comes_again_of_a_process_that_is_over(
     assert cells[Count.REPLAYED] == 0
 
 
-async def test_calls_of_a_node_that_is_not_heard_get_no_answer(layer: FaultyReceiver, cells: Frames) -> None:
+async def test_fault_layer_leaves_calls_from_dropped_or_muted_peers_unanswered(
+    layer: FaultyReceiver, cells: Frames
+) -> None:
     asked: list[int] = []
 
     async def answer(request: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
@@ -188,8 +196,8 @@ async def test_calls_of_a_node_that_is_not_heard_get_no_answer(layer: FaultyRece
     await end(*calls)
 
 
-def test_the_layer_is_put_around_the_receiver_of_a_peer_listener(
-    cells: Frames, heard: Heard, monkeypatch: pytest.MonkeyPatch
+def test_fault_layer_wraps_the_peer_servers_receiver_and_handlers(
+    cells: Frames, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[Any] = []
     monkeypatch.setattr(PeerServer, "__init__", lambda _self, *arguments: given.extend(arguments))
@@ -212,9 +220,9 @@ def test_the_layer_is_put_around_the_receiver_of_a_peer_listener(
 
 
 class Listener:
-    """A real peer listener with the layer around it, and what it was asked."""
+    """A real peer listener inside the fault layer, which records its requests."""
 
-    def __init__(self, cells: Frames, heard: Heard) -> None:
+    def __init__(self, cells: Frames, heard: RecordingReceiver) -> None:
         self.asked: list[int] = []
         self.more = asyncio.Event()
         self._server = PeerServer("127.0.0.1:0", peer(1), "c", heard, self._forward, self._identify, self._snapshot)
@@ -250,7 +258,7 @@ class Listener:
 
 
 @pytest.fixture
-async def listener(cells: Frames, heard: Heard, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
+async def listener(cells: Frames, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
     for name in ("__init__", "_fetch_snapshot"):
         monkeypatch.setattr(PeerServer, name, getattr(PeerServer, name))
     faulty_node.install(cells, random.Random(1))
@@ -259,14 +267,14 @@ async def listener(cells: Frames, heard: Heard, monkeypatch: pytest.MonkeyPatch)
 
 
 async def lost(cells: Frames, count: int) -> None:
-    """Until so many calls have got no answer."""
+    """Wait until `count` calls have been dropped."""
     async with asyncio.timeout(60):
         while cells[Count.CALLS] < count:  # noqa: ASYNC110  the layer tells nobody
             await asyncio.sleep(0.001)
 
 
 @pytest.mark.parametrize("order", [Order.DROP_FROM, Order.HOLD_FROM])
-async def test_who_is_not_heard_cannot_ask_who_this_is_nor_fetch(
+async def test_blocked_peer_cannot_identify_a_node_or_fetch_a_snapshot(
     listener: Listener, cells: Frames, order: Order
 ) -> None:
     cells.mark(order, [2], True)
@@ -279,7 +287,7 @@ async def test_who_is_not_heard_cannot_ask_who_this_is_nor_fetch(
     await end(*waiting)
 
 
-async def test_who_does_not_hear_is_told_nothing(listener: Listener, cells: Frames) -> None:
+async def test_muted_peers_requests_are_handled_but_not_answered(listener: Listener, cells: Frames) -> None:
     cells.mark(Order.MUTE_TO, [2], True)
     waiting = [asyncio.ensure_future(listener.identify(2)), asyncio.ensure_future(anext(listener.fetch(2)))]
     await lost(cells, 2)
@@ -288,7 +296,7 @@ async def test_who_does_not_hear_is_told_nothing(listener: Listener, cells: Fram
     await end(*waiting)
 
 
-async def test_a_cut_stops_a_snapshot_in_its_middle(listener: Listener, cells: Frames) -> None:
+async def test_link_cut_stalls_a_snapshot_transfer_midway(listener: Listener, cells: Frames) -> None:
     async with aclosing(listener.fetch(2)) as parts:
         assert isinstance(await anext(parts), SnapshotEnd)
         cells.mark(Order.MUTE_TO, [2], True)
@@ -299,7 +307,7 @@ async def test_a_cut_stops_a_snapshot_in_its_middle(listener: Listener, cells: F
         await end(second)
 
 
-async def test_without_orders_both_are_answered(listener: Listener, cells: Frames) -> None:
+async def test_identify_and_snapshot_calls_succeed_when_no_fault_is_set(listener: Listener, cells: Frames) -> None:
     listener.more.set()
     assert await listener.identify(2) == "c"
     async with aclosing(listener.fetch(2)) as parts:

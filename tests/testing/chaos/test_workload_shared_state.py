@@ -1,4 +1,4 @@
-"""What the workloads of an experiment share."""
+"""Tests the state that the workloads of an experiment share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def test_a_worker_can_be_cancelled_just_as_the_load_ends(tmp_path: Path) -
     assert worker.cancelled()
 
 
-async def test_a_batch_that_is_larger_than_the_rate_becomes_due(tmp_path: Path) -> None:
+async def test_rate_limiter_releases_a_batch_larger_than_the_rate(tmp_path: Path) -> None:
     load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"))
     async with aclosing(load.batches_due(rate=10, batch=11)) as due:
         assert sum([await anext(due) for _ in range(round(1.2 / TICK_S))]) >= 1

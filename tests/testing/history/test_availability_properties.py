@@ -1,4 +1,4 @@
-"""What experiments promise of service while faults last is judged: histories of clusters that serve nobody then."""
+"""Tests the checks of availability and elections during faults, using histories of clusters that stop serving."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ MOST, NONE = Bounds(unavailable_s_max=6), Bounds(elections_max=0)
 
 
 def load(until: int, *, held: tuple[int, int] = (0, 0), every: int = SECOND // 4) -> list[Events]:
-    """Records that are acknowledged after a millisecond, but for those sent in the span `held`: only at its end."""
+    """Return sends that are acknowledged after a millisecond, except that those in the span `held` wait
+    until its end."""
     parts: list[Events] = []
     for number, t in enumerate(range(10, until, every)):
         answered = held[1] + number if held[0] <= t < held[1] else t + 1000
@@ -28,7 +29,7 @@ def load(until: int, *, held: tuple[int, int] = (0, 0), every: int = SECOND // 4
     return parts
 
 
-def test_acknowledgements_that_wait_for_the_end_of_a_fault() -> None:
+def test_availability_check_flags_acks_stalled_for_a_whole_fault() -> None:
     found = run("availability", *load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), fault(5 * SECOND, 17 * SECOND),
                 bounds=MOST)  # fmt: skip
     assert found.violations == [
@@ -36,34 +37,34 @@ def test_acknowledgements_that_wait_for_the_end_of_a_fault() -> None:
     ]
 
 
-def test_a_majority_that_goes_on_after_an_election() -> None:
+def test_availability_check_allows_a_short_outage_for_an_election() -> None:
     found = run("availability", *load(30 * SECOND, held=(5 * SECOND, 8 * SECOND)), fault(5 * SECOND, 17 * SECOND),
                 bounds=MOST)  # fmt: skip
     assert (found.examined, found.violations) == (1, [])
 
 
-def test_one_record_that_waits_is_enough_to_be_missed() -> None:
+def test_availability_check_flags_a_single_stalled_record() -> None:
     waits = send(1, 1, t=5 * SECOND, until=20 * SECOND, offset=1)
     meanwhile = send(2, 2, t=5 * SECOND + 5, until=5 * SECOND + 9, offset=0)
     assert run("availability", waits, meanwhile, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 1
 
 
-def test_records_that_fail_are_missed_too() -> None:
+def test_availability_check_counts_failed_sends_as_an_outage() -> None:
     refused = [send(n, n, t=n * SECOND, until=n * SECOND + 9, outcome="fail") for n in range(5, 17)]
     assert run("availability", *refused, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 1
 
 
-def test_nobody_waits_where_nothing_is_sent() -> None:
+def test_availability_check_ignores_periods_without_sends() -> None:
     parts = (send(1, 1, t=1, until=9, offset=0), send(2, 2, t=20 * SECOND, until=20 * SECOND + 9, offset=1))
     assert run("availability", *parts, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 0
 
 
-def test_what_lasts_longer_than_the_fault_is_for_liveness() -> None:
+def test_availability_check_counts_an_outage_only_during_the_fault() -> None:
     held = load(30 * SECOND, held=(15 * SECOND, 24 * SECOND))
     assert run("availability", *held, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 0
 
 
-def test_acknowledgements_without_a_quorum() -> None:
+def test_availability_check_flags_acks_during_an_expected_outage() -> None:
     parts = (*load(30 * SECOND), fault(5 * SECOND, 13 * SECOND))
     least = Bounds(unavailable_s_min=4)
     assert run("availability", *parts, bounds=least).violations == [
@@ -74,36 +75,38 @@ def test_acknowledgements_without_a_quorum() -> None:
 
 
 def back_and_forth(until: int) -> list[Events]:
-    """Every second another leader."""
+    """Return observations of a different leader every second."""
     return [observe(1 + t % 2, t * SECOND, term=t) for t in range(1, until)]
 
 
-def test_leadership_goes_back_and_forth() -> None:
+def test_election_check_flags_flapping_leadership() -> None:
     found = run("elections", *back_and_forth(20), fault(5 * SECOND, 10 * SECOND), bounds=Bounds(elections_max=3))
     assert found.violations == [
         "records/0: 6 elections during the faults, at 5.000 s, 6.000 s, 7.000 s, 8.000 s, 9.000 s; the limit is 3"
     ]
 
 
-def test_a_leader_that_stays() -> None:
+def test_election_check_accepts_a_stable_leader() -> None:
     parts = [observe(1, t * SECOND, term=7) for t in range(20)]
     found = run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE)
     assert (found.examined, found.violations) == (1, [])
 
 
-def test_elections_before_and_after_the_faults_cost_nothing() -> None:
+def test_election_check_ignores_elections_outside_the_faults() -> None:
     parts = (observe(1, SECOND, term=1), observe(2, 4 * SECOND, term=2), observe(1, 11 * SECOND, term=3))
     assert run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).count == 0
 
 
-def test_terms_that_nobody_won_count() -> None:
+def test_election_check_counts_terms_without_a_winner() -> None:
     parts = (observe(1, SECOND, term=1), observe(2, 9 * SECOND, term=5))
     assert "4 elections" in run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).violations[0]
 
 
 @pytest.mark.parametrize(("stall", "violations"), [(50_000, 1), (600_000, 0)])
 @pytest.mark.parametrize("check", ["availability", "elections"])
-def test_a_machine_that_stalled_proves_nothing(check: str, stall: int, violations: int) -> None:
+def test_availability_and_election_checks_are_inconclusive_after_a_stall(
+    check: str, stall: int, violations: int
+) -> None:
     stalls = [machine(t * SECOND, waited=stall) for t in range(30)]
     found = run(
         check, *load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), *back_and_forth(20), *stalls,
@@ -113,14 +116,15 @@ def test_a_machine_that_stalled_proves_nothing(check: str, stall: int, violation
     assert violations or found.unclear[0].endswith("so the result is inconclusive")
 
 
-def test_without_a_bound_nothing_is_promised() -> None:
+def test_availability_and_election_checks_are_skipped_without_bounds() -> None:
     parts = (*load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), *back_and_forth(20), fault(5 * SECOND, 17 * SECOND))
     assert run("availability", *parts).examined == run("elections", *parts).examined == 0
 
 
 def shown(plan: Experiment, *, held: bool, stall: int = 0) -> Verdict:
-    """The verdict on a run of its schedule where all goes well, but that acknowledgements wait for the longest fault to
-    end, if `held`.
+    """Return the verdict on a healthy run of the plan's schedule.
+
+    With `held`, acknowledgements wait for the end of the longest fault.
     """
     fault_time = max(schedule(plan.faults, plan.duration, 1), key=lambda one: one.end - one.begin)
     begin, end = round(fault_time.begin * SECOND), round(fault_time.end * SECOND)
@@ -147,7 +151,7 @@ FIRED: dict[str, Any] = {
 @pytest.mark.parametrize(
     "plan", [one for one in SHIPPED if one.bounds.unavailable_s_max is not None], ids=lambda plan: plan.name
 )
-def test_an_experiment_fails_whose_cluster_goes_on_only_after_the_fault(plan: Experiment) -> None:
+def test_shipped_experiments_fail_if_the_cluster_stalls_for_the_whole_fault(plan: Experiment) -> None:
     assert shown(plan, held=False).level is Level.PASS
     found = shown(plan, held=True)
     assert found.level is Level.FAIL

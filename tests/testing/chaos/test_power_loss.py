@@ -1,4 +1,4 @@
-"""What a process had not synced is taken back, and nothing else."""
+"""Tests that a simulated power loss discards unsynced writes, and nothing else."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def opened(path: Path, flags: str = RDWR) -> str:
     return f"import os\nf = os.open('{path}', {flags})\n"
 
 
-def test_what_is_appended_behind_the_last_sync_is_taken_back(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_discards_bytes_appended_after_the_last_sync(cells: Shim, table: Synced, data: Path) -> None:
     log = data / "db/000004.log"
     run_with(cells, opened(log) + "os.write(f, b'kept'); os.fdatasync(f); os.write(f, b'lost'); os.write(f, b'too')")
     assert log.read_text() == "keptlosttoo"
@@ -49,13 +49,13 @@ def test_what_is_appended_behind_the_last_sync_is_taken_back(cells: Shim, table:
 
 
 @pytest.mark.parametrize("sync", ["fsync", "fdatasync"])
-def test_what_is_synced_stays(cells: Shim, table: Synced, data: Path, sync: str) -> None:
+def test_power_loss_keeps_synced_bytes(cells: Shim, table: Synced, data: Path, sync: str) -> None:
     run_with(cells, opened(data / "db/1.sst") + f"os.write(f, b'all of it'); os.{sync}(f)")
     assert table.take_back(data) == {}
     assert (data / "db/1.sst").read_text() == "all of it"
 
 
-def test_a_sync_that_failed_or_was_not_reached_keeps_nothing(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_discards_writes_whose_sync_failed_or_never_ran(cells: Shim, table: Synced, data: Path) -> None:
     cells[shim.FAIL_SYNCS] = 1
     cells[shim.DIE_BEFORE_SYNC] = 1
     code = "os.write(f, b'lost')\ntry: os.fsync(f)\nexcept OSError: os.write(f, b'!'); os.fsync(f)"
@@ -63,7 +63,7 @@ def test_a_sync_that_failed_or_was_not_reached_keeps_nothing(cells: Shim, table:
     assert table.take_back(data) == {data / "db/1.log": 5}
 
 
-def test_bytes_that_were_written_over_come_back(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_reverts_unsynced_overwrites(cells: Shim, table: Synced, data: Path) -> None:
     code = (
         "os.pwrite(f, b'abcdefgh', 0); os.fsync(f); os.pwrite(f, b'XY', 2); os.pwrite(f, b'ZZ', 3); os.lseek(f, 6, 0); "
         "os.write(f, b'GHIJ')"
@@ -75,7 +75,7 @@ def test_bytes_that_were_written_over_come_back(cells: Shim, table: Synced, data
     assert cells[shim.NOT_KEPT] == 0
 
 
-def test_bytes_that_were_written_over_and_synced_stay(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_keeps_synced_overwrites(cells: Shim, table: Synced, data: Path) -> None:
     run_with(
         cells, opened(data / "marker") + "os.pwrite(f, b'abcd', 0); os.fsync(f); os.pwrite(f, b'XY', 0); os.fsync(f)"
     )
@@ -83,7 +83,7 @@ def test_bytes_that_were_written_over_and_synced_stay(cells: Shim, table: Synced
     assert (data / "marker").read_text() == "XYcd"
 
 
-def test_a_write_whose_old_bytes_cannot_be_kept_is_counted(cells: Shim, data: Path) -> None:
+def test_shim_counts_overwrites_that_it_cannot_revert(cells: Shim, data: Path) -> None:
     run_with(
         cells,
         opened(data / "a", "os.O_WRONLY | os.O_CREAT") + "os.pwrite(f, b'abcd', 0); os.fsync(f); os.pwrite(f, b'X', 0)",
@@ -91,16 +91,14 @@ def test_a_write_whose_old_bytes_cannot_be_kept_is_counted(cells: Shim, data: Pa
     assert cells[shim.NOT_KEPT] == 1
 
 
-def test_a_file_keeps_its_state_under_another_name_and_in_the_next_process(
-    cells: Shim, table: Synced, data: Path
-) -> None:
+def test_power_loss_tracks_a_file_across_renames_and_processes(cells: Shim, table: Synced, data: Path) -> None:
     run_with(cells, opened(data / "new") + f"os.write(f, b'kept'); os.fsync(f); os.rename('{data}/new', '{data}/now')")
     run_with(cells, opened(data / "now", "os.O_RDWR | os.O_APPEND") + "os.writev(f, [b'lo', b'st'])")
     assert table.take_back(data) == {data / "now": 4}
     assert (data / "now").read_text() == "kept"
 
 
-def test_a_new_file_with_the_inode_of_an_old_one_is_a_new_file(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_treats_a_file_truncated_to_zero_as_new(cells: Shim, table: Synced, data: Path) -> None:
     code = (
         "os.write(f, b'synced and long'); os.fsync(f); os.pwrite(f, b'S', 0); os.ftruncate(f, 0); "
         "os.lseek(f, 0, 0); os.write(f, b'new')"
@@ -110,14 +108,14 @@ def test_a_new_file_with_the_inode_of_an_old_one_is_a_new_file(cells: Shim, tabl
     assert (data / "db/1.log").read_text() == ""
 
 
-def test_a_file_that_was_there_before_is_synced(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_keeps_the_contents_of_a_preexisting_file(cells: Shim, table: Synced, data: Path) -> None:
     (data / "old").write_text("old")
     run_with(cells, opened(data / "old", "os.O_WRONLY | os.O_APPEND") + "os.write(f, b'lost')")
     table.take_back(data)
     assert (data / "old").read_text() == "old"
 
 
-def test_two_threads_write_two_files(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_tracks_files_written_by_concurrent_threads(cells: Shim, table: Synced, data: Path) -> None:
     code = f"""
 import os, threading
 def work(name):
@@ -133,7 +131,7 @@ threads = [threading.Thread(target=work, args=(name,)) for name in 'abcd']
     assert table.take_back(data) == {data / name: 1 for name in "abcd"}
 
 
-def test_a_note_of_the_marker_that_was_not_settled_is_gone(cells: Shim, table: Synced, data: Path) -> None:
+def test_power_loss_reverts_an_unsynced_sync_checkpoint_update(cells: Shim, table: Synced, data: Path) -> None:
     code = (
         f"import sys; sys.path.insert(0, '{Path(__file__).parents[3]}')\n"
         "from pathlib import Path\nfrom raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord\n"

@@ -1,4 +1,4 @@
-"""Which toxics make which fault, and what the proofs ask for."""
+"""Tests which toxics make up each network fault, and the probe that proves their effect."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def cut(shape: str, manner: str = "black-hole") -> Cut:
     return Cut.model_validate({"fault": "cut", "shape": shape, "manner": manner, "at": 1})
 
 
-def test_isolation_cuts_all_that_goes_to_and_from_a_node() -> None:
+def test_isolate_cut_blocks_all_traffic_to_and_from_a_node() -> None:
     ways = network.directions(cut("isolate"), 1, [2, 3])
     assert sorted(ways) == sorted((p, s) for p in ("1-2", "2-1", "1-3", "3-1") for s in (network.UP, network.DOWN))
 
 
-def test_mute_and_deaf_are_the_two_halves_of_isolation() -> None:
+def test_mute_and_deaf_cuts_each_block_one_direction() -> None:
     mute, deaf = network.directions(cut("mute"), 1, [2, 3]), network.directions(cut("deaf"), 1, [2, 3])
     assert not set(mute) & set(deaf)
     assert sorted(mute + deaf) == sorted(network.directions(cut("isolate"), 1, [2, 3]))
@@ -35,39 +35,39 @@ def test_mute_and_deaf_are_the_two_halves_of_isolation() -> None:
     assert ("2-1", network.DOWN) in mute
 
 
-def test_one_link_leaves_the_others_alone() -> None:
+def test_one_link_cut_affects_only_one_pair_of_nodes() -> None:
     assert {proxy for proxy, _ in network.directions(cut("one-link"), 1, [3, 2])} == {"1-3", "3-1"}
 
 
-def unheard(shape: str, nodes: int) -> set[frozenset[int]]:
-    """Pairs of which neither hears the other; the target is node 1."""
+def disconnected_pairs(shape: str, nodes: int) -> set[frozenset[int]]:
+    """Return the pairs of nodes that are cut off from each other when the target is node 1."""
     pairs = network.silences(cut(shape), 1, range(2, nodes + 1))
     assert {(b, a) for a, b in pairs} == set(pairs)
     return {frozenset(pair) for pair in pairs}
 
 
-def test_two_halves_hear_each_other_through_the_bridge_only() -> None:
-    assert unheard("bridge", 5) == {frozenset(pair) for pair in ((1, 4), (1, 5), (3, 4), (3, 5))}
+def test_bridge_cut_connects_two_halves_through_one_node() -> None:
+    assert disconnected_pairs("bridge", 5) == {frozenset(pair) for pair in ((1, 4), (1, 5), (3, 4), (3, 5))}
 
 
-def test_in_a_ring_of_five_each_hears_its_two_neighbours() -> None:
-    apart = unheard("ring", 5)
+def test_ring_cut_leaves_each_node_two_neighbours() -> None:
+    apart = disconnected_pairs("ring", 5)
     for node in range(1, 6):
         heard = {other for other in range(1, 6) if other != node and frozenset((node, other)) not in apart}
         assert len(heard) == 2
     assert len(apart) == 5
 
 
-def test_halves_leave_a_minority_with_the_target() -> None:
-    assert unheard("halves", 5) == {frozenset((a, b)) for a in (1, 2) for b in (3, 4, 5)}
-    assert unheard("halves", 3) == unheard("isolate", 3)
+def test_halves_cut_puts_the_target_in_the_minority() -> None:
+    assert disconnected_pairs("halves", 5) == {frozenset((a, b)) for a in (1, 2) for b in (3, 4, 5)}
+    assert disconnected_pairs("halves", 3) == disconnected_pairs("isolate", 3)
 
 
-def test_clients_are_cut_off_without_the_peers() -> None:
+def test_clients_cut_leaves_peer_links_intact() -> None:
     assert {proxy for proxy, _ in network.directions(cut("clients"), 2, [1, 3])} == {"clients-2"}
 
 
-def test_a_black_hole_drops_and_a_hold_keeps() -> None:
+def test_black_hole_and_hold_cuts_use_different_toxics() -> None:
     assert {(t.type, *t.attributes.items()) for t in network.cutting(cut("isolate"), 1, [2])} == {
         ("timeout", ("timeout", 0))
     }
@@ -75,14 +75,14 @@ def test_a_black_hole_drops_and_a_hold_keeps() -> None:
 
 
 @pytest.mark.parametrize(("where", "proxies"), [("peers", 6), ("target", 4), ("clients", 3)])
-def test_disturbances_go_on_both_directions_of_what_is_meant(where: str, proxies: int) -> None:
+def test_disturb_fault_adds_toxics_in_both_directions_of_each_link(where: str, proxies: int) -> None:
     plan = Disturb.model_validate({"fault": "disturb", "toxic": "slicer", "links": where, "at": 1})
     toxics = network.disturbing(plan, 1, [1, 2, 3])
     assert len({t.proxy for t in toxics}) == proxies
     assert len(toxics) == len({(t.proxy, t.name) for t in toxics}) == 2 * proxies
 
 
-def test_a_disturbance_says_whose_links_it_is_on() -> None:
+def test_disturb_fault_title_names_the_toxic_and_the_node() -> None:
     plan = Disturb.model_validate(
         {
             "fault": "disturb",
@@ -106,13 +106,13 @@ def test_every_directed_link_has_a_proxy_of_its_own(tmp_path: Path) -> None:
         assert built.routes[f"clients-{node.id}"] == (node.advertised_client_port, node.client_port)
 
 
-def test_without_proxies_nodes_dial_each_other(tmp_path: Path) -> None:
+def test_topology_without_proxies_connects_nodes_directly(tmp_path: Path) -> None:
     built = build(ClusterPlan(), tmp_path, proxied=False)
     assert not built.routes
     assert all(not node.peer_overrides and node.advertised_client_port is None for node in built.config.nodes)
 
 
-def test_a_server_that_is_named_wrongly_is_not_replaced_by_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_toxiproxy_path_does_not_fall_back_to_another_binary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
     assert find_server() is None
     assert "toxiproxy" in str(why_missing())
@@ -141,33 +141,33 @@ async def served(answer: bytes, *, close: bool) -> AsyncIterator[int]:
         await ended.wait()
 
 
-async def test_the_probe_sees_an_answer() -> None:
+async def test_proxy_probe_detects_a_pong() -> None:
     async with served(b"settings" + proxy_probe.PONG, close=False) as port:
         seen = await proxy_probe.look(port, 5)
     assert (seen.connected, seen.pongs, seen.ended) == (True, 1, "")
     assert seen.answered_ms is not None
 
 
-async def test_the_probe_sees_a_black_hole() -> None:
+async def test_proxy_probe_detects_a_black_hole() -> None:
     async with served(b"", close=False) as port:
         seen = await proxy_probe.look(port, 0.2)
     assert (seen.connected, seen.answered_ms, seen.ended) == (True, None, "")
 
 
-async def test_what_a_server_says_unasked_is_no_answer() -> None:
+async def test_proxy_probe_does_not_count_other_bytes_as_a_pong() -> None:
     async with served(b"settings", close=False) as port:
         seen = await proxy_probe.look(port, 0.2)
     assert (seen.bytes, seen.answered_ms) == (8, None)
 
 
-async def test_the_probe_sees_a_cut() -> None:
+async def test_proxy_probe_detects_a_closed_connection() -> None:
     async with served(b"he", close=True) as port:
         seen = await proxy_probe.look(port, 5, pings=1)
     assert seen.bytes <= 2
     assert seen.ended in ("closed", "reset")
 
 
-async def test_the_probe_sees_a_refused_connection() -> None:
+async def test_proxy_probe_detects_a_refused_connection() -> None:
     (port,) = free_ports(1)
     assert (await proxy_probe.look(port, 5)).ended == "refused"
 
@@ -175,5 +175,5 @@ async def test_the_probe_sees_a_refused_connection() -> None:
 @pytest.mark.parametrize(
     ("answer", "version"), [(b"2.1.4", "2.1.4"), (b'{"version": "2.13.0"}\n', "2.13.0"), (b"", "")]
 )
-def test_old_and_new_servers_tell_their_version(answer: bytes, version: str) -> None:
+def test_toxiproxy_version_is_parsed_from_old_and_new_formats(answer: bytes, version: str) -> None:
     assert version_of(answer) == version

@@ -1,4 +1,4 @@
-"""The layer around what a node writes: the process dies at the write that was named, and at no other."""
+"""Tests the fault layer around a node's writes, which crashes the process at the chosen write and at no other."""
 
 from __future__ import annotations
 
@@ -58,13 +58,13 @@ BATCHES: list[tuple[str, Sequence[WriteOp], set[Write]]] = [
 
 
 @pytest.mark.parametrize(("ops", "brings"), [batch[1:] for batch in BATCHES], ids=[batch[0] for batch in BATCHES])
-def test_what_a_batch_makes_durable(ops: Sequence[WriteOp], brings: set[Write]) -> None:
+def test_crash_injector_classifies_the_writes_in_a_batch(ops: Sequence[WriteOp], brings: set[Write]) -> None:
     assert {write for write in Write if group_of(write, ops, [OLD]) is not None} == brings
     assert all(group_of(write, ops, [OLD]) == GROUP for write in brings)
 
 
 class Died(Exception):
-    """What a test sees of the end."""
+    """Raised in place of the death of the process."""
 
 
 def end() -> None:
@@ -77,7 +77,7 @@ def cells(tmp_path: Path) -> Frames:
 
 
 class Node:
-    """A store with the layer around it."""
+    """A store inside the crash injector."""
 
     def __init__(self, cells: Frames) -> None:
         self.store = MemoryStore(node=NODE, store_id=StoreId(7))
@@ -108,7 +108,7 @@ def voted(term: int) -> PutReplica:
     return put_row(term=term)
 
 
-def test_without_orders_nobody_dies(cells: Frames) -> None:
+def test_crash_injector_does_nothing_when_no_crash_point_is_set(cells: Frames) -> None:
     node = Node(cells)
     node.write(voted(2), applied())
     node.sync()
@@ -119,7 +119,7 @@ def test_without_orders_nobody_dies(cells: Frames) -> None:
     ("order", "term", "synced"),
     [(Order.DIE_BEFORE_WRITE, 2, 1), (Order.DIE_BEFORE_SYNC, 3, 1), (Order.DIE_AFTER_SYNC, 3, 2)],
 )
-def test_it_dies_at_the_second_vote_and_at_the_point_that_was_named(
+def test_crash_injector_crashes_at_the_chosen_point_of_the_second_vote(
     cells: Frames, order: Order, term: int, synced: int
 ) -> None:
     node = Node(cells)
@@ -133,7 +133,7 @@ def test_it_dies_at_the_second_vote_and_at_the_point_that_was_named(
     assert cells[order] == 0, "its next process lives"
 
 
-def test_a_real_process_dies_between_a_vote_and_its_sync(cells: Frames, tmp_path: Path) -> None:
+def test_crash_point_kills_a_real_process_between_a_vote_and_its_sync(cells: Frames, tmp_path: Path) -> None:
     cells[Order.DIE_BEFORE_SYNC], cells[Order.WRITE] = 1, Write.HARD_STATE
     code = (
         "from pathlib import Path\nfrom raftmq.testing.chaos import faulty_node\n"

@@ -1,4 +1,4 @@
-"""No fault is believed to have fired that did nothing; and what it did ask for, it takes back."""
+"""Tests that a fault without effect is not reported as fired, and that healing undoes everything that it requested."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def of(plan: dict[str, Any], arena: RunContext) -> Fault[Any]:
 
 
 async def once(fault: Fault[Any]) -> None:
-    """As the engine does it: whatever becomes of the one, the other is tried."""
+    """Inject and heal a fault. Like the engine, attempt the healing even if the injection fails."""
     assert fault.title
     for step in (fault.inject, fault.heal):
         with contextlib.suppress(Exception):
@@ -98,7 +98,7 @@ async def once(fault: Fault[Any]) -> None:
 
 @pytest.fixture(autouse=True)
 def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is not the arena's own to do is not done either, and nobody waits for it for long."""
+    """Disable the effects that bypass the fake run context, and shorten the waits for them."""
     monkeypatch.setattr(disk_mounts, "cut_power", lambda directory: None)
     monkeypatch.setattr(disk_mounts, "restore_power", lambda directory: None)
     monkeypatch.setattr(disk, "_damage", lambda path, what: {})
@@ -112,7 +112,7 @@ def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, name, 0.05)
 
 
-def taken_back(arena: RunContext, done: list[str]) -> None:
+def assert_undone(arena: RunContext, done: list[str]) -> None:
     asked = Counter(tuple(one.split(" ", 1)) for one in done if " " in one)
     for there, back in (("add", "remove"), ("disable", "enable"), ("pause", "resume"), ("end", "revive")):
         assert {what: n for (verb, what), n in asked.items() if verb == there} == {
@@ -129,7 +129,7 @@ def _id(plan: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("plan", PROXIED, ids=_id)
-async def test_what_had_no_effect_has_not_fired(plan: dict[str, Any], tmp_path: Path) -> None:
+async def test_fault_without_an_effect_is_not_reported_as_fired(plan: dict[str, Any], tmp_path: Path) -> None:
     # Writes to this file fail, and not for want of room.
     async with fake_arena.arena(tmp_path, nodes=4 if plan["fault"] == "move-replicas" else 3) as (arena, done):
         ballast = arena.topology.config.node(1).data_directory / disk_mounts.BALLAST
@@ -138,29 +138,27 @@ async def test_what_had_no_effect_has_not_fired(plan: dict[str, Any], tmp_path: 
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
         assert not fault.proof.violation
-        taken_back(arena, done)
+        assert_undone(arena, done)
 
 
 @pytest.mark.parametrize("plan", BARE, ids=_id)
-async def test_neither_without_proxies_and_disks(plan: dict[str, Any], tmp_path: Path) -> None:
+async def test_fallback_fault_without_an_effect_is_not_reported_as_fired(plan: dict[str, Any], tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path, proxied=False) as (arena, done):
         fault = of(plan, arena)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
-        taken_back(arena, done)
+        assert_undone(arena, done)
 
 
 @pytest.mark.parametrize("plan", [one for one in PROXIED if one["fault"] in ("cut", "disturb")], ids=_id)
-async def test_nothing_is_shown_by_a_link_behind_which_nobody_answered_before(
-    plan: dict[str, Any], tmp_path: Path
-) -> None:
+async def test_network_fault_on_an_already_dead_link_has_not_fired(plan: dict[str, Any], tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
         fault = of(plan, arena)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
 
 
-async def test_draining_an_empty_node_has_not_fired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drain_fault_on_an_empty_node_has_not_fired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with fake_arena.arena(tmp_path, nodes=4) as (arena, _):
         monkeypatch.setattr(arena.admin, "list_replicas", AsyncMock(return_value=[]))
         monkeypatch.setattr(arena.admin, "wait", AsyncMock(return_value=SimpleNamespace(state="done")))
@@ -170,14 +168,14 @@ async def test_draining_an_empty_node_has_not_fired(tmp_path: Path, monkeypatch:
         assert not fault.proof.fired
 
 
-async def test_a_process_that_is_gone_is_not_starved(tmp_path: Path) -> None:
+async def test_starve_fault_on_a_dead_process_has_not_fired(tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
         fault = of({"fault": "starve"}, arena)
         await once(fault)
         assert not fault.proof.fired
 
 
-async def test_a_node_dies_at_one_write_at_a_time(tmp_path: Path) -> None:
+async def test_second_crash_point_on_the_same_node_is_rejected(tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path) as (arena, _):
         cells = arena.frames[fake_arena.N1]
         cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC] = Write.SNAPSHOT_INSTALL, 1
@@ -192,11 +190,11 @@ async def test_a_node_dies_at_one_write_at_a_time(tmp_path: Path) -> None:
     ("starts", "outlived"),
     [({0: 6, 1: 0, 3: 9}, True), ({0: 6, 1: 9, 3: 8}, False), ({0: 6, 1: 9}, False), ({}, False)],
 )
-def test_a_node_is_outlived_in_what_it_holds(starts: dict[int, int], outlived: bool) -> None:
+def test_outlive_fault_needs_every_log_start_past_the_nodes_log_end(starts: dict[int, int], outlived: bool) -> None:
     assert cluster._is_outlived({0: 5, 3: 8}, starts) is outlived
 
 
-def test_every_fault_is_among_them() -> None:
+def test_proof_tests_cover_every_fault_class() -> None:
     every = {
         crash_points.DieAtWriteFault,
         *faults._CLASSES.values(),
