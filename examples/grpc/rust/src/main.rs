@@ -90,6 +90,7 @@ fn records(batch: pb::StoredBatch) -> Result<Vec<pb::Record>, Box<dyn Error>> {
         pb::Codec::Unspecified => batch.records,
         pb::Codec::Zstd => zstd::bulk::decompress(&batch.records, header.raw_size as usize)?,
         pb::Codec::Lz4 => return Err("compressed with LZ4".into()),
+        pb::Codec::Kafka => unreachable!("a node sends this codec only with `kafka_batches`"),
     };
     Ok(pb::RecordSet::decode(&*bytes)?.records)
 }
@@ -162,7 +163,8 @@ async fn consume(
     let polled = cluster.call(request, async |node, request| groups(node).poll(request).await).await?;
     polled.records.iter().filter_map(|stored| stored.record.as_ref()).for_each(&mut handle);
     if let Some(next) = polled.next {
-        let request = pb::CommitOffsetsRequest { group, member_id, member_epoch, offsets: vec![next] };
+        let offsets = vec![next];
+        let request = pb::CommitOffsetsRequest { group, member_id, member_epoch, offsets, ..Default::default() };
         cluster.call(request, async |node, request| groups(node).commit_offsets(request).await).await?;
     }
     Ok(())
