@@ -94,7 +94,7 @@ def test_client_and_full_distributions_require_the_same_versions() -> None:
     assert CLIENT["project"]["requires-python"] == FULL["requires-python"]
 
 
-def test_packages_missing_from_the_client_are_listed_as_full_only(graph: grimp.ImportGraph) -> None:
+def test_list_of_server_only_packages_matches_what_the_client_distribution_omits(graph: grimp.ImportGraph) -> None:
     parts = graph.find_children("raftmq") | graph.find_children("raftmq.core")
     assert {part for part in parts if not is_shipped(part)} == FULL_PACKAGE_ONLY
 

@@ -131,7 +131,7 @@ def test_first_five_nodes_are_the_initial_voters() -> None:
     ("old", "new"),
     [("cluster: test", "cluster: other"), ("id: 3", "id: 4"), ("9503", "9513"), ("data: n3", "data: n3, host: '::1'")],
 )
-def test_seed_digest_changes_with_cluster_name_node_ids_and_peer_addresses(old: str, new: str) -> None:
+def test_cluster_config_hash_changes_with_cluster_name_node_ids_and_peer_addresses(old: str, new: str) -> None:
     assert config.parse(changed(old, new)).seed_digest != config.parse(NODES).seed_digest
 
 
@@ -139,11 +139,11 @@ def test_seed_digest_changes_with_cluster_name_node_ids_and_peer_addresses(old: 
     ("old", "new"),
     [("data: n3", "data: other"), ("9403", "9413"), ("data: n1", "data: n1, peer_overrides: {2: 'a:1'}")],
 )
-def test_seed_digest_ignores_data_paths_client_ports_and_peer_overrides(old: str, new: str) -> None:
+def test_cluster_config_hash_ignores_data_paths_client_ports_and_peer_overrides(old: str, new: str) -> None:
     assert config.parse(changed(old, new)).seed_digest == config.parse(NODES).seed_digest
 
 
-def test_the_seed_digest_covers_initial_voters_only() -> None:
+def test_cluster_config_hash_ignores_nodes_beyond_the_five_initial_voters() -> None:
     assert many_nodes(6).seed_digest == many_nodes(5).seed_digest != many_nodes(4).seed_digest
 
 
@@ -314,7 +314,9 @@ OPERATORS = "roles: {grants: [{members_of: a, role: operator}]}"
         (f"audience: a, {OPERATORS}", "audience: b, roles: {grants: []}", "roles"),
     ],
 )
-def test_a_second_entry_for_an_issuer_cannot_silently_replace_the_first(first: str, second: str, key: str) -> None:
+def test_config_rejects_a_repeated_token_issuer_with_conflicting_audience_login_or_roles(
+    first: str, second: str, key: str
+) -> None:
     entry = "issuer: 'https://a/', keys: c, "
     text = NODES + "tls:\npermissions: {tokens: [{" + entry + first + "}, {" + entry + second + "}]}"
     assert [problem.partition(": ")[0] for problem in problems(text)] == [f"permissions.tokens[1].{key}"]
@@ -341,7 +343,7 @@ def test_overlapping_user_name_prefixes_cause_a_warning(entries: list[str], posi
     assert paths == [f"permissions.tokens[{position}].prefix" for position in positions]
 
 
-def test_a_cluster_is_secured_if_unauthenticated_clients_can_do_nothing() -> None:
+def test_config_counts_as_secured_only_with_client_certificates_or_with_permissions() -> None:
     for text, is_closed in (
         ("", False),
         ("tls:", True),

@@ -23,7 +23,7 @@ def is_forked(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("arguments", [["--version"], ["config", "check"], ["topic", "lst"]])
-def test_forked_command_has_the_same_output_and_exit_code_as_a_new_process(
+def test_cli_forked_by_the_test_harness_gives_the_output_and_exit_code_of_a_new_process(
     forks: Forks, arguments: list[str], tmp_path: Path
 ) -> None:
     def run() -> tuple[int, bytes, bytes]:
@@ -37,7 +37,7 @@ def test_forked_command_has_the_same_output_and_exit_code_as_a_new_process(
         assert run() == forked
 
 
-def test_forked_command_is_a_killable_child_with_its_own_command_line(forks: Forks) -> None:
+def test_cli_forked_by_the_test_harness_is_a_killable_child_with_its_own_command_line(forks: Forks) -> None:
     with subprocess.Popen(WAITS, stdin=subprocess.PIPE, start_new_session=True) as child:
         assert is_forked(child.pid) == forks.is_on
         assert command_line(child.pid) == " ".join(WAITS) or not forks.is_on
@@ -47,7 +47,7 @@ def test_forked_command_is_a_killable_child_with_its_own_command_line(forks: For
 
 
 @pytest.mark.parametrize("variable", ["LD_PRELOAD", "PYTHONHASHSEED"])
-def test_startup_environment_variables_disable_command_forking(variable: str) -> None:
+def test_cli_is_not_forked_by_the_test_harness_when_ld_preload_or_pythonhashseed_is_set(variable: str) -> None:
     with subprocess.Popen(WAITS, stdin=subprocess.PIPE, env=os.environ | {variable: ""}) as child:
         assert not is_forked(child.pid)
         child.kill()

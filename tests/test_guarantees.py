@@ -65,9 +65,9 @@ def test_every_guarantee_states_its_exceptions_and_links_to_existing_tests() -> 
         ("- **Tests:** [the manual](../README.md)", ["the manual"]),
     ],
 )
-def test_a_guarantee_with_a_missing_or_dead_link_is_reported(tests: str, expected: list[str]) -> None:
+def test_guarantees_doc_check_reports_a_missing_or_dead_link_to_a_test(tests: str, expected: list[str]) -> None:
     assert defects(f"- **Exceptions:** There are none.\n{tests}\n") == expected
 
 
-def test_a_guarantee_without_exceptions_is_reported() -> None:
+def test_guarantees_doc_check_reports_a_guarantee_with_an_empty_exceptions_entry() -> None:
     assert defects("- **Exceptions:**\n- **Tests:** [`power-cut`](../chaos/power-cut.yml)\n") == ["Exceptions"]

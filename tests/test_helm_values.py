@@ -70,7 +70,7 @@ def test_helm_schema_rejects_mistyped_keys_and_values() -> None:
         ("resources.limits=null", 0),
     ],
 )
-def test_helm_derives_the_node_memory_limit_from_the_pods(values: str, expected: int) -> None:
+def test_helm_derives_the_brokers_memory_limit_from_the_pod_memory_limit(values: str, expected: int) -> None:
     assert parse(rendered("ConfigMap", values)["data"]["cluster.yml"]).limits.memory_bytes == expected
 
 

@@ -57,7 +57,7 @@ def test_a_long_line_of_prose_fails_the_check_until_it_is_wrapped(project: Path,
         pytest.param(f"[a long link](docs/{'a' * WIDTH}.md)\n", id="link"),
     ],
 )
-def test_text_that_needs_no_wrapping_or_allows_none_is_left_alone(project: Path, text: str) -> None:
+def test_markdown_formatter_leaves_full_lines_tables_code_blocks_and_links_unchanged(project: Path, text: str) -> None:
     page = project / "page.md"
     page.write_text(text)
     assert (rumdl(project, "check"), rumdl(project, "fmt"), page.read_text()) == (0, 0, text)

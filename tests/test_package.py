@@ -97,7 +97,9 @@ def test_removing_one_distribution_leaves_the_other_working(wheels, environment,
     assert describe(environment) == [left, version(wheels["raftmq"])]
 
 
-def test_client_works_from_a_pip_target_directory_and_yields_to_a_checkout(sources, wheels, environment) -> None:
+def test_client_works_from_a_pip_target_directory_and_a_source_checkout_takes_priority(
+    sources, wheels, environment
+) -> None:
     """Python reads no .pth file in a directory from ``pip install --target``, which is what AWS Lambda runs."""
     target = environment / "target"
     pip(environment, *INSTALL, "--target", target, wheels["raftmq-client"])

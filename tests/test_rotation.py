@@ -15,12 +15,12 @@ ROOT = Path(__file__).parents[1]
 
 
 @pytest.mark.parametrize("first", [0, 1_234])
-def test_consecutive_turns_select_every_mutant_once(first: int) -> None:
+def test_rotating_ci_shards_select_every_mutant_exactly_once_per_cycle(first: int) -> None:
     selected = [name for turn in range(first, first + SHARES) for name in all_mutants() if is_in_share(name, turn)]
     assert sorted(selected) == sorted(all_mutants())
 
 
-def test_no_share_has_twice_its_part_of_the_mutants() -> None:
+def test_no_rotating_ci_shard_has_twice_the_average_number_of_mutants() -> None:
     names = list(all_mutants())
     assert max(sum(is_in_share(name, turn) for name in names) for turn in range(SHARES)) < 2 * len(names) / SHARES
 
@@ -38,7 +38,7 @@ def collected(*options: str) -> list[str]:
     return [line for line in lines if "::" in line]
 
 
-def test_pytest_collects_only_the_share_of_the_given_turn() -> None:
+def test_pytest_turn_option_collects_only_the_tests_of_that_ci_shard() -> None:
     everything = collected()
     share = [test for test in everything if is_in_share(test, 0)]
     assert 0 < len(share) < len(everything)

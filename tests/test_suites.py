@@ -19,11 +19,11 @@ def test_every_package_keeps_a_file_in_the_quick_suite() -> None:
     assert emptied - {path.parent for path in TESTS.rglob("test_*.py") if path not in LISTED} == set()
 
 
-def test_pinned_files_exist_and_are_in_the_quick_suite() -> None:
+def test_files_pinned_to_the_quick_test_suite_exist_and_are_not_listed_as_extended() -> None:
     assert sorted(path for path in PINNED if not path.is_file() or path in LISTED) == []
 
 
-def test_quick_tests_of_listed_files_are_named_by_mutants() -> None:
+def test_every_quick_suite_test_in_an_extended_suite_file_is_needed_to_kill_a_mutant() -> None:
     assert sorted(KEPT - named_by_mutants()) == [], "correct tests/extended.txt"
 
 
@@ -33,7 +33,7 @@ def collected(suite: str, file: Path) -> set[str]:
     return {line.partition("[")[0].rpartition("::")[2] for line in lines if "::" in line}
 
 
-def test_a_kept_test_is_quick_and_the_rest_of_its_file_is_extended() -> None:
+def test_quick_suite_collects_only_the_exempted_tests_of_an_extended_suite_file() -> None:
     file, _ = min(KEPT)
     kept = {name for path, name in KEPT if path == file}
     assert collected("quick", file) == kept
@@ -47,12 +47,12 @@ def test_quick_suite_keeps_each_packages_fastest_file_and_the_cheapest_tests() -
     assert choose(durations, 0, set(), ()) == ({TESTS / "cli/few", TESTS / "cli/many", TESTS / "fuzz/slow"}, set())
 
 
-def test_a_pinned_file_stays_quick_beyond_the_budget_and_displaces_cheaper_ones() -> None:
+def test_suite_split_keeps_a_pinned_file_quick_over_the_time_budget_and_drops_others() -> None:
     safety, cheap = TESTS / "fuzz/safety", TESTS / "fuzz/cheap"
     assert choose({safety: {"test": [9.0]}, cheap: {"test": [1.0]}}, 5, {safety}, ()) == ({cheap}, set())
 
 
-def test_tests_that_mutants_name_get_the_budget_before_cheaper_files() -> None:
+def test_suite_split_gives_the_time_budget_to_mutant_killing_tests_before_faster_files() -> None:
     guard, cheap = TESTS / "fuzz/guard", TESTS / "fuzz/cheap"
     durations = {guard: {"named": [2.0, 2.0], "other": [9.0]}, cheap: {"test": [2.0]}}
     named = {(guard, "named")}
@@ -61,7 +61,7 @@ def test_tests_that_mutants_name_get_the_budget_before_cheaper_files() -> None:
     assert choose(durations, 15, set(), named) == (set(), set())
 
 
-def test_a_very_slow_test_stays_extended_although_a_mutant_names_it() -> None:
+def test_suite_split_puts_a_very_slow_test_in_the_extended_suite_even_if_it_kills_mutants() -> None:
     guard = TESTS / "fuzz/guard"
     durations = {guard: {"named": [MUTANT_TEST_MAX_S + 1], "other": [100.0]}}
     assert choose(durations, 100, set(), {(guard, "named")}) == ({guard}, set())

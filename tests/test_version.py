@@ -71,7 +71,7 @@ def test_each_uncommitted_change_gets_its_own_build_version(repository: Path, ha
     assert [one.startswith(f"{NEXT_RELEASE}.dev0+") for one in versions] == [not has_git] * 3
 
 
-def test_the_changelog_and_the_next_release_follow_the_table_of_releases() -> None:
+def test_changelog_sections_match_the_release_list_and_the_next_version_is_higher() -> None:
     lines = (ROOT / "CHANGELOG.md").read_text().splitlines()
     sections = [line.split()[1] for line in lines if line.startswith("## ")]
     assert sections == ["Unreleased", *(release.version for release in reversed(RELEASES))]

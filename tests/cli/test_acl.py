@@ -67,7 +67,7 @@ async def test_invalid_acl_arguments_are_usage_errors(raftmq_command: Command) -
         assert (ended.code, reason in " ".join(ended.err.split())) == (USAGE, True), ended.err
 
 
-def test_client_evaluates_acl_rules_with_wildcards_and_administrators() -> None:
+def test_client_side_acl_check_honors_wildcard_rules_and_allows_administrators() -> None:
     rules = (AccessRule("billing", "topic", "a*", ["read"]), AccessRule("*", "cluster", "*", ["describe"]))
     found = AccessRules(rules, are_enforced=True, administrators=("admin",))
     assert found.allows("billing", "read", "topic", "ab")

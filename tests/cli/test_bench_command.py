@@ -24,7 +24,9 @@ CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "t
 """Of the checks of queues, those that hold on however slow a machine."""
 
 
-async def test_bench_floor_reports_positive_baseline_measurements(raftmq_command: Command) -> None:
+async def test_bench_floor_command_reports_positive_figures_and_ordered_latency_percentiles(
+    raftmq_command: Command,
+) -> None:
     ended = await raftmq_command("bench", "floor", "--seconds", "0.1", "--json")
     assert ended.code == OK, ended.err
     assert all(figure["value"] > 0 for figure in ended.document["figures"])
@@ -95,7 +97,9 @@ async def test_request_queue_failover_restart_and_soak_benchmarks_pass_over_tls(
 
 
 @pytest.mark.slow
-async def test_bench_scale_reports_all_figures_and_removes_its_nodes(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_bench_scale_command_passes_its_checks_and_leaves_its_data_directory_empty(
+    raftmq_command: Command, tmp_path: Path
+) -> None:
     sizes = ("--volume", "2", "--volume", "4", "--churn", "9", "--entries", "5000", "--dead-letters", "3000")
     times = ("--quiet-for", "0.1s", "--wait", "0.1s")
     directory = tmp_path / "scale"

@@ -113,7 +113,7 @@ def test_bench_splits_partitions_and_records_between_producers(cluster: Cluster)
     assert {one.setting.seconds for one in crowd} == {1}
 
 
-def test_bench_merges_producer_results_from_the_earliest_start() -> None:
+def test_merged_bench_producer_results_sum_the_counts_and_keep_the_earliest_start_time() -> None:
     one = ProduceResults(5, [Sample(0, 6, 1, 10)], 10, 0)
     two = ProduceResults(4, [Sample(1, 7, 1, 20)], 20, 3)
     two.failures["X"] += 3
@@ -185,7 +185,7 @@ async def test_soak_benchmark_counts_elections_and_fails_on_any(stage: BenchClus
     assert (found.passed, found.figures[2].value) == (False, 2)
 
 
-def test_soak_benchmark_reports_node_memory_and_scales_its_warm_up() -> None:
+def test_soak_benchmark_reports_node_memory_growth_and_caps_its_warm_up_at_60_seconds() -> None:
     nodes = [Usage(f"node {n}", 0.5, 1, n * 1_000_000, 1, -n * 100_000.0, 0) for n in (1, 2)]
     assert [(figure.value, figure.unit) for figure in soak._memory(nodes)] == [(2, "MB"), (-0.1, "MB/min")]
     assert soak._memory([]) == ()
@@ -237,7 +237,7 @@ async def test_failover_restart_and_idle_benchmarks_reject_a_remote_cluster(
     assert cluster.topics == {}
 
 
-def test_failover_benchmark_separates_pauses_at_kill_and_at_restart() -> None:
+def test_failover_benchmark_measures_produce_pauses_separately_for_kills_and_restarts() -> None:
     times = [0, 1, 1.5, 2, 2.1, 2.2, 3.2, 3.3]
     produced = ProduceResults(0, [Sample(0, at, 0, 1) for at in times])
     at_kill, at_return = failover.pauses(produced, [Kill(killed_at=1.1, restarted_at=2.15, settled_at=3)])
@@ -310,7 +310,7 @@ def test_bench_cluster_takes_its_limits_from_cluster_yml(tmp_path: Path) -> None
     assert (config.cluster, len(config.nodes), config.limits.tail_cache_bytes) == ("bench", 3, 7)
 
 
-async def test_typical_app_benchmark_counts_what_it_sends_and_reads(
+async def test_typical_app_benchmark_acknowledged_and_read_counts_equal_the_stored_records(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work(*_: object) -> int:

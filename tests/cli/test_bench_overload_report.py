@@ -24,7 +24,7 @@ from tests.cli.conftest import Command
         ("recovery_seconds", 10.0, 10.1),
     ],
 )
-def test_overload_scenario_fails_if_one_measurement_misses_its_goal(
+def test_overload_benchmark_scenario_fails_and_names_a_measurement_beyond_its_threshold(
     measurement: str, at_goal: float, beyond: float
 ) -> None:
     assert Cell(Protocol.GRPC, Scenario.TENFOLD, **{measurement: at_goal}).passed
@@ -32,11 +32,11 @@ def test_overload_scenario_fails_if_one_measurement_misses_its_goal(
     assert (cell.passed, cell.misses) == (False, [measurement])
 
 
-def test_overload_scenario_with_an_error_fails() -> None:
+def test_overload_benchmark_scenario_that_recorded_an_error_does_not_pass() -> None:
     assert not Cell(Protocol.GRPC, Scenario.BURST, errors=["no answer"]).passed
 
 
-def test_overload_probe_excludes_the_fault_window_from_a_sends_duration() -> None:
+def test_overload_benchmark_reports_the_slowest_send_with_and_without_the_fault_period() -> None:
     results = ProbeResults(sends=[Send(1, 1.5), Send(9.5, 20)])
     assert results.slowest_sends(None) == (10.5, None)
     assert results.slowest_sends((10, 13)) == (7, 10.5)

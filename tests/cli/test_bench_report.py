@@ -139,7 +139,7 @@ def test_bench_summary_has_one_row_per_benchmark() -> None:
     assert lines[-1] == "Measured on a day, in one run, on a machine; a note."
 
 
-def test_bench_markdown_row_fills_every_column_with_node_usage_only() -> None:
+def test_bench_markdown_row_shows_throughput_ratios_latency_and_node_resource_usage() -> None:
     assert len(markdown.row(result())) == len(markdown.COLUMNS)
     assert markdown.row(result())[2:] == (
         "acknowledged 1,500 records/s",
@@ -155,7 +155,7 @@ def test_bench_markdown_table_escapes_pipes_in_cells() -> None:
     assert {line.count("|") for line in lines[2:]} == {len(markdown.COLUMNS) + 1}
 
 
-def test_long_markdown_cell_continues_in_the_next_row() -> None:
+def test_long_bench_markdown_table_cell_is_split_over_two_rows() -> None:
     line = " ".join(["word"] * 10)
     assert markdown.split_row(("name", "<br>".join([line] * 3))) == [("name", f"{line}<br>{line}"), ("", line)]
 
@@ -181,7 +181,7 @@ def test_resource_usage_reads_cpu_and_memory_of_a_process() -> None:
     assert reading.memory_bytes > 1_000_000
 
 
-def test_resource_usage_is_summarized_from_readings() -> None:
+def test_bench_resource_samples_are_summarized_as_cpu_share_memory_and_bytes_written() -> None:
     readings = [Reading(10, 1.0, 100, 5), Reading(12, 2.0, 300, 5), Reading(14, 3.0, 200, 25)]
     found = resource_usage.summarise("node 1", readings)
     assert (found.cpu_share, found.memory_first, found.memory_max, found.memory_last) == (0.5, 100, 300, 200)
@@ -199,7 +199,7 @@ def test_memory_growth_excludes_the_warm_up() -> None:
     assert resource_usage.summarise("node 1", readings, warm_up=60.0).memory_slope == 0
 
 
-async def test_resource_watch_reports_live_processes_and_skips_missing_ones() -> None:
+async def test_bench_resource_monitor_reports_memory_of_a_live_pid_and_omits_a_missing_pid() -> None:
     async with resource_usage.watching({"me": os.getpid(), "nobody": 2**22 + 1}) as watch:
         pass
     (mine,) = watch.usage()

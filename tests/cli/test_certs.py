@@ -51,13 +51,13 @@ def test_certs_renew_replaces_only_certificates_issued_by_its_ca() -> None:
         assert (new.subject, new.names) == (old.subject, old.names)
 
 
-def test_renew_lists_every_file_that_it_wrote() -> None:
+def test_certs_renew_prints_the_name_of_every_file_that_it_changed() -> None:
     before = contents()
     listed = CliRunner().invoke(app, ["renew"]).output
     assert [name for name, text in contents().items() if text != before[name] and name not in listed] == []
 
 
-def test_each_ca_rotation_step_is_compatible_with_the_previous_files() -> None:
+def test_old_and_new_certificates_trust_each_other_at_every_step_of_a_ca_rotation() -> None:
     def state() -> tuple[list[bytes], list[bytes]]:
         trusted = [Path("certs/ca.pem").read_bytes(), *(read_bundle(Path(name)).roots for name in CLIENTS)]
         return [Path(name).read_bytes() for name in (*NODES, *CLIENTS)], trusted

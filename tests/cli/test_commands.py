@@ -269,7 +269,7 @@ async def test_produce_takes_the_key_from_a_named_json_field_or_csv_column(
     ]  # fmt: skip
 
 
-async def test_produce_sends_the_rows_before_an_invalid_line_and_names_it(
+async def test_produce_command_sends_the_lines_before_invalid_json_and_reports_its_line_number(
     client_command: Command, cluster: Cluster
 ) -> None:
     (partition,) = cluster.create("orders")
@@ -332,7 +332,7 @@ def test_error_during_argument_parsing_exits_without_a_traceback(
     assert "Traceback" not in said
 
 
-async def test_produce_rejects_an_oversized_line_or_message_id_batch(
+async def test_produce_command_rejects_a_line_over_8_mib_or_a_message_id_for_over_10000_records(
     client_command: Command, cluster: Cluster, tmp_path: Path
 ) -> None:
     (partition,) = cluster.create("t")
@@ -365,7 +365,7 @@ async def test_produce_exits_with_the_reason_for_a_rejected_record(client_comman
     assert "0 records were acknowledged before:\nerror: UNKNOWN_PARTITION: " in ended.err
 
 
-async def test_produce_counts_records_dropped_by_a_full_topic_and_succeeds(
+async def test_produce_command_exits_0_and_reports_the_records_that_a_full_partition_dropped(
     client_command: Command, cluster: Cluster
 ) -> None:
     cluster.create("orders")
@@ -400,7 +400,7 @@ async def test_produce_reports_once_why_it_is_retrying(
     assert rest == ["1 record acknowledged: 1 in partition 0"]
 
 
-def test_retry_notice_repeats_every_30_seconds(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_prints_a_retry_notice_after_1_second_and_then_every_30_seconds(capsys: pytest.CaptureFixture[str]) -> None:
     now = 100.0
     waits = RetryNotifier("orders", clock=lambda: now)
     said = []

@@ -55,7 +55,7 @@ def test_every_csv_dialect_parses_to_the_same_rows(text: str, key: str | None) -
     "above",
     ["Orders of November\n", "Orders of November,\n,\n", "Orders\n\nof November\n", 'Orders,,\n"of\nNovember",,\n'],
 )
-def test_title_above_the_csv_header_is_skipped_if_a_key_is_given(above: str) -> None:
+def test_title_line_above_the_csv_header_is_skipped_only_if_a_key_column_is_named(above: str) -> None:
     assert table(above + 'id,name\n1,"Müller, Jörg"\n2,Ana\n') == ORDERS
     with pytest.raises(RowError):
         table(above + 'id,name,city\n1,"Müller, Jörg",Köln\n', None)
@@ -80,7 +80,7 @@ def test_csv_delimiter_is_detected_despite_other_delimiters_in_fields(text: str,
         assert table(text, key) == [dict(zip(names, values, strict=True))]
 
 
-def test_csv_key_option_does_not_force_a_wrong_delimiter() -> None:
+def test_csv_key_column_that_exists_only_with_a_wrong_delimiter_is_reported_as_missing() -> None:
     with pytest.raises(RowError, match=message("no-column-among", key="City", names="'City, State', Population")):
         table("City, State\tPopulation\nAustin, TX\t961855\n", "City")
 
@@ -131,11 +131,13 @@ def test_csv_column_names_may_span_lines() -> None:
         ("ID,id\n1,2\n", "id", {"ID": "1", "id": "2"}),
     ],
 )
-def test_csv_dialect_detection_leaves_plain_csv_unchanged(text: str, key: str | None, row: dict[str, str]) -> None:
+def test_plain_csv_parses_to_the_same_rows_with_and_without_dialect_detection(
+    text: str, key: str | None, row: dict[str, str]
+) -> None:
     assert table(text, key) == table(text, key, exact=True) == [row]
 
 
-def test_exact_mode_or_a_given_delimiter_turns_off_csv_detection() -> None:
+def test_csv_exact_mode_keeps_spaces_and_an_explicit_delimiter_overrides_detection() -> None:
     assert table("id, name \n1, x\n,\n", exact=True) == [{"id": "1", " name ": " x"}, {"id": "", " name ": ""}]
     assert table("id;a,b\n1;2,3\n", None, ";") == [{"id": "1", "a,b": "2,3"}]
 
@@ -201,7 +203,7 @@ def test_spreadsheet_csv_round_trips_in_any_delimiter_encoding_and_quoting(
 @seed(1)
 @settings(max_examples=500)
 @given(st.text('ab,;"\n\t ', max_size=30))
-def test_csv_detection_never_changes_plain_csv_without_a_notice(text: str) -> None:
+def test_csv_dialect_detection_gives_the_same_rows_as_exact_parsing_or_warns_or_fails(text: str) -> None:
     """Apart from spaces and empty rows, valid plain CSV gives the same rows, a notice or an error."""
     try:
         before = table(text, None, exact=True)

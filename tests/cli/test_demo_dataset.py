@@ -22,7 +22,7 @@ def write(path: Path, text: str) -> Path:
     return path
 
 
-def test_demo_row_becomes_a_json_record_with_its_number_and_key(tmp_path: Path) -> None:
+def test_demo_csv_row_becomes_a_keyed_json_record_that_includes_its_row_number(tmp_path: Path) -> None:
     data = dataset.from_file(write(tmp_path / "a.csv", CSV), "tail")
     assert list(data.records()) == [
         Record(0, b"N1", '{"tail":"N1","place":"Zürich","row":0}'.encode()),
@@ -64,14 +64,14 @@ def test_demo_reads_json_lines(tmp_path: Path) -> None:
     ],
     ids=["own-row-field", "surrogate", "deep", "numbers"],
 )
-def test_unusual_demo_row_keeps_its_content_and_row_number(tmp_path: Path, line: str) -> None:
+def test_demo_record_preserves_json_with_deep_nesting_surrogates_or_big_numbers(tmp_path: Path, line: str) -> None:
     _, record = dataset.from_file(write(tmp_path / "a.jsonl", f"{line}\n{line}\n"), "k").records()
     assert json.loads(record.value) == json.loads(line) | {"row": 1}
     assert dataset.row_of(record.value) == 1
 
 
 @pytest.mark.parametrize("value", [None, b"", b"text", b'{"row":1,"x":2}'])
-def test_value_not_sent_by_the_demo_has_no_row_number(value: bytes | None) -> None:
+def test_demo_row_number_parser_returns_minus_1_for_a_value_in_another_format(value: bytes | None) -> None:
     assert dataset.row_of(value) == -1
 
 

@@ -95,6 +95,6 @@ def test_demo_detects_a_replica_that_does_not_respond() -> None:
     assert failed(replicas=EQUAL[:-1]) == {"replicas equal": "1: node 3 does not report 1"}
 
 
-def test_values_with_one_different_byte_have_different_digests() -> None:
+def test_demo_value_checksum_differs_for_different_bytes_and_treats_none_as_empty() -> None:
     assert delivery_verification.digest(b"a") != delivery_verification.digest(b"b")
     assert delivery_verification.digest(None) == delivery_verification.digest(b"")

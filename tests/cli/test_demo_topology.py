@@ -25,7 +25,7 @@ def pattern(nodes: int) -> ClusterConfig:
     return config.parse(text)
 
 
-def test_demo_copies_ports_racks_and_timeouts_but_not_hosts_or_data_paths(tmp_path: Path) -> None:
+def test_demo_config_copies_ports_racks_and_timeouts_but_not_hosts_or_data_directories(tmp_path: Path) -> None:
     real = pattern(3)
     demo = command.topology(real, tmp_path)
     assert [(n.id, n.client_port, n.peer_port, n.http_port, n.rack) for n in demo.nodes] == [

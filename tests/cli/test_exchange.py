@@ -76,7 +76,9 @@ async def test_repeated_publish_with_the_same_message_id_appends_nothing(
     assert [batch.header.message_id for batch in cluster.topics["t"][0].batches] == ["today/1", "today/2", "today/3"]
 
 
-async def test_scheduled_publish_reports_the_offsets_in_every_topic(client_command: Command, cluster: Cluster) -> None:
+async def test_publish_command_with_deliver_at_prints_the_offsets_in_each_bound_topic(
+    client_command: Command, cluster: Cluster
+) -> None:
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     for topic in ("audit", "mails"):
         cluster.create(topic)

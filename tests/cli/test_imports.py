@@ -69,7 +69,9 @@ async def test_node_imports_its_http_modules_only_on_the_first_request(
         assert b"MissingAction" in await ask(sqs, get("/"))
 
 
-def test_only_simple_serve_arguments_are_parsed_without_typer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_serve_fast_argument_parser_accepts_only_valid_node_and_config_options(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTMQ_CONFIG", raising=False)
     for name in ("cluster.yml", "a.yml", "b.yml"):

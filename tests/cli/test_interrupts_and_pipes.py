@@ -123,7 +123,7 @@ def test_cli_entry_point_imports_nothing_slow_before_handling_ctrl_c() -> None:
     assert done.stdout == "\n"
 
 
-async def test_produce_waits_for_acks_on_ctrl_c_and_gives_up_on_the_second(cluster: Cluster) -> None:
+async def test_produce_command_waits_for_acks_after_one_ctrl_c_and_exits_after_a_second(cluster: Cluster) -> None:
     cluster.create("orders")
     cluster.script("Produce", *[REFUSED] * 10_000)
     producing = await started("produce", "orders", "--bootstrap", cluster.addresses)
@@ -175,7 +175,7 @@ async def test_cancelled_produce_does_not_wait_for_the_delivery_timeout(
 # -- questions without an answer -----------------------------------------------------------------------------------
 
 
-async def test_timed_out_lookup_reports_no_leader_rather_than_connection_errors(cluster: Cluster) -> None:
+async def test_cli_admin_call_that_times_out_raises_no_leader_not_the_later_connection_errors(cluster: Cluster) -> None:
     """The timeout is simulated. The error that was being retried is raised, whatever has failed since."""
     down = Unavailable("cannot connect")
     cluster.script("ListTopics", *[Fault(refuse=error) for error in (NoLeader("no quorum"), down, down, down)])
@@ -192,7 +192,7 @@ async def test_timed_out_lookup_reports_no_leader_rather_than_connection_errors(
 
 
 @pytest.mark.parametrize(("assignment", "is_told"), [((), True), ((("orders", 0),), False)])
-async def test_consume_reports_a_group_member_without_partitions(
+async def test_consume_command_prints_a_hint_if_its_group_assigns_it_no_partitions(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, assignment: object, is_told: bool
 ) -> None:
     monkeypatch.setattr(consume, "IDLE_NOTICE_AFTER_S", 0)

@@ -46,7 +46,7 @@ def test_byte_order_marks_and_crlf_are_stripped_from_input_lines(reading: ReadOp
 @example(b"\xff\xfe\x00\n", 1)
 @example(b"\xff\xfea\0\n\0\x00\xd8", 3)
 @example(b"\xff\xfehello\nworld\n", 6)
-def test_input_bytes_are_never_changed_without_a_notice(data: bytes, size: int) -> None:
+def test_line_reader_returns_random_bytes_split_at_newlines_unchanged_or_warns(data: bytes, size: int) -> None:
     expected = data.split(b"\n")
     if not expected[-1]:
         expected.pop()
@@ -88,7 +88,7 @@ def test_byte_order_marks_of_concatenated_files_are_all_stripped() -> None:
         assert lines(one.encode(encoding) * 2)[0] == ["Köln".encode(), b"x"] * 2
 
 
-def test_piped_input_keeps_its_cr_unless_it_is_marked_as_text() -> None:
+def test_line_reader_strips_cr_from_piped_input_only_with_a_bom_or_explicit_encoding() -> None:
     for reading, mark, expected in (
         (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (ReadOptions("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
     ):  # fmt: skip

@@ -70,7 +70,9 @@ async def test_local_cluster_starts_and_stops_all_nodes(cluster: LocalCluster) -
     assert list((cluster.config_file.parent).glob("*.pid")) == []
 
 
-async def test_second_supervisor_finds_and_stops_running_nodes(cluster: LocalCluster) -> None:
+async def test_second_local_cluster_instance_finds_and_stops_a_node_that_the_first_started(
+    cluster: LocalCluster,
+) -> None:
     await cluster.start(N1)
     await cluster.wait_answering(N1)
     other = second_supervisor(cluster)
@@ -118,7 +120,7 @@ async def test_port_in_use_aborts_the_cluster_start_and_names_the_process(cluste
         ("a..b", r"a\.\.b:\d+ has a host name that cannot be resolved"),
     ],
 )
-async def test_foreign_or_unresolvable_bind_address_is_reported_as_such(
+async def test_local_node_start_fails_with_the_reason_for_a_non_local_or_unresolvable_host(
     cluster: LocalCluster, host: str, said: str
 ) -> None:
     first, *others = cluster.config.nodes
@@ -154,7 +156,7 @@ async def test_cancelled_cluster_start_leaves_no_node_running(
     assert not cluster.running
 
 
-async def test_supervisor_detects_a_node_running_under_another_config_file(
+async def test_local_cluster_reports_a_node_that_was_started_with_another_config_file(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     await cluster.start(N1)
@@ -233,7 +235,7 @@ async def test_exited_node_is_reported_while_another_is_not_ready(cluster: Local
         await cluster.wait_ready(cluster.nodes)
 
 
-async def test_wait_ready_fails_fast_if_a_node_needs_an_operator(
+async def test_local_cluster_wait_ready_fails_early_if_a_node_needs_the_repair_node_command(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_cluster, "HELP_ASKED_SECONDS", 0)
@@ -246,7 +248,7 @@ async def test_wait_ready_fails_fast_if_a_node_needs_an_operator(
     assert await cluster.has_controller()
 
 
-async def test_node_that_requires_authentication_is_checked_via_readyz(cluster: LocalCluster) -> None:
+async def test_local_cluster_becomes_ready_via_readyz_if_a_node_requires_authentication(cluster: LocalCluster) -> None:
     """This happens with permissions, if the nodes' certificates have no common name."""
     cluster.config_file.with_name("n1.strict").touch()
     await cluster.start_all()

@@ -33,7 +33,7 @@ def message(**changes: object) -> Any:
     return SimpleNamespace(**fields | {"key": None, "value": b"v", "headers": ()} | changes)
 
 
-def test_webhook_id_survives_retries_and_compaction_but_not_offset_reuse() -> None:
+def test_webhook_id_is_the_same_on_retry_and_differs_for_another_offset_key_or_value() -> None:
     assert webhook_id(message(attempt=2, append_time_ms=5_999)) == webhook_id(message())
     changes = {
         "topic": "u",
@@ -62,7 +62,7 @@ def test_push_omits_an_oversized_key_header() -> None:
 
 
 @pytest.mark.parametrize("broken", [None, "", "whsec_c2hvcnQ=", OLD.removeprefix("whsec_"), f"{NEW}\n{OLD}?"])
-def test_push_keeps_its_signing_secrets_while_their_file_is_invalid(
+def test_webhook_push_keeps_its_old_signing_secrets_while_the_secrets_file_is_invalid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, broken: str | None
 ) -> None:
     file = tmp_path / "secrets"
@@ -91,7 +91,7 @@ def test_retry_after_header_is_parsed_as_seconds_or_date_and_capped(header: str,
     assert retry_after_ms(header, now_s=60) == seconds * 1000
 
 
-def test_push_shows_only_the_origin_of_its_url() -> None:
+def test_webhook_url_is_displayed_without_its_credentials_path_and_query() -> None:
     assert origin_of("https://user:password@127.0.0.1:8443/token?key=value") == "https://127.0.0.1:8443"
 
 
@@ -254,7 +254,9 @@ async def push(count: int, respond: Callable[[float, bytes], Result]) -> tuple[l
 @pytest.mark.parametrize(
     "rejection", [Result(429, "", 1_000), Result(429, ""), Result(503, "", 1_000), Result(503, "")], ids=str
 )
-async def test_push_adapts_to_a_rate_limited_receiver_without_using_attempts(per_s: float, rejection: Result) -> None:
+async def test_webhook_push_slows_to_a_rate_limited_endpoint_and_fails_no_message(
+    per_s: float, rejection: Result
+) -> None:
     def respond(seconds: float, _body: bytes) -> Result:
         taken[window := seconds // max(1, 1 / per_s)] += 1
         return Result(200, "") if taken[window] <= max(1, per_s) else rejection

@@ -51,7 +51,9 @@ def cells(ended: CommandResult) -> list[list[str]]:
 
 
 @pytest.mark.integration
-async def test_share_group_and_stream_errors_suggest_the_right_command(command: Command, nodes: LocalCluster) -> None:
+async def test_cli_suggests_queue_list_for_a_share_group_and_consume_for_an_amqp_stream(
+    command: Command, nodes: LocalCluster
+) -> None:
     async with raftmq.connect(nodes.bootstrap) as client:
         label = '{"name": "events", "arguments": {"x-queue-type": "stream"}}'
         await client.admin.create_topic("events", partitions=1, amqp_settings=label)
@@ -163,7 +165,7 @@ async def test_queue_commands_cover_a_queue_from_creation_to_deletion(command: C
 
 
 @pytest.mark.integration
-async def test_queue_commands_settle_held_messages_by_token(command: Command) -> None:
+async def test_queue_commands_extend_ack_release_and_retry_leased_messages_by_token(command: Command) -> None:
     hold = ("queue", "receive", "jobs", "mail", "--then", "hold", "--wait-ms", TIMEOUT_MS, "--lease-ms", "3600000")
     held = await command(*hold, "--max", "4", "--worker", "[/me]", "-p", "0")
     assert held.code == OK
@@ -204,7 +206,7 @@ async def test_queue_commands_settle_held_messages_by_token(command: Command) ->
 
 
 @pytest.mark.integration
-async def test_processed_key_option_deduplicates_queue_messages(command: Command) -> None:
+async def test_queue_commands_skip_a_message_with_an_already_processed_deduplication_key(command: Command) -> None:
     """Two messages have the same order id, and it is processed once."""
     assert (await command("produce", "jobs", "-p", "1", "-H", "order=7", stdin=b"a\nb\n")).code == OK
     piped = await command(
@@ -422,7 +424,7 @@ def positions(consumed: CommandResult) -> list[tuple[int, int]]:
 
 
 @pytest.mark.integration
-async def test_consume_commit_option_supports_before_and_manual(command: Command) -> None:
+async def test_consume_commit_before_commits_printed_records_and_commit_manual_commits_none(command: Command) -> None:
     assert (await command("topic", "create", "errands", "--partitions", "1")).code == OK
     one_batch = ("--message-id", "errands")
     assert (await command("produce", "errands", *one_batch, stdin=b"a\nb\nc\n")).code == OK

@@ -27,7 +27,9 @@ class Message:
 
 
 @pytest.mark.parametrize("status", [0, 130])
-async def test_cancelled_queue_pipe_waits_for_its_command_and_settles_the_message(tmp_path: Path, status: int) -> None:
+async def test_cancelled_queue_pipe_waits_for_its_subprocess_then_acks_or_releases_the_message(
+    tmp_path: Path, status: int
+) -> None:
     """If the same Ctrl-C has ended the command, the message is released without counting a failure."""
     message, end = Message(), tmp_path / "end"
     command = ["sh", "-c", f"until [ -e '{end}' ]; do sleep 0.01; done; exit {status}"]

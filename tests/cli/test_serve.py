@@ -11,7 +11,9 @@ from raftmq.server.bind_addresses import ForeignAddress, with_bind_address
 from tests.cli.conftest import Command
 
 
-async def test_serve_exit_code_says_whether_a_restart_can_help(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_serve_exits_with_78_for_a_bad_config_and_75_for_an_address_that_may_appear_later(
+    raftmq_command: Command, tmp_path: Path
+) -> None:
     """The systemd unit relies on these exit codes."""
     ports = "client_port: 9401, peer_port: 9501, http_port: 9601"
     (tmp_path / "away.yml").write_text(

@@ -82,12 +82,12 @@ def test_a_cluster_without_fault_is_healthy() -> None:
     assert str(status_formatting.health(one)) == "healthy: 1 node, controller on node 1; 1 partition led and in sync"
 
 
-def test_status_shows_a_nodes_own_reason_for_being_unready() -> None:
+def test_cluster_status_is_degraded_and_quotes_the_reason_that_an_unready_node_reports() -> None:
     said = replace(GOOD, unready={1: (), 3: ("cluster: this node is refused: upgrade it",)})
     assert str(status_formatting.health(said)) == "degraded: node 3: cluster: this node is refused: upgrade it"
 
 
-def test_status_detects_an_unadmitted_node_too_old_to_report_a_reason() -> None:
+def test_cluster_status_infers_from_the_boot_count_that_an_old_node_was_not_admitted() -> None:
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status_formatting.unready(node(3), process) == ()
     (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
@@ -184,7 +184,7 @@ def test_status_reports_two_dead_voters_of_three_as_a_lost_quorum() -> None:
 @pytest.mark.parametrize(
     ("last_indexes", "is_lost"), [({1: 9, 2: 0}, True), ({1: 9, 2: 9, 3: 0}, False), ({1: 0, 2: 0, 3: 0}, False)]
 )
-def test_voters_with_empty_disks_are_a_lost_quorum_only_if_too_few_others_remain(
+def test_cluster_status_reports_no_quorum_only_if_too_many_voters_have_empty_raft_logs(
     last_indexes: dict[int, int], is_lost: bool
 ) -> None:
     held = {node: (replace(replica(0), topic="", group_id=0, last_index=last),) for node, last in last_indexes.items()}
@@ -192,7 +192,7 @@ def test_voters_with_empty_disks_are_a_lost_quorum_only_if_too_few_others_remain
     assert status_formatting.health(seen).reasons[0].startswith("no quorum: nodes 2, 3") is is_lost
 
 
-def test_a_running_node_that_waits_to_be_added_is_not_reported_as_a_network_failure() -> None:
+def test_cluster_status_does_not_blame_the_network_for_a_running_node_not_yet_added() -> None:
     seen = replace(surveyed(1, 2, 3, cut=[(1, 3)]), cluster=replace(CLUSTER, nodes=CLUSTER.nodes[:2]), unready={3: ()})
     reasons = status_formatting.health(seen).reasons
     assert any(reason.startswith("node 3 is running") for reason in reasons)
@@ -207,13 +207,15 @@ def test_a_running_node_that_waits_to_be_added_is_not_reported_as_a_network_fail
         ([(1, 2), (2, 1), (3, 2), (2, 3)], "node 2 and nodes 1, 3 cannot reach each other"),
     ],
 )
-def test_status_names_a_cut_link_without_calling_a_node_offline(cut: Sequence[tuple[int, int]], words: str) -> None:
+def test_cluster_status_reports_a_broken_link_between_nodes_without_calling_one_offline(
+    cut: Sequence[tuple[int, int]], words: str
+) -> None:
     [reason] = status_formatting.health(surveyed(1, 2, 3, cut=cut)).reasons
     assert reason.startswith(words)
     assert "away" not in reason
 
 
-def test_status_names_the_group_that_throttles_producers_and_node_versions() -> None:
+def test_cluster_status_names_a_lagging_group_that_throttles_producers_and_node_versions() -> None:
     told = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
     assert (
         str(status_formatting.health(told))
@@ -263,7 +265,7 @@ def test_status_is_degraded_if_a_node_cannot_use_its_certificate_files() -> None
     assert "node.key" in str(state)
 
 
-def test_an_expiring_client_certificate_is_named_unless_a_node_has_seen_its_renewal() -> None:
+def test_cluster_status_lists_an_expiring_client_certificate_unless_it_was_renewed() -> None:
     snapshot = surveyed(1, 2, 3)
     soon, late = (snapshot.taken + timedelta(days=days) for days in (3, 300))
     snapshot = with_access(snapshot, client_certificates=(("billing", soon), ("renewed", soon)))
@@ -283,7 +285,7 @@ def test_status_warns_about_a_low_replication_factor_unless_it_was_chosen(
     assert any(TOPIC.name in line for line in warnings(snapshot)) == is_named
 
 
-def test_a_half_changed_replication_factor_is_shown_as_a_range() -> None:
+def test_replication_factor_that_is_being_changed_is_displayed_as_1_to_3_replicas() -> None:
     assert count_replicas(replace(TOPIC, replication_factor=1)) == "1 to 3 replicas"
 
 
@@ -304,7 +306,7 @@ def test_status_shows_a_recovering_replica_as_out_of_sync() -> None:
     assert status_formatting.partition_row(TOPIC, whole, GOOD)[6] == "-"
 
 
-def test_status_takes_replica_lag_from_the_leader() -> None:
+def test_cluster_status_reports_each_replicas_lag_behind_the_leader_or_none_if_unknown() -> None:
     assert [GOOD.lag("orders", 0, number) for number in (1, 2, 3)] == [0, 0, 1500]
     assert GOOD.lag("orders", 1, 1) is None
 

@@ -61,7 +61,7 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
     assert says((await raftmq_command("down")).err, "no-nodes-started-by-raftmq-up")
 
 
-async def test_up_keeps_nodes_running_despite_a_closed_pipe_or_a_failed_node(
+async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_needs_repair(
     raftmq_command: Command, cluster_file: Path
 ) -> None:
     """A running node may be the one that completes the quorum."""
@@ -115,7 +115,7 @@ CANNOT_FAIL_FOR_WANT_OF_TIME = {
 them."""
 
 
-async def test_flash_sale_demo_answers_every_record_and_loses_no_accepted_one(
+async def test_flash_sale_demo_counts_each_record_as_accepted_rejected_or_unknown_and_loses_none(
     raftmq_command: Command, cluster_file: Path, tmp_path: Path
 ) -> None:
     ended = await raftmq_command("demo", "flash-sale", "--seconds", "2", "--json")

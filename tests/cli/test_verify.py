@@ -46,7 +46,9 @@ async def test_verify_rejects_a_path_that_is_not_a_data_directory(raftmq_command
         assert "Traceback" not in told.err
 
 
-async def test_backup_verify_and_restore_all_report_missing_partitions(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_backup_verify_and_restore_commands_each_name_a_partition_absent_from_the_backup(
+    raftmq_command: Command, tmp_path: Path
+) -> None:
     """The disk of node 1 is all that is left, and has nothing of a topic with a single replica on node 2."""
     old = running()
     old.metadata.add(created(2, "clicks", 2, replicas=(2,)))

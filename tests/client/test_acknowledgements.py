@@ -48,7 +48,7 @@ async def ack(*answers: Any, timeout_ms: int = 60_000) -> object:
     return await settler.settle(b"token", SettleKind.ACK, None, "", "", b"")
 
 
-async def test_extended_lease_lasts_as_long_as_the_broker_grants() -> None:
+async def test_message_extend_without_a_duration_sets_the_remaining_lease_from_the_response() -> None:
     """`extend` without a duration must not keep reporting the remainder of the old lease."""
     response = queue_pb2.ExtendResponse()
     response.lease.FromMilliseconds(40_000)
@@ -117,7 +117,9 @@ async def test_ack_and_publish_rejected_on_retry_has_an_unknown_outcome() -> Non
     ],
     ids=["published", "done before", "lease over", "refused"],
 )
-async def test_ack_and_publish_frees_only_settled_or_expired_messages(answer: Any, free: int) -> None:
+async def test_ack_and_publish_frees_prefetch_slots_only_for_acked_or_lease_expired_messages(
+    answer: Any, free: int
+) -> None:
     holder = Holder(answer)
     messages = [QueueMessage(holder, queue_pb2.QueueMessage(offset=offset), Lease(30_000, 0.0)) for offset in (0, 1)]
     with contextlib.suppress(RaftmqError):
@@ -209,7 +211,7 @@ class Broker:
 
 
 @pytest.mark.parametrize("text", ["half of a character: \ud83d", "誤り" * 500], ids=["half a character", "long"])
-async def test_message_is_retried_even_if_its_error_text_is_long_or_invalid(text: str) -> None:
+async def test_handler_error_with_long_or_invalid_text_retries_the_message_with_bounded_text(text: str) -> None:
     """JSON may contain lone surrogates. Reporting one must not block the worker or the next message."""
     broker = Broker()
     with pytest.raises(ValueError, match=text[:9]):
@@ -221,7 +223,7 @@ async def test_message_is_retried_even_if_its_error_text_is_long_or_invalid(text
     assert len(retry.error.encode()) <= ERROR_BYTES_MAX
 
 
-async def test_ack_with_a_mistyped_key_does_not_block_other_acks() -> None:
+async def test_ack_with_a_non_bytes_deduplication_key_fails_without_blocking_concurrent_acks() -> None:
     broker = Broker()
 
     async def work(offset: int, key: Any) -> None:
@@ -272,7 +274,7 @@ async def test_message_in_transit_is_released_when_the_worker_closes() -> None:
 
 
 @pytest.mark.parametrize("is_single", [False, True])
-async def test_closing_worker_sends_leave_only_to_a_single_active_worker_queue(is_single: bool) -> None:
+async def test_closing_queue_worker_sends_a_leave_request_only_in_single_active_consumer_mode(is_single: bool) -> None:
     """In any other queue, an older node would answer the request by leasing a message."""
     answer = leased(7, lease_ms=600_000)
     answer.single_active_worker = is_single
@@ -282,7 +284,7 @@ async def test_closing_worker_sends_leave_only_to_a_single_active_worker_queue(i
     assert router.left == ["w"] * is_single
 
 
-async def test_lease_extended_with_alone_is_not_renewed_automatically(clock: LoopClock) -> None:
+async def test_queue_worker_stops_auto_renewing_a_lease_that_was_extended_with_alone_true(clock: LoopClock) -> None:
     """The message also frees its prefetch slot when that lease expires."""
     router, asked = SlowRouter(leased(7, lease_ms=3_000), leased(8, lease_ms=600_000)), list[Any]()
     router.way_back_s, others = 0, router.to_partition
@@ -342,7 +344,7 @@ async def test_receive_is_retried_with_the_same_attempt_id_after_a_disconnect() 
         await message.release()
 
 
-async def test_worker_waits_as_long_as_its_queue_group_is_paused(clock: LoopClock) -> None:
+async def test_queue_worker_does_not_time_out_while_its_queue_is_paused(clock: LoopClock) -> None:
     """The unavailable timeout does not apply to a pause."""
     router = SlowRouter(leased(7, lease_ms=600_000))
     router.pauses = [partial(clock.advance, 50)] * 4

@@ -58,7 +58,7 @@ async def test_consumer_reads_added_partitions_from_their_first_record(
         assert consumer.partitions == (0, 1)
 
 
-async def test_existing_partition_missing_from_cached_metadata_starts_at_latest(
+async def test_consumer_from_latest_skips_old_records_of_a_partition_added_before_it_opened(
     cluster: Cluster, client: Client
 ) -> None:
     """The client's metadata dates from when the topic had one partition."""

@@ -267,7 +267,9 @@ async def test_waiting_for_an_operation_survives_a_controller_outage(
         await client.cluster.wait(99, timeout_ms=600_000)
 
 
-async def test_waiting_for_an_unfinished_operation_times_out_as_applied(cluster: Cluster, client: Client) -> None:
+async def test_cluster_operation_wait_timeout_raises_deadline_exceeded_with_outcome_applied(
+    cluster: Cluster, client: Client
+) -> None:
     await client.cluster.add_node(*cluster.start_machine())
     with pytest.raises(errors.DeadlineExceeded) as late:
         await client.cluster.wait(1, timeout_ms=0)

@@ -170,7 +170,7 @@ async def test_failing_delivery_callback_does_not_stop_the_producer(
     assert caplog.text.count("a delivery callback failed") == 2
 
 
-async def test_post_without_a_callback_raises_or_logs_each_failure(
+async def test_blocking_producer_post_raises_on_invalid_records_and_logs_delivery_failures(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Errors that are known at once are raised, and later ones are logged."""
@@ -262,7 +262,7 @@ def test_blocking_connect_rejects_monkey_patched_threads(monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     "part", ["admin", "cluster", "exchanges", "groups", "monitoring", "queues", "transactions", "users"]
 )
-def test_blocking_admin_wrappers_declare_every_async_method(part: str) -> None:
+def test_blocking_admin_classes_have_the_same_public_methods_as_the_async_ones(part: str) -> None:
     inner = type(getattr(raftmq.connect("127.0.0.1:1"), part))
     waiting = getattr(admin_wrappers, f"Blocking{inner.__name__}")
     methods = {name for name in dir(inner) if name[0] != "_" and inspect.iscoroutinefunction(getattr(inner, name))}
@@ -271,13 +271,13 @@ def test_blocking_admin_wrappers_declare_every_async_method(part: str) -> None:
         assert inspect.unwrap(getattr(waiting, name)) is inspect.unwrap(getattr(inner, name)), name
 
 
-def test_blocking_message_declares_every_public_attribute() -> None:
+def test_blocking_queue_message_has_the_public_attributes_of_the_async_one() -> None:
     known = {name for name in dir(raftmq.QueueMessage) if name[0] != "_"} - {"delivery", "settled"}
     message = admin_wrappers.BlockingMessage
     assert known <= {*message.__annotations__, *vars(message)}
 
 
-async def test_blocking_client_runs_admin_calls_through_sync_and_run(cluster: Cluster) -> None:
+async def test_blocking_client_calls_async_admin_methods_via_client_sync_or_client_run(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         assert client.sync.admin.create_topic("t", partitions=1).name == "t"
         assert client.run(client.admin.describe_topic("t")).name == "t"

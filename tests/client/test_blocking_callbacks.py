@@ -60,7 +60,7 @@ def test_sys_exit_in_on_assigned_reaches_the_calling_thread(thread: LoopThread, 
     assert caught.value.code == 3
 
 
-def test_cancellation_waits_for_a_running_rebalance_callback(thread: LoopThread) -> None:
+def test_cancelling_a_blocking_rebalance_callback_waits_until_the_callback_returns(thread: LoopThread) -> None:
     """Otherwise the callback could be called again while the first call is still running."""
     began, may_end, ended = threading.Event(), threading.Event(), []
 
@@ -99,7 +99,7 @@ def test_blocking_message_exposes_its_fields_and_remaining_lease(thread: LoopThr
     assert 0 < message.lease_left_ms <= 3_600_000
 
 
-def test_blocking_call_on_the_client_loop_thread_raises(thread: LoopThread) -> None:
+def test_blocking_client_call_from_its_own_event_loop_thread_raises_runtime_error(thread: LoopThread) -> None:
     async def nothing() -> None: ...
 
     async def wait() -> None:

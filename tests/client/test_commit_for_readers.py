@@ -24,14 +24,16 @@ def group(epoch: int, *readers: str) -> groups_pb2.DescribeConsumerGroupResponse
     return answer
 
 
-async def test_offsets_are_committed_on_behalf_of_each_partitions_owner() -> None:
+async def test_non_member_commit_to_an_active_group_is_resent_with_each_partition_owners_id() -> None:
     calls = ScriptedCalls(GroupNotEmpty("it has members"), group(7, "a", "b"), DONE)
     assert await commit_for_readers(calls, dict.fromkeys(ORDERS, 5), "", 60_000) == {}
     asked = [(call.member_id, call.member_epoch, call.offsets[0].partition) for call in calls.asked[2:]]
     assert asked == [("a", 7, 0), ("b", 7, 1)]
 
 
-async def test_commit_on_behalf_of_members_is_retried_during_a_rebalance(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_offset_commit_with_the_partition_owners_member_id_is_retried_after_a_rebalance(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(commits, "MOVING_S", 0)
     full = GroupNotEmpty("it has members")
     calls = ScriptedCalls(full, group(7, "a"), UnknownMember("it left"), full, group(8, ""), full, group(9, "b"), DONE)
@@ -39,7 +41,7 @@ async def test_commit_on_behalf_of_members_is_retried_during_a_rebalance(monkeyp
     assert calls.asked[-1].member_id == "b"
 
 
-async def test_commit_on_behalf_of_members_rejects_an_unsubscribed_topic() -> None:
+async def test_non_member_commit_for_a_topic_that_no_member_reads_fails_with_group_not_empty() -> None:
     calls = ScriptedCalls(GroupNotEmpty("it has members"), group(7, "a"))
     refused = await commit_for_readers(calls, {("lines", 0): 5}, "", 60_000)
     assert isinstance(refused["lines", 0], GroupNotEmpty)

@@ -63,7 +63,7 @@ async def test_commit_that_times_out_after_a_lost_response_has_an_unknown_outcom
     assert caught.value.outcome is Outcome.UNKNOWN
 
 
-async def test_queued_commit_keeps_its_original_member_id_and_epoch() -> None:
+async def test_offset_commit_queued_before_a_rejoin_is_sent_with_the_old_member_id_and_epoch() -> None:
     """A member that rejoins in the meantime has not read anything under its new id yet."""
     answered = asyncio.Event()
     calls = ScriptedCalls(answered, groups_pb2.CommitOffsetsResponse())
@@ -96,7 +96,7 @@ async def test_commit_is_sent_only_if_its_offset_or_metadata_is_new() -> None:
     assert sent(calls) == [[(0, 7, "of both"), (1, 3, "of both")], [(1, 3, "of one")], [(0, 8, "")]]
 
 
-async def test_commit_behind_the_stored_offset_succeeds_if_only_advancing() -> None:
+async def test_offset_commit_below_the_stored_offset_is_a_no_op_unless_only_advances_is_false() -> None:
     further = PreconditionFailed("offset 9 is committed", metadata={"committed_offset": "9"})
     offsets = [groups_pb2.CommittedOffset(topic="orders", partition=0, offset=9)]
     calls = ScriptedCalls(further, groups_pb2.FetchOffsetsResponse(offsets=offsets), further)

@@ -136,7 +136,7 @@ class TestConsumer:
             assert (await anext(orders)).offset == 0
         assert bills.values() == []
 
-    async def test_transaction_rejects_conflicting_uses_of_its_consumer(
+    async def test_consumer_in_a_transaction_rejects_direct_commits_and_a_second_transaction(
         self, cluster: Cluster, client: Client, ledger: TransactionalCoordinator
     ) -> None:
         cluster.create("bills")
@@ -194,7 +194,9 @@ async def test_message_acked_in_an_aborted_transaction_is_retried(cluster: Clust
     ]
 
 
-async def test_swallowed_transaction_error_does_not_ack_the_message(cluster: Cluster, client: Client) -> None:
+async def test_queue_message_is_retried_if_its_transaction_aborts_and_the_error_is_caught(
+    cluster: Cluster, client: Client
+) -> None:
     cluster.create("bills")
     queue = Queue(1)
     async with queue.worker() as worker, await anext(worker) as message:

@@ -169,7 +169,7 @@ async def test_consumer_long_poll_returns_a_newly_appended_record(cluster: Clust
         assert (await waiting).offset == 0
 
 
-async def test_only_one_idle_fetch_per_node_uses_a_short_long_poll(
+async def test_only_one_of_the_idle_consumers_of_a_node_fetches_with_a_short_max_wait(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (partition,) = cluster.create("t")
@@ -280,7 +280,9 @@ async def test_consumer_raises_on_a_batch_with_a_bad_checksum(cluster: Cluster, 
             await anext(consumer)
 
 
-async def test_trimmed_offset_raises_unless_on_trimmed_is_earliest(cluster: Cluster, client: Client) -> None:
+async def test_consumer_below_the_log_start_raises_out_of_range_unless_set_to_skip_to_earliest(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     fill(partition, batches=3)
     partition.trim(3)

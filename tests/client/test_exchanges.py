@@ -181,7 +181,9 @@ async def test_unroutable_publish_raises_only_if_mandatory(cluster: Cluster, cli
         await client.publish("nope", b"v")
 
 
-async def test_publish_waits_for_the_node_to_see_the_clients_own_bindings(cluster: Cluster, client: Client) -> None:
+async def test_publish_is_retried_if_the_nodes_metadata_is_older_than_the_clients_last_bind(
+    cluster: Cluster, client: Client
+) -> None:
     """A node whose metadata is behind rejects the publish, and the client retries it."""
     await declare_events_exchange(cluster, client)
     version = client.exchanges.version

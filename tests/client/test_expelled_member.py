@@ -73,7 +73,7 @@ async def test_member_does_not_rejoin_if_a_heartbeat_confirms_its_membership() -
     assert len(coordinator.joined) == 1
 
 
-async def test_on_assigned_is_not_called_if_the_session_expired_during_offset_fetch() -> None:
+async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_offset_fetch() -> None:
     """The process may have been suspended, for example, and the partition may now belong to another member."""
     coordinator, told = Coordinator(), PartitionListener()
     fetched: list[int] = []
@@ -94,7 +94,7 @@ async def test_on_assigned_is_not_called_if_the_session_expired_during_offset_fe
         assert (await anext(member)).offset == 0
 
 
-async def test_rejection_of_another_member_id_leaves_the_assignment_unchanged() -> None:
+async def test_group_consumer_keeps_its_partitions_if_an_error_concerns_another_member_id() -> None:
     coordinator, told = Coordinator(), PartitionListener()
     async with consumer(coordinator, told) as member:
         await anext(member)

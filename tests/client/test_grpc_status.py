@@ -25,7 +25,7 @@ def test_every_error_round_trips_through_a_grpc_status(cls: type[RaftmqError], o
     assert not grpc_status.is_bare(received)
 
 
-def test_error_decodes_from_plain_trailers_alone() -> None:
+def test_grpc_error_decodes_from_its_text_trailers_without_the_binary_status_details() -> None:
     wire = grpc_status.encode(errors.NoLeader("none", field="topic"))
     plain = [(name, value) for name, value in wire.trailers if isinstance(value, str)]
     received = grpc_status.decode(wire.code, wire.message, plain)
@@ -33,7 +33,7 @@ def test_error_decodes_from_plain_trailers_alone() -> None:
     assert (received.outcome, received.field) == (Outcome.NOT_APPLIED, "topic")
 
 
-def test_plain_trailers_carry_retry_hints_and_short_metadata() -> None:
+def test_grpc_error_text_trailers_carry_retriable_retry_after_and_short_ascii_metadata() -> None:
     """This serves languages without google.rpc.Status. A value that does not fit a trailer appears only in
     the details."""
     metadata = {

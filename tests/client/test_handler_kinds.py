@@ -150,7 +150,7 @@ async def test_sync_handler_does_not_block_the_event_loop() -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_unawaited_park_still_dead_letters_the_message(is_async: bool) -> None:
+async def test_handler_that_dead_letters_a_message_without_await_still_dead_letters_it(is_async: bool) -> None:
     """A handler ported from the blocking client calls `message.park(...)` without await. The message must not be
     acknowledged."""
 
@@ -165,7 +165,7 @@ async def test_unawaited_park_still_dead_letters_the_message(is_async: bool) -> 
     assert (partition.parked, partition.acked) == (["no such address"], [])
 
 
-async def test_message_can_be_settled_again_after_a_rejected_park() -> None:
+async def test_queue_message_stays_unsettled_after_its_dead_letter_request_is_rejected() -> None:
     partition = FailureRecordingPartition(2)
     partition.rejection = InvalidArgument("has no capital letters", field="reason")
     async with partition.worker() as worker:
@@ -210,7 +210,7 @@ async def test_handler_fails_if_a_future_that_it_awaits_is_cancelled(caplog: pyt
     assert "was not handled" in caplog.text
 
 
-async def test_retry_on_wait_callback_may_be_async() -> None:
+async def test_retry_policy_awaits_an_async_on_wait_callback_between_attempts() -> None:
     told: list[str] = []
 
     async def tell(error: RaftmqError, _waited_ms: int) -> None:
@@ -228,7 +228,9 @@ async def test_retry_on_wait_callback_may_be_async() -> None:
 
 
 @pytest.mark.parametrize(("attempt", "fails"), [(3, False), (12, True)])
-async def test_repeatedly_cancelled_message_eventually_counts_as_failed(attempt: int, fails: bool) -> None:
+async def test_cancelled_handler_releases_its_message_but_fails_it_after_many_deliveries(
+    attempt: int, fails: bool
+) -> None:
     """This happens with ``asyncio.timeout`` around a message's block. The message must not be redelivered forever."""
     partition = FailureRecordingPartition(1)
     async with partition.worker() as worker:

@@ -194,7 +194,9 @@ class HighLatencyPartition(PiggybackPartition):
             self.polls_in_flight -= is_poll
 
 
-async def test_a_large_prefetch_limit_is_leased_in_halves_while_handlers_run(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_with_a_large_prefetch_requests_half_of_it_at_a_time_while_handlers_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(acknowledgements, "POLL_WAIT_S", 3_600)
     partition, overlapped, stop = HighLatencyPartition(3_000), [], asyncio.Event()
 

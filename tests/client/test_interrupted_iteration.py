@@ -67,7 +67,7 @@ def thread() -> Any:
     thread.stop()
 
 
-def test_item_that_arrives_during_a_keyboard_interrupt_is_returned_next(thread: InterruptedLoopThread) -> None:
+def test_blocking_iterator_loses_no_item_when_next_raises_keyboard_interrupt(thread: InterruptedLoopThread) -> None:
     source = iter(range(3))
 
     async def take() -> int | None:
@@ -102,7 +102,9 @@ def test_blocking_worker_iteration_continues_after_an_error(thread: InterruptedL
     assert [message.value for message in messages] == [b"a"]
 
 
-def test_record_withheld_by_a_keyboard_interrupt_is_not_committed(thread: InterruptedLoopThread) -> None:
+def test_blocking_group_consumer_does_not_commit_a_record_whose_next_call_was_interrupted(
+    thread: InterruptedLoopThread,
+) -> None:
     """This holds even though the block exits without an exception."""
     coordinator, inner = blocking_consumer(thread, "after")
     with BlockingGroupConsumer(thread, inner) as member:

@@ -37,7 +37,7 @@ async def test_one_call_extends_the_leases_of_active_and_prefetched_messages(clo
     assert partition.acked == [b"0", b"1", b"2"]
 
 
-async def test_explicit_lease_is_not_extended_for_a_hung_handler(clock: LoopClock) -> None:
+async def test_worker_with_explicit_lease_ms_lets_a_hung_handlers_lease_expire_and_continues(clock: LoopClock) -> None:
     """The worker then receives the next message, even with a prefetch of one."""
     partition = Partition(2)
     async with partition.worker(prefetch=1, lease_ms=LEASE_MS) as worker:
@@ -67,7 +67,9 @@ async def test_unsettled_messages_are_released_and_do_not_stall_the_worker(
     assert "ack, release, retry or park" in told
 
 
-async def test_message_dropped_in_another_thread_frees_its_prefetch_slot(caplog: pytest.LogCaptureFixture) -> None:
+async def test_queue_message_garbage_collected_in_another_thread_frees_its_prefetch_slot(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     partition = Partition(2)
     async with partition.worker(prefetch=1) as worker:
         dropped = [await anext(worker)]
@@ -93,7 +95,7 @@ async def test_messages_prefetched_behind_a_slow_handler_are_released(clock: Loo
         await (await anext(worker)).ack()
 
 
-async def test_busy_worker_cancels_its_pending_receive(clock: LoopClock) -> None:
+async def test_queue_worker_cancels_its_long_poll_while_a_slow_message_is_being_processed(clock: LoopClock) -> None:
     """A pending receive would take the next message from an idle worker."""
     partition = Partition(0)
     async with partition.worker() as worker:
@@ -130,6 +132,6 @@ async def _hold_late_messages() -> None:
     await leases.close()
 
 
-def test_holding_already_expired_leases_does_not_raise_on_uvloop() -> None:
+def test_worker_lease_tracking_accepts_an_already_expired_lease_on_uvloop() -> None:
     """uvloop returns no timer handle for a call that is already due."""
     uvloop.run(_hold_late_messages())

@@ -68,7 +68,7 @@ async def test_committing_a_record_commits_the_offset_after_it() -> None:
     assert ledger.commits == [(1, "")]
 
 
-async def test_cancelled_on_assigned_callback_raises_in_the_reader() -> None:
+async def test_group_consumer_iteration_raises_if_its_on_assigned_callback_is_cancelled() -> None:
     """If another task cancels the callback, no partition is started, so the reader would otherwise hang."""
     member, loading = consumer(RecordingCoordinator(), PartitionListener()), asyncio.get_running_loop().create_future()
     loading.cancel()
@@ -176,7 +176,9 @@ class TwoRecordFetcher(Fetcher):
         return replace(other, records=one.records + other.records)
 
 
-async def test_commit_before_mode_commits_only_the_delivered_record_or_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_at_most_once_group_consumer_commits_only_the_record_or_batch_that_it_delivers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A member that leaves cleanly must not skip records that it never delivered."""
     monkeypatch.setattr(group_consumer, "PartitionFetcher", TwoRecordFetcher)
     ledger = RecordingCoordinator()

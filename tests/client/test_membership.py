@@ -49,7 +49,7 @@ class Owner:
         return {}
 
 
-async def test_assignment_that_arrives_after_the_session_timeout_is_ignored() -> None:
+async def test_group_member_ignores_an_assignment_received_after_its_session_timeout_and_rejoins() -> None:
     coordinator, owner = Coordinator(), Owner()
     membership = Membership(coordinator, MemberSettings(("orders",), 0, SESSION_MS, 60_000), owner)
     membership.start()
@@ -80,7 +80,7 @@ class StallingCoordinator(CoordinatorCalls):
         return groups_pb2.HeartbeatResponse(member_epoch=1, assigned=assigned)
 
 
-async def test_a_member_silent_for_a_session_checks_its_state_before_it_rejoins() -> None:
+async def test_static_member_heartbeats_with_its_old_epoch_after_a_session_timeout_not_rejoining() -> None:
     """A needless rejoin leaves a stale member that holds partitions, or displaces the member's successor."""
     for is_fenced in (False, True):
         clock, coordinator, owner = LoopClock(), StallingCoordinator(is_fenced), Owner()

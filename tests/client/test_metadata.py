@@ -48,7 +48,7 @@ def test_stale_metadata_updates_only_leaders_with_a_newer_epoch() -> None:
     assert image.leader("t", 0) == Leader(2, 4)
 
 
-def test_known_leader_is_not_forgotten_within_its_epoch() -> None:
+def test_client_metadata_cache_ignores_a_no_leader_update_with_the_same_leader_epoch() -> None:
     image = ClusterImage()
     image.merge(answer(1, leader=0, epoch=3))
     assert image.leader("t", 0) == Leader(None, 3)

@@ -31,7 +31,7 @@ def test_new_worker_requests_one_message_at_first() -> None:
     assert demand.wanted(unstarted=0) == 0
 
 
-def test_prefetch_drops_to_zero_when_idle_and_recovers_with_fast_handlers() -> None:
+def test_adaptive_prefetch_is_zero_when_idle_and_returns_to_the_maximum_with_fast_handlers() -> None:
     demand = demand_after_work(0.001)
     demand.be_idle()
     assert (demand.wanted(unstarted=0), demand.wanted(unstarted=3)) == (0, -3)
@@ -52,7 +52,7 @@ def test_explicit_prefetch_is_kept_however_slow_the_handler_is() -> None:
     assert demand.idle_at(lease_s=30) == 200 + 30
 
 
-def test_worker_prefetches_one_message_after_a_receive_gave_up() -> None:
+def test_adaptive_prefetch_rises_from_zero_to_one_after_the_application_abandons_a_receive() -> None:
     """Otherwise an application that polls occasionally, and waits for less than a round trip, would never get a
     message."""
     demand = demand_after_work(2.0)
@@ -64,7 +64,7 @@ def test_worker_prefetches_one_message_after_a_receive_gave_up() -> None:
     assert demand.idle_at(lease_s=30) == 201 + IDLE_S
 
 
-def test_prefetch_refills_in_batches_unless_a_handler_is_waiting() -> None:
+def test_queue_worker_refills_its_prefetch_only_when_half_empty_or_a_handler_is_idle() -> None:
     demand = demand_after_work(0.001)
     assert not demand.is_due(3, unstarted=PREFETCH_MAX - 3)
     assert demand.is_due(PREFETCH_MAX // 2, unstarted=PREFETCH_MAX // 2)

@@ -43,7 +43,9 @@ def never(_: grpc.aio.AioRpcError) -> RaftmqError:
     raise AssertionError("the call does not fail")
 
 
-async def test_concurrent_sends_share_one_stream_message(cluster: Cluster, client: Client) -> None:
+async def test_concurrent_sends_are_batched_into_one_message_on_the_grpc_produce_stream(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True) as producer:
         receipts = await asyncio.gather(*(producer.send(b"%d" % i) for i in range(64)))
@@ -53,7 +55,7 @@ async def test_concurrent_sends_share_one_stream_message(cluster: Cluster, clien
     assert (cluster.count("ProduceStream"), cluster.count("streamed"), unary_calls(cluster)) == (1, 2, 0)
 
 
-async def test_producers_share_one_stream_per_node_until_the_client_closes(cluster: Cluster) -> None:
+async def test_producers_share_one_grpc_produce_stream_per_node_until_the_client_closes(cluster: Cluster) -> None:
     cluster.create("t", partitions=2)
     cluster.create("u")
     cluster.move_leader("t", 1, 2)
@@ -76,7 +78,7 @@ async def test_rejected_batch_does_not_break_the_produce_stream(cluster: Cluster
     assert cluster.count("ProduceStream") == 1
 
 
-async def test_batches_in_flight_on_a_broken_stream_are_resent_and_stored_once(
+async def test_batches_in_flight_on_a_broken_grpc_produce_stream_are_resent_and_stored_once(
     cluster: Cluster, client: Client
 ) -> None:
     (partition,) = cluster.create("t")
@@ -91,7 +93,9 @@ async def test_batches_in_flight_on_a_broken_stream_are_resent_and_stored_once(
     assert cluster.count("ProduceStream") == 2
 
 
-async def test_broken_stream_gives_a_non_idempotent_send_an_unknown_outcome(cluster: Cluster, client: Client) -> None:
+async def test_non_idempotent_send_has_an_unknown_outcome_if_the_grpc_produce_stream_breaks(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", stream=True, idempotent=False) as producer:
         cluster.script("streamed", LOST)
@@ -114,7 +118,7 @@ async def test_produce_stream_follows_a_leader_change(cluster: Cluster, client: 
 
 
 @pytest.mark.parametrize(("idempotent", "calls", "streamed"), [(True, 1, 3), (False, 4, 0)])
-async def test_by_default_only_an_idempotent_producer_pipelines_on_the_stream(
+async def test_by_default_idempotent_producers_use_the_grpc_stream_and_others_use_unary_calls(
     cluster: Cluster, client: Client, idempotent: bool, calls: int, streamed: int
 ) -> None:
     (partition,) = cluster.create("t")
@@ -126,7 +130,7 @@ async def test_by_default_only_an_idempotent_producer_pipelines_on_the_stream(
 
 
 @pytest.mark.parametrize("fault", [LOST, Fault(refuse=errors.NoLeader("an election is in progress"))])
-async def test_batch_that_fails_on_the_stream_is_retried_in_a_unary_call(
+async def test_batch_that_fails_on_the_grpc_produce_stream_is_retried_in_a_unary_call(
     cluster: Cluster, client: Client, fault: Fault
 ) -> None:
     (partition,) = cluster.create("t")
@@ -138,7 +142,9 @@ async def test_batch_that_fails_on_the_stream_is_retried_in_a_unary_call(
     assert unary_calls(cluster) == 2
 
 
-async def test_a_small_batch_does_not_overtake_a_large_one(cluster: Cluster, client: Client) -> None:
+async def test_producer_stores_a_large_batch_and_a_following_small_one_in_order_without_retries(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     values = [b"first", b"opens the stream", b"x" * LOAD_BYTES, b"small"]
     async with client.producer("t", max_batch_records=1) as producer:
@@ -149,7 +155,9 @@ async def test_a_small_batch_does_not_overtake_a_large_one(cluster: Cluster, cli
     assert partition.values() == values
 
 
-async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: Cluster, client: Client) -> None:
+async def test_cancelling_producer_close_fails_a_streamed_batch_with_an_unknown_outcome(
+    cluster: Cluster, client: Client
+) -> None:
     cluster.create("t")
     cluster.script("streamed", None, Fault(gate=asyncio.Event()))
     producer = await client.producer("t").__aenter__()
@@ -168,7 +176,9 @@ async def test_cancelling_close_fails_a_batch_on_the_stream_as_unknown(cluster: 
 # -- one stream -------------------------------------------------------------------------------------------------------
 
 
-async def test_timed_out_or_cancelled_stream_request_leaves_nothing_in_flight(cluster: Cluster) -> None:
+async def test_grpc_produce_stream_stops_counting_timed_out_or_cancelled_requests_as_in_flight(
+    cluster: Cluster,
+) -> None:
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("streamed", Fault(gate=gate))
@@ -217,7 +227,7 @@ class StuckCall:
         """Do nothing, because the session cancels the waiting callers itself."""
 
 
-async def test_unsent_stream_request_times_out_as_not_applied() -> None:
+async def test_request_that_times_out_unsent_on_the_grpc_produce_stream_has_outcome_not_applied() -> None:
     call = StuckCall()
     stream = ProduceStream(lambda: cast("Call", call), never)
     first = asyncio.ensure_future(stream.produce(request(b"first"), timeout_ms=90_000))
@@ -309,7 +319,7 @@ async def test_stuck_partitions_do_not_block_others_on_the_produce_stream(stuck:
     await stream.close()
 
 
-async def test_stream_keeps_partition_order_and_drops_cancelled_requests() -> None:
+async def test_grpc_produce_stream_sends_queued_requests_in_order_and_omits_cancelled_ones() -> None:
     node = Node()
     node.stuck = {1}
     stream = ProduceStream(lambda: cast("Call", node), never)
@@ -328,11 +338,13 @@ async def test_stream_keeps_partition_order_and_drops_cancelled_requests() -> No
     assert stream.in_flight == 0
 
 
-def test_stream_window_equals_the_nodes_in_flight_limits() -> None:
+def test_client_and_server_have_equal_in_flight_limits_for_the_grpc_produce_stream() -> None:
     assert (WINDOW, WINDOW_BYTES) == (IN_FLIGHT_MAX, IN_FLIGHT_BYTES_MAX)
 
 
-async def test_closing_the_stream_fails_in_flight_requests_as_unknown(cluster: Cluster) -> None:
+async def test_closing_the_grpc_produce_stream_fails_in_flight_requests_with_an_unknown_outcome(
+    cluster: Cluster,
+) -> None:
     cluster.create("t")
     cluster.script("streamed", Fault(gate=asyncio.Event()))
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
@@ -348,7 +360,7 @@ async def test_closing_the_stream_fails_in_flight_requests_as_unknown(cluster: C
     await cluster.streams_ended()
 
 
-async def test_closing_an_unopened_stream_fails_requests_as_not_applied(cluster: Cluster) -> None:
+async def test_closing_a_grpc_produce_stream_before_it_opens_fails_requests_as_not_applied(cluster: Cluster) -> None:
     channel = NodeChannel(Address("127.0.0.1", cluster.ports[1]))
     stream = ProduceStream(channel._open_stream, never)
     waiting = asyncio.ensure_future(stream.produce(request(b"?"), timeout_ms=90_000))
@@ -360,7 +372,7 @@ async def test_closing_an_unopened_stream_fails_requests_as_not_applied(cluster:
     await channel.close()
 
 
-async def test_a_failed_write_does_not_hide_why_the_node_ended_the_stream() -> None:
+async def test_grpc_produce_stream_aborted_as_unauthenticated_fails_requests_with_that_error() -> None:
     """The write and the end race inside grpcio, so this uses a real server, and many streams."""
 
     async def end_soon(requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext[bytes, bytes]) -> None:

@@ -127,7 +127,9 @@ async def test_records_sent_together_share_one_produce_request(cluster: Cluster,
     assert cluster.count("Produce") == 1
 
 
-async def test_mixed_records_share_a_batch_and_keep_their_order(cluster: Cluster, client: Client) -> None:
+async def test_records_with_and_without_keys_headers_or_timestamps_share_one_batch_in_order(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     records = [
         NewRecord(b"0"),
@@ -278,7 +280,9 @@ async def test_batches_behind_a_rejected_batch_are_resent_in_order(cluster: Clus
     assert cluster.count("Produce") == 9 + 7
 
 
-async def test_an_overtaken_batch_is_sent_again_in_order(cluster: Cluster, client: Client) -> None:
+async def test_producer_resends_a_batch_that_arrived_out_of_sequence_and_keeps_the_order(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
     cluster.script("Produce", None, Fault(gate=gate))
@@ -502,7 +506,9 @@ async def test_sequence_error_from_a_deposed_leader_is_retried(cluster: Cluster,
     assert partition.values() == [b"a", b"b"]
 
 
-async def test_lost_acknowledged_batch_fails_all_later_sends_to_the_partition(cluster: Cluster, client: Client) -> None:
+async def test_out_of_order_sequence_error_from_the_leader_also_fails_the_producers_next_send(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         await producer.send(b"a", partition=0)
@@ -598,7 +604,9 @@ async def test_cancelled_producer_close_fails_each_batch_with_its_outcome(cluste
     ]
 
 
-async def test_cancelling_a_receipt_does_not_cancel_its_batch(cluster: Cluster, client: Client) -> None:
+async def test_cancelling_one_send_future_still_stores_every_record_of_its_batch(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         given_up, other = producer.send_nowait(b"a"), producer.send_nowait(b"b")

@@ -82,7 +82,9 @@ async def test_tight_enqueue_loop_does_not_starve_the_sender(cluster: Cluster, c
         assert producer.buffered_bytes < 32 << 20, "there was room all the time"
 
 
-async def test_an_enqueue_loop_yields_between_batches_and_not_within_them(cluster: Cluster, client: Client) -> None:
+async def test_tight_producer_enqueue_loop_with_zero_linger_produces_equally_sized_batches(
+    cluster: Cluster, client: Client
+) -> None:
     cluster.create("t")
     async with client.producer("t", max_batch_bytes=1_000, linger_ms=0, max_in_flight=64) as producer:
         await producer.send(b"opens the pipeline")

@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("line", ["import raftmq.blocking as b", "from raftmq import blocking as b"])
-def test_the_blocking_client_is_one_module_however_it_is_imported(line: str) -> None:
+def test_raftmq_blocking_and_raftmq_client_blocking_import_as_the_same_module(line: str) -> None:
     program = f"{line}; import raftmq.blocking, raftmq.client; assert b is raftmq.blocking is raftmq.client.blocking"
     subprocess.run([sys.executable, "-c", f"{program}; from raftmq.blocking import connect"], check=True)
 

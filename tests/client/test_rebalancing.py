@@ -75,7 +75,7 @@ async def test_start_offset_is_committed_before_the_first_record_is_delivered(mo
         assert coordinator.committed == 5
 
 
-async def test_rejoined_member_does_not_commit_a_stale_start_offset(
+async def test_member_expelled_while_looking_up_its_start_offset_commits_only_the_new_lookup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     starts = iter((5, 7))
@@ -113,7 +113,9 @@ class LateCommitCoordinator(Coordinator):
         return await super().once(method, request, timeout_ms=timeout_ms)
 
 
-async def test_member_starts_at_an_offset_that_a_delayed_commit_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_group_consumer_starts_at_a_late_committed_offset_instead_of_its_reset_position(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def begin(*_: object) -> dict[Partition, int]:
         return {KEY: 5}
 
@@ -164,7 +166,7 @@ class EarlyRevokeCoordinator(Coordinator):
         return groups_pb2.HeartbeatResponse(member_epoch=request.member_epoch + 1, assigned=assigned)
 
 
-async def test_partition_revoked_before_it_started_is_released_immediately() -> None:
+async def test_group_consumer_confirms_at_once_a_revocation_that_arrives_during_offset_fetch() -> None:
     """Waiting for the next periodic heartbeat would delay members that start together."""
     coordinator = EarlyRevokeCoordinator()
     async with consumer(coordinator, PartitionListener()) as member:

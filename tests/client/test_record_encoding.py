@@ -44,7 +44,7 @@ def test_batch_encoding_of_plain_records_equals_per_record_encoding(records: lis
 
 
 @given(PLAIN, OTHERS, st.data())
-def test_batch_encoding_fast_path_declines_non_plain_records(
+def test_fast_batch_encoder_returns_none_if_one_record_needs_the_general_encoder(
     records: list[NewRecord], other: NewRecord, data: st.DataObject
 ) -> None:
     records.insert(data.draw(st.integers(0, len(records))), other)
@@ -63,7 +63,9 @@ def test_record_with_headers_encodes_like_protobuf(
 
 
 @given(PLAIN, st.data())
-def test_batch_encoding_fast_path_handles_headers(plain: list[NewRecord], data: st.DataObject) -> None:
+def test_fast_batch_encoder_gives_the_same_bytes_as_protobuf_for_records_with_headers(
+    plain: list[NewRecord], data: st.DataObject
+) -> None:
     records = [record._replace(headers=data.draw(HEADERS)) for record in plain]
     together = encode_batch(records)
     assert together is not None

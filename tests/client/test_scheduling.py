@@ -52,7 +52,7 @@ def test_cluster_clock_falls_back_to_local_time() -> None:
     assert abs(clock.time_ms() - time.time() * 1000) < TIMEOUT_MS
 
 
-def test_cluster_clock_estimate_is_never_behind_the_cluster() -> None:
+def test_clients_estimate_of_the_cluster_time_adds_the_full_response_latency() -> None:
     clock, asked_ms = ClusterClock(), elapsed_ms() - 500  # the response took 500 ms
     clock.synchronize(NOW_MS, asked_ms)
     assert clock.time_ms() >= NOW_MS + 500

@@ -75,7 +75,7 @@ async def test_calls_to_a_silent_node_fail_long_before_their_timeout(
     await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
 
 
-async def test_slow_call_survives_while_the_node_answers_probes(
+async def test_slow_rpc_is_not_aborted_while_the_node_answers_liveness_probes(
     cluster: Cluster, relay: Relay, channel: NodeChannel
 ) -> None:
     gate = asyncio.Event()
@@ -123,7 +123,7 @@ async def test_very_many_calls_are_spread_over_several_connections(
 
 
 @given(per_s=st.integers(1_000, 10**9), sizes=st.lists(st.integers(SMALL_BYTES, 8 * MIB), min_size=1, max_size=8))
-def test_timeout_allowance_covers_the_transfer_of_data_in_flight(per_s: int, sizes: list[int]) -> None:
+def test_extra_rpc_timeout_covers_the_bytes_in_flight_at_the_measured_throughput(per_s: int, sizes: list[int]) -> None:
     pace = ThroughputEstimator()
     for _ in range(100):
         pace.carried(SMALL_BYTES, SMALL_BYTES / per_s)

@@ -48,7 +48,7 @@ def block(clock: LoopClock, coordinator: Coordinator) -> None:
     coordinator.expel_all()
 
 
-async def test_record_that_outlasts_the_session_is_not_redelivered(
+async def test_record_processed_for_longer_than_the_group_session_timeout_is_not_redelivered(
     clock: LoopClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     coordinator = NonMemberCommitCoordinator()
@@ -62,7 +62,7 @@ async def test_record_that_outlasts_the_session_is_not_redelivered(
     assert "session_timeout_ms=3600000" in caplog.text
 
 
-async def test_record_finished_after_reassignment_is_not_redelivered(
+async def test_group_consumer_that_rejoins_while_processing_a_record_continues_with_the_next_one(
     clock: LoopClock,
 ) -> None:
     coordinator, came = NonMemberCommitCoordinator(), asyncio.Event()
@@ -76,7 +76,7 @@ async def test_record_finished_after_reassignment_is_not_redelivered(
         assert (await anext(member)).offset == 1
 
 
-async def test_on_assigned_is_skipped_for_a_partition_lost_again_while_resuming(
+async def test_on_assigned_is_not_called_for_a_rejoin_in_which_the_member_is_expelled_again(
     clock: LoopClock,
 ) -> None:
     class ExpelsTwice(NonMemberCommitCoordinator):

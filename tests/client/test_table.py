@@ -32,7 +32,9 @@ def to_bytes(value: str | None) -> bytes | None:
     return None if value is None else value.encode()
 
 
-async def test_table_has_the_latest_value_of_each_key_once_it_is_open(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_holds_the_latest_value_per_key_and_omits_tombstoned_keys(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", shoes="80")
     put(partition, socks="4", hat="20")
@@ -58,7 +60,9 @@ async def test_table_has_the_latest_value_of_each_key_once_it_is_open(cluster: C
         prices["socks"]
 
 
-async def test_table_returns_bytes_unless_decoders_are_given(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_returns_bytes_unless_key_or_value_decoders_are_given(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     put(partition, a='{"b": 1}')
     async with client.table("t") as plain, client.table("t", value=json.loads) as read:
@@ -70,7 +74,9 @@ async def test_table_returns_bytes_unless_decoders_are_given(cluster: Cluster, c
         assert refused.value.field == "value"
 
 
-async def test_table_changes_are_coalesced_to_the_latest_value(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_change_iterator_yields_only_the_latest_unread_value_per_key(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", hat="20")
     async with client.table("prices", key=str, value=int) as prices:
@@ -87,7 +93,9 @@ async def test_table_changes_are_coalesced_to_the_latest_value(cluster: Cluster,
     assert await waiting == "end"
 
 
-async def test_table_catches_up_past_a_trailing_aborted_transaction(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_catches_up_when_the_log_ends_with_an_aborted_transaction(
+    cluster: Cluster, client: Client
+) -> None:
     """No batch shows that the table has reached the offsets of transaction markers."""
     (partition,) = cluster.create("t")
     put(partition, a="1")
@@ -102,7 +110,9 @@ async def test_table_catches_up_past_a_trailing_aborted_transaction(cluster: Clu
         assert dict(table) == {"a": b"1"}
 
 
-async def test_table_resolves_a_key_in_several_partitions_by_append_time(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_keeps_the_last_appended_value_of_a_key_in_several_partitions(
+    cluster: Cluster, client: Client
+) -> None:
     """Adding partitions moves most keys, and the old partitions may be read last."""
     first, second = cluster.create("t", partitions=2)
     for key, old in (("a", first), ("b", second)):
@@ -120,7 +130,9 @@ async def test_table_resolves_a_key_in_several_partitions_by_append_time(cluster
         assert dict(table) == expected | {"a": "newer"}
 
 
-async def test_an_open_table_ignores_a_value_that_arrives_after_its_tombstone(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_ignores_an_older_value_fetched_after_the_keys_tombstone(
+    cluster: Cluster, client: Client
+) -> None:
     old, new = cluster.create("t", partitions=2)
     # The old partition's batch was appended first, and arrives last.
     cluster.edits["Fetch"] = lambda found: [
@@ -134,7 +146,9 @@ async def test_an_open_table_ignores_a_value_that_arrives_after_its_tombstone(cl
         assert dict(table) == {"b": "kept"}
 
 
-async def test_table_forgets_tombstones_once_all_partitions_are_read(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_frees_its_tombstones_once_all_partitions_are_read(
+    cluster: Cluster, client: Client
+) -> None:
     first, _ = cluster.create("t", partitions=2)
     put(first, **dict.fromkeys(map(str, range(TOMBSTONES_MAX))))
     async with client.table("t") as table:
@@ -143,7 +157,9 @@ async def test_table_forgets_tombstones_once_all_partitions_are_read(cluster: Cl
         assert not table._tombstones
 
 
-async def test_table_survives_an_outage_and_a_leader_change(cluster: Cluster, client: Client, clock: LoopClock) -> None:
+async def test_topic_table_view_keeps_its_values_in_an_outage_and_updates_from_the_new_leader(
+    cluster: Cluster, client: Client, clock: LoopClock
+) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=str, value=int, unavailable_timeout_ms=2_000) as table:
@@ -163,7 +179,9 @@ async def test_table_survives_an_outage_and_a_leader_change(cluster: Cluster, cl
             assert await anext(changes) == ("a", 2)
 
 
-async def test_fatal_table_error_is_raised_by_every_access(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_raises_a_data_loss_fetch_error_on_every_later_access(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     put(partition, a="1")
     async with client.table("t", key=int.from_bytes) as table:
@@ -179,7 +197,7 @@ async def test_fatal_table_error_is_raised_by_every_access(cluster: Cluster, cli
             await table.caught_up()
 
 
-async def test_undecodable_table_key_is_named_in_the_error(cluster: Cluster, client: Client) -> None:
+async def test_topic_table_view_error_names_an_undecodable_key_and_its_offset(cluster: Cluster, client: Client) -> None:
     (partition,) = cluster.create("t")
     partition.append(make_batch([types_pb2.Record(key=b"\xff", value=b"")]))
     with pytest.raises(errors.InvalidArgument, match=message("key-at-cannot-be-decoded", key="b'\\xff'", at="t/0@0")):
@@ -187,13 +205,13 @@ async def test_undecodable_table_key_is_named_in_the_error(cluster: Cluster, cli
             pass
 
 
-async def test_table_of_a_missing_topic_raises_unknown_topic(client: Client) -> None:
+async def test_topic_table_view_of_a_missing_topic_raises_unknown_topic(client: Client) -> None:
     with pytest.raises(errors.UnknownTopic):
         async with client.table("nothing"):
             pass
 
 
-async def test_blocking_table_supports_lookups_and_changes(cluster: Cluster) -> None:
+async def test_blocking_topic_table_view_supports_key_lookups_and_iterating_over_changes(cluster: Cluster) -> None:
     (partition,) = cluster.create("prices")
     put(partition, socks="3", hat="20")
 
@@ -213,6 +231,6 @@ async def test_blocking_table_supports_lookups_and_changes(cluster: Cluster) -> 
     await program(cluster, work)
 
 
-def test_blocking_table_has_every_method_of_the_async_table() -> None:
+def test_blocking_topic_table_view_has_every_public_method_of_the_async_one() -> None:
     public = {name for name in vars(Table) if not name.startswith("_")}
     assert public <= set(dir(raftmq.blocking.BlockingTable))

@@ -69,7 +69,7 @@ async def test_delivery_timeout_keeps_the_reason_of_an_earlier_rejection(
 
 
 @pytest.mark.parametrize(("judge", "asked_ms"), [(may_retry_read, 20_000), (may_retry_write, 60_000)])
-async def test_silent_node_gets_part_of_the_timeout_for_reads_and_all_for_writes(
+async def test_read_attempts_get_a_third_of_the_client_timeout_and_write_attempts_all_of_it(
     clock: LoopClock, judge: RetryCheck, asked_ms: int
 ) -> None:
     asked: list[int] = []
@@ -117,7 +117,7 @@ async def test_producer_id_request_is_retried_when_a_node_hangs(cluster: Cluster
         await producer.send(b"a")
 
 
-async def test_all_partitions_time_out_together_without_a_producer_id(
+async def test_sends_to_all_partitions_time_out_together_while_init_producer_id_keeps_failing(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     cluster.create("t", partitions=6)

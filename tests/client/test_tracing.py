@@ -225,7 +225,7 @@ async def test_a_handler_runs_within_the_trace_of_its_message(spans: Spans, is_a
     assert not spans.named("receive orders")
 
 
-async def test_message_block_runs_within_the_trace_of_its_message(spans: Spans) -> None:
+async def test_async_with_on_a_queue_message_makes_the_messages_trace_the_current_trace(spans: Spans) -> None:
     async with Queue(1).worker() as worker:
         async with await anext(worker) as message:
             assert name(trace.get_current_span())[:32] == parent([OWN])[:32]

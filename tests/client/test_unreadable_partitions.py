@@ -113,7 +113,9 @@ def test_group_position_advances_past_a_trimmed_range() -> None:
     assert owned.done == 9
 
 
-async def test_latest_starts_at_the_log_end_from_when_the_consumer_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_group_reset_to_latest_uses_the_end_offsets_from_when_the_consumer_was_opened(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def bounds(_router: object, _topic: str, numbers: list[int], *, found: Any, **_: object) -> None:
         found.update({number: PartitionOffsets(number, 0, 30, 1, group_start_offset=4) for number in numbers})
 

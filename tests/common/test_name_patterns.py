@@ -27,7 +27,7 @@ def pattern_of(rng: Random, depth: int = 3) -> str:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_topic_patterns_match_like_python_re(seed: int) -> None:
+def test_random_topic_name_regexes_match_the_same_names_as_python_re_fullmatch(seed: int) -> None:
     rng = Random(seed)
     for _ in range(60):
         text = pattern_of(rng)

@@ -33,16 +33,16 @@ def test_every_rpc_declares_permissions_and_only_login_is_anonymous() -> None:
     assert [method for method in DECLARED if method.anonymous] == [rpc_methods.LOGIN]
 
 
-def test_every_transactional_rpc_checks_the_transactions_owner() -> None:
+def test_only_produce_ack_commit_offsets_enlist_and_end_rpcs_are_declared_transactional() -> None:
     checked = {method.path.rpartition("/")[2] for method in DECLARED if method.is_transactional}
     assert checked == {"Produce", "Ack", "CommitOffsets", "EndTransaction", "Enlist"}
 
 
-def test_every_permission_exemption_is_defined_and_used() -> None:
+def test_every_acl_exemption_has_a_condition_and_is_used_by_an_rpc_method() -> None:
     assert set(Exemption) == set(CONDITIONS) == {need.unless for method in DECLARED for need in method.needs} - {None}
 
 
-def test_rpc_declaration_with_the_wrong_response_or_kind_is_rejected() -> None:
+def test_declaring_an_rpc_method_with_the_wrong_response_type_or_streaming_mode_fails() -> None:
     with pytest.raises(AssertionError):
         Method(broker_pb2.FetchRequest, broker_pb2.ProduceResponse)
     with pytest.raises(AssertionError):
@@ -61,7 +61,7 @@ def _has(message: Descriptor, path: str) -> bool:
     )
 
 
-def test_fields_named_in_rpc_declarations_exist() -> None:
+def test_fields_named_in_rpc_permission_declarations_exist_in_the_protobuf_messages() -> None:
     for method in DECLARED:
         for need in method.needs:
             assert (need.resource is Resource.CLUSTER) == (not need.field), method

@@ -19,7 +19,7 @@ COMMON = [
 
 
 @pytest.mark.parametrize("text", COMMON)
-def test_common_policy_patterns_match_like_re(text):
+def test_common_policy_regexes_match_the_same_names_as_python_re_search(text):
     pattern = SearchPattern(text)
     assert [name for name in NAMES if pattern.search(name)] == [name for name in NAMES if re.search(text, name)]
 
@@ -40,7 +40,7 @@ def expression(rng: Random, depth: int, *, looks: bool = True) -> str:
     return f"(?{rng.choice('=!')}{expression(rng, depth - 1, looks=False)}){left}"
 
 
-def test_random_search_patterns_match_like_re():
+def test_random_policy_regexes_match_the_same_names_as_python_re_search():
     rng = Random(1)
     for _ in range(600):
         text = expression(rng, 4)
@@ -49,7 +49,7 @@ def test_random_search_patterns_match_like_re():
             assert pattern.search(name) == bool(reference.search(name)), (text, name)
 
 
-def test_random_search_pattern_compiles_within_limits_or_is_rejected():
+def test_random_policy_regex_compiles_within_the_size_limit_or_raises_value_error():
     rng, compiled = Random(2), 0
     for _ in range(2_000):
         try:
@@ -61,7 +61,7 @@ def test_random_search_pattern_compiles_within_limits_or_is_rejected():
     assert compiled > 100
 
 
-def test_search_pattern_does_not_backtrack_exponentially():
+def test_policy_regex_with_nested_quantifiers_does_not_backtrack_exponentially():
     assert not SearchPattern("^(a+)+(a*)*(a|a)*b").search("a" * 255)
 
 
@@ -76,6 +76,6 @@ def test_search_pattern_does_not_backtrack_exponentially():
         (r"(a)\1", message("escape-sequence-is-not-supported")),
     ],
 )
-def test_unsupported_search_patterns_are_rejected(text, cause):
+def test_policy_regex_with_unsupported_syntax_raises_value_error_with_the_cause(text, cause):
     with pytest.raises(ValueError, match=cause):
         SearchPattern(text)

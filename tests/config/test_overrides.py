@@ -48,7 +48,7 @@ def loaded(*options: str, text: str | None = FILE, **variables: str) -> ClusterC
         return load(DEFAULT_CONFIG, options)
 
 
-def test_specific_config_overrides_win_and_set_options_beat_variables() -> None:
+def test_per_node_config_overrides_beat_general_ones_and_set_options_beat_env_variables() -> None:
     config = loaded(
         "limits.max_topics=7",
         "nodes.kafka_port=9092",
@@ -138,7 +138,7 @@ def test_overrides_without_nodes_still_need_the_config_file() -> None:
         loaded("cluster=shop", "nodes.kafka_port=9092", text=None)
 
 
-def test_a_development_node_has_the_usual_ports_on_loopback() -> None:
+def test_dev_mode_config_binds_the_standard_kafka_amqp_and_sqs_ports_on_loopback() -> None:
     (node,) = load_development().nodes
     assert (node.bind_host, node.kafka_port, node.amqp_port, node.sqs_port) == ("127.0.0.1", 9092, 5672, 9324)
     assert load_development(["nodes.amqp_port=null"]).nodes[0].amqp_port is None

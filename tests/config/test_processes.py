@@ -21,7 +21,7 @@ def hosts(*nodes: str, more: str = "") -> ClusterConfig:
     return parse(f"cluster: c\ninsecure: true\n{more}\nnodes:\n{lines}")
 
 
-def test_additional_process_gets_a_derived_id_ports_and_directory() -> None:
+def test_extra_broker_process_of_a_host_derives_its_node_id_ports_and_data_directory() -> None:
     listener = "listeners: {outside: {kafka_port: 19092, advertised_host: x.example, advertised_kafka_port: 443}}"
     config = hosts(f"id: 1, host: a, rack: r, processes: 3, {listener}", "id: 2, host: b", more="tls:")
     assert config.process_ids == (1, 2, 1001, 2001)
@@ -36,13 +36,13 @@ def test_additional_process_gets_a_derived_id_ports_and_directory() -> None:
     assert parse(dump(config)) == config
 
 
-def test_the_number_of_processes_does_not_change_how_the_cluster_forms() -> None:
+def test_broker_processes_per_host_do_not_change_initial_voters_or_replication_factor() -> None:
     single, several = (hosts(f"id: 1, host: a, processes: {count}", "id: 2, host: b") for count in (1, 8))
     assert several.seed_digest == single.seed_digest
     assert (several.initial_voters, several.replication_factor) == ((1, 2), 2)
 
 
-def test_nodes_with_consecutive_ports_on_one_machine_need_no_port_step() -> None:
+def test_extra_broker_processes_of_nodes_on_one_machine_get_non_overlapping_default_ports() -> None:
     text = (Path(__file__).parents[2] / "cluster.yml").read_text().replace("    rack:", "    processes: 16\n    rack:")
     config = parse(text)
     assert [config.node(node).client_address.port for node in (1001, 1002, 1003, 2001)] == [9404, 9405, 9406, 9407]
@@ -63,17 +63,19 @@ def test_nodes_with_consecutive_ports_on_one_machine_need_no_port_step() -> None
         ),
     ],
 )
-def test_process_id_and_port_conflicts_are_rejected(first: str, second: str, problem: str) -> None:
+def test_config_rejects_extra_broker_processes_whose_ids_or_ports_collide_or_overflow(
+    first: str, second: str, problem: str
+) -> None:
     with pytest.raises(ConfigError, match=rf"nodes\[0\].processes: .*{problem}"):
         hosts(f"host: a, {first}", f"host: b, {second}")
 
 
-def test_commands_for_a_host_reject_the_id_of_an_additional_process() -> None:
+def test_config_host_lookup_rejects_the_node_id_of_an_extra_broker_process() -> None:
     with pytest.raises(ConfigError, match=message("process-of-node", node_id=1001, parent=1)):
         hosts("id: 1, host: a, processes: 2").host(1001)
 
 
-def test_a_certificate_identifies_the_processes_of_its_host_and_no_other_node(tmp_path: Path) -> None:
+def test_node_certificate_is_valid_for_all_broker_processes_of_its_host_and_no_other_node(tmp_path: Path) -> None:
     files = closed(hosts("id: 1, host: a", "id: 2, host: b"), tmp_path).node(2).tls_files
     assert files is not None
     tls, names = NodeTls(files, 2, "c", is_host=lambda node: node in (1, 2, 5001)), (node_name(1, "c"),)

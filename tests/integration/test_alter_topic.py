@@ -20,7 +20,9 @@ async def _send_once(client: raftmq.Client, value: bytes) -> raftmq.BatchReceipt
     return receipt
 
 
-async def test_altered_topic_settings_take_effect_without_a_restart(cluster: LocalCluster) -> None:
+async def test_altered_min_isr_batch_size_deduplication_and_retention_apply_without_a_restart(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         topic = await client.admin.create_topic(TOPIC, partitions=1, replication_factor=3)
         assert (topic.version, topic.min_in_sync_replicas) == (1, 2)

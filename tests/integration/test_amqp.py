@@ -67,7 +67,9 @@ async def test_amqp_clients_can_use_topics_and_exchanges_created_over_grpc(clust
         assert (sum(one.acked for one in counts), sum(one.parked for one in counts)) == (5, 1)
 
 
-async def test_dead_letter_stays_parked_until_its_queue_has_an_existing_exchange(cluster: LocalCluster) -> None:
+async def test_rejected_amqp_message_is_kept_until_its_queue_has_an_existing_dead_letter_exchange(
+    cluster: LocalCluster,
+) -> None:
     async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await rabbit.declare("work", x_dead_letter_exchange="amq.none")
         await rabbit.publish("work", b"hard")
@@ -299,7 +301,7 @@ async def test_stopping_a_node_requeues_the_unacked_messages_of_its_consumers(cl
 
 
 @pytest.mark.slow
-async def test_hung_node_loses_its_queue_names_and_leases_and_notifies_clients_on_resume(
+async def test_hung_node_loses_exclusive_queues_and_unacked_messages_and_cancels_amqp_consumers(
     cluster: LocalCluster,
 ) -> None:
     async with connected(cluster, 2) as stalled:

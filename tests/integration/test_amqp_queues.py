@@ -69,7 +69,7 @@ async def test_messages_are_delivered_in_order_with_requeued_ones_first(place: Q
     assert await client.drain(queue) == [b"3", b"4", b"5"]
 
 
-async def test_messages_leased_ahead_but_never_delivered_return_without_the_redelivered_flag(
+async def test_messages_buffered_for_an_amqp_consumer_but_never_sent_are_not_marked_redelivered(
     place: QueueLocation,
 ) -> None:
     client, queue = place.client, await place.queue()
@@ -123,7 +123,9 @@ async def test_newer_message_with_a_higher_priority_is_delivered_first(place: Qu
     assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
 
 
-async def test_max_length_bytes_counts_only_bodies_and_high_priorities_stay_distinct(place: QueueLocation) -> None:
+async def test_amqp_max_length_bytes_ignores_headers_and_priorities_above_100_keep_their_order(
+    place: QueueLocation,
+) -> None:
     client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)
     for priority in (101, 102, 100):
         await client.publish(queue, b"%d" % priority, priority=priority, headers={"trace": "0" * 55})
@@ -139,7 +141,7 @@ async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place:
     assert (await client.delivery()).body == b"taken"
 
 
-async def test_quorum_queue_parks_a_message_at_its_delivery_limit_and_drops_a_rejected_one(
+async def test_quorum_queue_dead_letters_at_the_delivery_limit_and_drops_a_rejected_message(
     cluster: LocalCluster,
 ) -> None:
     async with connected(cluster, 1) as client, raftmq.connect(cluster.bootstrap) as own:

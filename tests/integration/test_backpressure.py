@@ -82,7 +82,7 @@ async def test_partition_at_its_depth_limit_applies_the_overflow_policy(cluster:
             assert (await producer.send(b"enough room", partition=0)).offset == 60
 
 
-async def test_partition_depth_limits_apply_by_priority_bytes_and_age(cluster: LocalCluster) -> None:
+async def test_partition_backlog_limits_drop_low_priority_first_and_cap_bytes_and_age(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as limits:
         limits.create_task(_check_lowest_priority_is_dropped_first(client))
         limits.create_task(_check_byte_limit(client))

@@ -43,7 +43,7 @@ async def consumer_of(client: raftmq.Client, topic: str) -> ConnectionDescriptio
 
 
 @pytest.mark.parametrize("is_durable", [True, False])
-async def test_a_hung_amqp_consumer_is_found_and_closed(
+async def test_hung_amqp_consumer_is_listed_and_closing_its_connection_requeues_its_messages(
     cluster: LocalCluster, client: raftmq.Client, is_durable: bool
 ) -> None:
     async with connected(cluster, 1) as publisher, connected(cluster, 2) as hung:
@@ -179,7 +179,7 @@ async def test_connection_list_shows_message_counts_of_an_sqs_client(
         assert (await client.connections.list(topic="parcels")).connections == ()
 
 
-async def test_a_classic_kafka_consumer_shows_its_partitions_and_its_whole_lag(
+async def test_group_and_connection_listings_show_a_classic_kafka_consumers_partitions_and_lag(
     cluster: LocalCluster, client: raftmq.Client
 ) -> None:
     api = Api(cluster)

@@ -91,7 +91,9 @@ def forged(
     return messages
 
 
-async def test_forged_and_replayed_raft_messages_have_no_effect(cluster: LocalCluster) -> None:
+async def test_forged_and_replayed_raft_messages_are_counted_and_cause_no_term_jump_or_data_loss(
+    cluster: LocalCluster,
+) -> None:
     async with Workload(cluster) as load:
         await load.more()
         cluster_id = load.client.cluster_id

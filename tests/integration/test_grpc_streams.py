@@ -130,7 +130,7 @@ async def test_forwarded_produce_and_subscribe_streams_survive_a_leader_kill(
     assert receipts[-1].leader_epoch > receipts[0].leader_epoch
 
 
-async def test_no_forward_subscription_fails_with_the_new_leader_after_a_transfer(
+async def test_subscription_without_forwarding_fails_with_not_leader_after_a_leadership_transfer(
     cluster: LocalCluster, client: Client
 ) -> None:
     old = await leader(client)

@@ -123,7 +123,7 @@ async def test_queues_have_the_counts_that_flower_and_keda_read(node: Node) -> N
         assert await node.get("vhosts/live/connections") == []
 
 
-async def test_a_stream_is_listed_with_its_messages_and_consumers(node: Node) -> None:
+async def test_management_api_lists_a_stream_queue_with_its_message_and_consumer_counts(node: Node) -> None:
     async with dialled(node.amqp_port) as amqp:
         await amqp.open("root", "root")
         await amqp.publish("any", b"1", b"2", exchange="ring")
@@ -135,7 +135,7 @@ async def test_a_stream_is_listed_with_its_messages_and_consumers(node: Node) ->
         await amqp.close()
 
 
-async def test_streams_need_the_permissions_of_queues(node: Node) -> None:
+async def test_declaring_or_consuming_an_amqp_stream_queue_is_refused_without_queue_permissions(node: Node) -> None:
     async with dialled(node.amqp_port) as amqp, dialled(node.amqp_port) as root:
         await amqp.open("ann", "ann")
         await root.open("root", "root")

@@ -44,7 +44,7 @@ async def expect_contents(client: Client) -> None:
         assert [record.value async for record in consumer] == [b"paid"]
 
 
-async def test_a_truncated_metadata_log_survives_a_restart_and_both_kinds_of_backup(
+async def test_truncated_metadata_log_survives_a_restart_and_online_and_offline_backups(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     down, live, offline = NodeId(3), tmp_path / "live", tmp_path / "offline"

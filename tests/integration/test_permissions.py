@@ -224,7 +224,9 @@ async def _write(client: raftmq.Client) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_revoking_an_acl_ends_that_users_streams_and_does_not_affect_others(secured: SecuredCluster) -> None:
+async def test_revoking_acls_fails_that_users_running_consumers_and_producers_but_not_others(
+    secured: SecuredCluster,
+) -> None:
     """Streams and long polls end under load, each with a permission error."""
     rules = {
         user: [AccessRule(user, of, "*", allow=["read", "write"]) for of in ("topic", "group")]

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.integration
 HOST = NodeId(1)
 
 
-async def test_the_supervisor_restarts_a_process_and_leaves_no_orphans(tmp_path: Path) -> None:
+async def test_supervisor_restarts_a_killed_broker_process_and_its_children_exit_when_it_dies(tmp_path: Path) -> None:
     """The host uses TLS and ACLs, with the one certificate that it would have with a single process."""
     async with started(closed(configuration(tmp_path, 2, hosts=1), tmp_path)) as cluster:
         kept, killed = pids(cluster, HOST)

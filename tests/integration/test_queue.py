@@ -151,7 +151,7 @@ async def test_workers_that_close_leave_nothing_leased(client: Client) -> None:
             await until(none_leased)
 
 
-async def test_receive_strands_no_message_when_several_partitions_respond_at_once(
+async def test_queue_receive_delivers_every_message_when_several_partitions_respond_at_once(
     client: Client, cluster: LocalCluster
 ) -> None:
     """A call without a partition waits at all of them. Messages that a second partition has already sent must not stay
@@ -182,7 +182,9 @@ async def test_receive_strands_no_message_when_several_partitions_respond_at_onc
         working.cancel()
 
 
-async def test_work_stream_pushes_messages_and_accepts_acks(client: Client, cluster: LocalCluster) -> None:
+async def test_streaming_grpc_queue_consumer_receives_messages_and_acks_on_the_same_stream(
+    client: Client, cluster: LocalCluster
+) -> None:
     await fill(client, 4)
     async with aio.insecure_channel(str(cluster.config.node(NodeId(1)).client_address)) as channel:
         stream: Any = cast(Any, queue_pb2_grpc.QueueStub(channel)).Work(timeout=80)
@@ -210,7 +212,7 @@ async def test_work_stream_pushes_messages_and_accepts_acks(client: Client, clus
         assert await stream.read() is cast(Any, aio).EOF
 
 
-async def test_message_over_max_attempts_is_parked_and_can_be_peeked_and_redriven(client: Client) -> None:
+async def test_message_over_max_attempts_is_dead_lettered_and_can_be_peeked_and_redriven(client: Client) -> None:
     await client.queues.set_group(TOPIC, "picky", QueueSettings(attempts_max=2, backoff_first_ms=1))
     await fill(client, 3)
     handled: list[bytes | None] = []
@@ -277,7 +279,7 @@ async def test_queue_honours_priority_expiry_scheduling_and_seek(client: Client)
         await message.ack()
 
 
-async def test_delete_on_ack_trims_the_log_but_keeps_parked_messages(client: Client) -> None:
+async def test_delete_on_ack_trims_the_log_but_dead_letters_can_still_be_redriven(client: Client) -> None:
     await client.admin.create_topic(TIDIED, partitions=2, replication_factor=3)
     await client.queues.set_group(TIDIED, "tidy", QueueSettings(retention="delete_on_ack"))
     async with client.producer(TIDIED) as producer:
@@ -394,7 +396,9 @@ async def _true(value: bool) -> bool:
     return value
 
 
-async def test_undecodable_records_are_parked_and_do_not_block_the_queue(client: Client, cluster: LocalCluster) -> None:
+async def test_undecodable_records_are_dead_lettered_and_do_not_block_the_queue(
+    client: Client, cluster: LocalCluster
+) -> None:
     """The records of a batch are not validated until a queue decodes them."""
     wild = types_pb2.Record(value=b"wild", priority=200, deliver_at_ms=-1, expires_at_ms=-(2**63))
     raw = types_pb2.RecordSet(records=[wild]).SerializeToString()

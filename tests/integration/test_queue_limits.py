@@ -100,7 +100,9 @@ async def test_dead_letters_are_redriven_no_faster_than_asked(cluster: LocalClus
         assert driven.remaining == PARKED - driven.redriven == (await counts(client, "letters")).parked
 
 
-async def test_work_stream_respects_credit_and_accepts_extend_release_park_and_ack(cluster: LocalCluster) -> None:
+async def test_grpc_queue_stream_respects_credit_and_accepts_extend_release_dead_letter_and_ack(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await create_filled_queue(
             client, "streams", [b"%d" % number for number in range(5)], attempts_max=9, backoff_first_ms=1

@@ -74,7 +74,9 @@ async def read_topology(cluster: LocalCluster) -> tuple[object, ...]:
         return topics, groups, {replace(one, bindings=frozenset(one.bindings)) for one in await client.exchanges.list()}
 
 
-async def test_import_creates_the_same_topology_as_amqp_declarations(cluster: LocalCluster, command: Command) -> None:
+async def test_rabbitmq_definitions_import_creates_the_same_topology_as_amqp_declarations(
+    cluster: LocalCluster, command: Command
+) -> None:
     async with connected(cluster) as client:
         await declare_shop(client)
     by_the_port = await read_topology(cluster)
@@ -95,7 +97,9 @@ async def test_import_creates_the_same_topology_as_amqp_declarations(cluster: Lo
     assert (again["present"], sum(again["made"].values())) == (counts | {"vhosts": 1}, 0)
 
 
-async def test_a_stream_and_a_consistent_hash_exchange_are_imported(cluster: LocalCluster, command: Command) -> None:
+async def test_rabbitmq_import_creates_a_working_stream_queue_and_consistent_hash_exchange(
+    cluster: LocalCluster, command: Command
+) -> None:
     export = {
         "queues": [exports.queue("log", {"x-queue-type": "stream", "x-max-age": "1h"})],
         "exchanges": [exports.exchange("ring", "x-consistent-hash", {"hash-property": "message_id"})],
@@ -114,7 +118,7 @@ async def test_a_stream_and_a_consistent_hash_exchange_are_imported(cluster: Loc
         assert not await admin.queues.list_groups()
 
 
-async def test_imported_policies_apply_and_clients_can_redeclare_their_queues(
+async def test_imported_rabbitmq_policies_apply_and_amqp_clients_can_redeclare_their_queues(
     cluster: LocalCluster, command: Command
 ) -> None:
     said = await command("rabbitmq", "import", "-", stdin=json.dumps(SHOP).encode("utf-16"))
@@ -132,7 +136,7 @@ async def test_imported_policies_apply_and_clients_can_redeclare_their_queues(
         assert [(await client.delivery()).body for _ in range(2)] == [b"stray", b"rejected"]
 
 
-async def test_import_applies_policies_to_existing_queues_and_reports_conflicts(
+async def test_rabbitmq_import_applies_policies_to_existing_queues_and_reports_conflicts(
     cluster: LocalCluster, command: Command
 ) -> None:
     async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
@@ -155,7 +159,7 @@ async def test_import_applies_policies_to_existing_queues_and_reports_conflicts(
     assert (wrong.code, "/, staging" in wrong.err) == (USAGE, True)
 
 
-async def test_import_continues_when_new_topics_have_no_leader_yet(
+async def test_rabbitmq_import_creates_all_topics_and_bindings_when_new_topics_have_no_leader_yet(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
@@ -172,7 +176,7 @@ async def test_import_continues_when_new_topics_have_no_leader_yet(
         assert (len(await client.admin.list_topics()), imported.made["bindings"]) == (3, 5)
 
 
-async def test_import_does_not_duplicate_a_vhost_already_imported_into_the_default_one(
+async def test_rabbitmq_import_does_not_duplicate_a_vhost_already_imported_into_the_default_one(
     cluster: LocalCluster, command: Command
 ) -> None:
     shop = {"queues": [{"name": "orders", "vhost": "shop"}]}
@@ -363,7 +367,7 @@ async def test_amqp_queues_are_restored_from_a_backup_with_their_messages(
         await clusters.end(restored)
 
 
-async def test_an_import_sets_a_default_queue_type_but_never_changes_one(
+async def test_rabbitmq_import_sets_a_vhosts_default_queue_type_but_never_overwrites_it(
     cluster: LocalCluster, command: Command
 ) -> None:
     async def has_type(wanted: str) -> bool:

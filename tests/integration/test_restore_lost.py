@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 VALUES = [f"{number:04} {number * 7919:020}".ljust(4_000, "x") for number in range(400)]
 
 
-async def test_advised_command_restores_a_segment_file_that_every_node_has_lost(tmp_path: Path) -> None:
+async def test_command_suggested_by_cluster_status_restores_a_lost_segment_from_a_backup(tmp_path: Path) -> None:
     file = tmp_path / "cluster.yml"
     config = configuration(tmp_path)
     limits = config.limits.model_copy(update={"checkpoint_bytes": 2**20})

@@ -126,7 +126,9 @@ async def test_an_upgrade_and_a_downgrade_lose_nothing(tmp_path, release, releas
         assert sorted(int(record.value) for record in await read(client, "bills")) == list(range(load.ordered))
 
 
-async def test_a_chaos_experiment_upgrades_from_a_release(tmp_path, release, released_python):
+async def test_chaos_upgrade_from_a_previous_release_passes_and_raises_the_cluster_version(
+    tmp_path, release, released_python
+):
     executable = tmp_path / "released"
     executable.write_text(f'#!/bin/sh\nexec "{released_python}" -m raftmq "$@"\n')
     executable.chmod(0o755)

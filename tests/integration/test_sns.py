@@ -48,7 +48,7 @@ async def test_sns_fan_out_example_delivers_to_the_matching_queues(amazon: Amazo
     assert got == {"billing": ["socks", "voucher"], "shipping": ["socks"]}
 
 
-async def test_placeholder_signatures_have_the_form_that_the_dotnet_library_requires(tmp_path: Path) -> None:
+async def test_sns_envelope_has_a_dummy_signature_and_an_aws_style_cert_url_when_enabled(tmp_path: Path) -> None:
     config = configuration(tmp_path, count=1).model_copy(update={"sns_placeholder_signatures": True})
     async with cluster_launcher.started(cluster := LocalCluster(config)):
         await until_newest_version(cluster)
@@ -86,7 +86,9 @@ async def test_sns_topic_attributes_are_stored_and_the_size_limit_applies(amazon
     assert "too long" in await refused(amazon.publish(TopicArn=topic, Message="x" * 300_001))
 
 
-async def test_sns_topic_name_may_have_a_dot_only_if_the_exchange_exists(cluster: LocalCluster, amazon: Amazon) -> None:
+async def test_sns_create_topic_rejects_a_dotted_name_unless_an_exchange_of_that_name_exists(
+    cluster: LocalCluster, amazon: Amazon
+) -> None:
     assert "Name" in await refused(amazon.topic("shop.events"))
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.exchanges.declare("shop.events", "fanout")
@@ -191,7 +193,7 @@ async def test_unsupported_or_invalid_sns_requests_fail_with_a_specific_error(am
     assert (await amazon.list_topics())["Topics"] == []
 
 
-async def test_non_sns_publishers_reach_raw_subscriptions_but_cannot_bypass_filters(
+async def test_grpc_and_amqp_publishes_to_an_sns_topic_are_rejected_once_it_has_a_filter_policy(
     cluster: LocalCluster, amazon: Amazon
 ) -> None:
     topic = await amazon.topic("shop")

@@ -435,7 +435,7 @@ async def test_existing_topic_needs_a_deduplication_window_to_become_a_fifo_queu
     assert sum(one.high_watermark for one in await client.list_offsets(queue)) == 1
 
 
-async def test_fifo_queue_with_group_deduplication_partitions_keys_like_other_producers(
+async def test_sqs_fifo_message_group_and_equal_grpc_record_key_go_to_the_same_partition(
     sqs: SqsJsonClient, client: raftmq.Client
 ) -> None:
     window = {"message_id_window_ms": 300_000, "message_id_window_count": 1_000_000}

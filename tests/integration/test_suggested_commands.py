@@ -98,7 +98,7 @@ async def follow(lines: set[str], command: Command, api: Api) -> list[str]:
     return outcomes
 
 
-async def test_commands_suggested_for_queues_and_groups_lose_no_message(
+async def test_cli_commands_suggested_by_queue_diagnostics_run_without_losing_messages(
     cluster: LocalCluster, raftmq_command: Command
 ) -> None:
     api = Api(cluster)
@@ -121,7 +121,7 @@ async def test_commands_suggested_for_queues_and_groups_lose_no_message(
 
 @pytest.mark.slow
 @pytest.mark.new_nodes
-async def test_commands_suggested_for_nodes_partitions_and_transactions_lose_no_message(
+async def test_cli_commands_suggested_by_cluster_and_transaction_diagnostics_lose_no_message(
     cluster: LocalCluster, raftmq_command: Command
 ) -> None:
     api = Api(cluster)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 KEYS = 50
 
 
-async def test_table_stays_up_to_date_when_a_leader_is_killed(cluster: LocalCluster) -> None:
+async def test_table_view_of_a_compacted_topic_gets_new_values_after_a_leader_kill(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("prices", partitions=3, cleanup_policy="compact")
         async with client.producer("prices") as producer:
@@ -42,7 +42,7 @@ async def test_table_stays_up_to_date_when_a_leader_is_killed(cluster: LocalClus
                 assert dict([await anext(changes) for _ in range(KEYS)]) == dict(prices)
 
 
-async def test_table_has_the_same_contents_after_log_compaction(cluster: LocalCluster) -> None:
+async def test_table_view_of_a_topic_has_the_same_keys_and_values_after_log_compaction(cluster: LocalCluster) -> None:
     """Readers find the latest value per key, and gaps where records were replaced."""
     settings: dict[str, Any] = {"cleanup_policy": "compact", "min_dirty_percent": 0, "delete_retention_ms": 0}
     async with raftmq.connect(cluster.bootstrap) as client:

@@ -164,13 +164,15 @@ async def test_invalid_jwt_is_rejected_by_grpc_kafka_http_and_the_console(
     assert [error for error in errors if not says(error, reason)] == []
 
 
-async def test_a_service_is_named_by_the_fallback_claim_and_cannot_log_in_to_the_console(listeners: Listeners) -> None:
+async def test_jwt_with_only_a_client_id_authenticates_as_a_service_but_not_in_the_console(
+    listeners: Listeners,
+) -> None:
     claims, name = {"client_id": "ada@example.com"}, "corp:service:ada@example.com"
     assert await listeners.bearing(listeners.token(claims), name) == [name] * 3
     assert says(await listeners.console(claims), "token-has-no-name-claim")
 
 
-async def test_an_issuer_with_a_prefix_cannot_name_the_administrator(listeners: Listeners) -> None:
+async def test_jwt_subject_admin_from_an_issuer_with_a_user_prefix_gets_no_admin_rights(listeners: Listeners) -> None:
     token = listeners.token({"iss": "partner", "sub": "admin"})
     assert await listeners.bearing(token, "partner:admin") == ["partner:admin"] * 3
     answer = await listeners.post("Admin/CreateTopic", {"Authorization": f"Bearer {token}"}, name="orders")

@@ -39,7 +39,7 @@ async def copy(client: Client, offset: int) -> None:
     await Destination(client).append(topic, 0, append, offset + 1)
 
 
-def test_delayed_fence_and_demote_commands_do_not_undo_later_ones() -> None:
+def test_stale_mirror_fence_or_demote_command_does_not_undo_a_later_demotion_or_promotion() -> None:
     demoted = NO_MIRROR.fenced(0).demoted(1, Offset(5))
     assert demoted.accepts(Offset(5))
     assert demoted.fenced(0) == demoted
@@ -49,7 +49,9 @@ def test_delayed_fence_and_demote_commands_do_not_undo_later_ones() -> None:
     assert promoted.demoted(2, Offset(9)).accepts(Offset(9))
 
 
-def test_demoted_leader_rejects_writes_that_stale_metadata_admits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topic_demoted_to_a_mirror_rejects_produce_even_if_the_metadata_check_is_stale(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(MetadataView, "expect_writable", lambda *_: None)
 
     async def scenario(client: Client) -> None:
@@ -82,7 +84,7 @@ def test_topic_demotion_is_not_ready_while_a_transaction_is_open() -> None:
     simulate(scenario)
 
 
-def test_a_transaction_without_records_leaves_no_marker_after_the_demotion() -> None:
+def test_aborting_an_empty_transaction_writes_no_marker_to_a_topic_demoted_to_a_mirror() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         cluster, begin = Destination(client), transactions_pb2.BeginTransactionRequest(id="till")
@@ -98,7 +100,7 @@ def test_a_transaction_without_records_leaves_no_marker_after_the_demotion() -> 
     simulate(scenario)
 
 
-def test_outdated_demote_replace_and_mirror_append_requests_are_rejected() -> None:
+def test_mirror_demote_replace_and_append_requests_with_a_stale_epoch_or_source_fail() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         await demote(client, source=PENDING + SOURCE)

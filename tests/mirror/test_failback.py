@@ -102,7 +102,9 @@ async def command(*arguments: str | Path, answers: Sequence[str] = ()) -> tuple[
     return process.returncode, out.decode()
 
 
-async def test_repeated_planned_failbacks_keep_the_topics_in_place(pair: Pair, tmp_path: Path) -> None:
+async def test_repeated_mirror_failbacks_keep_all_records_without_recreating_the_topics(
+    pair: Pair, tmp_path: Path
+) -> None:
     expected, old, new = [b"a", b"b", b"c"], pair.east, pair.west
     ids = [(await client.admin.describe_topic(TOPIC)).topic_id for client in (old, new)]
     for number in range(3):
@@ -127,7 +129,9 @@ async def test_failback_rewinds_offsets_and_acks_that_are_ahead_in_the_old_clust
     assert sum(one.backlog for one in (await pair.east.queues.describe_group(TOPIC, "work"))[1]) == 3
 
 
-async def test_failback_copies_in_full_if_unfinished_messages_were_deleted(pair: Pair, tmp_path: Path) -> None:
+async def test_failback_recopies_the_topic_if_the_old_cluster_deleted_messages_still_unacked(
+    pair: Pair, tmp_path: Path
+) -> None:
     await finish_messages(pair.east, 3)
     await pair.east.admin.delete_records(TOPIC, {0: 3})
     reason, saved = await fail_back(pair.west, pair.east, tmp_path)
@@ -137,7 +141,7 @@ async def test_failback_copies_in_full_if_unfinished_messages_were_deleted(pair:
 
 
 @pytest.mark.parametrize("own", [(), (b"same",)])
-async def test_failback_saves_records_that_the_new_cluster_has_deleted(
+async def test_failback_exports_the_old_clusters_records_that_the_new_cluster_has_deleted(
     pair: Pair, tmp_path: Path, own: tuple[bytes, ...]
 ) -> None:
     await finish_messages(pair.west, 3)

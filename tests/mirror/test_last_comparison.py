@@ -46,13 +46,13 @@ def machine(cluster: FrontEndCluster) -> PartitionMachine:
 
 
 @pytest.mark.parametrize("last", [NEW, None], ids=["a comparison", "a mirror of an earlier release"])
-def test_forced_promotion_lists_the_last_reported_differences(last: Finding | None) -> None:
+def test_last_reported_mirror_differences_are_still_listed_after_a_node_crash(last: Finding | None) -> None:
     with front_end_cluster() as cluster:
         cluster.run(report(cluster, OLD, last))
         assert cluster.run(last_known_after_a_crash(cluster)) == ([last] if last else [])
 
 
-def test_mirror_comparison_is_persisted_only_when_it_changes() -> None:
+def test_mirror_difference_report_is_written_to_the_raft_log_only_when_it_changes() -> None:
     with front_end_cluster() as cluster:
         cluster.run(report(cluster, OLD))
         index = machine(cluster).applied_index
@@ -63,7 +63,7 @@ def test_mirror_comparison_is_persisted_only_when_it_changes() -> None:
         assert restored.comparison == to_wire([NEW]).SerializeToString()
 
 
-def test_older_cluster_version_stores_no_mirror_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_difference_report_is_not_stored_at_an_older_cluster_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirrors, "FAILBACK", CLUSTER_VERSION + 1)
     with front_end_cluster() as cluster:
         cluster.run(report(cluster, NEW))

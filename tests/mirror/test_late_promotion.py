@@ -27,7 +27,9 @@ COPIED_ON_DAY = 365
     ],
     ids=["retention", "tiered", "queue TTL", "own expiry time", "scheduled delivery", "tombstones"],
 )
-def test_mirror_retention_counts_from_the_copy_but_message_times_are_kept(topic, queue, time_field, left_by_day):
+def test_mirrored_records_restart_retention_but_keep_their_expiry_and_delivery_times(
+    topic, queue, time_field, left_by_day
+):
     one = TieredCluster(new_cluster(1), TOPIC)
     clock = one.cluster.nodes[1].clock
     began = clock.wall_ms()

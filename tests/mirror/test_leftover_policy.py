@@ -15,7 +15,9 @@ from tests.support.switch.sites import two_sites
 @pytest.mark.parametrize(
     ("is_in_source", "expected"), [(True, [Kind.POLICIES]), (False, [Kind.POLICIES, Kind.VIRTUAL_HOSTS])]
 )
-def test_standby_only_policy_is_a_difference_in_a_vhost_without_topics(is_in_source: bool, expected: list[str]) -> None:
+def test_mirror_reports_a_policy_that_only_the_standby_has_in_a_vhost_without_topics(
+    is_in_source: bool, expected: list[str]
+) -> None:
     async def scenario() -> list[str]:
         async with east.grpc() as source, west.grpc() as standby:
             await source.admin.create_topic("orders", partitions=1)

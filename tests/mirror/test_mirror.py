@@ -44,7 +44,9 @@ def test_offset_gaps_do_not_shorten_mirrored_batches() -> None:
 
 
 @pytest.mark.parametrize("deltas", [(3, 1, 5), (1, 1, 5), (1, 2, 4), (1, 2, 6), (1, None, 5)])
-def test_a_sparse_batch_with_wrong_offsets_is_rejected(deltas: tuple[int | None, ...]) -> None:
+def test_mirrored_batch_with_offset_gaps_is_rejected_if_its_offset_deltas_are_invalid(
+    deltas: tuple[int | None, ...],
+) -> None:
     raw = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=delta) for delta in deltas]).SerializeToString()
     batch = types_pb2.RecordBatch(header=types_pb2.BatchHeader(count=3, raw_size=len(raw), flags=4), records=raw)
     with pytest.raises(InvalidArgument, match=message("must-ascend", span=5)):
@@ -99,7 +101,7 @@ def test_only_the_mirror_may_write_before_promotion_and_never_after() -> None:
     simulate(scenario)
 
 
-def test_mirror_copies_settings_partitions_and_offsets_up_to_the_copied_end() -> None:
+def test_mirror_copies_settings_and_new_partitions_and_caps_group_offsets_at_the_log_end() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         async with mirroring(client):
@@ -144,7 +146,7 @@ async def mirrored_group(client: Client, offset: int) -> None:
 
 
 @pytest.mark.parametrize("own_offset", [1, 3])
-def test_a_paused_mirror_does_not_overwrite_an_offset_after_the_promotion(own_offset: int) -> None:
+def test_delayed_mirror_offset_sync_does_not_overwrite_a_commit_made_after_promotion(own_offset: int) -> None:
     async def scenario(client: Client) -> None:
         async def promote_and_consume() -> None:
             await Destination(client).promote(COPY)
@@ -187,7 +189,7 @@ def test_group_offset_ahead_in_the_standby_is_reported_as_a_difference() -> None
     simulate(scenario)
 
 
-def test_a_slow_mirror_does_not_undo_the_offsets_of_a_second_one() -> None:
+def test_slow_mirror_does_not_rewind_group_offsets_copied_by_a_second_mirror() -> None:
     async def scenario(client: Client) -> None:
         async def consume_and_copy() -> None:
             await client.groups.commit_offsets("billing", {(TOPIC, 0): 3})
@@ -200,7 +202,7 @@ def test_a_slow_mirror_does_not_undo_the_offsets_of_a_second_one() -> None:
     simulate(scenario)
 
 
-def test_mirror_copies_an_unacked_message_that_has_left_the_source_log() -> None:
+def test_mirror_copies_an_in_flight_queue_message_already_trimmed_from_the_source_log() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings(lease_ms=600_000)})
         await write(client, b"done", b"in flight", b"done too")
@@ -216,7 +218,7 @@ def test_mirror_copies_an_unacked_message_that_has_left_the_source_log() -> None
     simulate(scenario)
 
 
-def test_standby_keeps_a_scheduled_message_that_has_left_its_log() -> None:
+def test_promoted_mirror_delivers_a_scheduled_message_already_trimmed_from_its_log() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, queue_groups={"work": QueueSettings()})
         async with client.producer(TOPIC) as producer:
@@ -254,7 +256,7 @@ def test_mirror_adds_partitions_despite_a_rejected_setting() -> None:
     simulate(scenario)
 
 
-def test_mirror_that_lacks_partitions_is_never_complete(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_is_not_reported_as_caught_up_while_it_lacks_a_source_partition(monkeypatch: pytest.MonkeyPatch) -> None:
     alter = Destination.alter
 
     async def beyond_the_limit(self: Destination, topic: TopicDescription, source: SourceTopic) -> None:
@@ -442,7 +444,7 @@ def test_mirror_reports_offsets_that_an_active_group_rejects() -> None:
     simulate(scenario)
 
 
-def test_mirror_findings_beyond_the_report_size_are_summarized() -> None:
+def test_oversized_mirror_difference_report_ends_with_a_count_of_the_omitted_items() -> None:
     findings = [Finding(Kind.TOPICS, "x" * 1_000, f"topic-{number}") for number in range(1_000)]
     check_comparison(comparison := to_wire(findings))
     *listed, rest = from_wire(comparison)
@@ -483,7 +485,7 @@ def test_mirrored_queue_delivers_messages_only_after_promotion() -> None:
     simulate(scenario)
 
 
-def test_mirrored_table_has_the_newest_value_of_a_key_that_changed_partition() -> None:
+def test_table_view_of_a_mirrored_topic_has_the_newest_value_of_a_key_in_two_partitions() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=2)
         async with client.producer(TOPIC) as producer:
@@ -498,7 +500,7 @@ def test_mirrored_table_has_the_newest_value_of_a_key_that_changed_partition() -
     simulate(scenario)
 
 
-def test_report_sent_before_the_wait_does_not_confirm_a_mirror() -> None:
+def test_waiting_for_a_mirror_to_catch_up_ignores_a_status_report_sent_before_the_wait() -> None:
     async def scenario(client: Client) -> None:
         await Destination(client).report(await mirrored_topic(client, records_at(0)), 0, 1, {})
         confirmation = await wait_for_mirror(Destination(client), [COPY], 0.59)
@@ -507,7 +509,7 @@ def test_report_sent_before_the_wait_does_not_confirm_a_mirror() -> None:
     simulate(scenario)
 
 
-def test_mirror_preserves_which_partitions_were_added_later() -> None:
+def test_mirror_copies_the_flag_of_partitions_added_after_creation_or_reports_a_mismatch() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, cleanup_policy="compact")
         await client.admin.alter_topic(TOPIC, partitions=3)

@@ -111,7 +111,9 @@ def test_promotion_keeps_dead_letters_and_redelivers_no_acked_message() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_mirror_follows_seeks_redrives_drops_and_recreated_groups(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirrored_queue_matches_its_source_after_random_acks_seeks_redrives_and_recreation(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = Random(seed)
     settings = replace(SETTINGS, ordered_by_key=seed % 2 == 1, lease_ms=1_000, attempts_max=0)
     monkeypatch.setattr(state_export, "TEXT_MAX", 60)
@@ -184,7 +186,7 @@ def test_mirror_paused_across_a_seek_applies_no_stale_acks(monkeypatch: pytest.M
     simulate(scenario)
 
 
-def test_acks_of_uncopied_offsets_are_reported_and_not_applied() -> None:
+def test_mirror_reports_but_does_not_apply_acks_of_records_it_has_not_copied_yet() -> None:
     async def scenario(client: Client) -> None:
         await create_queue(client, 3)
         await catch_up(client)
@@ -225,7 +227,9 @@ def test_acks_from_a_source_shorter_than_the_copy_are_not_mirrored() -> None:
     simulate(scenario)
 
 
-def test_promotion_during_a_queue_sync_rejects_the_remaining_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_promotion_in_the_middle_of_mirroring_acks_fences_the_mirror_and_skips_the_rest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(client: Client) -> None:
         async def promote(number: int) -> None:
             if number == 2:
@@ -266,7 +270,7 @@ def test_queue_sync_continues_after_a_leader_change(monkeypatch: pytest.MonkeyPa
         cluster.run(scenario(cluster.client()), limit_s=120)
 
 
-def test_message_lost_in_the_standby_is_reported_as_a_difference() -> None:
+def test_mirror_reports_a_difference_if_the_standby_deleted_an_unacked_message() -> None:
     async def scenario(client: Client) -> None:
         await create_queue(client, 3)
         async with mirroring_all(client, TOPIC):
@@ -330,7 +334,9 @@ def as_earlier_release(monkeypatch: pytest.MonkeyPatch, side: str) -> None:
 
 
 @pytest.mark.parametrize("side", ["source", "standby", "cluster version"])
-def test_older_release_reports_acks_and_dead_letters_as_differences(side: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_reports_uncopied_acks_and_dead_letters_if_one_cluster_runs_an_older_release(
+    side: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     as_earlier_release(monkeypatch, side)
 
     async def scenario(client: Client) -> None:
@@ -345,7 +351,9 @@ def test_older_release_reports_acks_and_dead_letters_as_differences(side: str, m
     simulate(scenario)
 
 
-def test_mirrored_acks_are_discarded_if_the_source_cannot_confirm_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirrored_acks_are_discarded_after_a_seek_in_a_source_that_runs_an_older_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(client: Client) -> None:
         await create_queue(client, 3)
         await work(client, {1: "ack"}.get)
@@ -380,7 +388,7 @@ def test_transaction_markers_in_a_backlog_are_not_a_mirror_difference(
     simulate(scenario)
 
 
-def test_inconsistent_mirrored_queue_range_is_rejected() -> None:
+def test_mirror_write_of_queue_ack_state_with_inconsistent_offsets_is_rejected() -> None:
     valid = {"first_offset": 1, "next_offset": 3, "unfinished": b"\x02"}
     changes: list[dict[str, Any]] = [
         {"next_offset": 1},

@@ -76,7 +76,7 @@ async def sign(client: Client, record: types_pb2.Record) -> bytes:
     return (await Connection(client).read(rpc_methods.SIGN_RECORDS, request)).seals[0].value
 
 
-async def test_mirror_renews_valid_seals_but_not_forged_ones(sides: list[Side]) -> None:
+async def test_mirror_signs_records_with_valid_header_signatures_again_but_not_forged_ones(sides: list[Side]) -> None:
     east, west = (side.admin for side in sides)
     record = types_pb2.Record(value=b"signed")
     await east.admin.create_topic("sealed", partitions=1)
@@ -91,7 +91,7 @@ async def test_mirror_renews_valid_seals_but_not_forged_ones(sides: list[Side]) 
         assert [dict(one.headers)[AMQP_SEAL] async for one in consumer] == [seal, await sign(west, record)]
 
 
-async def test_only_administrators_get_seals_and_password_verifiers(sides: list[Side]) -> None:
+async def test_non_admin_user_is_denied_signing_records_and_exporting_password_verifiers(sides: list[Side]) -> None:
     async with sides[0].login("reader") as reader:
         assert await reader.users.list()
         with pytest.raises(PermissionDenied):
@@ -127,7 +127,9 @@ async def test_bindings_that_the_mirror_may_not_see_are_kept_and_reported(sides:
     assert (await west.exchanges.trace("shop")).topics == ("queue",)
 
 
-async def test_mirrored_access_keys_differ_until_their_seed_is_copied(sides: list[Side]) -> None:
+async def test_mirror_reports_copied_access_keys_as_different_until_the_standby_has_the_seed_file(
+    sides: list[Side],
+) -> None:
     east, west = (side.admin for side in sides)
     await east.admin.create_topic("keys", partitions=1)
     key = await east.users.add_key("sender")

@@ -178,7 +178,7 @@ async def test_unmirrored_delayed_messages_are_reported_as_a_difference(pair: Pa
         assert await differences(pair.west, ORDERS) == [Kind.TOPICS]
 
 
-async def test_definitions_that_affect_writable_topics_block_promotion_until_accepted(pair: Pair) -> None:
+async def test_mirror_promotion_is_refused_until_policy_and_exchange_differences_are_accepted(pair: Pair) -> None:
     west = pair.west
     await pair.east.policies.set("limit", ".*", {"max-length": 1}, vhost=VHOST)
     await west.admin.create_virtual_host(VHOST)

@@ -19,19 +19,19 @@ from raftmq.mirror.state_catalog import KAFKA_STATES, LOCAL, STATES, State
 RECORDS = (MetadataImage, TopicRecord, PartitionRecord, QueueGroupRecord, ExchangeRecord, Users)
 
 
-def test_all_replicated_state_is_declared_once_in_the_mirror_catalog() -> None:
+def test_every_replicated_field_is_listed_once_as_mirrored_or_cluster_local() -> None:
     stored = [f"{record.__name__}.{field.name}" for record in RECORDS for field in fields(record)]
     stored += [f"StateKind.{kind.name}" for kind in StateKind]
     declared = " ".join([*(state.stored_in for state in STATES), *LOCAL.values()]).split()
     assert Counter(declared) == Counter(stored), "declare it in raftmq/mirror/state_catalog.py"
 
 
-def test_every_finding_kind_has_one_mirror_catalog_entry() -> None:
+def test_every_kind_of_mirror_difference_has_one_entry_in_the_mirrored_state_catalog() -> None:
     assert sorted(state.kind for state in (*STATES, *KAFKA_STATES)) == sorted(Kind)
 
 
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.kind.value)
-def test_each_mirrored_state_is_compared_or_documents_its_limit(state: State) -> None:
+def test_every_mirror_state_catalog_entry_has_a_comparison_or_a_documented_limitation(state: State) -> None:
     assert state.definition or state.compared_by or state.limit
     assert state.limit or not state.option
     assert state.compared_by or not state.copied_by

@@ -28,19 +28,23 @@ def backup_without_consistent_cut(patch: Patch) -> None:
     patch.setattr(ConsistentCut, "_last_earlier_step", lambda self, tail: tail.cut)
 
 
-@mutant(AREA, TRANSACTIONS, "test_backup_includes_the_transaction_whose_records_a_later_one_consumed")
+@mutant(AREA, TRANSACTIONS, "test_backup_with_a_transaction_also_has_the_earlier_one_that_produced_its_input")
 def backup_lacks_consumed_records(patch: Patch) -> None:
     """A backup has a transaction, but not the one whose records it consumed."""
     patch.setattr(ConsistentCut, "_last_required_offset", lambda self, tail: tail.cut)
 
 
-@mutant(AREA, "tests/core/records/test_placeholders.py", "test_every_state_machine_rejects_a_lost_entry_placeholder")
+@mutant(
+    AREA,
+    "tests/core/records/test_placeholders.py",
+    "test_applying_the_placeholder_of_a_lost_log_entry_raises_in_every_state_machine",
+)
 def placeholder_applied_as_empty_entry(patch: Patch) -> None:
     """A state machine takes a placeholder for an entry without an effect."""
     rewrite(patch, StateMachine, "_check_next", "entry.is_placeholder", "False")
 
 
-@mutant(AREA, METADATA, "test_a_backup_keeps_a_topic_whose_metadata_entry_was_lost")
+@mutant(AREA, METADATA, "test_backup_restores_a_topic_whose_creation_entry_is_missing_from_the_metadata_log")
 def backup_replays_lost_metadata(patch: Patch) -> None:
     """A backup replays a metadata log that has lost an entry, instead of reading the state."""
     rewrite(patch, BackupJob, "_catch_up", "entry.is_placeholder", "False")
@@ -64,7 +68,7 @@ def records_age_while_a_node_waits(patch: Patch) -> None:
     patch.setattr(FirstStart, "_hold", lambda self: None)
 
 
-@mutant(AREA, LATE, "test_late_restored_node_adopts_the_first_start_time_of_its_peers")
+@mutant(AREA, LATE, "test_restored_node_that_starts_late_records_the_same_restore_time_as_its_peers")
 def late_node_takes_new_records_for_restored(patch: Patch) -> None:
     """A node that starts late treats all records from before its own start as restored."""
     rewrite(patch, FirstStart, "run", ", *reported", "")

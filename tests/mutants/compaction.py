@@ -65,7 +65,9 @@ def newest_batch_never_compacted(patch: Patch) -> None:
 
 
 @mutant(
-    AREA, "tests/node/replica/test_undeliverable_offsets.py", "test_aborted_transaction_does_not_count_toward_depth"
+    AREA,
+    "tests/node/replica/test_undeliverable_offsets.py",
+    "test_queue_depth_counts_records_of_an_open_transaction_but_not_of_an_aborted_one",
 )
 def aborted_records_count_as_depth(patch: Patch) -> None:
     """Aborted records and transaction markers count against depth limits"""

@@ -163,7 +163,11 @@ def leader_rewrites_its_log(patch: Patch) -> None:
         start(self)
 
 
-@mutant(AREA, "tests/core/raft/test_durability.py", "test_late_persist_mark_does_not_cover_rewritten_entries")
+@mutant(
+    AREA,
+    "tests/core/raft/test_durability.py",
+    "test_late_fsync_confirmation_does_not_make_rewritten_raft_entries_durable",
+)
 def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     """A sync that was begun before a truncation vouches for what was appended after it."""
 

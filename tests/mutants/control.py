@@ -41,7 +41,7 @@ def reconcile_by_the_past(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/node/controller/test_reconciler.py",
-    "test_restarted_nodes_metadata_is_current_only_once_there_is_a_controller",
+    "test_restarted_node_considers_its_metadata_stale_until_a_controller_is_elected",
 )
 def deny_topics_while_replaying(patch: Patch) -> None:
     """A node says that a topic does not exist before it has learnt which topics there are."""
@@ -66,7 +66,7 @@ def two_leaders_told(patch: Patch) -> None:
         return leader_of(self, group_id)
 
 
-@mutant(AREA, LEADING, "test_stale_or_empty_leader_notice_keeps_the_known_in_sync_set")
+@mutant(AREA, LEADING, "test_leader_table_keeps_its_in_sync_set_on_an_older_term_or_empty_announcement")
 def old_notice_wins(patch: Patch) -> None:
     """Whatever is heard last of who leads is believed, however old it is."""
 

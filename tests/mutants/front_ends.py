@@ -32,14 +32,20 @@ def kafka_error_is_success(patch: Patch) -> None:
     patch.setattr(kafka_records, "_failed", lambda index, code, message: {"index": index, "base_offset": 0})
 
 
-@mutant("front ends", "tests/protocols/kafka/test_produce.py", "test_a_revoked_permission_applies_to_the_next_batch")
+@mutant(
+    "front ends",
+    "tests/protocols/kafka/test_produce.py",
+    "test_revoking_a_write_acl_fails_the_next_produce_on_an_open_kafka_connection",
+)
 def direct_append_without_authorization(patch: Patch) -> None:
     """A batch that reaches its partition without a Produce call is not authorized."""
     rewrite(patch, CallDispatcher, "begin_append", "if self.checks_callers:", "if False:")
 
 
 @mutant(
-    "front ends", "tests/protocols/kafka/test_produce.py", "test_direct_append_does_not_overtake_a_dispatched_batch"
+    "front ends",
+    "tests/protocols/kafka/test_produce.py",
+    "test_kafka_batches_keep_their_order_when_only_the_first_misses_the_fast_append_path",
 )
 def direct_append_overtakes(patch: Patch) -> None:
     """A Kafka batch is appended directly although an earlier one of its connection is still waiting."""

@@ -107,7 +107,7 @@ def start_uncommitted(patch: Patch) -> None:
         return await commit(self, rest, metadata, only_advances=only_advances) if rest else {}
 
 
-@mutant(AREA, POSITIONS, "test_records_stay_while_a_new_consumer_may_start_at_their_offset")
+@mutant(AREA, POSITIONS, "test_consumed_records_are_not_trimmed_while_a_group_coordinator_is_unreachable")
 def removed_unannounced(patch: Patch) -> None:
     """What all groups that a leader has heard of are done with goes at once."""
     patch.setattr(ConsumedPositions, "agreed", lambda self, group, term, done_below: done_below)

@@ -87,14 +87,16 @@ def no_overlay(patch: Patch) -> None:
 
 
 @mutant(
-    AREA, "tests/core/partition/test_producer_overlay.py", "test_producer_overlay_decides_like_a_fully_applied_table"
+    AREA,
+    "tests/core/partition/test_producer_overlay.py",
+    "test_sequence_checks_with_uncommitted_batches_match_those_with_all_batches_applied",
 )
 def overlay_kept_after_applying(patch: Patch) -> None:
     """The leader's own view of its producers is never brought up to what was applied."""
     patch.setattr(ProducerOverlay, "get", lambda self, producer_id, _: self._states.get(producer_id, (0, None))[1])
 
 
-@mutant(AREA, PARTITION_MACHINE, "test_every_entry_kind_advances_the_log_tick_and_expires_producers")
+@mutant(AREA, PARTITION_MACHINE, "test_noop_log_entry_advances_partition_time_and_expires_idle_producers")
 def producers_expire_early(patch: Patch) -> None:
     """A producer is forgotten while its batches may still be sent again."""
     patch.setattr(ProducerTable, "is_expired", lambda self, state, log_tick: log_tick - state.log_tick >= 100)
@@ -147,7 +149,7 @@ def forget_message_ids(patch: Patch) -> None:
         patch.setattr(kind, "find", lambda self, batch, log_tick: None)
 
 
-@mutant(AREA, DECISIONS, "test_controller_events_always_replay_and_group_ids_are_never_reused")
+@mutant(AREA, DECISIONS, "test_random_controller_requests_keep_metadata_consistent_and_never_reuse_raft_group_ids")
 def ids_given_again(patch: Patch) -> None:
     """The numbers of the newest topic are free again when it is deleted."""
 
@@ -169,7 +171,7 @@ def producer_ids_given_again(patch: Patch) -> None:
         return self if isinstance(event, events.ProducerIdsAllocated) else replay(self, event)
 
 
-@mutant(AREA, PARTITION_MACHINE, "test_duplicate_fenced_or_out_of_order_batch_in_the_log_is_a_poison_entry")
+@mutant(AREA, PARTITION_MACHINE, "test_applying_a_duplicate_fenced_or_out_of_order_batch_raises_and_changes_nothing")
 def poison_passed_over(patch: Patch) -> None:
     """A committed batch that no honest leader lets in counts all the same, where every replica has to halt."""
 

@@ -83,7 +83,11 @@ def truncation_not_written(patch: Patch) -> None:
         return made, reads
 
 
-@mutant(AREA, "tests/node/replica/test_io_driver.py", "test_io_driver_write_survives_a_crash_of_the_memory_store")
+@mutant(
+    AREA,
+    "tests/node/replica/test_io_driver.py",
+    "test_write_synced_by_the_io_driver_is_readable_after_a_simulated_store_crash",
+)
 def no_sync(patch: Patch) -> None:
     """The storage thread reports what it has written, and not synced."""
 
@@ -93,7 +97,7 @@ def no_sync(patch: Patch) -> None:
     patch.setattr(Driver, "_write_and_sync", write_only)
 
 
-@mutant(AREA, MEMORY_STORE, "test_loss_of_the_last_sync_is_detected_only_after_the_checkpoint_settles")
+@mutant(AREA, MEMORY_STORE, "test_memory_store_detects_a_lost_last_sync_only_once_its_sync_checkpoint_is_durable")
 def marker_before_the_sync(patch: Patch) -> None:
     """The sync checkpoint promises what is not synced yet."""
 
@@ -151,7 +155,9 @@ def tail_forgets_too_early(patch: Patch) -> None:
     patch.setattr(EntryCache, "evict", lambda self, budget, limit: evict(self, budget, LogIndex(1 << 60)))
 
 
-@mutant(AREA, "tests/node/replica/test_readback.py", "test_truncation_discards_entries_read_back_from_disk")
+@mutant(
+    AREA, "tests/node/replica/test_readback.py", "test_log_truncation_clears_the_entries_cached_for_a_lagging_follower"
+)
 def read_back_survives_a_truncation(patch: Patch) -> None:
     """What was read from disk before a truncation is used after it."""
     patch.setattr(ReadBack, "truncated", lambda self: None)

@@ -128,13 +128,13 @@ def parked_lost_at_restart(patch: Patch) -> None:
     patch.setattr(Parked, "encode", lambda self, offset: None)
 
 
-@mutant(AREA, KEEPING, "test_trim_stops_at_leased_delayed_or_parked_records_until_they_are_held")
+@mutant(AREA, KEEPING, "test_log_trim_stops_at_leased_delayed_or_dead_lettered_records_until_they_are_copied")
 def trim_takes_leased_records(patch: Patch) -> None:
     """A trim takes records that a worker has, or that were kept aside."""
     patch.setattr(Queues, "bound", lambda self, wanted: wanted)
 
 
-@mutant(AREA, KEEPING, "test_trim_keeps_a_scheduled_record_the_group_has_not_loaded")
+@mutant(AREA, KEEPING, "test_log_trim_waits_for_records_not_yet_enqueued_and_keeps_the_scheduled_one")
 def trim_takes_what_nobody_asked_for(patch: Patch) -> None:
     """A trim takes what a group has not been told of, whenever that is to be delivered."""
     patch.setattr(Queues, "known_below", lambda self: Offset(1 << 62))
@@ -166,7 +166,7 @@ def retries_cancelled(patch: Patch) -> None:
         return cancel(group, op, now)
 
 
-@mutant(AREA, LEASES, "test_repeated_settle_is_a_duplicate_and_a_different_one_is_rejected")
+@mutant(AREA, LEASES, "test_repeated_ack_or_nack_is_a_duplicate_and_a_conflicting_one_is_rejected")
 def another_verdict_is_a_duplicate(patch: Patch) -> None:
     """A second settlement that contradicts the first one is reported as successful."""
     patch.setattr(Lease, "is_settled", lambda self, position, kind: True)
@@ -304,7 +304,7 @@ def doubtful_call_told_refused(patch: Patch) -> None:
 # -- dead letters ------------------------------------------------------------------------------------------------------
 
 
-@mutant(AREA, LETTERS, "test_rejected_dead_letters_stay_parked_and_do_not_block_later_ones")
+@mutant(AREA, LETTERS, "test_dead_letters_refused_by_the_target_topic_are_retried_and_block_no_later_ones")
 def letters_taken_for_sent(patch: Patch) -> None:
     """A dead letter counts as copied whatever became of its copy."""
 
@@ -313,7 +313,7 @@ def letters_taken_for_sent(patch: Patch) -> None:
         await send(self, *letter)
 
 
-@mutant(AREA, LETTERS, "test_dead_letter_message_id_is_stable_per_parking")
+@mutant(AREA, LETTERS, "test_dead_letter_copy_keeps_its_message_id_on_retry_but_not_if_dead_lettered_again")
 def letters_sent_under_new_ids(patch: Patch) -> None:
     """A dead letter that is copied again is another message each time."""
     attempts = count()
@@ -324,7 +324,7 @@ def letters_sent_under_new_ids(patch: Patch) -> None:
         return replace(letter, message_id=f"{letter.message_id}-{next(attempts)}")
 
 
-@mutant(AREA, ON_TIME, "test_dead_letters_stay_parked_until_their_exchange_exists")
+@mutant(AREA, ON_TIME, "test_dead_letters_stay_in_the_source_queue_until_their_exchange_exists_then_are_routed")
 def letters_tried_once(patch: Patch) -> None:
     """A leader copies each dead letter once, and never looks back."""
     tried: dict[tuple[DeadLetters, int, int], OffsetSet] = {}
@@ -334,7 +334,11 @@ def letters_tried_once(patch: Patch) -> None:
         return await copy(self, partition, queue, tried.setdefault((self, partition, queue), OffsetSet()))
 
 
-@mutant(AREA, "tests/node/replica/test_queue_peek.py", "test_peek_of_unrouted_dead_letters_includes_their_records")
+@mutant(
+    AREA,
+    "tests/node/replica/test_queue_peek.py",
+    "test_listing_dead_letters_that_await_forwarding_returns_their_offsets_and_records",
+)
 def letter_of_another(patch: Patch) -> None:
     """Of several dead letters each is copied with the record of the first."""
 
@@ -349,13 +353,13 @@ def letter_of_another(patch: Patch) -> None:
 # -- what ends without a worker, and whose turn it is ------------------------------------------------------------------
 
 
-@mutant(AREA, ON_TIME, "test_leased_message_expires_on_return_and_a_redriven_one_never_does")
+@mutant(AREA, ON_TIME, "test_message_ttl_applies_only_once_its_lease_ends_and_never_after_a_redrive")
 def expired_not_parked(patch: Patch) -> None:
     """What expires is gone, though its group parks it."""
     patch.setattr(QueueGroup, "lose", QueueGroup.close)
 
 
-@mutant(AREA, ON_TIME, "test_held_message_expires_by_its_own_age")
+@mutant(AREA, ON_TIME, "test_retried_message_trimmed_from_the_log_still_expires_by_its_own_age")
 def expired_too_young(patch: Patch) -> None:
     """When the oldest message of a group expires, the others do, too."""
 
@@ -383,7 +387,7 @@ def granted_beyond_the_limit(patch: Patch) -> None:
     patch.setattr(Sweeper, "before_grant", lambda self, state, call: None)
 
 
-@mutant(AREA, ON_TIME, "test_release_counts_toward_the_delivery_limit_unless_undelivered")
+@mutant(AREA, ON_TIME, "test_released_message_counts_toward_the_delivery_limit_unless_flagged_as_undelivered")
 def releases_without_limit(patch: Patch) -> None:
     """A message comes back however often it was delivered."""
 
@@ -455,7 +459,7 @@ def late_ack_of_what_another_has(patch: Patch) -> None:
         return ack_late(group, op, offset, key, now)
 
 
-@mutant(AREA, OWN, "test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key")
+@mutant(AREA, OWN, "test_ack_after_lease_expiry_fails_while_an_earlier_message_of_its_key_is_leased_again")
 def late_ack_overtakes(patch: Patch) -> None:
     """A late acknowledgement counts though an earlier message of its key is to come again."""
     patch.setattr(command_handlers, "_overtakes", lambda *_: False)
@@ -483,7 +487,7 @@ def key_run_goes_on_after_failure(patch: Patch) -> None:
     patch.setattr(QueueMessage, "_leave_key", leaving)
 
 
-@mutant(AREA, RUNS, "test_failed_ack_redelivers_the_rest_of_its_key_run")
+@mutant(AREA, RUNS, "test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_batch")
 def key_run_acknowledged_side_by_side(patch: Patch) -> None:
     """A worker acknowledges a message of a key before it knows that the one before is done."""
 
@@ -515,19 +519,19 @@ def open_transaction_leased_early(patch: Patch) -> None:
     patch.setattr("raftmq.node.replica.queues.driver._MAY_BE_HIDDEN", ())
 
 
-@mutant(AREA, ONE_COMMIT, "test_deposed_leader_discards_records_leased_before_their_commit")
+@mutant(AREA, ONE_COMMIT, "test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitted_record")
 def uncommitted_records_stay_cached(patch: Patch) -> None:
     """A deposed leader keeps the records that it decoded before they were committed."""
     patch.setattr(Records, "clear", lambda self: None)
 
 
-@mutant(AREA, ONE_COMMIT, "test_record_its_lease_and_the_previous_ack_commit_together")
+@mutant(AREA, ONE_COMMIT, "test_ack_sent_with_a_waiting_receive_commits_with_the_next_record_and_its_lease")
 def lease_waits_for_the_commit(patch: Patch) -> None:
     """The lease of a new record is proposed only after the record's commit."""
     patch.setattr(QueueDriver, "_on_appended", lambda self: None)
 
 
-@mutant(AREA, ONE_COMMIT, "test_piggybacked_ack_does_not_linger_if_a_lease_or_limit_depends_on_it")
+@mutant(AREA, ONE_COMMIT, "test_ack_sent_with_a_receive_commits_at_once_under_a_short_lease_or_a_queue_limit")
 def every_acknowledgement_lingers(patch: Patch) -> None:
     """An acknowledgement waits for another entry although its lease is about to end, or a message waits for it."""
     patch.setattr(GroupLeader, "linger_until", lambda self, call, acks: self.partition.tick() + 100)
@@ -568,7 +572,7 @@ def dropped_records_not_counted(patch: Patch) -> None:
     patch.setattr(Overflows, "drop", lambda *_: None)
 
 
-@mutant(AREA, LEASES, "test_retimed_record_can_be_acked_under_its_lease_after_a_restart")
+@mutant(AREA, LEASES, "test_record_with_an_extended_visibility_timeout_can_be_acked_after_a_restart")
 def lease_origin_not_stored(patch: Patch) -> None:
     """The row of a single message's lease lacks the lease that its token names."""
 
@@ -579,7 +583,7 @@ def lease_origin_not_stored(patch: Patch) -> None:
         return encode(stored)
 
 
-@mutant(AREA, LEASES, "test_late_ack_is_rejected_for_a_record_that_was_never_delivered")
+@mutant(AREA, LEASES, "test_queue_with_late_acks_accepts_an_expired_lease_only_for_delivered_records")
 def late_ack_of_undelivered_record(patch: Patch) -> None:
     """A late acknowledgement removes a message that was never delivered."""
 
@@ -602,7 +606,11 @@ def offset_of_a_deleted_topic(patch: Patch) -> None:
     patch.setattr(QueueAdminMethods, "_topic", lambda self, request: self._view.topic(request.topic))
 
 
-@mutant(AREA, "tests/testing/sim/test_work_stream.py", "test_workers_in_push_mode_keep_the_invariants_of_queues")
+@mutant(
+    AREA,
+    "tests/testing/sim/test_work_stream.py",
+    "test_simulated_queue_workers_on_push_streams_ack_release_and_retry_without_violations",
+)
 def push_stream_hides_rejections(patch: Patch) -> None:
     """A Work stream in push mode reports success for a settlement whose lease has expired."""
     rewrite(patch, worker_stream._Worker, "_settle", 'getattr(answer, "failures", ())', "()")

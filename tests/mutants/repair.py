@@ -93,123 +93,125 @@ def records_given_up_while_a_replica_is_down(patch: Patch) -> None:
     rewrite(patch, file_repair, "_missing_run", "bool(search.unreached)", "False")
 
 
-@mutant(AREA, REPAIRS, "test_give_up_lost_discards_only_the_named_offsets")
+@mutant(AREA, REPAIRS, "test_accepting_data_loss_skips_only_the_lost_records_within_the_given_offset_range")
 def records_given_up_unasked(patch: Patch) -> None:
     """Lost records are replaced although no operator has named them."""
     rewrite(patch, FileRepair, "_without_copies", "(run, give_up)", "(run, run.readable)")
 
 
-@mutant(AREA, REPAIRS, "test_follower_skips_given_up_lost_records_with_a_snapshot")
+@mutant(AREA, REPAIRS, "test_lagging_follower_catches_up_by_snapshot_after_an_operator_accepts_a_lost_record")
 def placeholder_applied(patch: Patch) -> None:
     """A follower is sent a placeholder as if it were the entry, and its state diverges."""
     rewrite(patch, Replication, "_from_disk", "entry.is_placeholder", "False")
 
 
-@mutant(AREA, FILES, "test_a_copy_from_another_history_is_rejected")
+@mutant(AREA, FILES, "test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log")
 def copy_accepted_without_proof(patch: Patch) -> None:
     """A damaged entry is replaced by one of another term that merely continues the same log."""
     patch.setattr(Remains, "_has_traces", lambda self, entry: True)
 
 
-@mutant(AREA, FILES, "test_the_file_of_another_log_gives_no_entries")
+@mutant(AREA, FILES, "test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no_entries")
 def foreign_file_salvaged(patch: Patch) -> None:
     """Entries are taken from a file whose index is unreadable, without proof that they belong to this log."""
     patch.setattr(salvage.Remains, "_forget", lambda self, indexes: None)
 
 
-@mutant(AREA, FILES, "test_the_damaged_bytes_stay_until_every_entry_has_a_copy")
+@mutant(AREA, FILES, "test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_recovered")
 def damaged_file_removed_too_early(patch: Patch) -> None:
     """A file is removed once one of its missing runs is repaired, although it is the best copy of another."""
     rewrite(patch, Rewriter, "_kept", "if not is_first:", "if False:")
 
 
-@mutant(AREA, FILES, "test_a_checkpoint_at_any_step_of_a_repair_loses_nothing")
+@mutant(AREA, FILES, "test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry")
 def repaired_file_removed_as_garbage(patch: Patch) -> None:
     """The files of a repair are removed as garbage just before they are listed."""
     rewrite(patch, Mover, "remove_garbage", "not pending.is_rewriting", "True")
 
 
-@mutant(AREA, FILES, "test_a_file_that_has_grown_since_it_was_examined_is_not_replaced")
+@mutant(AREA, FILES, "test_segment_repair_does_not_replace_a_file_that_was_appended_to_in_the_meantime")
 def repair_forgets_newer_entries(patch: Patch) -> None:
     """A repair replaces a file that has got more entries meanwhile."""
     rewrite(patch, Rewriter, "_list", " != old:", " is None:")
 
 
-@mutant(AREA, FILES, "test_a_node_without_any_of_its_files_does_not_start")
+@mutant(AREA, FILES, "test_store_refuses_to_open_while_its_segment_directory_is_missing_or_empty")
 def start_without_the_segment_directory(patch: Patch) -> None:
     """A node treats a volume that is not mounted as damage."""
     patch.setattr(startup_verification, "check_segment_directory", lambda *args, **more: None)
 
 
-@mutant(AREA, DAMAGE, "test_the_files_of_a_log_with_a_damaged_catalog_stay_until_its_replica_is_dropped")
+@mutant(AREA, DAMAGE, "test_segment_files_with_a_corrupt_catalog_row_are_kept_until_the_replica_is_deleted")
 def files_of_a_damaged_catalog_removed(patch: Patch) -> None:
     """The files of a log are removed as garbage because their list cannot be read."""
     rewrite(patch, Catalog, "unlisted", "in self.get(generation)", "in self.logs.get(generation, ())")
 
 
-@mutant(AREA, REPAIRS, "test_give_up_lost_works_after_a_recovery_from_a_lost_quorum")
+@mutant(AREA, REPAIRS, "test_operator_can_accept_the_loss_of_a_corrupt_record_after_a_quorum_recovery")
 def giving_up_waits_for_lost_disks(patch: Patch) -> None:
     """Records cannot be given up until disks respond that were declared lost."""
     patch.setattr(cluster_operations, "taken", tuple)
 
 
-@mutant(AREA, REPAIRS, "test_give_up_lost_succeeds_if_a_later_replica_times_out")
+@mutant(AREA, REPAIRS, "test_accepting_data_loss_succeeds_if_only_a_replica_after_the_first_times_out")
 def giving_up_fails_after_its_effect(patch: Patch) -> None:
     """The operator gets an error although another replica has given the records up."""
     rewrite(patch, Repairer, "give_up", "if not given_up:", "if True:")
 
 
-@mutant(AREA, REPAIRS, "test_give_up_lost_reports_the_first_range_if_the_second_fails")
+@mutant(AREA, REPAIRS, "test_accepting_the_loss_of_two_ranges_returns_a_partial_count_if_the_second_fails")
 def giving_up_denies_a_partial_effect(patch: Patch) -> None:
     """A replica reports that it has changed nothing, although it has given up some of the records."""
     rewrite(patch, Repairer, "_give_up", "obstacle and not given_up", "obstacle")
 
 
-@mutant(AREA, REPAIRS, "test_checker_rejects_a_placeholder_that_no_operator_authorized")
+@mutant(AREA, REPAIRS, "test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_operator_consent")
 def checker_accepts_any_placeholder(patch: Patch) -> None:
     """The simulator overlooks a replica that has replaced readable records with a placeholder."""
     rewrite(patch, History, "original", "start >= end or", "True or")
 
 
-@mutant(AREA, PARITY_CODEC, "test_two_damaged_pages_of_a_column_stay_as_they_are_and_other_columns_are_rebuilt")
+@mutant(AREA, PARITY_CODEC, "test_parity_repair_skips_two_bad_pages_that_share_a_parity_page_and_fixes_the_rest")
 def page_rebuilt_without_proof(patch: Patch) -> None:
     """A page is overwritten with what the parity gives, although that does not match its checksum."""
     rewrite(patch, parity_codec, "repair", "if crc32c(page) == parity.checksums[number]:", "if page:")
 
 
-@mutant(AREA, PARITY_FILES, "test_damage_beyond_repair_does_not_replace_the_parity")
+@mutant(AREA, PARITY_FILES, "test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption")
 def parity_computed_from_damage(patch: Patch) -> None:
     """The parity of a growing file is computed again from pages that are known to be damaged."""
     rewrite(patch, ParityFiles, "_stripe", "if lost_pages or len(stripe)", "if len(stripe)")
 
 
-@mutant(AREA, PARITY_FILES, "test_the_parity_of_a_removed_file_is_not_applied_to_a_new_file_of_that_name")
+@mutant(AREA, PARITY_FILES, "test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name")
 def parity_of_an_earlier_file_used(patch: Patch) -> None:
     """The parity of a removed file survives an open, and overwrites a new file of the same name."""
     rewrite(patch, ParityFiles, "prepare_open", "if self.remove_unused():", "if False:")
 
 
-@mutant(AREA, RESTORES, "test_backup_of_another_log_with_the_same_terms_restores_nothing")
+@mutant(AREA, RESTORES, "test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges")
 def backup_copy_accepted_without_proof(patch: Patch) -> None:
     """Lost records are replaced by those of another log that has the same start."""
     rewrite(patch, FileRepair, "_attempt", "is_ours=lambda _: False", "is_ours=lambda _: True")
 
 
-@mutant(AREA, RESTORES, "test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries")
+@mutant(AREA, RESTORES, "test_placeholder_entries_for_a_lost_segment_keep_the_original_raft_terms")
 def terms_of_a_lost_file_guessed(patch: Patch) -> None:
     """The placeholders for a lost file get other terms than its entries had."""
     patch.setattr(Segment, "term_at", lambda self, index: None)
 
 
 @mutant(
-    AREA, "tests/node/replica/test_lost_markers.py", "test_placeholder_is_split_at_the_abort_markers_that_it_covers"
+    AREA,
+    "tests/node/replica/test_lost_markers.py",
+    "test_placeholder_batch_for_lost_records_is_split_to_restore_their_abort_markers",
 )
 def lost_abort_marker_not_recreated(patch: Patch) -> None:
     """After an abort marker is given up, Kafka consumers skip the committed records of its producer."""
     patch.setattr(lost_markers, "_is_placeholder", lambda row: False)
 
 
-@mutant(AREA, RESTORES, "test_replicas_that_lost_a_term_with_an_older_file_take_it_from_one_that_knows_it")
+@mutant(AREA, RESTORES, "test_replicas_that_lost_an_old_format_segment_recover_its_raft_terms_from_a_peer")
 def replicas_disagree_on_a_lost_term(patch: Patch) -> None:
     """A replica guesses the term of a lost entry that another one knows, and never accepts that one's entries again."""
     rewrite(patch, Copies, "_from_node", "search.terms.update(response.terms)", "pass")

@@ -38,7 +38,11 @@ def watermark_above_commit(patch: Patch) -> None:
     patch.setattr(LocalPartitions, "_read", read)
 
 
-@mutant(AREA, "tests/node/replica/test_local_partitions.py", "test_read_waits_for_a_minimum_high_watermark")
+@mutant(
+    AREA,
+    "tests/node/replica/test_local_partitions.py",
+    "test_waiting_for_a_high_watermark_returns_once_it_is_reached_or_raises_not_ready",
+)
 def least_watermark_ignored(patch: Patch) -> None:
     """A reader that asks for its own writes is answered whatever the watermark is."""
 
@@ -90,7 +94,7 @@ def forgotten_duplicate_not_waited_for(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/node/replica/test_local_partitions.py",
-    "test_produce_timeout_is_unknown_before_the_commit_and_applied_after_it",
+    "test_produce_timeout_reports_outcome_unknown_if_uncommitted_and_applied_if_committed",
 )
 def all_means_quorum(patch: Patch) -> None:
     """ALL is answered when a majority holds the record."""
@@ -116,7 +120,9 @@ def dead_replica_waited_for(patch: Patch) -> None:
 
 
 @mutant(
-    AREA, "tests/node/replica/test_manager.py", "test_frames_from_an_earlier_process_and_from_unknown_peers_are_dropped"
+    AREA,
+    "tests/node/replica/test_manager.py",
+    "test_raft_frames_sent_before_a_peers_restart_or_by_an_unknown_node_are_ignored",
 )
 def frames_of_an_old_process(patch: Patch) -> None:
     """What a node's process before this one sent is taken for its own."""

@@ -39,7 +39,7 @@ def credit_for_whole_frames_only(patch: Patch) -> None:
             original(self)
 
 
-@mutant(AREA, SLOW_LINKS, "test_a_stream_acknowledges_keepalives_and_the_progress_of_a_large_message")
+@mutant(AREA, SLOW_LINKS, "test_peer_server_acks_keepalives_and_periodically_acks_a_partly_received_message")
 def no_progress_acks(patch: Patch) -> None:
     """A stream acknowledges only keepalives, which wait behind the data on a slow link."""
     patch.setattr(server._Stream, "count_received", Call.count_received)
@@ -89,7 +89,7 @@ def one_forward_connection(patch: Patch) -> None:
     patch.setattr(peer_rpc_client, "FORWARD_CONNECTIONS_MAX", 1)
 
 
-@mutant(AREA, PROXIES, "test_a_black_hole_behind_the_proxy_ends_streams_and_calls")
+@mutant(AREA, PROXIES, "test_peer_silent_behind_a_proxy_fails_calls_as_unknown_and_reconnects_when_it_is_back")
 def trust_the_ping_of_a_proxy(patch: Patch) -> None:
     """A stream relies on HTTP/2 pings, which a proxy answers even if the node behind it is unreachable."""
     patch.setattr(Connection, "use_keepalive", lambda _self, _send: None)

@@ -72,7 +72,7 @@ def queued_rows_missing_from_the_snapshot(patch: Patch) -> None:
     patch.setattr(ReplicaManager, "queued_ops", lambda self: [])
 
 
-@mutant(AREA, LARGE_STATE, "test_state_is_paged_only_once_the_cluster_version_allows_it")
+@mutant(AREA, LARGE_STATE, "test_replica_state_switches_to_the_paged_format_only_after_the_cluster_upgrade")
 def state_paged_before_the_upgrade(patch: Patch) -> None:
     """A leader moves state into pages while nodes of the previous release may still have to read it."""
     patch.setattr(state_upkeep, "PAGED_STATE", 0)

@@ -14,7 +14,7 @@ from tests.mutants.table import Patch, mutant, rewrite
 
 AREA = "storage"
 CRASHES = "tests/node/storage/segments/test_crashes.py"
-FAULTS = "test_no_fault_at_any_step_loses_or_changes_an_entry"
+FAULTS = "test_segment_store_loses_or_changes_no_entry_under_random_crashes_and_disk_faults"
 SUMMARIES = "tests/node/replica/test_log_summary.py"
 
 
@@ -81,7 +81,7 @@ def truncated_segment_extended(patch: Patch) -> None:
     rewrite(patch, store, "truncated", ", is_sealed=True", "")
 
 
-@mutant(AREA, CRASHES, "test_a_read_that_a_move_overtakes_is_repeated")
+@mutant(AREA, CRASHES, "test_log_read_returns_all_batches_if_they_move_from_rocksdb_to_a_segment_mid_read")
 def read_misses_moved_entries(patch: Patch) -> None:
     """A read looks in the tail for entries that have just moved to a segment file."""
     patch.setattr(SegmentedLogs, "_consistently", lambda self, generation, read: read(self.catalog.get(generation)))

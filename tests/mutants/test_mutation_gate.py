@@ -42,7 +42,7 @@ def test_there_are_at_least_40_mutants_with_distinct_descriptions() -> None:
     assert len({mutant.what for mutant in mutants.values()}) == len(mutants)
 
 
-def test_everything_that_a_mutant_patches_exists() -> None:
+def test_every_mutation_testing_patch_applies_to_the_current_code() -> None:
     for mutant in all_mutants().values():
         with pytest.MonkeyPatch.context() as patch:
             mutant.apply(patch)  # raises AttributeError after a rename
@@ -55,7 +55,7 @@ def test_every_test_that_a_mutant_names_exists() -> None:
             assert f"def {name}(" in (ROOT / file).read_text(encoding="utf-8"), mutant.test
 
 
-def test_results_table_lists_every_mutant() -> None:
+def test_mutation_testing_report_has_one_table_row_per_mutant() -> None:
     text = table([(mutant, Found(key="source")) for mutant in all_mutants().values()])
     assert [line.split("`")[1] for line in text.splitlines() if "`" in line] == list(all_mutants())
 
@@ -69,7 +69,7 @@ def test_cached_mutant_results_are_reused_only_for_the_same_code(tmp_path: Path)
     assert Results(tmp_path / "results.json").of(mutant, "two").tried == 0
 
 
-def test_mutant_digest_changes_when_a_helper_it_uses_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_cache_key_changes_only_when_a_helper_that_it_uses_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     mutant, other = all_mutants()["skip-deduplication"], all_mutants()["deleted-replicas-stay"]
     before = mutant.digest, other.digest
 

@@ -40,7 +40,7 @@ def end_not_taken_up(patch: Patch) -> None:
             machine.unsettled = known
 
 
-@mutant(AREA, DECIDING, "test_empty_transaction_cannot_end_before_the_previous_one_finishes")
+@mutant(AREA, DECIDING, "test_ending_an_empty_transaction_fails_with_not_ready_while_the_previous_one_commits")
 def empty_end_replaces_another(patch: Patch) -> None:
     """A transaction without records ends at once, and what was to be told of the one before it is forgotten"""
 
@@ -77,7 +77,7 @@ def end_decided_twice(patch: Patch) -> None:
         return decided
 
 
-@mutant(AREA, DECIDING, "test_fenced_producer_cannot_learn_the_new_epoch_by_repeating_its_end")
+@mutant(AREA, DECIDING, "test_end_txn_retry_is_fenced_after_another_producer_takes_over_the_transactional_id")
 def former_user_told_the_new_one(patch: Patch) -> None:
     """A fenced producer that repeats its last commit or abort receives its successor's producer id and epoch"""
 
@@ -139,7 +139,7 @@ def late_end_of_offsets(patch: Patch) -> None:
         return knows_end(*given, **{**more, "number": 0})
 
 
-@mutant(AREA, DECIDING, "test_late_finish_of_a_transaction_does_not_finish_the_next_one")
+@mutant(AREA, DECIDING, "test_late_completion_of_a_previous_transaction_leaves_the_next_one_committing")
 def late_finish_counts(patch: Patch) -> None:
     """That all parts know of an end is taken to be said of the next one of the epoch"""
 

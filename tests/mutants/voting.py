@@ -120,7 +120,11 @@ def loss_not_noticed(patch: Patch) -> None:
     patch.setattr(memory_store, "loss", lambda mark, boot_count, sequence: None)
 
 
-@mutant(AREA, "tests/node/storage/test_lost_write_detection.py", "test_term_after_lost_writes_exceeds_every_known_term")
+@mutant(
+    AREA,
+    "tests/node/storage/test_lost_write_detection.py",
+    "test_disk_that_lost_writes_raises_its_replicas_raft_term_above_every_recorded_term",
+)
 def suspect_keeps_its_term(patch: Patch) -> None:
     """A disk that lost what it synced does not rise above the terms in which it may have voted."""
 

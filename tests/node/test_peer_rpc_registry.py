@@ -17,7 +17,7 @@ async def parse(request: bytes, _timeout_ms: int) -> bytes:
     return peer_pb2.InspectGroupRequest.FromString(request).SerializeToString()
 
 
-async def test_joined_peer_rpc_table_has_the_methods_of_all_parts() -> None:
+async def test_merging_two_peer_rpc_method_tables_makes_the_methods_of_both_callable() -> None:
     table = PeerMethods.joined(PeerMethods({"echo": echo}), PeerMethods({"parse": parse}))
     assert await table.call("echo", b"hello", 7) == b"hello within 7"
     assert await table.call("parse", b"", 7) == b""

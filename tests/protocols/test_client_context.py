@@ -49,7 +49,7 @@ def client_of(broker: Any) -> ClientContext:
     return ClientContext(broker, broker, "10.0.0.1", ANN)
 
 
-async def test_a_call_is_retried_during_a_failover_and_is_counted_and_audited_once(
+async def test_protocol_handler_call_is_retried_in_a_failover_but_counted_and_audited_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(client_context, "RETRY_PAUSE_S", 0)
@@ -60,21 +60,23 @@ async def test_a_call_is_retried_during_a_failover_and_is_counted_and_audited_on
 
 
 @pytest.mark.parametrize("kind", [errors.NotEnoughReplicas, errors.QueueFull, errors.Overloaded, errors.UnknownTopic])
-async def test_back_pressure_and_permanent_errors_are_not_retried(kind: type[errors.RaftmqError]) -> None:
+async def test_protocol_handler_call_is_not_retried_on_back_pressure_or_a_permanent_error(
+    kind: type[errors.RaftmqError],
+) -> None:
     broker = FakeBroker(kind("no"))
     with pytest.raises(kind):
         await client_of(broker).call(rpc_methods.PRODUCE, broker_pb2.ProduceRequest(), retry=True)
     assert broker.counted == [kind.reason]
 
 
-async def test_the_last_error_is_raised_when_there_is_no_time_for_a_retry() -> None:
+async def test_protocol_handler_call_raises_no_leader_if_its_deadline_leaves_no_time_to_retry() -> None:
     with pytest.raises(errors.NoLeader):
         await client_of(FakeBroker(errors.NoLeader("none"))).call(
             rpc_methods.PRODUCE, broker_pb2.ProduceRequest(), 500, retry=True
         )
 
 
-async def test_privileged_call_is_limited_to_its_methods_and_audited_as_the_client() -> None:
+async def test_call_with_node_privileges_allows_only_listed_methods_and_audits_the_client() -> None:
     broker = FakeBroker()
     client = client_of(broker)
     elevated = client.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
@@ -84,7 +86,7 @@ async def test_privileged_call_is_limited_to_its_methods_and_audited_as_the_clie
     assert (broker.callers, broker.audited, client.caller) == ([NODE], [ANN], ANN)
 
 
-def test_only_the_client_context_calls_the_dispatcher_or_acts_as_the_node() -> None:
+def test_only_one_protocol_module_calls_the_rpc_dispatcher_or_uses_the_node_identity() -> None:
     root = Path(protocols.__file__).parent
     found = [
         path

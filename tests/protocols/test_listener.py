@@ -14,7 +14,7 @@ class FakeConnection:
         self.is_aborted = True
 
 
-async def test_a_new_connection_replaces_the_one_that_has_been_idle_for_longest() -> None:
+async def test_listener_at_its_connection_limit_closes_the_longest_idle_one_to_admit_another() -> None:
     registry = ConnectionRegistry[FakeConnection]("sqs", 3)
     busy, recent, oldest, new = connections = [FakeConnection() for _ in range(4)]
     for connection in (busy, recent, oldest):

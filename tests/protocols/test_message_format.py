@@ -156,7 +156,7 @@ MESSAGES = st.builds(
 @SEEDED
 @given(MESSAGES)
 @example(Message(None, b"\0", [("a", b"first"), ("a", b"last"), ("type", b"x" * 256), ("b", b"x" * 131_082)]))
-def test_no_protocol_pair_silently_loses_body_key_or_headers(message: Message) -> None:
+def test_message_keeps_body_and_key_across_protocols_and_omitted_headers_are_reported(message: Message) -> None:
     for send in SENDERS:
         try:
             record, sent = send(message)
@@ -177,13 +177,15 @@ def test_no_protocol_pair_silently_loses_body_key_or_headers(message: Message) -
 
 @SEEDED
 @given(st.lists(st.tuples(NAMES, SHORT | LONG), max_size=30), st.integers(256, 3_000))
-def test_overflow_header_list_fits_its_limit_and_counts_all_headers(headers: list[Header], max_bytes: int) -> None:
+def test_json_summary_of_excess_headers_fits_its_size_limit_and_counts_every_header(
+    headers: list[Header], max_bytes: int
+) -> None:
     written = describe_headers(headers, max_bytes)
     assert len(written) <= max_bytes
     assert sum(one.get("more", 1) for one in json.loads(written)) == len(headers)
 
 
-def test_an_sqs_id_is_the_amqp_message_id() -> None:
+def test_sqs_message_id_is_delivered_to_amqp_as_the_message_id_property() -> None:
     record = record_of(Message(b"", None, [(record_mapping.ID, b"id-7")]))
     assert envelope_of(record, "queue").properties["message_id"] == b"id-7"
 
@@ -205,7 +207,7 @@ def test_records_with_copied_sqs_headers_get_their_own_message_ids(seals: Seals,
     assert not any("message_id" in envelope_of(copy, "queue").properties for copy in copies)
 
 
-def test_edited_number_attribute_becomes_a_string() -> None:
+def test_sqs_number_attribute_edited_to_text_by_another_protocol_gets_type_string() -> None:
     record = types_pb2.Record()
     record_mapping.add_attributes(record, {"size": ("Number", b"43")})
     assert record_mapping.attributes_in(edited(record, {"size": b"large"}), {}, {}) == {"size": ("String", b"large")}
@@ -245,7 +247,9 @@ def test_amqp_table_and_array_headers_are_json_for_other_protocols() -> None:
 
 @SEEDED
 @given(WRITTEN, st.text("SxAFtlfDTV?", max_size=4), st.none() | SHORT | st.sampled_from([b"[" * 5_000, b"1E999999"]))
-def test_header_value_survives_any_amqp_type_hint(written: bytes, types: str, value: bytes | None) -> None:
+def test_record_header_round_trips_through_an_amqp_field_even_with_a_wrong_type_hint(
+    written: bytes, types: str, value: bytes | None
+) -> None:
     own_types, own_value = to_header(written) or ("", b"")
     for pair in ((types, own_value), (own_types, value or b""), (types, value or b"")):
         assert to_header(from_header(*pair))[1] == pair[1]
@@ -261,7 +265,7 @@ LAYOUT_FIELDS = st.sampled_from(["exchange", "headers", "unmapped", "key_positio
 
 @SEEDED
 @given(st.dictionaries(LAYOUT_FIELDS, JSON | st.just([[0, "AWFW"], [9, "AQ=="]]), max_size=2))
-def test_any_layout_header_gives_a_valid_amqp_message(changes: dict[str, Any]) -> None:
+def test_record_with_a_corrupt_amqp_metadata_header_still_converts_to_an_amqp_message(changes: dict[str, Any]) -> None:
     layout = json.dumps({"exchange": "", "headers": {}} | changes).encode()
     got = envelope_of(record_of(Message(b"", b"k", [(LAYOUT, layout), ("b", b"kept")])), "queue")
     assert Envelope.parse(got.whole).headers["b"] == "kept"
@@ -292,7 +296,9 @@ TAMPERING: list[Callable[[types_pb2.Record], object]] = [
 
 
 @pytest.mark.parametrize("tamper", TAMPERING)
-def test_sender_id_is_trusted_only_with_a_valid_seal(tamper: Callable[[types_pb2.Record], object]) -> None:
+def test_sqs_sender_id_and_amqp_user_id_are_dropped_if_the_signed_record_is_tampered(
+    tamper: Callable[[types_pb2.Record], object],
+) -> None:
     by_sqs = record_of(Message(b"body", None, [(record_mapping.SENDER, b"admin")]))
     SEALS.add(SQS_SEAL, by_sqs)
     by_amqp = published(envelope(user_id=b"admin"), seals=SEALS)
@@ -311,7 +317,7 @@ def test_sender_id_is_trusted_only_with_a_valid_seal(tamper: Callable[[types_pb2
     assert senders(999) == (b"admin", b"admin"), "it was stored before seals were required"
 
 
-def test_forged_sender_is_not_validated_by_another_seal_or_a_move() -> None:
+def test_forged_sqs_sender_id_is_not_trusted_with_an_amqp_signature_or_after_a_move() -> None:
     record = published(envelope({record_mapping.SENDER: "admin"}, user_id=b"writer"), seals=SEALS)
     record.headers.add(name=SQS_SEAL, value=dict(headers_of(record))[AMQP_SEAL])
     assert (system := record_mapping.system_headers(record, SEALS, 1_000)) == {}

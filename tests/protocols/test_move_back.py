@@ -42,7 +42,7 @@ async def send(client: raftmq.Client, topic: str, headers: dict[str, str]) -> No
         await producer.send(b"forged", headers=[(name, value.encode()) for name, value in headers.items()])
 
 
-def test_move_back_ignores_origin_headers_forged_by_a_publisher(cluster: FrontEndCluster) -> None:
+def test_dead_letter_redrive_skips_messages_with_origin_headers_forged_by_a_publisher(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await reject_one(amqp, "jobs")
@@ -60,7 +60,7 @@ def test_move_back_ignores_origin_headers_forged_by_a_publisher(cluster: FrontEn
     cluster.run(scenario())
 
 
-def test_move_back_duplicates_to_other_groups_only_if_allowed(cluster: FrontEndCluster) -> None:
+def test_dead_letter_redrive_to_a_topic_with_other_groups_requires_allow_duplicates(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await reject_one(amqp, "mails")
@@ -73,7 +73,7 @@ def test_move_back_duplicates_to_other_groups_only_if_allowed(cluster: FrontEndC
     cluster.run(scenario())
 
 
-def test_move_back_redelivers_a_fifo_message_with_its_message_group(cluster: FrontEndCluster) -> None:
+def test_dead_letter_redrive_redelivers_an_sqs_fifo_message_with_its_message_group_id(cluster: FrontEndCluster) -> None:
     group = next(name for name in "abcdefgh" if partition_for_key(name.encode(), 3))
 
     async def scenario() -> None:

@@ -100,7 +100,7 @@ def test_a_quorum_queue_drops_its_oldest_message_despite_reject_publish_dlx(
     cluster.run(scenario())
 
 
-def test_a_length_of_zero_with_reject_publish_lets_consumers_drain_the_queue(cluster: FrontEndCluster) -> None:
+def test_policy_with_max_length_0_and_reject_publish_keeps_already_queued_messages(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.grpc() as client, cluster.amqp(1) as amqp:
             await amqp.declare("closed")

@@ -95,7 +95,9 @@ def test_pipelined_kafka_produces_keep_their_order_while_awaiting_metadata(
     cluster.run(scenario())
 
 
-def test_batches_for_a_missing_topic_wait_for_it_together(cluster: FrontEndCluster) -> None:
+def test_pipelined_produces_to_an_unknown_topic_all_fail_after_one_shared_metadata_wait(
+    cluster: FrontEndCluster,
+) -> None:
     async def scenario() -> None:
         for node in NODES:  # the controller's leader does not wait
             began = asyncio.get_running_loop().time()
@@ -105,7 +107,7 @@ def test_batches_for_a_missing_topic_wait_for_it_together(cluster: FrontEndClust
     cluster.run(scenario())
 
 
-def test_merged_batches_keep_their_order_when_one_is_invalid(cluster: FrontEndCluster) -> None:
+def test_pipelined_kafka_produces_keep_their_order_when_one_gets_invalid_record(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         leader = await leader_of_new(cluster, "table", cleanup_policy="compact")
         async with cluster.kafka(leader) as client:
@@ -119,7 +121,7 @@ def test_merged_batches_keep_their_order_when_one_is_invalid(cluster: FrontEndCl
 
 
 @pytest.mark.parametrize("was_given", [False, True])
-async def test_cancelled_batch_does_not_block_later_appends(was_given: bool) -> None:
+async def test_append_cancelled_while_waiting_for_its_partition_does_not_block_later_appends(was_given: bool) -> None:
     order = AppendOrder()
 
     async def take() -> None:

@@ -12,7 +12,7 @@ def test_generated_request_types_are_up_to_date() -> None:
         assert path.read_text(encoding="utf-8") == text, "run: python -m tools.request_types"
 
 
-def test_each_amqp_handler_takes_the_request_of_its_method() -> None:
+def test_each_amqp_method_handler_is_annotated_with_the_request_type_of_its_method() -> None:
     for name, handler in Channel._HANDLERS.items():
         assert name in METHODS
         assert next(iter(handler.__annotations__.values())) in ("object", f"request_types.{class_name(name)}")

@@ -30,5 +30,5 @@ def test_queue_shared_by_four_protocols_loses_no_acknowledged_message() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100, 300, 20))
-def test_shared_queue_loses_no_message_over_many_seeds(first: int) -> None:
+def test_queue_shared_by_four_protocols_loses_no_message_over_200_simulation_seeds(first: int) -> None:
     assert events_of(range(first, first + 20)) >= EXPECTED_EVENTS

@@ -115,7 +115,7 @@ async def test_sqs_queue_reports_the_limits_of_its_topic(c: Clients) -> None:
 
 
 @simulated
-async def test_length_limit_counts_the_backlog_of_the_consuming_protocol(c: Clients) -> None:
+async def test_max_length_of_a_queue_shared_by_amqp_and_sqs_counts_the_consuming_sides_backlog(c: Clients) -> None:
     await c.amqp.declare("limited", x_max_length=2, x_overflow="reject-publish")
     await c.sqs.create("limited")
     for number in range(4):
@@ -131,7 +131,7 @@ async def test_length_limit_counts_the_backlog_of_the_consuming_protocol(c: Clie
 
 
 @simulated
-async def test_a_purge_removes_and_counts_only_the_messages_of_its_protocol(c: Clients) -> None:
+async def test_purging_a_queue_shared_by_amqp_and_sqs_leaves_the_other_protocols_messages(c: Clients) -> None:
     await c.sqs.send(await c.sqs.create("purged"), "1", "2")
     assert "other protocols" in (await rejection(c.amqp.call(Queue.Purge(queue="purged")))).text
     await c.amqp.declare("purged")
@@ -143,7 +143,7 @@ async def test_a_purge_removes_and_counts_only_the_messages_of_its_protocol(c: C
 
 
 @simulated
-async def test_sqs_counts_parked_messages_as_in_flight(c: Clients) -> None:
+async def test_sqs_counts_a_message_dead_lettered_by_a_grpc_consumer_as_in_flight(c: Clients) -> None:
     await c.sqs.send(await c.sqs.create("parked"), "hard")
     async with c.grpc.queue("parked", "sqs") as worker:
         await (await worker.get(10_000)).park("unreadable")
@@ -175,7 +175,7 @@ async def test_amqp_queue_delete_keeps_the_sqs_side_of_a_shared_queue(c: Clients
 
 
 @simulated
-async def test_mandatory_message_is_returned_if_only_the_queues_topic_remains(c: Clients) -> None:
+async def test_mandatory_amqp_publish_is_returned_if_the_queue_is_deleted_but_its_topic_stays(c: Clients) -> None:
     for name, arguments in (("gone-queue", {}), ("gone-stream", {"x_queue_type": "stream"})):
         await c.amqp.declare(name, **arguments)
         await c.grpc.queues.set_group(name, "workers", QueueSettings())
@@ -204,7 +204,7 @@ async def test_sqs_queue_delete_keeps_the_amqp_side_of_a_shared_queue(c: Clients
 
 
 @simulated
-async def test_a_topic_outlives_its_queues_and_their_messages_stay_deleted(c: Clients) -> None:
+async def test_deleting_amqp_and_sqs_queues_keeps_their_topic_and_new_ones_skip_old_messages(c: Clients) -> None:
     await c.grpc.admin.create_topic("log", partitions=2)
     for body in ("first", "second"):
         await c.amqp.declare("log")
@@ -259,7 +259,7 @@ async def test_sqs_move_task_does_not_duplicate_messages_to_other_protocols(c: C
 
 
 @simulated
-async def test_publish_reaches_transient_queues_without_revealing_their_names(c: Clients) -> None:
+async def test_grpc_publish_reaches_exclusive_amqp_queues_without_revealing_their_names(c: Clients) -> None:
     await c.amqp.exchange("news", "topic")
     async with c.cluster.amqp(2) as second, c.cluster.amqp(3) as third:
         listeners = {one: (await one.declare(lasts=False, exclusive=True)).queue for one in (c.amqp, second, third)}
@@ -276,7 +276,7 @@ async def test_publish_reaches_transient_queues_without_revealing_their_names(c:
 
 
 @simulated
-async def test_a_full_transient_queue_fails_a_publish_without_duplicates(c: Clients) -> None:
+async def test_grpc_fanout_publish_fails_on_a_full_transient_queue_and_reaches_others_once(c: Clients) -> None:
     await c.amqp.exchange("alerts", "fanout")
     await c.amqp.declare("roomy", lasts=False)
     await c.amqp.declare("tight", lasts=False, x_max_length=0, x_overflow="reject-publish")

@@ -120,7 +120,7 @@ def test_imported_permission_prefix_ending_in_an_underscore_covers_new_queues() 
     assert access.permissions.may_describe(ANN, Resource.TOPIC, "app_x40_host")
 
 
-def test_second_import_does_not_widen_the_purge_permission() -> None:
+def test_second_rabbitmq_import_withholds_acls_that_would_let_a_user_purge_more_queues() -> None:
     def after(first: Any, second: Any) -> AccessPlan:
         plan = planned(permissions=[second])
         limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())
@@ -147,7 +147,7 @@ def test_second_import_does_not_widen_the_purge_permission() -> None:
         (None, {"orders", "mail"}, None),
     ],
 )
-def test_import_reuses_the_default_vhost_only_if_no_vhosts_would_merge(
+def test_rabbitmq_import_detects_which_vhost_was_imported_earlier_as_the_default_vhost(
     vhost: str | None, present: set[str], expected: str | None
 ) -> None:
     live = [queue("orders", vhost="live"), queue("mail", vhost="live")]

@@ -188,7 +188,7 @@ def test_import_creates_alternate_exchanges_first_and_reports_cycles() -> None:
     assert named(plan.left_out) == {("keys of policies", "alternate-exchange=a for b")}
 
 
-def test_import_selects_one_vhost_and_assigns_it_queues_without_a_vhost() -> None:
+def test_rabbitmq_import_of_one_vhost_takes_only_its_queues_and_those_without_a_vhost() -> None:
     assert [*planned("staging", **SHOP).queues] == ["staging~trial"]
     assert [*planned("staging", queues=[{"name": "jobs"}]).queues] == ["staging~jobs"]
 

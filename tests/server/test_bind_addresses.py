@@ -32,7 +32,7 @@ def hosts_file(monkeypatch: pytest.MonkeyPatch) -> None:
         (f"host: {FOREIGN}, bind: 0.0.0.0", "0.0.0.0"),
     ],
 )
-def test_a_node_listens_everywhere_only_if_debian_maps_its_name_to_loopback(keys: str, bind: str) -> None:
+def test_node_binds_all_interfaces_if_its_host_name_maps_to_127_0_1_1_and_bind_is_unset(keys: str, bind: str) -> None:
     assert {address.host for address in with_bind_address(node(keys)).binds} == {bind}
 
 

@@ -48,7 +48,7 @@ class Steps(AsyncExitStack):
         super().push_async_callback(self._probe)
 
 
-async def test_no_request_gets_an_internal_error_at_any_step_of_a_shutdown(tmp_path, monkeypatch):
+async def test_http_requests_get_200_503_or_504_but_never_500_at_every_step_of_node_shutdown(tmp_path, monkeypatch):
     config = alone(tmp_path).node(1)
     node, statuses, snapshots = Node(config, lambda: 0), [], []
 

@@ -22,7 +22,7 @@ def test_percentiles_use_the_nearest_rank() -> None:
     assert statistics.percentiles([7.0]) == (7, 7, 7, 7)
 
 
-def test_rate_is_measured_up_to_the_last_response() -> None:
+def test_throughput_is_records_divided_by_the_time_until_the_last_response() -> None:
     assert statistics.rate([sample(12, records=30), sample(14, records=10)], began=10) == 10
     assert statistics.rate([], began=10) == 0
 
@@ -64,6 +64,6 @@ def test_slope_is_the_linear_fit_or_zero_for_degenerate_input() -> None:
     assert statistics.slope([]) == 0
 
 
-def test_counter_increase_covers_only_keys_in_both_samples() -> None:
+def test_total_counter_increase_between_two_samples_ignores_keys_missing_from_either() -> None:
     assert statistics.risen({0: 3, 1: 1, 2: 7}, {0: 5, 1: 1, 9: 4}) == 2
     assert statistics.risen({}, {1: 1}) == 0

@@ -16,7 +16,7 @@ def test_nodes_leak_no_state_over_a_simulated_year_of_churn() -> None:
     assert not outcome.leaks, "\n".join(outcome.leaks)
 
 
-def test_leak_check_allows_entries_to_move_between_nodes_but_not_to_grow() -> None:
+def test_memory_leak_check_flags_growth_in_total_entries_but_not_moves_between_nodes() -> None:
     def nodes(place: str, *counts: int) -> list[Census]:
         return [Census(Counter({place: count})) for count in counts]
 

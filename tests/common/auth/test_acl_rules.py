@@ -204,12 +204,12 @@ def test_acl_rule_that_can_never_match_is_rejected_unless_already_stored(rule: R
     assert remove_rules(stored, [rule]) == [RulesSet((Rule(*rule.key),))]
 
 
-def test_acl_user_may_look_like_a_certificate_subject_if_tokens_are_enabled() -> None:
+def test_acl_rule_may_name_a_user_like_cn_billing_if_jwt_authentication_is_enabled() -> None:
     rule = Rule("CN=billing,O=x", TOPIC, "orders", deny=READ)
     assert add_rules(MetadataImage(), [rule], has_token_users=True) == [RulesSet((rule,))]
 
 
 @pytest.mark.parametrize("resource", BASIC_RESOURCES)
-def test_checked_acl_operations_match_those_that_rpc_methods_need(resource: Resource) -> None:
+def test_acl_operations_listed_per_resource_type_equal_those_that_rpc_methods_require(resource: Resource) -> None:
     needed = {need.operation for method in METHODS.values() for need in method.needs if need.resource is resource}
     assert sum(needed) == CHECKED_OPERATIONS[resource]

@@ -62,7 +62,7 @@ def basic(text: str) -> str:
     return "Basic " + base64.b64encode(text.encode()).decode()
 
 
-async def test_session_is_valid_on_every_node_until_the_password_changes(cluster: Cluster) -> None:
+async def test_login_token_is_valid_on_every_node_until_the_users_password_changes(cluster: Cluster) -> None:
     first, second = cluster.node(), cluster.node()
     session = await sign_in(first)
     assert [await name(node, session) for node in (first, second, cluster.node())] == ["billing"] * 3
@@ -75,7 +75,7 @@ async def test_session_is_valid_on_every_node_until_the_password_changes(cluster
             await name(node, session)
 
 
-async def test_a_session_from_a_password_ends_when_the_password_changes(cluster: Cluster) -> None:
+async def test_plain_password_login_needs_tls_and_its_token_is_revoked_by_a_password_change(cluster: Cluster) -> None:
     node = cluster.node()
     with pytest.raises(Unauthenticated, match=message("over-tls-only")):
         await node.sign_in_by_password(b"billing:right", HERE, is_encrypted=False)
@@ -88,7 +88,7 @@ async def test_a_session_from_a_password_ends_when_the_password_changes(cluster:
         await name(node, session)
 
 
-async def test_session_of_a_deleted_user_stays_invalid_if_the_name_is_reused(cluster: Cluster) -> None:
+async def test_login_token_of_a_deleted_user_stays_invalid_if_the_user_name_is_reused(cluster: Cluster) -> None:
     node = cluster.node()
     session = await sign_in(node)
     cluster.apply(delete_user(cluster.image, "billing"))
@@ -99,7 +99,7 @@ async def test_session_of_a_deleted_user_stays_invalid_if_the_name_is_reused(clu
         await name(node, session)
 
 
-async def test_logout_ends_only_that_session_on_every_node(cluster: Cluster) -> None:
+async def test_logout_revokes_that_login_token_on_every_node_and_keeps_the_users_other_token(cluster: Cluster) -> None:
     node, other = cluster.node(), cluster.node()
     first = await sign_in(node)
     cluster.now += 1
@@ -122,7 +122,7 @@ async def test_login_immediately_after_logout_gets_a_valid_session(cluster: Clus
         cluster.apply(end_session(cluster.image, known.name, known.expires_s, int(cluster.now)))
 
 
-async def test_only_a_fresh_non_browser_session_counts_as_proof_of_the_password(cluster: Cluster) -> None:
+async def test_basic_auth_and_a_recent_scram_login_count_as_reauthentication_but_a_cookie_not(cluster: Cluster) -> None:
     node = cluster.node()
 
     async def proven_s(authorization: str) -> float:
@@ -134,7 +134,7 @@ async def test_only_a_fresh_non_browser_session_counts_as_proof_of_the_password(
     assert await proven_s(basic("billing:right")) == math.inf
 
 
-async def test_session_expires_after_its_lifetime(cluster: Cluster) -> None:
+async def test_login_token_is_rejected_as_expired_after_its_lifetime(cluster: Cluster) -> None:
     node = cluster.node()
     session = await sign_in(node)
     cluster.now += LIFETIME_S - 1
@@ -145,7 +145,7 @@ async def test_session_expires_after_its_lifetime(cluster: Cluster) -> None:
         await name(node, session)
 
 
-async def test_node_with_stale_metadata_accepts_a_session_of_a_newer_password(cluster: Cluster) -> None:
+async def test_node_with_stale_metadata_accepts_a_login_token_issued_after_a_password_change(cluster: Cluster) -> None:
     behind, image = cluster.node(), cluster.image
     cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
     session = await sign_in(cluster.node(), password="other")
@@ -156,7 +156,7 @@ async def test_node_with_stale_metadata_accepts_a_session_of_a_newer_password(cl
         await name(cluster.node(), session)
 
 
-async def test_certificate_session_needs_no_stored_user(cluster: Cluster) -> None:
+async def test_login_token_from_a_client_certificate_is_valid_without_a_stored_user(cluster: Cluster) -> None:
     node = cluster.node()
     session = f"Bearer {node.sign_in(SessionKind.CERTIFICATE, 'admin').token}"
     cluster.apply(set_user(cluster.image, "other", OTHER, b""))
@@ -227,7 +227,7 @@ async def test_malformed_authorization_header_is_unauthenticated(cluster: Cluste
         await name(cluster.node(), authorization)
 
 
-async def test_failed_login_is_reported_for_every_mechanism(cluster: Cluster) -> None:
+async def test_failed_scram_basic_and_password_logins_call_the_hook_with_user_and_address(cluster: Cluster) -> None:
     node, noted = cluster.node(), []
     node.note_failure = lambda *failure: noted.append(failure)
     with pytest.raises(Unauthenticated):

@@ -44,7 +44,7 @@ async def test_producer_id_from_an_older_cluster_version_has_no_owner() -> None:
     cluster.owners.check(OTHER, 7, "f")
 
 
-async def test_producer_ownership_check_is_not_ready_without_the_cluster_secret() -> None:
+async def test_producer_id_owner_check_raises_not_ready_until_the_cluster_secret_is_known() -> None:
     first = await Cluster().owners.own(BILLING, 7)
     with pytest.raises(NotReady):
         Cluster().owners.check(BILLING, first, "f")

@@ -73,7 +73,7 @@ def test_user_token_without_the_name_claim_does_not_fall_back_to_sub(client: dic
         caller_without_name_claim("sub", sub="u-1", **client)
 
 
-def test_user_token_that_falls_back_to_its_client_id_gets_no_roles() -> None:
+def test_end_user_jwt_without_a_name_claim_authenticates_as_its_client_id_without_groups() -> None:
     assert caller_without_name_claim("client_id", sub="u-1", client_id="app") == Caller.user("service:app")
 
 
@@ -86,7 +86,9 @@ def test_user_token_that_falls_back_to_its_client_id_gets_no_roles() -> None:
         ("client_id", {"client_id": "app"}),
     ],
 )
-def test_service_token_whose_subject_is_its_client_keeps_its_roles(fallback_claim: str, claims: dict[str, str]) -> None:
+def test_service_jwt_whose_subject_is_its_client_id_keeps_the_groups_in_its_claims(
+    fallback_claim: str, claims: dict[str, str]
+) -> None:
     assert caller_without_name_claim(fallback_claim, **claims) == Caller.user(
         "service:app", groups=frozenset({GROUPS["platform"]})
     )
@@ -101,7 +103,9 @@ def test_service_token_whose_subject_is_its_client_keeps_its_roles(fallback_clai
         ({"_claim_names": 7}, ""),
     ],
 )
-async def test_group_overage_marker_in_a_token_is_logged(nodes: Nodes, claims: dict[str, Any], marker: str) -> None:
+async def test_jwt_that_says_its_groups_claim_was_omitted_authenticates_and_logs_the_reason(
+    nodes: Nodes, claims: dict[str, Any], marker: str
+) -> None:
     with capture_logs() as logs:
         assert await caller(nodes.accepting(issuer=GROUPS), id_token(aud="raftmq", groups=None, **claims)) == member()
     assert [(line["user"], marker in line["reason"]) for line in logs] == ([("ada", True)] if marker else [])
@@ -118,7 +122,7 @@ def test_token_roles_add_to_acl_rules_and_yield_to_denials() -> None:
 
 
 @pytest.mark.parametrize("names", [(), ("platform",)])
-def test_every_permission_check_honors_token_roles(names: tuple[str, ...]) -> None:
+def test_every_kind_of_permission_check_grants_access_through_roles_from_jwt_groups(names: tuple[str, ...]) -> None:
     permissions, caller = Permissions((), dict), member(*names)
     assert [
         permissions.may_describe(caller, Resource.GROUP, "billing"),
@@ -129,7 +133,7 @@ def test_every_permission_check_honors_token_roles(names: tuple[str, ...]) -> No
     ] == [bool(names)] * 5
 
 
-def test_the_largest_session_fits_in_a_cookie() -> None:
+def test_login_token_with_the_longest_name_and_most_groups_fits_in_a_browser_cookie() -> None:
     session = Session(SessionKind.OPENID, "x" * USER_BYTES_MAX, 0, 2**40, 2**64 - 1, tuple(range(GROUPS_MAX)))
     signer = SessionSigner(b"secret", "cluster")
     assert signer.read(signer.sign(session)) == session
@@ -205,7 +209,7 @@ async def test_openid_session_gets_its_roles_from_each_nodes_configuration(nodes
         await caller(second, token)
 
 
-def test_openid_session_is_readable_for_logout_without_its_issuer(nodes: Nodes) -> None:
+def test_openid_login_token_still_decodes_on_a_node_without_that_issuer_configured(nodes: Nodes) -> None:
     signed_in = nodes.accepting(issuer=GROUPS).sign_in_by_openid(member(), "issuer", 3600)
     session = nodes.accepting().session(signed_in.token)
     assert (session.name, session.expires_s) == ("ada", signed_in.expires_s)

@@ -116,7 +116,7 @@ def test_node_reloads_its_certificate_only_once_the_key_matches(authority: Autho
 
 
 @pytest.mark.parametrize("allow_anonymous", [False, True])
-def test_a_listener_that_starts_after_the_key_file_broke_gets_the_certificate_in_use(
+def test_tls_context_is_built_from_the_loaded_certificate_after_the_key_file_is_corrupted(
     authority: Authority, tmp_path: Path, allow_anonymous: bool
 ) -> None:
     files = write_node(tmp_path, node_pems(authority, 1))
@@ -137,7 +137,9 @@ def test_certificate_reload_ignores_another_nodes_certificate(authority: Authori
     assert (tls.certificate.subject, len(tls.certificate_watch.problems())) == ("node 1", 1)
 
 
-def test_a_client_sends_its_intermediate_ca_and_no_other(authority: Authority, tmp_path: Path) -> None:
+def test_client_tls_chain_includes_its_own_intermediate_ca_and_no_unrelated_ca(
+    authority: Authority, tmp_path: Path
+) -> None:
     signed = authority.issue("intermediate", (), Use.NODE)
     key = serialization.load_pem_private_key(signed.key, None)
     own = Authority(x509.load_pem_x509_certificate(signed.certificate), key).issue("alice", (), Use.CLIENT)
@@ -146,7 +148,9 @@ def test_a_client_sends_its_intermediate_ca_and_no_other(authority: Authority, t
     assert Credentials(tmp_path / "alice.pem").pems == Pems(others, own.certificate + signed.certificate, own.key)
 
 
-def test_certificate_watch_tracks_each_clients_latest_long_lived_certificate(authority: Authority) -> None:
+def test_expiry_monitor_keeps_each_clients_latest_certificate_and_ignores_short_lived_ones(
+    authority: Authority,
+) -> None:
     watch = CertificateWatch()
     for user, days in (("renewed", 2), ("renewed", 300), ("renewed", 3), ("expiring", 5), ("short-lived", 1)):
         watch.saw_pem(user, authority.issue(user, (), Use.CLIENT, days).certificate)

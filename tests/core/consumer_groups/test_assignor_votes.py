@@ -31,14 +31,14 @@ def test_assignor_is_chosen_by_majority_and_the_newest_member_breaks_ties() -> N
     assert assignors_after(*changes) == [RANGE, RANGE, RANGE, UNIFORM, RANGE]
 
 
-def test_default_assignor_returns_when_the_last_voting_member_leaves() -> None:
+def test_group_reverts_to_the_sticky_assignor_when_the_member_that_requested_range_leaves() -> None:
     assert assignors_after(joining("a"), voting("b", RANGE), Leave("b")) == [STICKY, RANGE, STICKY]
 
 
-def test_members_that_predate_assignor_votes_keep_their_assignor() -> None:
+def test_group_with_members_of_an_older_release_keeps_its_assignor_despite_a_new_request() -> None:
     earlier = joining("a", assignor=RANGE), joining("b", assignor=RANGE)
     assert assignors_after(*earlier, voting("c", STICKY), Leave("c")) == [RANGE] * 4
 
 
-def test_assignor_vote_needs_its_own_command_version() -> None:
+def test_group_join_with_a_preferred_assignor_is_encoded_with_a_newer_command_version() -> None:
     assert version_of(Changes(((GROUP, voting("a", STICKY)),))) == VOTE_VERSION

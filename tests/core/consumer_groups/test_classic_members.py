@@ -23,7 +23,7 @@ def generation(number: int, *names: str) -> SetClassic:
     return SetClassic(classic_from_proto(groups_pb2.ClassicGroup(generation=number, members=members)))
 
 
-def test_classic_members_of_the_current_generation_can_commit_and_rewind():
+def test_classic_kafka_group_member_can_commit_any_offset_only_in_the_current_generation():
     log = Log()
     log.do(generation(3, "a", "b"))
     assert log.do(commit("a", 3, 0, 7)) == [None]

@@ -34,5 +34,7 @@ def reading(*topics: str) -> bytes:
         ([struct.pack(">hih", 0, 1, -1)], True),
     ],
 )
-def test_unparsable_classic_subscription_counts_as_subscribed(metadata: list[bytes], is_read: bool) -> None:
+def test_kafka_member_with_unparsable_subscription_bytes_counts_as_subscribed_to_the_topic(
+    metadata: list[bytes], is_read: bool
+) -> None:
     assert subscribes(members(*metadata), "orders") is is_read

@@ -78,18 +78,20 @@ CLASSIC = commands.classic_from_proto(
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
 )
-def test_consumer_group_command_encoding_is_unchanged(change: commands.Change, body: str) -> None:
+def test_consumer_group_raft_commands_encode_to_and_decode_from_golden_bytes(
+    change: commands.Change, body: str
+) -> None:
     command = commands.Changes((("g", change),))
     assert commands.encode(command).hex() == body
     assert commands.decode(bytes.fromhex(body), commands.version_of(command)) == command
 
 
-def test_the_range_assignor_has_a_version_that_older_nodes_reject() -> None:
+def test_group_join_with_the_range_assignor_round_trips_at_command_version_8() -> None:
     command = commands.Changes((("g", commands.Join(MEMBER, Assignor.RANGE, FACTS)),))
     assert commands.decode(commands.encode(command), 8) == command
 
 
-def test_consumer_group_row_encoding_is_unchanged() -> None:
+def test_stored_consumer_group_offset_and_producer_state_encodes_to_golden_bytes() -> None:
     group = ConsumerGroup("g")
     group.epoch, group.resting_since, group.assignor, group.classic = 4, 5, Assignor.RACK_AWARE, CLASSIC
     group.facts = {topic.name: topic for topic in FACTS}

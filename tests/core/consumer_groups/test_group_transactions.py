@@ -100,7 +100,7 @@ def test_repeated_end_transaction_does_not_affect_the_next_transaction() -> None
     assert committed(log) == {0: 9}, "this one is: its producer stays in its epoch"
 
 
-def test_transactional_offset_commit_waits_for_the_previous_transaction() -> None:
+def test_transactional_offset_commit_raises_not_ready_until_the_previous_transaction_ends() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     assert isinstance(log.refused(commit(1, 5, (0, 11))), NotReady)
@@ -108,7 +108,7 @@ def test_transactional_offset_commit_waits_for_the_previous_transaction() -> Non
     log.do(commit(1, 5, (0, 11)))
 
 
-def test_membership_is_checked_at_offset_commit_not_at_transaction_end() -> None:
+def test_transactional_offsets_need_membership_when_sent_but_apply_after_the_member_expires() -> None:
     log = Log()
     log.do(joining("a"))
     assert isinstance(log.refused(commit(1, 3, (0, 9), member="b", generation=1)), UnknownMember)

@@ -15,7 +15,7 @@ def committed(*positions: tuple[TopicPartition, int]) -> Commit:
     return Commit("", 0, tuple((at, Position(offset)) for at, offset in positions))
 
 
-def test_retention_sees_the_slowest_group_and_readers_without_commits() -> None:
+def test_retention_gets_each_partitions_lowest_group_offset_and_flags_members_without_one() -> None:
     log = Log()
     log.do(committed((key(0), 5), (key(1), 9), (key(0, OTHER), 1)), group="fast")
     log.do(committed((key(0), 3)), group="slow")
@@ -35,7 +35,7 @@ def test_retention_sees_the_slowest_group_and_readers_without_commits() -> None:
     assert consumers_of(groups, set()) == {}
 
 
-def test_unsubscribed_group_keeps_its_offset_but_does_not_count_as_slowest() -> None:
+def test_group_that_unsubscribed_holds_back_retention_but_is_not_named_as_the_slowest() -> None:
     log = Log()
     log.do(committed((key(0, OTHER), 3), (key(1, OTHER), 3)), group="left")
     log.do(committed((key(1, OTHER), 7)), group="slow")
@@ -56,7 +56,7 @@ def test_deleted_group_does_not_hold_back_retention() -> None:
     assert consumers_of(log.machine.groups.values(), {ORDERS.topic_id}) == {key(0): Consumers(5, False, "fast")}
 
 
-def test_merging_two_coordinators_reports_keeps_the_lower_offset() -> None:
+def test_retention_merges_group_offsets_from_two_coordinators_by_keeping_the_lower_one() -> None:
     assert joined(NOBODY, NOBODY) == NOBODY
     assert joined(Consumers(4, False, "a"), Consumers(None, True)) == Consumers(4, True, "a")
     assert joined(Consumers(4, True, "a"), Consumers(2, False, "b")) == Consumers(2, True, "b")

@@ -129,7 +129,7 @@ def test_only_an_empty_group_accepts_non_member_commits_and_resets() -> None:
     assert isinstance(log.refused(DeleteGroup()), UnknownGroup)
 
 
-def test_static_member_takeover_is_deterministic_across_restarts() -> None:
+def test_restored_and_running_group_coordinators_agree_after_a_static_member_is_replaced() -> None:
     """A member may rejoin with another member's instance id, and a restarted replica holds its members in another
     order."""
     log = Log()
@@ -255,7 +255,7 @@ def test_subscription_and_metadata_limits_are_checked_before_proposing(monkeypat
         expect(GROUP, SetOffsets(noted(5, 1).offsets))
 
 
-def test_consumer_group_state_is_restored_exactly_from_its_rows() -> None:
+def test_consumer_group_state_is_restored_exactly_from_its_incremental_snapshot() -> None:
     log = Log()
     log.do(joining("a", instance_id="i"))
     log.do(joining("b"))
@@ -289,14 +289,14 @@ def test_consumer_group_state_is_restored_exactly_from_its_rows() -> None:
         (StateKind.COMMITTED_OFFSET, b"\0", b""),
     ],
 )
-def test_corrupt_consumer_group_rows_are_rejected_on_restore(row: tuple[StateKind, bytes, bytes]) -> None:
+def test_restoring_a_corrupt_consumer_group_snapshot_raises_corrupt_state(row: tuple[StateKind, bytes, bytes]) -> None:
     applied = Log()
     applied.do(joining("a"))
     with pytest.raises(CorruptState):
         GroupsMachine().restore([applied.machine.all_rows()[0], row])
 
 
-def test_trim_of_the_groups_log_only_moves_its_start_forward() -> None:
+def test_truncating_the_consumer_group_raft_log_never_moves_its_start_index_back() -> None:
     log = Log()
     log.do(joining("a"))
     machine = log.machine
@@ -310,7 +310,7 @@ UNKNOWN_VERSION = 99
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"", b"\x1a\x02\x0a\x00", b"\xa0\x06\x01"])
-def test_undecodable_group_command_is_a_poison_entry_and_changes_nothing(body: bytes) -> None:
+def test_undecodable_consumer_group_raft_entry_raises_and_leaves_the_state_unchanged(body: bytes) -> None:
     log = Log()
     log.do(joining("a"))
     before = log.machine.all_rows()

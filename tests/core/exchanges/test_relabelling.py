@@ -33,7 +33,7 @@ def after(image: MetadataImage, events: Iterable[Event]) -> MetadataImage:
 IMAGE = after(MetadataImage(), [ExchangeDeclared("e", ExchangeKind.FANOUT, label="old"), BindingAdded("e", OLD)])
 
 
-def test_second_of_two_concurrent_exchange_relabels_is_rejected() -> None:
+def test_exchange_metadata_compare_and_set_is_idempotent_and_rejects_a_stale_old_value() -> None:
     image = after(IMAGE, relabel_exchange(IMAGE, "e", "old", "new"))
     assert (image.exchanges["e"].label, list(image.exchanges["e"].bindings)) == ("new", [OLD])
     assert relabel_exchange(image, "e", "old", "new") == []
@@ -41,7 +41,7 @@ def test_second_of_two_concurrent_exchange_relabels_is_rejected() -> None:
         relabel_exchange(image, "e", "old", "third")
 
 
-def test_second_of_two_concurrent_binding_replacements_is_rejected() -> None:
+def test_replacing_a_binding_is_idempotent_and_fails_if_it_was_replaced_by_another() -> None:
     image = after(IMAGE, rebind(IMAGE, "e", OLD, NEW))
     assert (list(image.exchanges["e"].bindings), image.binding_count) == ([NEW], 1)
     assert rebind(image, "e", OLD, NEW) == rebind(image, "e", NEW, NEW) == []
@@ -49,7 +49,7 @@ def test_second_of_two_concurrent_binding_replacements_is_rejected() -> None:
         rebind(image, "e", OLD, THIRD)
 
 
-def test_sns_labels_may_be_longer_and_need_a_newer_cluster_version() -> None:
+def test_sns_metadata_on_an_exchange_may_exceed_the_size_limit_and_needs_cluster_version_12() -> None:
     long = "x" * (LABEL_BYTES_MAX + 1)
     with pytest.raises(InvalidArgument):
         relabel_exchange(IMAGE, "e", "old", long)

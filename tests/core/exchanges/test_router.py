@@ -57,7 +57,7 @@ def test_alternate_exchange_is_used_when_no_binding_matches() -> None:
     assert found.route("in", "other").steps == (Step("in", (), "spare"), Step("spare", (lost,)))
 
 
-def test_alternate_exchange_is_skipped_when_a_binding_leads_to_a_dead_end() -> None:
+def test_alternate_exchange_is_not_used_if_a_bound_exchange_matches_but_routes_nowhere() -> None:
     routed = router(
         exchange("in", to_exchange("dead end"), alternate="spare"),
         exchange("dead end", kind=TOPIC),
@@ -138,7 +138,7 @@ def test_router_agrees_with_a_naive_graph_traversal(
     assert len(set(routed.topics)) == len(routed.topics)
 
 
-def test_routing_to_an_sns_filter_or_envelope_binding_is_rejected() -> None:
+def test_native_publish_that_routes_to_a_binding_with_sns_settings_is_rejected() -> None:
     routing = router(
         exchange("in", to_topic("x"), to_exchange("sns", "orders"), kind=DIRECT),
         exchange("sns", to_topic("y"), Binding(topic="z", label=f"{SNS}{{}}")),

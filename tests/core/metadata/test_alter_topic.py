@@ -132,7 +132,7 @@ def test_altering_an_unknown_topic_is_rejected() -> None:
         alter_topic(IMAGE, AlterTopic("nope"), POLICY)
 
 
-def test_altering_a_legacy_topic_gives_it_the_default_message_id_window() -> None:
+def test_altering_a_topic_without_a_deduplication_window_gives_it_the_default_window() -> None:
     settings = replace(BEFORE.settings, message_id_window_ms=0, message_id_window_count=0)
     old = replace(IMAGE, topics={"t": replace(BEFORE, settings=settings)})
     [event] = alter_topic(old, AlterTopic("t", {"retention_ms": 5}), POLICY)

@@ -81,7 +81,7 @@ def test_balance_gives_a_new_node_a_share_of_every_topic(busy_size, others, othe
     assert plan(apply_plan(image, planned), measured) == BALANCED
 
 
-def test_balance_skips_drained_and_fenced_nodes() -> None:
+def test_replica_rebalance_plan_moves_nothing_to_an_offline_or_decommissioning_node() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2)] * 6, (1, 3))
     assert {int(move.target.node) for move in plan(image).moves} == {3, 4}
     without = image.replay(NodeFenced(NodeId(4)))
@@ -167,7 +167,9 @@ def crowding(image: MetadataImage, partition: PartitionRecord) -> int:
 
 @settings(max_examples=300, deadline=None)
 @given(clusters())
-def test_one_balance_plan_balances_any_cluster(given_cluster: tuple[MetadataImage, Measurements]) -> None:
+def test_replica_rebalance_plan_for_a_random_cluster_leaves_nothing_for_a_second_plan(
+    given_cluster: tuple[MetadataImage, Measurements],
+) -> None:
     image, measured = given_cluster
     planned = plan(image, measured)
     assert len({(move.group, move.source) for move in planned.moves}) == len(planned.moves), "a replica moves once"

@@ -45,7 +45,9 @@ def next_moves(image: MetadataImage) -> list[MoveBegun]:
     return [move for move in moves if isinstance(move, MoveBegun)]
 
 
-def test_drain_waits_for_an_incoming_replica_and_then_moves_it_away(moving: MetadataImage) -> None:
+def test_node_decommission_waits_for_an_incoming_replica_move_then_moves_that_replica_away(
+    moving: MetadataImage,
+) -> None:
     image = drained(moving)
     assert cluster_operations.left(image, draining(image)), "it is not over before that one has gone too"
     assert not cluster_operations.next_moves(image, draining(image))
@@ -72,7 +74,7 @@ def in_sync(image: MetadataImage) -> dict[GroupId, list[NodeId]]:
     }
 
 
-def test_unmovable_partition_does_not_block_the_rest_of_a_drain() -> None:
+def test_node_decommission_moves_other_replicas_while_one_partition_has_no_target_node() -> None:
     image = cluster(4)
     for name, replicas in (("everywhere", 4), ("orders", 2)):
         image = replayed(image, topics.create_topic(image, CreateTopic(name, 4, replicas), POLICY))
@@ -85,7 +87,9 @@ def test_unmovable_partition_does_not_block_the_rest_of_a_drain() -> None:
 
 
 @pytest.mark.parametrize(("small", "unknown"), [(0, 0), (5, 10), (50, 0)])
-def test_drain_limits_concurrent_moves_of_large_and_small_replicas_separately(small: int, unknown: int) -> None:
+def test_node_decommission_limits_concurrent_moves_of_large_and_small_replicas_separately(
+    small: int, unknown: int
+) -> None:
     image = cluster(3)
     image = replayed(image, topics.create_topic(image, CreateTopic("orders", 60, 3), POLICY))
     image = replayed(image, [registration(4)])

@@ -42,7 +42,7 @@ def deleted(image: MetadataImage, protocol: str) -> MetadataImage:
         (TopicSettings(), ["workers"], "kafka", None),
     ],
 )
-def test_queue_deletion_keeps_the_groups_of_other_protocols(
+def test_deleting_a_queue_via_one_protocol_keeps_the_topic_if_another_protocol_consumes_it(
     settings: TopicSettings, groups: list[str], protocol: str, left: list[str] | None
 ) -> None:
     image = deleted(with_topic(settings, **dict.fromkeys(groups, QueueSettings())), protocol)
@@ -51,7 +51,7 @@ def test_queue_deletion_keeps_the_groups_of_other_protocols(
         assert cross_protocol_queues.delete_topic(image, "orders", protocol) == [], "a retry changes nothing"
 
 
-def test_queue_deletion_keeps_a_topic_retained_for_consumer_groups() -> None:
+def test_deleting_an_sqs_queue_keeps_its_topic_if_retention_is_set_to_all_groups() -> None:
     assert "orders" in deleted(with_topic(OF_SQS, sqs=QueueSettings(retention="all_groups")), "sqs").topics
 
 
@@ -70,7 +70,7 @@ def test_deleting_an_sqs_queue_removes_its_sns_subscriptions(groups: list[str], 
 
 
 @given(st.text(max_size=20) | st.sampled_from(["[1]", "null", '{"is_own":"yes"}', "[" * 5_000]))
-def test_queue_deletion_keeps_a_topic_with_unreadable_sqs_settings(label: str) -> None:
+def test_deleting_an_sqs_queue_keeps_its_topic_if_the_stored_sqs_settings_are_unparsable(label: str) -> None:
     assert "orders" in deleted(with_topic(TopicSettings(sqs_settings=label), sqs=QueueSettings()), "sqs").topics
 
 

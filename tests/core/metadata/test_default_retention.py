@@ -26,7 +26,7 @@ POLICY = TopicPolicy(retention_ms=1_000)
         ({"settings": TopicSettings(cleanup_policy="compact_delete")}, 0),
     ],
 )
-def test_default_retention_applies_only_to_plain_topics_without_their_own(
+def test_default_retention_skips_queues_compacted_topics_and_topics_with_explicit_retention(
     fields: dict[str, Any], retention_ms: int
 ) -> None:
     image = cluster(3)

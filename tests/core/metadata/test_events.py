@@ -228,7 +228,7 @@ def test_metadata_event_encoding_is_unchanged(event: Event, body: str) -> None:
 
 
 @pytest.mark.parametrize("version", [0, VERSION + 1])
-def test_unknown_metadata_event_version_is_a_poison_entry(version: int) -> None:
+def test_decoding_a_metadata_event_of_an_unknown_version_raises_a_fatal_error(version: int) -> None:
     with pytest.raises(PoisonEntry, match=message("metadata-events-have-version", version=version)):
         decode(encode([TopicDeleted(1)]), version)
 
@@ -244,6 +244,6 @@ def test_unknown_metadata_event_version_is_a_poison_entry(version: int) -> None:
         b"\x0a\x08\xa2\x01\x05\x0a\x01x\x10\x7f",  # an exchange of a later kind
     ],
 )
-def test_undecodable_metadata_event_is_a_poison_entry(body: bytes) -> None:
+def test_decoding_corrupt_metadata_event_bytes_raises_a_fatal_error(body: bytes) -> None:
     with pytest.raises(PoisonEntry):
         decode(body, VERSION)

@@ -230,7 +230,7 @@ def test_deleting_a_topic_removes_its_bindings() -> None:
     ],
     ids=str,
 )
-def test_inconsistent_exchange_event_is_a_poison_entry(event: Event) -> None:
+def test_replaying_an_exchange_event_that_contradicts_the_metadata_raises_a_fatal_error(event: Event) -> None:
     image = bound(IMAGE, "direct", Binding(topic="orders", routing_key="there already"))
     with pytest.raises(PoisonEntry):
         image.replay(event)
@@ -245,7 +245,7 @@ def test_metadata_digest_covers_exchanges_and_bindings() -> None:
 # -- labels, and many ------------------------------------------------------------------------------------------------
 
 
-def test_labels_distinguish_bindings_and_unbind_without_one_matches_any() -> None:
+def test_bindings_that_differ_only_in_label_coexist_and_unbind_without_a_label_removes_all() -> None:
     plain, one, two = (Binding(topic="orders", routing_key="a", label=label) for label in ("", "1", "2"))
     other = Binding(topic="orders", routing_key="b", label="1")
     image = bound(bound(IMAGE, "direct", one), "topic", one, plain, two, other, one)

@@ -71,11 +71,11 @@ def nodes(*versions: int) -> MetadataImage:
         (PartitionsAdded(1, (), 5), 8),
     ],
 )
-def test_each_metadata_event_needs_its_cluster_version(event: Any, version: int) -> None:
+def test_each_metadata_event_type_maps_to_its_minimum_cluster_version(event: Any, version: int) -> None:
     assert feature_gates.needed_for(event) == version
 
 
-def test_supported_feature_raises_the_cluster_version_before_its_event() -> None:
+def test_using_a_feature_that_all_nodes_support_first_raises_the_cluster_version() -> None:
     image = nodes(2, 2)
     assert feature_gates.allowed(image, MEMBERS, [CREATED]) == [CREATED]
     decided: list[Event] = [CREATED, EXCHANGE]
@@ -91,7 +91,7 @@ def test_cluster_too_old_error_names_the_outdated_nodes() -> None:
     assert feature_gates.allowed(nodes(2, 1, 1), MEMBERS, [CREATED]) == [CREATED]
 
 
-def test_new_feature_waits_for_an_unregistered_member() -> None:
+def test_version_gated_feature_raises_not_ready_until_every_member_node_has_registered() -> None:
     with pytest.raises(NotReady, match=message("node-has-yet-to-register", nodes=2)):
         feature_gates.allowed(nodes(2), MEMBERS, [EXCHANGE])
     assert not feature_gates.common(nodes(2), MEMBERS)
@@ -118,7 +118,7 @@ def test_new_cluster_uses_its_highest_common_version_immediately() -> None:
     assert feature_gates.allowed(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
 
 
-def test_upgrade_holds_the_cluster_version_for_the_longest_downgrade_window() -> None:
+def test_cluster_version_is_not_raised_after_an_upgrade_until_the_downgrade_window_ends() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, 0) == Hold(6, WEEK)
     assert feature_gates.hold(upgraded, MEMBERS, WINDOWS, WEEK - 1) == Hold(6, 1)
@@ -127,7 +127,7 @@ def test_upgrade_holds_the_cluster_version_for_the_longest_downgrade_window() ->
     assert feature_gates.hold(half, MEMBERS, WINDOWS, 0) is None
 
 
-def test_cluster_version_is_held_by_a_manual_setting_or_an_offline_node() -> None:
+def test_cluster_version_is_not_auto_raised_while_a_node_opts_out_or_is_offline() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert feature_gates.hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(
         6, None, held_by=(NodeId(1),)
@@ -190,7 +190,7 @@ def test_cluster_version_waits_for_a_repaired_node_to_register_again() -> None:
     assert feature_gates.common(image, MEMBERS) == 2
 
 
-def test_version_status_lists_an_unregistered_initial_member() -> None:
+def test_cluster_version_status_lists_a_member_node_that_has_not_registered_yet() -> None:
     assert feature_gates.standing(nodes(2), MEMBERS) == VersionStatus(1, 2, (), (NodeId(2),))
 
 

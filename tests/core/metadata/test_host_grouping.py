@@ -115,37 +115,37 @@ def test_random_cluster_operations_keep_replicas_on_different_hosts(seed: int) -
 
 
 @pytest.mark.parametrize("racks", ["", "aaa", "abc"])
-def test_replicas_and_leaders_spread_evenly_over_the_processes(racks: str) -> None:
+def test_replicas_and_leaders_spread_evenly_over_the_broker_processes_of_multi_process_hosts(racks: str) -> None:
     assert loads(create(cluster(4, 4, 4, racks=racks), CreateTopic("t", 24))) == {(6, 2)}
 
 
 @pytest.mark.parametrize("racks", ["", "abc"])
-def test_balance_gives_new_processes_their_share_of_replicas(racks: str) -> None:
+def test_replica_rebalance_gives_broker_processes_added_to_each_host_an_equal_share(racks: str) -> None:
     image = create(cluster(1, 1, 1, racks=racks), CreateTopic("t", 24))
     image = replayed(image, [process(node, one.rack) for node, one in cluster(4, 4, 4, racks=racks).nodes.items()])
     assert loads(balanced(image, Random(0))) == {(6, 2)}
 
 
-def test_offline_host_still_gets_its_replica_of_a_new_topic() -> None:
+def test_new_topic_gets_replicas_on_one_offline_host_of_three_but_fails_with_two_offline() -> None:
     image = create(fence(cluster(2, 2, 2), [3, 1003]), CreateTopic("t", 4))
     assert {replicas for replicas, _ in loads(image)} == {2}
     with pytest.raises(NotEnoughReplicas):
         create(fence(image, [2, 1002]), CreateTopic("u", 1))
 
 
-def test_processes_do_not_count_towards_the_replication_factor() -> None:
+def test_replication_factor_3_is_rejected_on_two_hosts_with_several_broker_processes_each() -> None:
     with pytest.raises(PreconditionFailed, match=message("only-are-registered", hosts=2)):
         create(cluster(4, 4), CreateTopic("t", 1, 3))
 
 
-def test_topics_with_the_same_leader_host_spread_over_its_processes() -> None:
+def test_topics_created_with_the_same_leader_host_are_led_by_different_broker_processes() -> None:
     image = cluster(3, 3, 3)
     for name in "abc":
         image = create(image, CreateTopic(name, 1, leader=2))
     assert {partition.replicas[0].node for _, partition in image.partitions()} == {2, 1002, 2002}
 
 
-def test_explicit_assignments_and_moves_must_use_different_hosts() -> None:
+def test_manual_replica_assignment_or_move_that_puts_two_replicas_on_one_host_is_rejected() -> None:
     with pytest.raises(InvalidArgument, match=message("must-be-on-different-hosts")):
         create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1001, 2]]))
     image = create(cluster(2, 2, 2), CreateTopic("t", 1, assignments=[[1, 1002, 3]]))
@@ -154,7 +154,7 @@ def test_explicit_assignments_and_moves_must_use_different_hosts() -> None:
     assert cluster_operations.move_replica(image, "t", 0, NodeId(1), NodeId(1001), healthy(image), 0)
 
 
-def test_host_is_drained_readded_and_removed_with_all_its_processes() -> None:
+def test_decommissioning_readding_or_removing_a_host_applies_to_all_its_broker_processes() -> None:
     image = drained(create(cluster(2, 2, 2, 2), CreateTopic("t", 8)), 4).replay(process(2004))
     assert {node for node, known in image.nodes.items() if known.leaving} == {4, 1004, 2004}
     assert not image.loads.keys() & {4, 1004}
@@ -168,7 +168,7 @@ def test_host_is_drained_readded_and_removed_with_all_its_processes() -> None:
         nodes.register_node(replayed(removed, cluster_operations.ended(removed, 2, 0)), process(3004))
 
 
-def test_one_of_three_hosts_cannot_be_drained_but_one_of_its_processes_can() -> None:
+def test_decommissioning_one_of_three_hosts_fails_but_one_of_its_broker_processes_succeeds() -> None:
     image = create(cluster(2, 2, 2), CreateTopic("t", 4))
     with pytest.raises(PreconditionFailed, match=message("only-nodes-would-remain", staying=2)):
         drained(image, 1)
@@ -181,12 +181,12 @@ def test_partition_recreated_after_data_loss_uses_distinct_hosts() -> None:
     expect_apart(replayed(image, events))
 
 
-def test_a_process_keeps_its_host_when_its_disk_is_declared_lost() -> None:
+def test_extra_broker_process_keeps_its_parent_node_after_its_disk_is_declared_lost() -> None:
     image = cluster(2, 2, 2)
     assert replayed(image, cluster_operations.give_up(image, [replica(1001)], {}, 0)).nodes[NodeId(1001)].parent == 1
 
 
-def test_a_repair_covers_the_processes_that_have_lost_their_disk() -> None:
+def test_repairing_a_host_starts_an_operation_only_for_broker_processes_with_a_new_disk() -> None:
     image = create(cluster(3, 1, 1), CreateTopic("t", 3))
     answered = {NodeId(1): replica(1)} | {NodeId(n): ReplicaId(NodeId(n), StoreId(7)) for n in (1001, 2001)}
     image = replayed(image, cluster_operations.repair_host(image, NodeId(1), answered, healthy(image), 0))
@@ -194,7 +194,9 @@ def test_a_repair_covers_the_processes_that_have_lost_their_disk() -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [({1, 2, 3}, {1, 2, 3}), ({1002}, {1, 1002, 3})])
-def test_each_host_has_at_most_one_voter(before: set[int], after: set[int]) -> None:
+def test_controller_quorum_plan_picks_at_most_one_voter_per_multi_process_host(
+    before: set[int], after: set[int]
+) -> None:
     image = cluster(4, 4, 4)
     everyone, voters = frozenset(known.id for known in image.nodes.values()), frozenset(map(replica, before))
     membership = Membership(voters, learners=everyone - voters)
@@ -202,14 +204,14 @@ def test_each_host_has_at_most_one_voter(before: set[int], after: set[int]) -> N
     assert {voter.node for voter in planned.voters} == after
 
 
-def test_a_process_registers_after_its_host_and_never_changes_hosts() -> None:
+def test_extra_broker_process_cannot_register_before_its_parent_node_or_change_its_parent() -> None:
     with pytest.raises(NotReady, match=message("node-must-register-before", parent=2)):
         nodes.register_node(cluster(1), process(1002))
     with pytest.raises(PreconditionFailed, match="must stay a process of node 1"):
         nodes.register_node(cluster(2), replace(process(1001), parent=NodeId(0)))
 
 
-def test_a_process_cannot_register_while_nodes_can_be_downgraded() -> None:
+def test_registering_an_extra_broker_process_at_cluster_version_12_raises_cluster_too_old() -> None:
     image = cluster(1).replay(ClusterVersionRaised(12))
     with pytest.raises(ClusterTooOld):
         feature_gates.allowed(image, [replica(1)], nodes.register_node(image, process(1001)))

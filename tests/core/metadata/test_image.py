@@ -27,13 +27,13 @@ from raftmq.settings import QueueSettings, TopicSettings
 from tests.support.metadata.image import added, created, image_of, registered, replica
 
 
-def test_initial_metadata_image_is_empty() -> None:
+def test_initial_cluster_metadata_has_no_nodes_or_topics_and_its_id_counters_start_at_1() -> None:
     image = MetadataImage()
     assert (image.version, image.nodes, image.topics, image.groups) == (0, {}, {}, {})
     assert (image.next_group_id, image.next_topic_id, image.next_producer_id, image.cluster_version) == (1, 1, 1, 1)
 
 
-def test_registered_node_appears_in_the_metadata_image() -> None:
+def test_node_registration_event_adds_the_nodes_addresses_and_rack_to_the_cluster_metadata() -> None:
     image = image_of(registered(4, rack="r1"))
     assert image.nodes == {
         4: NodeRecord(replica(4), BootCount(1), "host", 9401, "peer", 9501, 9601, "r1", 1, False),
@@ -77,7 +77,7 @@ def test_assignment_change_replaces_one_partitions_replicas() -> None:
     ]
 
 
-def test_image_tracks_the_next_producer_id_and_the_cluster_version() -> None:
+def test_metadata_events_advance_the_next_producer_id_and_the_cluster_version() -> None:
     image = image_of(ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000), ClusterVersionRaised(3))
     assert (image.next_producer_id, image.cluster_version) == (1001, 3)
 
@@ -95,7 +95,7 @@ def test_adding_partitions_keeps_the_existing_ones() -> None:
     assert image.replay(TopicDeleted(1)).groups == before.replay(TopicDeleted(1)).groups
 
 
-def test_metadata_image_is_immutable() -> None:
+def test_cluster_metadata_is_immutable_and_replaying_an_event_returns_a_changed_copy() -> None:
     before = image_of(registered(1), created(1, "a", 1))
     copy = (dict(before.nodes), dict(before.topics), dict(before.groups), before.digest())
     for event in (registered(2), NodeFenced(NodeId(1)), created(2, "b", 3), TopicDeleted(1)):
@@ -133,7 +133,7 @@ def test_metadata_image_is_immutable() -> None:
         AssignmentChanged(GroupId(1), ()),
     ],
 )
-def test_inconsistent_metadata_event_is_a_poison_entry(event: Event) -> None:
+def test_replaying_a_node_or_topic_event_that_contradicts_the_metadata_raises_a_fatal_error(event: Event) -> None:
     image = image_of(registered(1), created(1, "a", 1))
     with pytest.raises(PoisonEntry):
         image.replay(event)

@@ -23,7 +23,7 @@ class Key(int):
     __eq__ = int.__eq__
 
 
-def test_shared_map_changes_and_diffs_touch_only_the_changed_keys() -> None:
+def test_immutable_map_update_and_diff_hash_only_a_few_of_1000_keys() -> None:
     known = SharedMap({Key(number): str(number) for number in range(1_000)})
     Key.hashed = 0
     fewer = without(with_changes(known, {Key(1_000): "new"}), [Key(0), Key(7_777)])
@@ -32,7 +32,9 @@ def test_shared_map_changes_and_diffs_touch_only_the_changed_keys() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_version_of_a_shared_map_matches_a_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_version_of_an_immutable_map_matches_a_dict_under_random_changes(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(immutable_maps, "REMEMBERED", 30)
     rng = Random(seed)
     versions: list[tuple[Mapping[int, str], dict[int, str]]] = [(SharedMap(), {})]
@@ -53,7 +55,7 @@ def test_every_version_of_a_shared_map_matches_a_dict(seed: int, monkeypatch: py
     assert all(list(shared.items()) == list(plain.items()) for shared, plain in versions)
 
 
-def test_shared_map_lists_touched_keys_in_order_of_last_change() -> None:
+def test_immutable_map_lists_the_keys_changed_since_an_ancestor_in_order_of_last_change() -> None:
     first = SharedMap({"a": 1})
     last = with_changes(without(with_changes(first, {"b": 2, "c": 3}), ["a", "b"]), {"b": 4})
     assert touched(first, last) == ["c", "a", "b"]

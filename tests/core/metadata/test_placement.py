@@ -40,7 +40,7 @@ def leader_counts(assignments: list[Assignment]) -> Counter[ReplicaId]:
     return Counter(replicas[0] for replicas in assignments)
 
 
-def test_three_nodes_lead_one_partition_each() -> None:
+def test_placing_three_partitions_on_three_nodes_gives_each_node_one_leader() -> None:
     assert numbers(place([node(1), node(2), node(3)], 3, 3, {})) == [[1, 2, 3], [2, 1, 3], [3, 1, 2]]
 
 
@@ -166,6 +166,8 @@ def test_placement_does_not_depend_on_the_hash_seed() -> None:
 @pytest.mark.parametrize(
     ("wanted", "expected"), [(2, [2, 1, 3]), (4, [4, 2, 3]), (5, [5, 1, 2]), (6, [1, 2, 3]), (0, [1, 2, 3])]
 )
-def test_requested_live_node_becomes_leader_without_losing_rack_spread(wanted: int, expected: list[int]) -> None:
+def test_placement_makes_a_requested_live_node_the_leader_and_keeps_replicas_across_racks(
+    wanted: int, expected: list[int]
+) -> None:
     nodes = [node(1, "a"), node(2, "b"), node(3, "c"), node(4, "a"), node(5, "d"), node(6, "a", fenced=True)]
     assert numbers(led_by(wanted, nodes, [tuple(one.id for one in nodes[:3])])) == [expected]

@@ -102,32 +102,34 @@ def test_policy_gives_the_same_settings_as_the_merged_queue_arguments() -> None:
 @pytest.mark.parametrize(
     "own, given", [({}, {"overflow": "reject-publish"}), ({"x-overflow": "reject-publish-dlx"}, {})]
 )
-def test_zero_max_length_policy_with_reject_publish_keeps_messages(own: dict[str, Any], given: dict[str, Any]) -> None:
+def test_max_length_0_policy_with_reject_publish_blocks_publishers_and_sets_no_message_ttl(
+    own: dict[str, Any], given: dict[str, Any]
+) -> None:
     before = group_settings(Declaration("q", arguments=own))
     settings = effective_settings("q", before, {"max-length": 0, **given}, own)
     assert (settings.message_ttl_ms, settings.depth.holds_back) == (0, True)
 
 
-def test_a_dead_letter_policy_drops_nothing_from_a_group_with_its_own_dead_letter_topic() -> None:
+def test_queue_keeps_its_own_dead_letter_topic_under_a_policy_with_a_dead_letter_exchange() -> None:
     given = {"message-ttl": 5, "max-length": 5, "dead-letter-exchange": "dlx"}
     settings = effective_settings("q", QueueSettings(dead_letter_topic="own"), given, None)
     assert (settings.at_expiry, settings.at_overflow) == ("park", "park")
     assert (settings.dead_letter_topic, settings.dead_letter_exchange) == ("own", "")
 
 
-def test_transient_queues_get_the_default_exchange_under_its_amqp_name() -> None:
+def test_policy_dead_letter_exchange_amq_default_becomes_the_empty_exchange_name() -> None:
     given = {"dead-letter-exchange": "amq.default", "dead-letter-routing-key": "dead"}
     assert effective_arguments({}, given)["x-dead-letter-exchange"] == ""
 
 
-def test_expires_policy_spares_a_queue_retained_for_consumer_groups() -> None:
+def test_expires_policy_does_not_apply_to_a_queue_whose_retention_is_all_groups() -> None:
     image = queue_under(policy("idle", "", {"expires": 5}))
     assert image.topics["q"].unused_ms == 5
     image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
     assert replayed(image, updates(image, ["q"])).topics["q"].unused_ms == 0
 
 
-def test_a_mirrored_topic_gets_its_policy_only_when_it_is_promoted() -> None:
+def test_queue_policy_applies_to_a_mirror_topic_only_after_the_mirror_is_promoted() -> None:
     image = queue_under(policy("short", "", {"message-ttl": 5})).replay(MirrorSourceSet(1, "source"))
     image = replayed(image, updates(image, ["q"]))
     assert image.topics["q"].policy is None
@@ -146,12 +148,12 @@ def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> Metad
     return replayed(image, updates(image, ["q"]))
 
 
-def test_policy_matches_the_topic_name_not_a_forged_amqp_name() -> None:
+def test_policy_pattern_matches_the_topic_name_not_the_queue_name_in_its_amqp_settings() -> None:
     image = queue_under(policy("other", "^other$", {"message-ttl": 1}), label=Declaration("other").label)
     assert image.topics["q"].policy is None
 
 
-def test_policy_cannot_be_used_to_bypass_the_delete_permission() -> None:
+def test_adopting_a_policys_ttl_or_switching_to_an_expiring_queue_type_counts_as_deletion() -> None:
     image = queue_under(
         policy("ttl", "", {"message-ttl": 5}), policy("quorum", "", {"expires": 1}, apply_to="quorum_queues")
     )
@@ -202,6 +204,6 @@ def test_a_policy_sets_the_alert_threshold_of_queues_that_keep_the_default(own_m
     assert settings.alert_after_ms == expected_ms
 
 
-def test_only_a_policy_with_an_alert_threshold_needs_the_cluster_version_for_it() -> None:
+def test_policy_with_alert_after_needs_a_newer_cluster_version_than_a_max_length_policy() -> None:
     needed = [feature_gates.needed_for(policy("p", "", {key: 1})) for key in ("max-length", "alert-after")]
     assert needed == [feature_gates.POLICIES, feature_gates.ALERT_THRESHOLDS]

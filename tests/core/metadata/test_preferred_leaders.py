@@ -50,7 +50,9 @@ def test_no_leadership_transfer_when_all_leaders_are_preferred() -> None:
 
 
 @pytest.mark.parametrize(("limit", "expected"), [(0, []), (1, [TO_2]), (2, [TO_2, TO_3])])
-def test_leadership_transfers_are_capped_by_the_limit(limit: int, expected: list[Transfer]) -> None:
+def test_preferred_leader_election_plans_no_more_transfers_than_the_given_limit(
+    limit: int, expected: list[Transfer]
+) -> None:
     assert plan_transfers(IMAGE, SKEWED, IN_SYNC, OLD_ENOUGH, limit=limit) == expected
 
 

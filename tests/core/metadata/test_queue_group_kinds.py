@@ -95,7 +95,9 @@ def may_hold_back_producers(group: QueueSettings) -> bool:
         may_hold_back_producers,
     ],
 )  # fmt: skip
-def test_queue_group_can_affect_its_topic_but_a_share_group_cannot(power: Callable[[QueueSettings], bool]) -> None:
+def test_queue_group_affects_its_topics_policy_deletion_and_retention_but_share_group_not(
+    power: Callable[[QueueSettings], bool],
+) -> None:
     assert (power(QueueSettings(kind="queue")), power(QueueSettings(kind="share"))) == (True, False)
 
 
@@ -111,7 +113,7 @@ OF_SHARE_GROUP = QueueSettings(attempts_max=0, deliveries_max=5, at_end="drop")
         (replace(OF_SHARE_GROUP, retention="delete_on_ack"), ("orders",), "queue"),
     ],
 )
-def test_stored_groups_get_their_kind_when_the_cluster_version_rises(
+def test_cluster_version_upgrade_marks_each_existing_queue_group_as_queue_or_share_kind(
     settings: QueueSettings, topics: tuple[str, ...], kind: str
 ) -> None:
     image = replace(with_topic(TopicSettings(), billing=settings), cluster_version=GROUP_KINDS - 1)
@@ -124,7 +126,7 @@ def test_stored_groups_get_their_kind_when_the_cluster_version_rises(
     assert bool(group.settings.max_depth_records) == bool(raised.topics["orders"].policy) == (kind == "queue")
 
 
-def test_group_kinds_idle_expiry_and_colon_names_need_a_cluster_version() -> None:
+def test_share_group_kind_idle_expiry_and_colons_in_group_names_need_newer_cluster_versions() -> None:
     events = QueueGroupSet(1, 1, "billing", QueueSettings(kind="share")), ShareGroupSet("billing", True, idle_ms=1)
     assert [needed_for(event) for event in events] == [GROUP_KINDS] * 2
     assert needed_for(QueueGroupSet(1, 1, "orders:prod", PLAIN)) == GROUP_COLONS

@@ -68,7 +68,7 @@ def test_queue_group_is_created_altered_and_deleted_without_reusing_its_id() -> 
     assert groups.set(replace(WISH, topic="failed"))[0].id == 3, "another topic's group of the same name is another one"
 
 
-def test_only_new_leaves_an_existing_queue_group_unchanged() -> None:
+def test_creating_a_queue_group_only_if_absent_leaves_an_existing_one_unchanged() -> None:
     groups = Groups()
     groups.set(replace(WISH, settings=replace(SETTINGS, drain_per_s=5)))
     assert groups.set(replace(WISH, only_new=True)) == []
@@ -155,7 +155,7 @@ def test_cycle_of_dead_letter_topics_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("change", [{"ordered_by_key": True}, {"fair_by": "key"}])
-def test_key_ordering_and_fair_by_cannot_be_altered(change: Any) -> None:
+def test_altering_a_queue_groups_key_ordering_or_fairness_key_is_rejected(change: Any) -> None:
     groups = Groups()
     groups.set(WISH)
     with pytest.raises(InvalidArgument):
@@ -171,7 +171,9 @@ def test_key_ordering_and_fair_by_cannot_be_altered(change: Any) -> None:
         QueueGroupDeleted(2),
     ],
 )
-def test_inconsistent_queue_group_event_is_a_poison_entry(event: QueueGroupEvent) -> None:
+def test_replaying_a_queue_group_event_that_contradicts_the_metadata_raises_a_fatal_error(
+    event: QueueGroupEvent,
+) -> None:
     groups = Groups()
     groups.set(WISH)
     with pytest.raises(PoisonEntry):
@@ -202,7 +204,7 @@ def test_queue_group_settings_round_trip(settings: QueueSettings) -> None:
 
 
 @pytest.mark.parametrize("field", ["start", "ordering", "at_end", "retention"])
-def test_unknown_queue_group_setting_value_is_a_poison_entry(field: str) -> None:
+def test_decoding_a_queue_group_event_with_an_unknown_enum_value_raises_a_fatal_error(field: str) -> None:
     record = storage_pb2.MetadataRecord.FromString(encode([QueueGroupSet(1, TOPIC, "workers", SETTINGS)]))
     setattr(record.events[0].queue_group_set, field, 99)
     with pytest.raises(PoisonEntry, match=message("has-setting-that-this-release-does", owner="a queue group")):

@@ -134,7 +134,7 @@ def records_in(value: Any) -> Iterator[Any]:
             yield from records_in(item)
 
 
-def test_sample_history_sets_every_field_of_the_metadata_image() -> None:
+def test_metadata_snapshot_test_events_cover_every_event_type_and_every_metadata_field() -> None:
     """A new field fails here until `HISTORY` sets it, and then fails the test above until the rows store it. Settings
     are stored as in events, which ``tests/test_settings.py`` checks for each setting."""
     assert {type(event) for event in (*HISTORY, *LATER_EVENTS)} == set(events._CLASSES.values())
@@ -151,7 +151,7 @@ def test_sample_history_sets_every_field_of_the_metadata_image() -> None:
     assert [name for name, found in is_set.items() if not found] == []
 
 
-def test_metadata_row_encoding_is_unchanged() -> None:
+def test_metadata_snapshot_encoding_matches_golden_checksums() -> None:
     """If this fails, rows that a release wrote may have another meaning now. New fields need a cluster version."""
     node, digest = Node(), blake2b(digest_size=8)
     share_groups = [event for event in HISTORY if isinstance(event, ShareGroupSet)]  # since cluster version 15
@@ -174,7 +174,7 @@ def test_restored_acl_rules_match_by_prefix() -> None:
     assert rights(node.machine.image.rules, "ada", Resource.TOPIC, "orders") & 3 == 3
 
 
-def test_metadata_change_writes_only_its_own_rows() -> None:
+def test_metadata_change_rewrites_only_the_affected_entries_of_the_stored_snapshot() -> None:
     node = after([RAISED, created(1, "orders", 1, partitions=50), ExchangeDeclared("events", ExchangeKind.TOPIC)])
     node.apply(*(BindingAdded("events", Binding("orders", routing_key=str(number))) for number in range(50)))
     node.flush()
@@ -185,7 +185,7 @@ def test_metadata_change_writes_only_its_own_rows() -> None:
         assert node.flush() == 3, "the header, the exchange or topic, and the binding or partition"
 
 
-def test_deleted_topic_leaves_no_metadata_rows() -> None:
+def test_deleted_topic_leaves_no_keys_in_the_stored_metadata_snapshot() -> None:
     node = after([RAISED, created(1, "orders", 1), ExchangeDeclared("events", ExchangeKind.TOPIC)])
     keys = set(node.disk)
     for event in (
@@ -209,7 +209,7 @@ def test_metadata_snapshots_and_truncation_need_their_cluster_version() -> None:
     assert node.rows == node.machine.all_rows()
 
 
-def test_metadata_truncation_advances_the_log_start_and_keeps_the_image() -> None:
+def test_metadata_log_truncation_only_advances_the_log_start_and_keeps_the_metadata() -> None:
     node = after(HISTORY)
     image = node.machine.image
     node.truncate(9)
@@ -234,7 +234,9 @@ def test_metadata_truncation_advances_the_log_start_and_keeps_the_image() -> Non
         (b"\xee", b""),
     ],
 )
-def test_metadata_restore_rejects_missing_and_unknown_rows(key: bytes, value: bytes | None) -> None:
+def test_restoring_a_metadata_snapshot_with_a_missing_or_unknown_key_raises_corrupt_state(
+    key: bytes, value: bytes | None
+) -> None:
     node = after(HISTORY[:-2])
     if value is None:
         del node.disk[key]
@@ -244,7 +246,7 @@ def test_metadata_restore_rejects_missing_and_unknown_rows(key: bytes, value: by
         node.restart()
 
 
-def test_recreated_exchange_or_virtual_host_gets_a_new_incarnation() -> None:
+def test_recreated_exchange_or_virtual_host_gets_a_higher_incarnation_number() -> None:
     node = after([*HISTORY, *LATER_EVENTS[:3]])
     first = node.machine.image
     assert first.exchanges["events"].incarnation == 0, "it was created before the cluster version allowed one"

@@ -17,7 +17,7 @@ ALLOCATED = ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000)
 RAISED = ClusterVersionRaised(2)
 
 
-def test_metadata_events_are_replayed_in_order_and_returned() -> None:
+def test_metadata_state_machine_applies_a_raft_entrys_events_in_order_and_returns_them() -> None:
     machine = MetadataMachine()
     machine.restore([])
     assert machine.apply(entry(1, EntryKind.NOOP)) == []
@@ -28,7 +28,7 @@ def test_metadata_events_are_replayed_in_order_and_returned() -> None:
     assert machine.take_rows() == []
 
 
-def test_entries_without_events_keep_the_same_metadata_image() -> None:
+def test_raft_entries_without_events_advance_the_applied_index_but_not_the_metadata() -> None:
     machine = MetadataMachine()
     machine.apply(entry(1, EntryKind.COMMAND, [RAISED]))
     image = machine.image
@@ -52,7 +52,9 @@ def test_entries_without_events_keep_the_same_metadata_image() -> None:
         (entry(2, EntryKind.NOOP, wall_ms=999), "has a timestamp earlier than"),
     ],
 )
-def test_invalid_metadata_entry_is_a_poison_entry_and_changes_nothing(poison: LogEntry, reason: str) -> None:
+def test_invalid_metadata_raft_entry_raises_and_leaves_the_state_machine_unchanged(
+    poison: LogEntry, reason: str
+) -> None:
     machine = MetadataMachine()
     machine.apply(entry(1, EntryKind.COMMAND, [RAISED]))
     image = machine.image
@@ -63,13 +65,13 @@ def test_invalid_metadata_entry_is_a_poison_entry_and_changes_nothing(poison: Lo
 
 
 @pytest.mark.parametrize("index", [1, 3])
-def test_repeated_or_skipped_metadata_entry_fails_an_assertion(index: int) -> None:
+def test_applying_a_metadata_raft_entry_with_a_repeated_or_skipped_index_fails_an_assertion(index: int) -> None:
     machine = MetadataMachine()
     machine.apply(entry(1, EntryKind.NOOP))
     with pytest.raises(AssertionError):
         machine.apply(entry(index, EntryKind.NOOP))
 
 
-def test_metadata_restore_rejects_rows_of_another_state_machine() -> None:
+def test_restoring_metadata_from_another_state_machines_snapshot_raises_corrupt_state() -> None:
     with pytest.raises(CorruptState):
         MetadataMachine().restore([(StateKind.APPLIED, b"", b"")])

@@ -40,18 +40,18 @@ def test_streams_and_consistent_hash_exchanges_need_cluster_version_15() -> None
 
 
 @pytest.mark.parametrize("label", ["", "stream", '["stream"]', '{"arguments": "stream"}', Declaration("stream").label])
-def test_topic_without_the_stream_queue_type_is_not_a_stream(label: str) -> None:
+def test_topic_is_not_an_amqp_stream_unless_its_settings_have_x_queue_type_stream(label: str) -> None:
     assert not streams.is_stream(TopicSettings(amqp_settings=label))
 
 
-def test_stream_policy_sets_retention_on_a_mirror_and_skips_queue_groups() -> None:
+def test_amqp_stream_keeps_its_policy_retention_when_it_is_mirrored_and_has_a_queue_group() -> None:
     group = QueueGroupSet(1, 1, "workers", QueueSettings())
     image = replayed(with_policy(SETTINGS), [group, MirrorSourceSet(1, "east/log")])
     assert updates(image, ["log"]) == []
     assert streams.retention_of(image.topics["log"]) == (3_600_000, 7)
 
 
-def test_stream_policy_applies_to_an_adopted_topic_only_with_delete_permission() -> None:
+def test_applying_a_stream_retention_policy_to_an_existing_topic_counts_as_destructive() -> None:
     image = with_policy(replace(SETTINGS, amqp_settings=replace(OWN, is_adopted=True).label))
     assert streams.retention_of(image.topics["log"]) == (5_000, 100)
     request = admin_pb2.AlterTopicRequest(name="log", amqp_settings=OWN.label)
@@ -59,6 +59,6 @@ def test_stream_policy_applies_to_an_adopted_topic_only_with_delete_permission()
 
 
 @pytest.mark.parametrize("age", [7, "7", "7d", "0s", "1h "])
-def test_policy_max_age_must_be_a_valid_interval(age: object) -> None:
+def test_policy_with_an_invalid_max_age_is_rejected_naming_the_field(age: object) -> None:
     with pytest.raises(InvalidArgument, check=field("policy.definition")):
         validated(replace(POLICY, definition=json.dumps({"max-age": age})))

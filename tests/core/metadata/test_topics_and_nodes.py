@@ -249,7 +249,7 @@ class TestRegisterNode:
             nodes.register_node(THREE, registration(2, id=ReplicaId(NodeId(2), StoreId(0x63))))
         assert caught.value.field == "id.store"
 
-    def test_registration_with_an_older_copy_of_the_disk_is_rejected(self) -> None:
+    def test_node_registration_with_a_lower_boot_count_is_rejected_as_an_older_disk_copy(self) -> None:
         image = THREE.replay(registration(2, boot_count=BootCount(9)))
         with pytest.raises(PreconditionFailed, match="older copy"):
             nodes.register_node(image, registration(2, boot_count=BootCount(8)))
@@ -339,7 +339,9 @@ def decided(image: MetadataImage, wish: tuple[Any, ...]) -> list[Event]:
 
 @example([("register", 1, 1), ("create", "a", 1, 1), ("delete", "a"), ("create", "b", 1, 1)])
 @given(st.lists(wishes, max_size=40))
-def test_controller_events_always_replay_and_group_ids_are_never_reused(script: list[tuple[Any, ...]]) -> None:
+def test_random_controller_requests_keep_metadata_consistent_and_never_reuse_raft_group_ids(
+    script: list[tuple[Any, ...]],
+) -> None:
     image = MetadataImage()
     used: list[int] = []
     for wish in script:

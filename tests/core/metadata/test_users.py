@@ -67,7 +67,7 @@ def test_updating_or_deleting_an_unknown_user_is_rejected(image: MetadataImage) 
         delete_user(image, "other")
 
 
-def test_logged_out_session_is_remembered_until_its_expiry(image: MetadataImage) -> None:
+def test_metadata_remembers_a_logged_out_login_session_until_it_expires(image: MetadataImage) -> None:
     ended = after(image, *end_session(image, "billing", 50_000, 7_000))
     assert ended.users.has_ended("billing", 50_000)
     assert not ended.users.has_ended("billing", 50_001)
@@ -94,7 +94,7 @@ def test_logged_out_sessions_per_user_are_bounded(image: MetadataImage) -> None:
     ]
 
 
-def test_replaying_user_events_in_any_order_does_not_raise(image: MetadataImage) -> None:
+def test_metadata_applies_events_for_unknown_or_deleted_users_without_an_error(image: MetadataImage) -> None:
     """Events from a leader with another image must not stop the controller."""
     changed = after(image, UserDeleted("other"), UserSet("billing", 0, ()), UserDeleted("billing"))
     assert changed.users.newest_version == 1

@@ -51,7 +51,7 @@ def test_new_nodes_join_as_learners_and_voters_grow_only_to_odd_counts() -> None
     assert step(image_of(1, 2, 3, 4, 5, fenced=(5,)), five, 4, 5) == ""
 
 
-def test_leaving_nodes_vote_moves_to_a_caught_up_learner() -> None:
+def test_controller_quorum_replaces_a_leaving_voter_only_with_a_caught_up_learner() -> None:
     now = Membership(replicas_of(1, 2, 3), learners=replicas_of(4))
     image = image_of(1, 2, 3, 4, leaving=(1,))
     assert step(image, now) == "node 4 is catching up with the metadata"
@@ -62,7 +62,7 @@ def test_leaving_nodes_vote_moves_to_a_caught_up_learner() -> None:
     )
 
 
-def test_replacement_disk_takes_over_the_vote_of_the_old_disk() -> None:
+def test_node_with_a_new_disk_joins_the_controller_quorum_as_learner_then_replaces_its_voter() -> None:
     image = image_of(1, 2, 4, 3, store=9)
     new = frozenset({replica_of(3, 9)})
     learning = Membership(replicas_of(1, 2, 3), learners=replicas_of(4) | new)

@@ -24,7 +24,7 @@ def batch_of(producer: int) -> types_pb2.BatchHeader:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_overlapping_aborted_transactions_match_a_linear_scan(seed: int) -> None:
+def test_aborted_transaction_index_lookup_matches_a_linear_scan(seed: int) -> None:
     rng, began, aborted, writers = Random(seed), {}, [], {}
     for offset in range(300):
         [producer] = rng.choices([1, 2, 3, 4], [20, 10, 3, 1])

@@ -34,7 +34,7 @@ def test_partition_command_encoding_is_unchanged(command: PartitionCommand, body
 
 
 @pytest.mark.parametrize("version", [0, VERSION + 1, 65535])
-def test_wrong_partition_command_version_is_a_poison_entry(version: int) -> None:
+def test_partition_command_with_a_wrong_version_fails_to_decode(version: int) -> None:
     with pytest.raises(PoisonEntry, match=f"version {version}"):
         decode(encode(TickCommand()), version)
 
@@ -51,6 +51,6 @@ def test_wrong_partition_command_version_is_a_poison_entry(version: int) -> None
         storage_pb2.PartitionCommand(trim=storage_pb2.TrimCommand.FromString(b"\x20\x01")).SerializeToString(),
     ],
 )
-def test_undecodable_partition_command_is_a_poison_entry(body: bytes) -> None:
+def test_malformed_partition_command_fails_to_decode(body: bytes) -> None:
     with pytest.raises(PoisonEntry):
         decode(body, VERSION)

@@ -56,12 +56,12 @@ def test_compact_command_round_trips_and_needs_its_own_version() -> None:
         CompactCommand(Offset(5), LogIndex(2), Offset(4), (CompactionPoint(Offset(4), 1),)),
     ],
 )
-def test_inconsistent_compact_command_is_a_poison_entry(asked: CompactCommand) -> None:
+def test_log_compaction_command_with_inconsistent_fields_fails_to_decode(asked: CompactCommand) -> None:
     with pytest.raises(PoisonEntry):
         commands.decode(commands.encode(asked), COMPACT_COMMAND_VERSION)
 
 
-def test_compaction_target_never_falls_or_passes_the_last_stable_offset() -> None:
+def test_log_compaction_offset_never_decreases_or_passes_the_last_stable_offset() -> None:
     log = Partition()
     for _ in range(4):
         log.plain()
@@ -89,7 +89,7 @@ def test_compaction_target_survives_a_restart() -> None:
     assert state_of(again) == state_of(log.machine)
 
 
-def test_aborted_transactions_are_remembered_while_the_log_has_them() -> None:
+def test_aborted_transaction_stays_indexed_until_its_marker_leaves_the_log() -> None:
     """This also holds below the compaction target, because a replica that has not compacted yet must leave them out."""
     log = Partition()
     log.put(record_of(SHOP, 0))
@@ -106,7 +106,7 @@ def test_aborted_transactions_are_remembered_while_the_log_has_them() -> None:
     assert any(kind is StateKind.ABORTED and value is None for kind, _, value in log.machine.take_rows())
 
 
-def test_queue_groups_hold_back_compaction_and_start_after_its_target() -> None:
+def test_compaction_stops_at_unacked_records_and_queue_groups_start_after_compacted_ones() -> None:
     log = QueuePartition(QueueSettings(), records=4)
     assert apply_command(log, target(1, 2)) is None, "its records are ready"
     lease = log.grant(2)
@@ -121,7 +121,7 @@ def test_queue_groups_hold_back_compaction_and_start_after_its_target() -> None:
     assert log.machine.queues.groups[other].start == 2
 
 
-def test_compaction_points_stay_bounded_and_never_expire_tombstones_early() -> None:
+def test_compaction_time_checkpoints_stay_bounded_and_never_expire_tombstones_early() -> None:
     rng = Random(5)
     for _ in range(50):
         present, asked, wall_ms = None, list[CompactionPoint](), 0

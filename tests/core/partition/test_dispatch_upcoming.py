@@ -6,7 +6,7 @@ from raftmq.core.partition.queues.delivery_index import Dispatch
 
 
 @pytest.mark.parametrize("is_fair", [False, True])
-def test_upcoming_records_are_listed_in_delivery_order(is_fair: bool) -> None:
+def test_queue_dispatcher_previews_ready_records_in_the_order_it_delivers_them(is_fair: bool) -> None:
     for seed in range(50):
         rng, dispatch = Random(seed), Dispatch(is_fair)
         for offset in rng.sample(range(10_000), 60):

@@ -77,14 +77,14 @@ def test_message_id_of_an_uncommitted_batch_is_deduplicated() -> None:
     assert original.log_index == 5
 
 
-def test_uncommitted_message_ids_evict_applied_ones_from_the_window() -> None:
+def test_uncommitted_message_id_evicts_the_oldest_id_from_a_full_deduplication_window() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", window=Window(count=2, age_ms=100)))
     overlay.note(Batch("c"), at(3, log_tick=3))
     assert overlay.find(Batch("a"), 3) is None
     assert overlay.find(Batch("b"), 3) is not None
 
 
-def test_uncommitted_window_change_applies_but_restores_no_evicted_ids() -> None:
+def test_uncommitted_deduplication_window_resize_evicts_ids_and_never_restores_them() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", "c"))
     overlay.note_window(Window(count=1, age_ms=100), LogIndex(4), 3)
     assert overlay.window == Window(1, 100)
@@ -182,7 +182,9 @@ steps = st.one_of(
 
 @settings(max_examples=300)
 @given(st.lists(steps, max_size=60))
-def test_message_id_overlay_and_table_match_a_naive_model(script: list[tuple[object, ...]]) -> None:
+def test_deduplication_of_committed_and_uncommitted_message_ids_matches_a_naive_model(
+    script: list[tuple[object, ...]],
+) -> None:
     leader = Leader()
     for name, *arguments in script:
         getattr(leader, str(name))(*arguments)

@@ -68,7 +68,7 @@ def numbered(first: int, end: int) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_paged_message_ids_deduplicate_like_unpaged_ones(seed: int) -> None:
+def test_message_id_deduplication_is_the_same_with_paged_and_unpaged_storage(seed: int) -> None:
     rng, pair, known = Random(seed), Pair(), numbered(0, 3_000)
     for step in range(120):
         elapsed, sample = rng.choice([0, 0, 1, 30]), rng.sample(known, rng.choice([1, 20, 400]))
@@ -104,7 +104,7 @@ def test_paged_message_ids_deduplicate_like_unpaged_ones(seed: int) -> None:
     assert pair.paged.is_paged
 
 
-def test_existing_message_ids_move_into_pages_over_several_commands() -> None:
+def test_stored_message_ids_migrate_to_the_paged_format_in_steps_and_still_deduplicate() -> None:
     pair = Pair()
     for first in range(0, 5_000, 1_000):
         pair.send(numbered(first, first + 1_000))
@@ -121,7 +121,7 @@ def test_existing_message_ids_move_into_pages_over_several_commands() -> None:
     pair.compare(numbered(0, 5_001))
 
 
-def test_expired_message_id_pages_leave_the_index_and_are_deleted_by_range() -> None:
+def test_expired_deduplication_ids_free_their_memory_and_are_range_deleted_from_storage() -> None:
     pair = Pair(Window(20_000, 1_000))
     pair.page()
     for first in range(0, 50_000, 1_000):
@@ -139,7 +139,7 @@ def test_expired_message_id_pages_leave_the_index_and_are_deleted_by_range() -> 
     assert pair.paged.memory_bytes == 0
 
 
-def test_missing_or_truncated_message_id_page_is_corrupt() -> None:
+def test_restoring_a_missing_or_truncated_message_id_page_raises_corrupt_state() -> None:
     pair = Pair()
     pair.page()
     pair.send(numbered(0, 3 * PAGE_IDS))
@@ -149,7 +149,7 @@ def test_missing_or_truncated_message_id_page_is_corrupt() -> None:
             PartitionMachine().restore([applied, *rows])
 
 
-def test_producers_that_expire_together_are_removed_over_several_entries() -> None:
+def test_mass_expiry_of_idempotent_producers_removes_a_limited_number_per_log_entry() -> None:
     pair = Pair(producer_expiry_ms=10_000)
     pair.page()
     for producer in range(1, EXPIRED_MAX + 11):

@@ -17,7 +17,9 @@ from tests.support.partition.transactions import SHOP, Partition, numbered
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_packing_idle_producers_changes_neither_state_nor_rows(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keeping_idle_producers_serialized_in_memory_does_not_change_partition_state(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(producer_state, "EXPIRED_MAX", 2)
     monkeypatch.setattr(producer_state, "_AT_ONCE", 3)
     rng, log, packing, plain = Random(seed), LogBuilder(), PartitionMachine(), PartitionMachine()
@@ -39,7 +41,7 @@ def test_packing_idle_producers_changes_neither_state_nor_rows(seed: int, monkey
             packing = restarted(packing)
 
 
-def test_a_producer_with_an_open_transaction_is_not_packed_and_does_not_expire() -> None:
+def test_idle_producer_with_an_open_transaction_expires_only_after_it_commits() -> None:
     log = Partition()
     log.put(numbered(SHOP, 0, 0))
     for elapsed in (PACKED_AFTER_MS, EXPIRY_MS):
@@ -70,7 +72,9 @@ def test_idle_producers_use_little_memory_and_report_it() -> None:
     assert machine.memory_bytes == pytest.approx(size, rel=0.35)
 
 
-def test_producer_listing_sorts_once_and_sees_new_and_expired_producers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paginated_producer_listing_sorts_once_adds_new_producers_and_omits_expired_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     log, machine, sorts = LogBuilder(), PartitionMachine(), []
     for producer in range(2, 42, 2):
         machine.apply(log.data(producer=(producer, 0, 0)))

@@ -114,7 +114,9 @@ steps = st.one_of(
 
 @settings(max_examples=200)
 @given(st.lists(steps, max_size=60))
-def test_producer_overlay_decides_like_a_fully_applied_table(script: list[tuple[object, ...]]) -> None:
+def test_sequence_checks_with_uncommitted_batches_match_those_with_all_batches_applied(
+    script: list[tuple[object, ...]],
+) -> None:
     leader = Leader()
     for name, *arguments in script:
         getattr(leader, str(name))(*arguments)
@@ -143,7 +145,7 @@ def test_uncommitted_batch_counts_for_producer_sequence_checks() -> None:
         overlay.decide(batch(2), 0)
 
 
-def test_producer_overlay_keeps_batches_that_are_not_applied_yet() -> None:
+def test_sequence_check_still_counts_an_uncommitted_batch_after_an_earlier_one_is_applied() -> None:
     table = ProducerTable()
     overlay = ProducerOverlay(table)
     for sequence in (0, 1):
@@ -153,14 +155,14 @@ def test_producer_overlay_keeps_batches_that_are_not_applied_yet() -> None:
     assert overlay.decide(batch(2), 0) == APPEND
 
 
-def test_producer_with_only_an_uncommitted_batch_still_expires() -> None:
+def test_retry_of_an_uncommitted_batch_is_a_duplicate_only_until_its_producer_expires() -> None:
     overlay = ProducerOverlay(ProducerTable(EXPIRY_MS))
     overlay.note(batch(0), at(1, log_tick=5))
     assert isinstance(overlay.decide(batch(0), 4 + EXPIRY_MS), Duplicate)
     assert overlay.decide(batch(0), 5 + EXPIRY_MS) == APPEND
 
 
-def test_producer_overlay_is_empty_once_all_batches_are_applied() -> None:
+def test_uncommitted_producer_state_is_freed_as_its_batches_are_applied() -> None:
     overlay = ProducerOverlay(ProducerTable())
     for index in (1, 2, 4):
         overlay.note(batch(index - 1 if index < 3 else 0, producer=index // 3 + 1), at(index))
@@ -171,14 +173,14 @@ def test_producer_overlay_is_empty_once_all_batches_are_applied() -> None:
     assert len(overlay) == 0
 
 
-def test_producer_overlay_asserts_that_batches_come_in_log_order() -> None:
+def test_tracking_uncommitted_producer_batches_out_of_log_order_fails_an_assertion() -> None:
     overlay = ProducerOverlay(ProducerTable())
     overlay.note(batch(0), at(2))
     with pytest.raises(AssertionError):
         overlay.note(batch(1), at(2))
 
 
-def test_producer_overlay_ignores_a_batch_without_a_producer_id() -> None:
+def test_batch_without_a_producer_id_adds_no_uncommitted_producer_state() -> None:
     overlay = ProducerOverlay(ProducerTable())
     overlay.note(batch(0, producer=0), at(1))
     assert len(overlay) == 0

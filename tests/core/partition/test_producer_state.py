@@ -65,7 +65,7 @@ def test_unknown_producer_must_start_at_sequence_zero() -> None:
         decide(None, Batch(1))
 
 
-def test_unknown_producer_may_start_mid_sequence_only_when_resuming() -> None:
+def test_unknown_producer_may_start_at_a_nonzero_sequence_only_with_the_resume_flag() -> None:
     assert decide(None, Batch(5, sequencing=Sequencing.RESUMING)) == APPEND
     with pytest.raises(UnknownProducer):
         decide(None, Batch(5, sequencing=Sequencing.WRAPPING))
@@ -132,7 +132,7 @@ def test_reused_sequence_with_a_different_batch_is_rejected(batch: Batch) -> Non
     assert caught.value.field == "batch.header.first_sequence"
 
 
-def test_batch_straddling_the_start_of_the_sequence_window_is_rejected() -> None:
+def test_retried_batch_overlapping_the_oldest_remembered_sequence_is_rejected() -> None:
     state = state_of(*(Batch(sequence) for sequence in range(WINDOW + 5)))
     with pytest.raises(InvalidArgument):
         decide(state, Batch(3, 3))
@@ -214,7 +214,7 @@ class TestTable:
         assert table.expire(1030) == [3]
         assert len(table) == 0
 
-    def test_producer_table_loads_rows_in_any_order(self) -> None:
+    def test_producer_state_loaded_in_any_order_expires_the_least_recently_active_first(self) -> None:
         rows = [(ProducerId(number), state_of(Batch(0), log_tick=100 - number)) for number in range(1, 5)]
         table = ProducerTable(1000, rows)
         assert [producer for producer, _ in table] == [4, 3, 2, 1]

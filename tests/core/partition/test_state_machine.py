@@ -47,7 +47,7 @@ def test_only_data_entries_advance_the_next_offset() -> None:
     assert machine.wall_ms == 1_700_000_000_009
 
 
-def test_partition_replay_does_not_need_the_payload() -> None:
+def test_partition_advances_its_next_offset_from_an_entry_header_without_the_payload() -> None:
     """A scan of headers is enough to replay a log."""
     entry = LogBuilder().data(3, producer=(1, 0, 0))
     machine = PartitionMachine()
@@ -66,7 +66,7 @@ def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
     assert machine.next_offset == 10
 
 
-def test_trim_advances_the_raft_start_but_not_past_its_own_entry() -> None:
+def test_trim_command_only_raises_the_first_raft_index_and_never_past_its_own_entry() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(10))
     assert machine.raft_start == 1
@@ -80,7 +80,7 @@ def test_trim_advances_the_raft_start_but_not_past_its_own_entry() -> None:
     assert (restored.raft_start, restored.log_start_offset) == (6, 0)
 
 
-def test_every_entry_kind_advances_the_log_tick_and_expires_producers() -> None:
+def test_noop_log_entry_advances_partition_time_and_expires_idle_producers() -> None:
     log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
     machine.apply(log.data(1, producer=(1, 0, 0)))
     machine.apply(log.command(commands.TickCommand(), elapsed=EXPIRY_MS - 1))
@@ -107,7 +107,7 @@ def test_expired_producer_can_restart_at_sequence_zero() -> None:
     assert kinds == [(StateKind.APPLIED, False), (StateKind.PRODUCER, False)]
 
 
-def test_changed_partition_rows_are_taken_once_in_key_order() -> None:
+def test_partition_returns_each_state_change_for_storage_once_sorted_by_key() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     for producer in (300, 2, 1):
         machine.apply(log.data(1, producer=(producer, 0, 0)))
@@ -222,7 +222,7 @@ def write(disk: dict[tuple[StateKind, bytes], bytes], machine: PartitionMachine)
             disk[kind, key] = value
 
 
-def test_restored_partition_rows_are_not_written_again() -> None:
+def test_partition_restored_from_storage_has_the_same_state_and_no_pending_writes() -> None:
     log, machine, restarted = LogBuilder(), PartitionMachine(), PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
     restarted.restore((kind, key, value) for kind, key, value in machine.take_rows() if value is not None)
@@ -230,7 +230,7 @@ def test_restored_partition_rows_are_not_written_again() -> None:
     assert restarted.take_rows() == []
 
 
-def test_repeated_or_skipped_partition_entry_fails_an_assertion() -> None:
+def test_applying_a_partition_log_entry_twice_or_after_a_gap_fails_an_assertion() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     entry = log.data()
     machine.apply(entry)
@@ -269,7 +269,7 @@ def header(**fields: Any) -> bytes:
         (EntryKind.COMMAND, {"inline": b"\x52\x06\x0a\x04\x08\x05\x5a\x00"}, "holds a Queue"),
     ],
 )
-def test_invalid_partition_entry_is_a_poison_entry_and_changes_nothing(
+def test_applying_an_invalid_log_entry_raises_and_leaves_the_partition_unchanged(
     kind: EntryKind, overrides: dict[str, Any], reason: str
 ) -> None:
     log, machine = LogBuilder(), PartitionMachine()
@@ -294,7 +294,7 @@ def test_invalid_partition_entry_is_a_poison_entry_and_changes_nothing(
         ((2, 0, 1), message("should-have-rejected", reason="UNKNOWN_PRODUCER")),
     ],
 )
-def test_duplicate_fenced_or_out_of_order_batch_in_the_log_is_a_poison_entry(
+def test_applying_a_duplicate_fenced_or_out_of_order_batch_raises_and_changes_nothing(
     producer: tuple[int, int, int], reason
 ) -> None:
     log, machine = LogBuilder(), PartitionMachine()
@@ -306,7 +306,7 @@ def test_duplicate_fenced_or_out_of_order_batch_in_the_log_is_a_poison_entry(
     assert state_of(machine) == before
 
 
-def test_message_ids_are_stored_as_rows_in_log_order() -> None:
+def test_deduplication_ids_are_stored_in_log_order_and_deleted_when_the_window_shrinks() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     for message_id in "ba":
         machine.apply(log.data(2, message_id=message_id))
@@ -321,7 +321,7 @@ def test_message_ids_are_stored_as_rows_in_log_order() -> None:
     assert [batch.message_id for batch in machine.message_ids] == ["a"]
 
 
-def test_duplicate_message_id_in_the_log_is_a_poison_entry_unless_expired() -> None:
+def test_applying_a_log_entry_with_a_duplicate_message_id_raises_unless_the_id_expired() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(1, message_id="a"))
     before = state_of(machine)

@@ -69,7 +69,7 @@ def test_an_open_transaction_refuses_other_batches_of_its_producer() -> None:
         log.machine.producers.decide(numbered(SHOP, 1, 0), log.tick)
 
 
-def test_duplicate_transaction_marker_is_a_poison_entry() -> None:
+def test_applying_a_duplicate_transaction_marker_raises_an_error() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=True)
@@ -111,7 +111,7 @@ def test_trim_stops_at_an_open_transaction_and_forgets_aborted_ones() -> None:
     assert log.machine.log_start_offset == 3
 
 
-def test_overlay_sees_uncommitted_transaction_batches_and_markers() -> None:
+def test_transaction_marker_not_yet_committed_by_raft_already_fences_late_batches() -> None:
     log = Partition()
     overlay = Overlay(log.machine.producers, log.machine.message_ids)
     batch = record_of(SHOP, 0)
@@ -160,7 +160,7 @@ def test_random_transactions_read_correctly_across_restarts(seed: int) -> None:
     assert stable == min([log.offset, *(offsets[0] for offsets in opened.values())])
 
 
-def test_transactional_flag_and_producer_must_match_the_transaction() -> None:
+def test_batch_is_rejected_if_its_transactional_flag_or_producer_id_mismatches_the_request() -> None:
     batch = make_batch([types_pb2.Record()], producer_id=SHOP)
     batch.header.flags = 1
     other = types_pb2.Transaction(producer_id=TILL)

@@ -129,7 +129,7 @@ def test_fsync_from_an_older_term_does_not_make_the_candidates_vote_durable() ->
     assert solo.node.role.value == "leader"
 
 
-def test_replica_with_a_suspect_disk_neither_votes_nor_campaigns() -> None:
+def test_replica_that_may_have_lost_writes_neither_votes_nor_campaigns() -> None:
     """Checklist item 6."""
     solo = Solo([1, 1], term=5, suspect=True)
     assert solo.node.deadline() is None
@@ -141,7 +141,7 @@ def test_replica_with_a_suspect_disk_neither_votes_nor_campaigns() -> None:
     assert solo.node.role is Role.FOLLOWER
 
 
-def test_suspect_replica_is_cleared_by_a_commit_in_the_leaders_term() -> None:
+def test_replica_stops_reporting_possible_data_loss_after_a_commit_in_the_leaders_term() -> None:
     """Checklist item 6."""
     solo = Solo([1], term=5, suspect=True)
     suspect = replace(append_reply(1, 2, 5, match=2, commit=1), suspect=True)
@@ -155,7 +155,7 @@ def test_suspect_replica_is_cleared_by_a_commit_in_the_leaders_term() -> None:
     assert not solo.host.synced.suspect
 
 
-def test_leadership_transfer_to_a_suspect_replica_is_rejected() -> None:
+def test_leadership_transfer_to_a_replica_that_may_have_lost_writes_is_rejected() -> None:
     """Checklist item 6."""
     solo = Solo(term=1)
     solo.lead(2)
@@ -169,7 +169,7 @@ def test_leadership_transfer_to_a_suspect_replica_is_rejected() -> None:
     assert not solo.node.member_suspect(replica(3))
 
 
-def test_hard_state_truncation_and_entries_come_in_one_ready() -> None:
+def test_conflicting_append_yields_new_term_truncation_and_entries_in_one_raft_ready_batch() -> None:
     """Checklist item 8."""
     solo = Solo([1, 1, 1], term=1)
     entry = Entry(LogIndex(2), Term(3), EntryKind.DATA)
@@ -324,7 +324,7 @@ def test_restarted_follower_is_probed_again_and_keeps_its_match_index() -> None:
     assert (status.state, status.match_index, status.next_index) == ("probe", 4, 5)
 
 
-def test_restarted_follower_is_suspect_until_it_replies() -> None:
+def test_leader_assumes_a_restarted_follower_may_have_lost_writes_until_it_replies() -> None:
     """Checklist item 20. Only the new process knows whether its disk has lost synced writes. A new stream to the same
     process is no reason for doubt."""
     solo = Solo([1, 1, 1], term=1)

@@ -10,7 +10,7 @@ from raftmq.common.ids import LogIndex, Term
 from raftmq.core.raft.log_terms import Durability
 
 
-def test_late_persist_mark_does_not_cover_rewritten_entries() -> None:
+def test_late_fsync_confirmation_does_not_make_rewritten_raft_entries_durable() -> None:
     """The entries are truncated and appended again with the same index and term (ABA), so they are in the log but not
     yet on disk."""
     marks = Durability(Term(1), LogIndex(5))
@@ -23,7 +23,7 @@ def test_late_persist_mark_does_not_cover_rewritten_entries() -> None:
     assert marks.index == 10
 
 
-def test_identical_persist_marks_are_confirmed_separately() -> None:
+def test_each_fsync_confirmation_for_the_same_raft_index_completes_only_one_pending_write() -> None:
     """An empty Ready between two others must not let the first one's mark stand for the third."""
     marks = Durability(Term(3), LogIndex(0))
     marks.issue(Term(3), LogIndex(10))
@@ -35,7 +35,7 @@ def test_identical_persist_marks_are_confirmed_separately() -> None:
     assert marks.index == 7
 
 
-def test_idle_group_does_not_accumulate_persist_marks() -> None:
+def test_repeated_pending_fsyncs_for_the_same_raft_index_are_tracked_as_one() -> None:
     marks = Durability(Term(3), LogIndex(0))
     for _ in range(1000):
         marks.issue(Term(3), LogIndex(10))
@@ -45,7 +45,7 @@ def test_idle_group_does_not_accumulate_persist_marks() -> None:
     assert (marks.index, marks.in_flight) == (11, 0)
 
 
-def test_unknown_persist_marks_are_ignored() -> None:
+def test_fsync_confirmation_for_an_unknown_write_does_not_advance_the_durable_raft_index() -> None:
     marks = Durability(Term(1), LogIndex(5))
     marks.issue(Term(2), LogIndex(6))
     assert not marks.persisted(Term(1), LogIndex(6))
@@ -87,7 +87,7 @@ def test_durable_index_never_covers_entries_missing_from_the_disk(steps: list[tu
     assert marks.index == len(log), "and in the end everything is"
 
 
-def test_withdrawn_persist_mark_is_not_confused_with_an_identical_one() -> None:
+def test_cancelled_pending_fsync_does_not_keep_a_rewritten_raft_entry_from_becoming_durable() -> None:
     marks = Durability(Term(2), LogIndex(15))
     marks.issue(Term(2), LogIndex(16))  # of a Ready that has nothing to write
     marks.withdraw()
@@ -97,7 +97,7 @@ def test_withdrawn_persist_mark_is_not_confused_with_an_identical_one() -> None:
     assert (marks.index, marks.in_flight) == (16, 0)
 
 
-def test_withdraw_removes_only_the_last_of_identical_persist_marks() -> None:
+def test_cancelling_one_of_two_pending_fsyncs_for_the_same_raft_index_keeps_the_other() -> None:
     marks = Durability(Term(3), LogIndex(9))
     for _ in range(2):
         marks.issue(Term(3), LogIndex(10))

@@ -75,7 +75,9 @@ def test_log_terms_match_a_naive_model(steps: list[tuple[str, int]]) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(STEPS)
-def test_log_terms_rebuilt_from_their_runs_are_equal(steps: list[tuple[str, int]]) -> None:
+def test_raft_term_index_rebuilt_from_each_terms_first_entry_returns_the_same_terms(
+    steps: list[tuple[str, int]],
+) -> None:
     log, model = play(steps)
     firsts = {model.terms[index]: index for index in range(model.last, model.start - 1, -1)}
     runs = [(Term(term), LogIndex(first)) for term, first in sorted(firsts.items())]

@@ -47,7 +47,9 @@ def quorums(membership: Membership) -> list[frozenset[ReplicaId]]:
 
 @settings(max_examples=150, deadline=None)
 @given(configurations(), st.lists(st.integers(0, 9), min_size=6, max_size=6))
-def test_quorum_value_is_the_highest_value_reached_by_a_quorum(membership: Membership, values: list[int]) -> None:
+def test_quorum_match_index_is_the_highest_that_a_quorum_of_voters_has_reached(
+    membership: Membership, values: list[int]
+) -> None:
     def value_of(member: ReplicaId) -> int:
         return values[member.node - 1]
 

@@ -182,7 +182,9 @@ def test_follower_progress_invariants_hold_under_random_events(events: list[tupl
 
 @settings(max_examples=100, deadline=None)
 @given(EVENTS)
-def test_blocked_lagging_follower_always_has_a_retry_time(events: list[tuple[str, int]]) -> None:
+def test_leader_always_schedules_a_retry_when_replication_to_a_lagging_follower_is_paused(
+    events: list[tuple[str, int]],
+) -> None:
     progress, now = probing(), 0
     for verb, number in events:
         if verb == "send" and progress.may_send(LAST, COMMIT, Tick(0)):

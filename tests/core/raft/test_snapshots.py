@@ -32,7 +32,7 @@ def test_follower_installs_consecutive_snapshots_and_ignores_an_older_one() -> N
     assert solo.node.status() == before
 
 
-def test_entries_shipped_with_a_snapshot_become_part_of_the_log() -> None:
+def test_follower_knows_the_terms_of_log_entries_installed_together_with_a_snapshot() -> None:
     """Checklist item 32."""
     solo = Solo([1, 1], term=3, commit=2)
     meta = SnapshotMeta(LogIndex(9), Term(3), members(1, 2, 3))
@@ -119,7 +119,7 @@ def test_follower_behind_the_log_start_catches_up_by_snapshot() -> None:
     assert cluster[1].status().peers[replica(3)].state == "replicate"
 
 
-def test_snapshot_without_a_membership_is_accepted() -> None:
+def test_follower_installs_a_snapshot_without_a_membership_and_keeps_its_own() -> None:
     """Checklist item 32. A leader that joined later may not know the first configuration. If its snapshot were dropped
     as malformed, the follower would never catch up."""
     meta = SnapshotMeta(LogIndex(3), Term(2), members())

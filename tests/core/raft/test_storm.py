@@ -123,6 +123,8 @@ def test_fault_runs_catch_a_follower_that_truncates_on_a_short_append(
     assert first_violation(range(100))
 
 
-def test_fault_runs_catch_a_persist_mark_that_ignores_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raft_fault_simulation_catches_a_durable_index_that_ignores_log_truncation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Durability, "truncated", lambda self, index: None)
     assert "not durable" in first_violation(range(100))

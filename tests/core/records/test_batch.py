@@ -75,7 +75,7 @@ def test_make_batch_fills_in_the_header() -> None:
     )
 
 
-def test_checked_batch_exposes_its_producer_fields_and_size() -> None:
+def test_batch_validation_returns_the_producer_id_epoch_sequence_and_size() -> None:
     batch = three_records()
     checked = check_batch(batch, max_batch_bytes=MIB)
     assert (checked.producer_id, checked.producer_epoch, checked.first_sequence) == (7, 2, 40)

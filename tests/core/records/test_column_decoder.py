@@ -50,19 +50,25 @@ def assert_decoders_agree(payloads: list[bytes]) -> None:
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6))
-def test_column_decoder_matches_the_record_decoder(records: list[types_pb2.Record]) -> None:
+def test_decoding_a_batch_by_column_gives_the_same_records_as_decoding_one_by_one(
+    records: list[types_pb2.Record],
+) -> None:
     assert_decoders_agree([record.SerializeToString() for record in records])
 
 
 @given(st.lists(st.lists(RECORDS, max_size=2), min_size=1, max_size=4))
 @example([[types_pb2.Record(value=b"a"), types_pb2.Record(value=b"b")], []])
-def test_column_decoder_keeps_a_repeated_field_within_its_record(parts: list[list[types_pb2.Record]]) -> None:
+def test_columnar_and_per_record_decoding_agree_when_a_protobuf_field_occurs_twice(
+    parts: list[list[types_pb2.Record]],
+) -> None:
     """Messages joined byte by byte are one message, in which the last value of each field counts."""
     assert_decoders_agree([b"".join(part.SerializeToString() for part in parts_of_one) for parts_of_one in parts])
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.sampled_from([0, types_pb2.CODEC_LZ4]))
-def test_first_record_without_a_key_is_found_in_a_batch(records: list[types_pb2.Record], codec: Any) -> None:
+def test_batch_scan_returns_the_position_of_the_first_record_without_a_key(
+    records: list[types_pb2.Record], codec: Any
+) -> None:
     raw = types_pb2.RecordSet(records=records).SerializeToString()
     batch = seal_batch(types_pb2.BatchHeader(count=len(records)), raw, codec)
     without = [position for position, record in enumerate(records) if not record.HasField("key")]

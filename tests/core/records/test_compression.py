@@ -153,7 +153,7 @@ def refused(codec: int, payload: bytes, raw_size: int) -> RaftmqError:
 
 
 @CODECS
-def test_broker_rejects_a_frame_that_contradicts_its_batch_header(codec: types_pb2.Codec.ValueType) -> None:
+def test_compressed_batch_with_a_wrong_declared_size_or_codec_is_rejected(codec: types_pb2.Codec.ValueType) -> None:
     frame = compress(codec, bytes(1000))
     other = compress(LZ4 if codec == ZSTD else ZSTD, bytes(1000))
     for payload, raw_size, kind, field in [

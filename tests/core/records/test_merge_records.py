@@ -30,7 +30,9 @@ RECORDS = st.lists(
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=5))
-def test_merged_requests_equal_a_single_batch_of_the_same_records(requests: list[list[types_pb2.Record]]) -> None:
+def test_merged_produce_requests_equal_a_single_batch_of_the_same_records(
+    requests: list[list[types_pb2.Record]],
+) -> None:
     batch = merge_records([plain_records(records) for records in requests])
     together = [record for records in requests for record in records]
     assert batch == check_batch(make_batch(together), max_batch_bytes=1 << 20)

@@ -69,7 +69,7 @@ class Log:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_fenced_producer_cannot_learn_the_new_epoch_by_repeating_its_end(commit: bool) -> None:
+def test_end_txn_retry_is_fenced_after_another_producer_takes_over_the_transactional_id(commit: bool) -> None:
     """It would continue with the same producer id and epoch as its successor, and the two could not be told apart."""
     log = Log()
     former = log.enlist(log.begin())
@@ -92,7 +92,7 @@ def test_epoch_bump_is_idempotent_until_another_producer_takes_over() -> None:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_producer_that_missed_its_end_response_can_bump_its_epoch(commit: bool) -> None:
+def test_producer_that_missed_its_end_txn_response_can_bump_its_epoch_without_being_fenced(commit: bool) -> None:
     """No other producer has the transactional id, so it is not fenced however often it asks, and the outcome stays the
     same."""
     log = Log()
@@ -131,7 +131,7 @@ def test_repeated_commit_is_idempotent_and_a_later_abort_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_empty_transaction_cannot_end_before_the_previous_one_finishes(commit: bool) -> None:
+def test_ending_an_empty_transaction_fails_with_not_ready_while_the_previous_one_commits(commit: bool) -> None:
     """Otherwise a restarted coordinator would not notify the participants that are still waiting."""
     log = Log()
     ended = log.end(log.enlist(log.begin()), commit=True)
@@ -164,7 +164,7 @@ def test_exhausted_epoch_rolls_over_to_a_new_producer_id() -> None:
     assert (ended.ended.epoch_after, ended.producer_id, ended.epoch) == (EPOCH_MAX, 99, 0)
 
 
-def test_transaction_ends_within_one_epoch_are_numbered_consecutively() -> None:
+def test_coordinator_numbers_the_transactions_of_an_epoch_consecutively_across_restarts() -> None:
     """This holds in each epoch, and for a coordinator that has restarted or does not know the cluster's version yet."""
     log, numbers = Log(), []
     known = log.begin()
@@ -178,7 +178,7 @@ def test_transaction_ends_within_one_epoch_are_numbered_consecutively() -> None:
 
 
 @pytest.mark.parametrize("keep", [True, False])
-def test_late_finish_of_a_transaction_does_not_finish_the_next_one(keep: bool) -> None:
+def test_late_completion_of_a_previous_transaction_leaves_the_next_one_committing(keep: bool) -> None:
     """An earlier coordinator may send it late. The next coordinator would then not notify the participants."""
     log = Log()
     first = log.end(log.enlist(log.begin()), commit=True, keep=True, numbered=True)
@@ -196,7 +196,9 @@ def test_late_finish_of_a_transaction_does_not_finish_the_next_one(keep: bool) -
         (commands.End(5, 0, True, ProducerId(0), keep_epoch=True, numbered=True), commands.VERSION),
     ],
 )
-def test_transaction_command_with_a_wrong_version_is_a_poison_entry(change: Change, version: int) -> None:
+def test_applying_a_transaction_coordinator_command_with_a_wrong_version_raises_an_error(
+    change: Change, version: int
+) -> None:
     with pytest.raises(PoisonEntry):
         Log().put(("billing", change), version=version)
 

@@ -50,7 +50,9 @@ def program(request: pytest.FixtureRequest) -> list[str]:
 
 
 @pytest.mark.parametrize("experiment", suite.EXPERIMENTS)
-def test_a_client_library_passes_the_experiment(program: list[str], experiment: str, tmp_path: Path) -> None:
+def test_each_client_library_passes_each_conformance_scenario(
+    program: list[str], experiment: str, tmp_path: Path
+) -> None:
     [verdict] = verdict_of(["conformance", "--experiment", experiment], ["--", *program], tmp_path)["experiments"]
     if verdict["level"] == "UNAVAILABLE":
         pytest.skip(verdict["reasons"][0])
@@ -58,7 +60,7 @@ def test_a_client_library_passes_the_experiment(program: list[str], experiment: 
 
 
 @pytest.mark.parametrize(("examples", "file"), [("go_examples", "orders"), ("typescript_examples", "orders.js")])
-def test_the_order_application_passes_on_a_secured_cluster_through_a_killed_leader(
+def test_order_example_of_each_client_passes_a_leader_kill_chaos_run_on_a_secured_cluster(
     examples: str, file: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     application = str(request.getfixturevalue(examples) / file)

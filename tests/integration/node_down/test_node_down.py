@@ -18,7 +18,7 @@ from tests.protocols.amqp.client import until
 pytestmark = pytest.mark.integration
 
 
-async def test_every_operation_works_while_a_node_is_down(tmp_path, request):
+async def test_all_client_apis_work_with_one_of_three_nodes_down_and_the_node_catches_up(tmp_path, request):
     cluster = LocalCluster(configuration(tmp_path))
     request.addfinalizer(lambda: show_logs(cluster))
     async with started(cluster), raftmq.connect(cluster.bootstrap) as client:

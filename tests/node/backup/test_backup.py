@@ -59,7 +59,7 @@ async def test_restored_cluster_has_the_records_and_their_deduplication_state(tm
     assert world.run(5_000, world.equal)
 
 
-async def test_backup_is_valid_without_the_records_produced_while_it_runs(tmp_path: Path) -> None:
+async def test_backup_omits_records_produced_while_it_runs_and_still_passes_verification(tmp_path: Path) -> None:
     source = running()
     produce(source, b"before")
     source.before_log = lambda: produce(source, b"meanwhile")
@@ -252,7 +252,7 @@ def _flipped(data: bytes, at: int) -> bytes:
     return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
 
-async def test_restored_replicas_start_with_identical_logs_on_new_store_ids(tmp_path: Path) -> None:
+async def test_replicas_restored_from_a_backup_have_identical_logs_and_new_disk_ids(tmp_path: Path) -> None:
     source = running()
     produce(source, b"value")
     await back_up(source, tmp_path / "b")

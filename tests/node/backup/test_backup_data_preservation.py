@@ -34,7 +34,7 @@ def gap(first: int, last: int) -> LostRecords:
 
 
 @pytest.mark.parametrize("has_gap", [False, True])
-async def test_damaged_backup_chain_is_kept_if_its_successor_has_a_gap(
+async def test_backup_expiry_keeps_a_damaged_old_backup_if_the_newer_one_lacks_records(
     bucket: Bucket, monkeypatch, has_gap: bool
 ) -> None:
     backup = bucket.process(running(), keep_ms=1, full_every_ms=1)
@@ -52,13 +52,15 @@ async def test_damaged_backup_chain_is_kept_if_its_successor_has_a_gap(
     ("first", "last", "holds"),
     [(1, 9, False), (1, 10, True), (20, 39, False), (20, 40, True), (19, 39, True), (50, 60, True), (51, 60, False)],
 )
-def test_restore_point_covers_lost_records_only_outside_its_own_gaps(first: int, last: int, holds: bool) -> None:
+def test_restore_point_can_supply_a_lost_log_range_only_if_it_has_no_gap_there(
+    first: int, last: int, holds: bool
+) -> None:
     chain = Chain(Mock(), groups={1: StoredGroup(first_index=10, last_index=50)}, lost={1: (gap(20, 29), gap(30, 39))})
     assert Contents(chain, RestorePoint(), {}).holds(gap(first, last)) == holds
 
 
 @pytest.mark.parametrize("source", ["directory", "bucket"])
-async def test_partial_restore_uses_commit_markers_from_excluded_topics(
+async def test_restore_of_one_topic_commits_a_transaction_whose_marker_is_in_an_excluded_topic(
     bucket: Bucket, monkeypatch, source: str
 ) -> None:
     monkeypatch.setattr("raftmq.node.backup.job._has_all_coordinators", lambda _: False)
@@ -77,7 +79,7 @@ async def test_partial_restore_uses_commit_markers_from_excluded_topics(
 
 
 @pytest.mark.parametrize(("salvaged_to", "gaps"), [(5, []), (3, [(4, 8)])])
-async def test_backup_copies_the_intact_blocks_after_a_salvaged_range(
+async def test_backup_of_a_damaged_log_copies_all_readable_entries_and_lists_the_rest_as_lost(
     salvaged_to: int, gaps: list[tuple[int, int]]
 ) -> None:
     """The object has the entries 3 to 8, and its block with 3 and 4 is damaged."""

@@ -61,7 +61,7 @@ async def test_diverged_clusters_sharing_a_bucket_do_not_expire_each_others_back
         assert (await bucket.payloads(point)).count(value) == 3
 
 
-async def test_damaged_backup_chain_keeps_its_predecessor_and_starts_a_new_chain(bucket: Bucket) -> None:
+async def test_backup_expiry_keeps_the_backup_before_a_damaged_one_until_a_new_full_backup(bucket: Bucket) -> None:
     source, objects = running(), bucket.store.objects
     produce(source, Random(1).randbytes(2_000))
     old = await bucket.take(bucket.process(source))
@@ -100,7 +100,9 @@ async def test_a_backup_waits_through_an_outage_without_storing_anything_twice(b
     assert (sorted(stored), len(bucket.problems)) == (sorted(store.objects), 1)
 
 
-async def test_backup_does_not_reupload_a_log_that_keeps_failing(bucket: Bucket, monkeypatch) -> None:
+async def test_incremental_backup_does_not_upload_records_again_when_a_log_read_keeps_failing(
+    bucket: Bucket, monkeypatch
+) -> None:
     source = running()
     for seed in range(10):
         produce(source, Random(seed).randbytes(3_000))
@@ -119,7 +121,9 @@ async def test_backup_does_not_reupload_a_log_that_keeps_failing(bucket: Bucket,
     assert max(sizes[1:]) < 3_000 < sizes[0]
 
 
-async def test_incremental_backup_listings_do_not_grow_with_the_chain(bucket: Bucket, monkeypatch) -> None:
+async def test_incremental_backup_lists_a_bounded_number_of_objects_however_many_backups_exist(
+    bucket: Bucket, monkeypatch
+) -> None:
     monkeypatch.setattr("raftmq.node.backup.bucket.chain.ALWAYS_LISTED_MAX", 0)
     backup, list_objects, listed = bucket.process(running()), bucket.store.list, []
 
@@ -133,7 +137,7 @@ async def test_incremental_backup_listings_do_not_grow_with_the_chain(bucket: Bu
     assert len(listed) < 15 * 100
 
 
-async def test_removing_a_state_row_changes_at_most_one_backup_block(bucket: Bucket) -> None:
+async def test_removing_one_row_of_replica_state_adds_at_most_one_block_to_the_next_backup(bucket: Bucket) -> None:
     rows = [(StateKind.QUEUE_HELD, number.to_bytes(8), Random(number).randbytes(1_000)) for number in range(1_000)]
     writer, frames = PointWriter(Chain(ChainObjects(bucket.store, "chain", None)), "point"), []
     for kept in (rows, rows[1:]):

@@ -183,7 +183,7 @@ async def test_concurrent_full_and_incremental_backups_share_the_read_limit(buck
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-async def test_restore_point_is_not_listed_if_another_process_expired_its_objects(
+async def test_restore_points_stay_usable_if_another_backup_job_expires_objects_mid_backup(
     bucket: Bucket, monkeypatch, is_full: bool
 ) -> None:
     source, put, hooks = running(), bucket.store.put, []
@@ -247,7 +247,7 @@ def test_restore_by_time_picks_the_newest_point_that_ended_by_then() -> None:
 
 
 @pytest.mark.parametrize("newest", [point(1, complete=False), point(1, 1, "b")], ids=["incomplete", "other cluster"])
-def test_incomplete_or_foreign_newest_restore_point_must_be_chosen_explicitly(newest: Point) -> None:
+def test_restore_needs_a_point_id_if_the_newest_is_incomplete_or_from_another_cluster(newest: Point) -> None:
     with pytest.raises(AmbiguousPoint) as caught:
         choose([point(0), newest])
     assert caught.value.choices == (point(0), newest)

@@ -110,7 +110,7 @@ def test_incremental_restore_point_has_the_same_state_as_a_full_backup(bucket: B
             call(new, check)
 
 
-def test_deleted_records_are_only_in_earlier_restore_points(bucket: Bucket) -> None:
+def test_restore_returns_deleted_records_only_from_a_backup_taken_before_the_deletion(bucket: Bucket) -> None:
     async def remove(client: Client) -> list[Point]:
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, b"old")

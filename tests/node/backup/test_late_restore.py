@@ -93,7 +93,9 @@ def test_retention_and_ttls_count_from_the_first_start_after_a_slow_restore(
         cluster.close()
 
 
-def test_late_restored_node_adopts_the_first_start_time_of_its_peers(original: tuple[TieredCluster, Path]) -> None:
+def test_restored_node_that_starts_late_records_the_same_restore_time_as_its_peers(
+    original: tuple[TieredCluster, Path],
+) -> None:
     old, directory = original
     cluster = restored_cluster(old.cluster, directory, 3, YEAR_MS)
     try:

@@ -22,7 +22,7 @@ def format_of(backup: Path) -> int:
     return int(json.loads((backup / MANIFEST).read_bytes())["format"])
 
 
-async def test_paged_state_survives_online_and_offline_backups(tmp_path: Path) -> None:
+async def test_deduplication_ids_paged_to_disk_survive_online_and_offline_backup_and_restore(tmp_path: Path) -> None:
     source = running()
     for number in range(PAGE_IDS + 1):
         produce(source, b"x", message_id=f"id-{number}")

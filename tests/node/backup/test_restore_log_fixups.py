@@ -48,7 +48,7 @@ def test_restore_aborts_the_open_transactions_of_a_partition() -> None:
 
 
 @pytest.mark.parametrize("source", ["", "another cluster"])
-def test_restore_makes_a_partition_writable_if_its_topic_was_promoted_mid_backup(source: str) -> None:
+def test_restore_makes_a_mirror_partition_writable_if_its_topic_was_promoted_mid_backup(source: str) -> None:
     partition = Partition()
     partition.put(numbered(SHOP, 3, 0))
     log, machine = LogAppender(sealed(partition.put(numbered(SHOP, 3, 1)))), partition.machine

@@ -44,7 +44,7 @@ def nodes_of(plan: RestorePlan, topic: str) -> list[list[int]]:
 ORDERS = created(1, "orders", 1, 2, 3)
 
 
-def test_restore_keeps_replicas_on_their_nodes_with_new_store_ids() -> None:
+def test_restore_keeps_the_replica_placement_but_gives_every_node_a_new_disk_id() -> None:
     new = planned(image(ORDERS), config(1, 2, 3, 4))
     assert nodes_of(new, "orders") == [[1, 2, 3]] * 3
     assert set(new.members(GroupId(1)).voters) == {new.disks[NodeId(n)] for n in (1, 2, 3)}
@@ -66,7 +66,7 @@ def test_restore_onto_other_nodes_adapts_placement_and_replication_factor(
     assert len(altered.topics["orders"].partitions[3].replicas) == replicas
 
 
-def test_restore_makes_nodes_beyond_the_fifth_metadata_learners() -> None:
+def test_restore_onto_seven_nodes_makes_five_metadata_voters_and_two_learners() -> None:
     new = planned(image(), config(*range(1, 8)))
     assert [member.node for member in sorted(new.controller.voters)] == [1, 2, 3, 4, 5]
     assert [member.node for member in sorted(new.controller.learners)] == [6, 7]

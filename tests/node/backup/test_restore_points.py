@@ -24,7 +24,9 @@ KEY, OTHER_KEY = Key(bytes(32)), Key(bytes(31) + b"\1")
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_each_restore_point_has_its_records_and_stores_them_only_once(bucket: Bucket, restarts: bool) -> None:
+async def test_incremental_backups_upload_each_record_once_and_each_restores_all_earlier_ones(
+    bucket: Bucket, restarts: bool
+) -> None:
     source, values = running(), [Random(seed).randbytes(20_000) for seed in range(4)]
     backup, points = bucket.process(source), []
     for value in values:
@@ -51,7 +53,9 @@ async def test_incremental_backup_does_not_read_an_unchanged_partition(bucket: B
 
 
 @pytest.mark.parametrize("later", [[], [b"second"], [b"second", b"third"]], ids=["shorter", "as long", "longer"])
-async def test_incremental_backup_stores_a_diverged_log_again(bucket: Bucket, later: list[bytes]) -> None:
+async def test_incremental_backup_of_a_log_that_diverged_has_the_new_records_and_not_the_lost(
+    bucket: Bucket, later: list[bytes]
+) -> None:
     """After a recovery from a lost quorum, the cluster has the same id but other entries."""
     lost, recovered = running(), running()
     for value in (b"lost", b"lost too"):
@@ -149,7 +153,7 @@ async def test_restore_detects_damage_to_any_backup_object(bucket: Bucket, key: 
 
 @pytest.mark.parametrize("removed", range(4))
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_backup_is_restorable_again_after_an_object_of_its_chain_is_removed(
+async def test_next_backup_has_all_records_after_an_earlier_backup_object_is_deleted(
     bucket: Bucket, removed: int, restarts: bool
 ) -> None:
     source = running()

@@ -96,7 +96,7 @@ async def test_data_directory_of_a_stopped_node_can_be_backed_up(backup: Path, t
             pass
 
 
-def test_restore_id_is_valid_for_one_day() -> None:
+def test_restore_rejects_a_malformed_restore_id_or_one_older_than_a_day() -> None:
     """A disk that is lost later must not return under the same id with its state from the time of the restore."""
     made, now = new_restore_id(), datetime.now(UTC)
     assert made != new_restore_id()

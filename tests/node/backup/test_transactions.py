@@ -115,7 +115,7 @@ async def test_restore_commits_a_decided_transaction_that_has_no_markers_yet(tmp
     assert f'"format": {CUT_FORMAT}' in (tmp_path / MANIFEST).read_text()
 
 
-async def test_backup_includes_the_transaction_whose_records_a_later_one_consumed(tmp_path: Path) -> None:
+async def test_backup_with_a_transaction_also_has_the_earlier_one_that_produced_its_input(tmp_path: Path) -> None:
     cluster = Interrupted()
     first, second = cluster.take_over("b"), cluster.take_over("a")
 
@@ -246,7 +246,7 @@ async def test_restore_finds_a_commit_after_the_producers_next_transaction_abort
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_restore_commits_by_a_partition_marker_if_the_coordinator_lags(tmp_path: Path) -> None:
+async def test_restore_commits_a_transaction_with_a_commit_marker_that_its_coordinator_lacks(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)
@@ -260,7 +260,9 @@ async def test_restore_commits_by_a_partition_marker_if_the_coordinator_lags(tmp
 
 @pytest.mark.usefixtures("without_cut")
 @pytest.mark.parametrize("is_marked", [False, True])
-async def test_restore_aborts_or_reports_a_transaction_that_a_replica_lacks(tmp_path: Path, is_marked: bool) -> None:
+async def test_restore_aborts_a_transaction_with_missing_records_or_reports_it_as_partial(
+    tmp_path: Path, is_marked: bool
+) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     with lagging(cluster, LEDGER[0]):
@@ -290,7 +292,7 @@ async def test_backup_verify_fails_for_a_partial_transaction(
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_backup_without_a_cut_drops_commits_made_after_its_partitions_were_read(tmp_path: Path) -> None:
+async def test_restore_drops_a_transaction_committed_after_the_backup_read_its_partitions(tmp_path: Path) -> None:
     cluster = Interrupted()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)

@@ -127,7 +127,7 @@ async def test_backup_whose_metadata_file_lacks_a_part_is_damaged(tmp_path: Path
 TOPIC_CREATED_AT = 4
 
 
-async def test_a_backup_keeps_a_topic_whose_metadata_entry_was_lost(tmp_path: Path) -> None:
+async def test_backup_restores_a_topic_whose_creation_entry_is_missing_from_the_metadata_log(tmp_path: Path) -> None:
     source = Truncating()
     source.lose(TOPIC_CREATED_AT)
     await back_up(source, tmp_path)

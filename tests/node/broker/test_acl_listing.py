@@ -12,7 +12,7 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.v1.rules_pb2 import ListRulesRequest
 
 
-async def test_binding_acls_are_listed_only_on_request() -> None:
+async def test_acl_listing_omits_rules_on_exchange_bindings_unless_include_bindings_is_set() -> None:
     kinds = [Resource.TOPIC, Resource.BINDING]
     rules = tuple(Rule("ann", kind, "orders", Operation.READ) for kind in kinds)
     view = create_autospec(MetadataView, instance=True)

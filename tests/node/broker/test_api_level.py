@@ -53,7 +53,7 @@ def test_every_grpc_method_belongs_to_exactly_one_api_level() -> None:
     assert set(brought) == {f"{service.name}.{method.name}" for service in services() for method in service.methods}
 
 
-def test_api_level_is_the_newest_and_every_level_is_documented() -> None:
+def test_grpc_api_level_constant_is_the_highest_level_and_the_readme_lists_every_level() -> None:
     assert max(LEVELS) == API_LEVEL
     listed = re.findall(r"^\| (\d+) \|", (ROOT / "proto/README.md").read_text(), re.MULTILINE)
     assert [int(level) for level in listed] == sorted(LEVELS)

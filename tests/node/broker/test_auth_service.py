@@ -126,7 +126,7 @@ async def test_bad_password_from_a_callback_fails_without_a_retry(node: Node) ->
     assert next(given, "asked once each") == "asked once each"
 
 
-async def test_a_session_is_renewed_before_it_expires(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_renews_its_login_token_before_it_expires(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftmq.client._net.login.RENEW_AGAIN_S", 0.0)
     monkeypatch.setattr("raftmq.client._net.login.RENEWED_AT", 0.01 / LIFETIME_S)
     async with client(node) as anybody:
@@ -141,7 +141,7 @@ async def test_a_session_is_renewed_before_it_expires(node: Node, monkeypatch: p
         assert await billing.users.who_am_i() == "billing"
 
 
-async def test_logout_with_a_session_token_ends_that_session(node: Node) -> None:
+async def test_logout_revokes_the_given_login_token_and_the_client_logs_in_again(node: Node) -> None:
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
         async with client(node, user="billing", password=PASSWORD) as billing:
@@ -197,7 +197,9 @@ async def test_long_poll_fails_if_its_user_is_deleted_while_it_waits(
     assert error.value.code().name == "UNAUTHENTICATED"
 
 
-async def test_stream_ends_when_its_user_is_deleted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_produce_stream_fails_as_unauthenticated_when_its_user_is_deleted(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(dispatcher, "CALLERS_CHECKED_EVERY_S", 0.01)
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)

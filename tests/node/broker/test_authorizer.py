@@ -67,7 +67,7 @@ __all__ = ["guarded"]  # fixtures
 READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)
 
 
-async def test_a_method_that_declares_no_permission_is_refused(guarded: Node) -> None:
+async def test_grpc_method_without_a_declared_permission_is_denied_even_to_an_administrator(guarded: Node) -> None:
     undeclared = Method(broker_pb2.GetServerInfoRequest, broker_pb2.GetServerInfoResponse)
     guarded.calls.check(rpc_methods.GET_SERVER_INFO, undeclared.request(), ADMIN)
     with pytest.raises(PermissionDenied):
@@ -135,7 +135,7 @@ async def test_nodes_and_administrators_need_no_acl(guarded: Node) -> None:
         assert [topic.name for topic in admin_pb2.ListTopicsResponse.FromString(answer).topics] == ["orders", "single"]
 
 
-async def test_password_change_requires_a_recent_login(guarded: Node) -> None:
+async def test_changing_ones_own_password_fails_as_unauthenticated_without_a_recent_login(guarded: Node) -> None:
     """Clients that get this error log in again with the old password, and retry the call."""
     guarded.cluster.image = guarded.cluster.image.replay(UserSet("billing", 1, ()))
     change = access_pb2.SetUserRequest(name="billing", replace=True)
@@ -188,7 +188,7 @@ async def test_operator_role_may_redrive_but_not_peek(guarded: Node) -> None:
     assert (await refused(guarded, "Queue.Peek", peek, BILLING)).reason == "PERMISSION_DENIED"
 
 
-async def test_bind_needs_topic_permission_but_publish_needs_only_the_exchange(guarded: Node) -> None:
+async def test_binding_needs_an_acl_on_the_topic_but_publishing_needs_one_only_on_the_exchange(guarded: Node) -> None:
     declare = exchanges_pb2.DeclareExchangeRequest(name="events", kind=exchanges_pb2.EXCHANGE_KIND_FANOUT)
     await called(guarded, "Exchanges.DeclareExchange", declare, ADMIN)
     bind = exchanges_pb2.BindRequest(exchange="events", binding=exchanges_pb2.Binding(topic="single"))
@@ -307,7 +307,7 @@ async def test_no_response_leaks_the_name_of_a_forbidden_resource(guarded: Node,
     assert lists.keys() - told == {"Monitoring.TraceRecord"}, "it needs a log"
 
 
-async def test_slowest_group_is_chosen_among_groups_visible_to_the_caller(guarded: Node) -> None:
+async def test_topic_stats_name_the_slowest_consumer_group_among_those_the_caller_may_see(guarded: Node) -> None:
     lags = [
         ("hidden", "single", 0, Lag(9, 9, 9_000)),
         ("seen", "single", 0, Lag(9, 1, 10)),

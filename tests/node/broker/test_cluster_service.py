@@ -129,7 +129,7 @@ async def test_chain_hash_at_an_index_is_the_same_from_memory_and_disk(world: Wo
     assert [state.chain_hash for state in read] == [state.chain_hash for state in held]
 
 
-async def test_index_beyond_the_log_returns_the_chain_hash_at_the_commit_index(world: World) -> None:
+async def test_replica_state_query_past_the_log_end_returns_the_log_hash_at_the_commit_index(world: World) -> None:
     [state] = await states(world, 2, at=2**63)
     assert state.chain_index == state.commit_index
     assert state.chain_hash == world.group(2).end_chain
@@ -258,7 +258,7 @@ async def test_cluster_version_lists_the_nodes_that_block_an_upgrade(node: Node)
     assert protobuf_conversion.cluster(answer).version is None
 
 
-async def test_held_cluster_version_can_be_raised_on_request(node: Node) -> None:
+async def test_describe_cluster_shows_a_deferred_version_upgrade_and_raising_it_ends_the_hold(node: Node) -> None:
     node.cluster.upgrade.held = Hold(7, 90_000)
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
     version = protobuf_conversion.cluster(answer).version

@@ -122,7 +122,7 @@ async def test_dead_letter_copy_has_origin_and_reason_headers() -> None:
     assert [(list(op.offsets), op.remove) for op in node.ops] == [([0], True)]
 
 
-async def test_dead_letter_copy_is_sealed_and_ignores_a_forged_path_header() -> None:
+async def test_dead_letter_copy_is_signed_by_the_broker_and_replaces_a_forged_path_header() -> None:
     forged = types_pb2.Record(headers=[{"name": "raftmq-dead-letter-path", "value": b"letters"}])
     node = Node([letter(0, record=forged, reason="EXPIRED", append_time_ms=5)])
     node.image.users = Users(secret=b"secret", seals_since_ms=5)
@@ -144,7 +144,7 @@ async def test_dead_letter_copy_preserves_long_and_excess_headers() -> None:
     assert dict(headers).items() <= kept.items()
 
 
-async def test_rejected_dead_letters_stay_parked_and_do_not_block_later_ones() -> None:
+async def test_dead_letters_refused_by_the_target_topic_are_retried_and_block_no_later_ones() -> None:
     stuck = [letter(offset) for offset in range(BATCH)]
     node = Node([*stuck, letter(BATCH)])
     node.refused = {b"%d" % one.offset for one in stuck}
@@ -156,7 +156,9 @@ async def test_rejected_dead_letters_stay_parked_and_do_not_block_later_ones() -
 
 
 @pytest.mark.parametrize(("ordered", "arrived"), [(False, [b"1", b"2", b"0"]), (True, [b"1", b"0", b"2"])])
-async def test_dead_letters_keep_key_order_if_the_group_is_ordered_by_key(ordered: bool, arrived: list[bytes]) -> None:
+async def test_dead_letters_reach_their_topic_in_key_order_if_the_queue_is_ordered_by_key(
+    ordered: bool, arrived: list[bytes]
+) -> None:
     """The first call is the slowest."""
     other = types_pb2.Record(key=b"bob", value=b"1")
     node = Node([letter(0), letter(1, record=other), letter(2)], dead_letter_topic="letters", ordered_by_key=ordered)
@@ -172,7 +174,7 @@ async def test_dead_letters_keep_key_order_if_the_group_is_ordered_by_key(ordere
     assert [request.records[0].value for request in node.requests] == arrived
 
 
-async def test_dead_letter_message_id_is_stable_per_parking() -> None:
+async def test_dead_letter_copy_keeps_its_message_id_on_retry_but_not_if_dead_lettered_again() -> None:
     node = Node([letter(0)])
     for again in ([letter(0)], [letter(0, parked_tick=78)], []):
         await node.look()
@@ -181,7 +183,7 @@ async def test_dead_letter_message_id_is_stable_per_parking() -> None:
     assert first == repeated != parked_again
 
 
-async def test_routed_command_has_parked_ticks_only_if_the_cluster_version_allows() -> None:
+async def test_dead_letter_copy_confirmation_omits_timestamps_at_an_older_cluster_version() -> None:
     node = Node([letter(0), letter(1, parked_tick=78)])
     await node.look()
     node.image.cluster_version = PARKINGS_NAMED - 1
@@ -211,7 +213,7 @@ async def test_former_leader_does_not_copy_dead_letters() -> None:
     assert (node.looked, node.requests, node.ops) == ([5], [], [])
 
 
-async def test_unreadable_dead_letters_stay_parked_and_do_not_block_later_ones() -> None:
+async def test_unreadable_dead_letters_are_not_copied_or_removed_and_block_no_later_ones() -> None:
     """They must not be copied as empty records and then removed."""
     unread = [letter(offset, record=None) for offset in range(BATCH)]
     node = Node([*unread, letter(BATCH)], remove=True)
@@ -280,7 +282,7 @@ async def test_large_dead_letter_is_compressed_and_partitioned_by_key() -> None:
     assert (len(copy.value), len(copy.headers)) == (100_000, 8)
 
 
-async def test_enabling_dead_letter_remove_unparks_already_copied_messages() -> None:
+async def test_enabling_dead_letter_removal_deletes_already_copied_ones_without_a_new_copy() -> None:
     node = Node([], remove=True)
     node.copied_before = [letter(3, parked_tick=7), letter(4, parked_tick=8)]
     node.image.cluster_version = PARKINGS_NAMED - 1
@@ -312,7 +314,7 @@ def keyed(offset: int, key: bytes, path: bytes = b"", **known: Any) -> Peeked:
     return letter(offset, record=record, **known)
 
 
-async def test_dead_letter_exchange_routes_by_key_and_unroutable_ones_stay_parked() -> None:
+async def test_dead_letter_exchange_routes_by_key_and_unroutable_ones_stay_in_the_source_queue() -> None:
     parked = [keyed(0, b"a"), keyed(1, b"b"), keyed(2, b"nowhere"), keyed(3, b"\xff"), letter(4)]
     node = Node(parked, dead_letter_exchange="dead")
     await node.look()
@@ -332,7 +334,9 @@ async def test_dead_letter_routing_key_overrides_that_of_the_message() -> None:
     assert (request.topic, headers_of(request.records[0])["routing-key"]) == ("two", b"b")
 
 
-async def test_dead_letter_is_not_marked_routed_until_every_topic_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dead_letter_is_not_marked_as_routed_if_one_of_its_target_topics_rejects_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     node = Node([keyed(0, b"a")], dead_letter_exchange="dead")
     add_dead_letter_exchange(node, a=["one", "two"])
 
@@ -362,7 +366,7 @@ async def test_dead_letter_cycle_is_broken_unless_a_worker_rejected_the_message(
     assert [one.offset for one in node.parked] == [0, 1]
 
 
-async def test_expired_messages_are_dead_lettered_in_repeatable_batches() -> None:
+async def test_expired_messages_are_copied_to_the_dead_letter_topic_in_the_same_batches_on_retry() -> None:
     parked = [letter(offset, reason="EXPIRED", parked_tick=offset // 6) for offset in range(8)]
     node = Node(parked)
     add_dead_letter_topic(node, 10_000, partitions=8)
@@ -376,7 +380,7 @@ async def test_expired_messages_are_dead_lettered_in_repeatable_batches() -> Non
     assert node.requests == first[1:]
 
 
-async def test_custom_carrier_replaces_the_dead_letter_exchange() -> None:
+async def test_dead_letter_callback_replaces_the_exchange_and_only_accepted_ones_are_removed() -> None:
     node = Node([letter(0), letter(1), letter(2)], remove=True, dead_letter_exchange="dead")
     offered: list[DeadLetter] = []
 

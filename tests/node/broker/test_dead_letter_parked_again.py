@@ -83,7 +83,9 @@ def copied(monkeypatch: pytest.MonkeyPatch) -> Iterator[ManualCopyCluster]:
 
 
 @pytest.mark.parametrize("remove", [False, True])
-def test_message_parked_again_during_its_copy_is_copied_again(copied: ManualCopyCluster, remove: bool) -> None:
+def test_message_dead_lettered_again_while_being_copied_reaches_the_dead_letter_topic_twice(
+    copied: ManualCopyCluster, remove: bool
+) -> None:
     """The first copy must not cause the second parking to be marked as copied, or removed."""
     copied.begin_to_copy(remove=remove)
     copied.until(lambda: copied.image(copied.lead).cluster_version == CLUSTER_VERSION)

@@ -26,7 +26,9 @@ from raftmq.v1.broker_pb2 import ProduceRequest
         (float("inf"), CALL_MAX_MS - CALL_MAX_MS // 10),
     ],
 )
-def test_time_budget_leaves_a_margin_before_the_client_deadline(remaining_ms: float | None, work_ms: int) -> None:
+def test_server_side_timeout_is_the_client_deadline_minus_a_safety_margin(
+    remaining_ms: float | None, work_ms: int
+) -> None:
     assert answer_within_ms(remaining_ms) == work_ms
 
 
@@ -60,7 +62,7 @@ async def test_call_deadline_can_be_shortened_but_not_extended() -> None:
     assert narrow.deadline < context.deadline
 
 
-async def test_expired_call_context_still_grants_one_millisecond() -> None:
+async def test_timeout_derived_from_an_expired_request_deadline_is_one_millisecond() -> None:
     context = CallContext.starting(0, ANONYMOUS, forwarded=True)
     assert context.remaining_ms == 0
     assert context.within(500) == 1

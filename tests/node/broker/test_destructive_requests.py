@@ -113,7 +113,7 @@ def test_operator_cannot_alter_a_topic_to_retain_fewer_records(
         ("queue", "retention=delete_on_ack max_depth_records=5 overflow=drop_oldest", False),
     ],
 )
-def test_operator_cannot_alter_a_queue_group_to_remove_more_records(
+def test_operator_role_is_denied_queue_settings_that_would_delete_more_records(
     authorizer: Authorizer, topic: str, words: str, allowed: bool
 ) -> None:
     request = queue_pb2.SetGroupRequest(topic=topic, group="jobs")
@@ -132,7 +132,7 @@ def test_dead_letter_exchange_setting_requires_publish_permission(authorizer: Au
         is_allowed(authorizer, "Admin.CreateTopic", created)
 
 
-def test_operator_may_skip_messages_only_if_the_log_retains_them(authorizer: Authorizer) -> None:
+def test_operator_role_may_seek_or_purge_a_queue_only_if_that_deletes_no_records(authorizer: Authorizer) -> None:
     for kind in (queue_pb2.SeekGroupRequest, queue_pb2.DropParkedRequest, queue_pb2.PurgeRequest):
         method = f"Queue.{kind.DESCRIPTOR.name.removesuffix('Request')}"
         assert is_allowed(authorizer, method, kind(topic="kept", group="jobs"))

@@ -193,7 +193,9 @@ async def test_publish_outcome_is_unknown_if_only_some_partitions_succeed(node: 
     assert result.partitions[1].error.detail.outcome == types_pb2.OUTCOME_NOT_APPLIED
 
 
-async def test_publish_reports_a_leaderless_topic_beside_the_other_receipts(node: Node, clock: LoopClock) -> None:
+async def test_exchange_publish_fails_for_a_leaderless_topic_and_succeeds_for_the_other(
+    node: Node, clock: LoopClock
+) -> None:
     set_up_exchanges(node)
     del node.host.leaders[GroupId(4)]
     advance_clock_on_leader_lookup(node, clock, 4, 10)
@@ -286,7 +288,7 @@ async def test_publish_waits_briefly_for_a_newly_declared_exchange(pair: tuple[N
     assert [result.topic for result in answer.results] == ["single"]
 
 
-async def test_publish_fails_on_a_node_behind_the_min_metadata_version(node: Node) -> None:
+async def test_publish_fails_as_not_ready_if_the_node_lacks_the_requested_metadata_version(node: Node) -> None:
     set_up_exchanges(node)
     version = node.cluster.image.version
     request = Publish(exchange="events", routing_key="a", records=[RECORD], min_metadata_version=version)

@@ -38,7 +38,7 @@ async def test_fan_out_returns_responses_in_request_order() -> None:
     assert (request, type(error), other) == (-2, Unavailable, (1, 2))
 
 
-async def test_fan_out_cancels_pending_requests_after_a_decisive_response() -> None:
+async def test_scatter_gather_cancels_pending_requests_once_a_response_meets_its_stop_condition() -> None:
     assert await fan_out([0, 4, 0], double, answers, until=lambda answer: answer == 8) == [(4, 8)]
     with pytest.raises(Unavailable):
         await fan_out([0, -1], double, complete, until=is_error)
@@ -59,7 +59,7 @@ async def test_failed_fan_out_has_an_unknown_outcome_if_any_request_has(requests
     assert caught.value.outcome is outcome
 
 
-async def test_every_request_passes_through_one_entry_point(
+async def test_rejection_in_the_dispatcher_applies_to_unary_forwarded_and_streaming_calls(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rejection there applies to unary, forwarded, streamed and internal requests alike."""

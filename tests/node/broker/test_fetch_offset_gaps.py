@@ -78,7 +78,7 @@ async def test_other_fetches_return_no_filler_batches_for_offset_gaps(node: Node
     assert answer.next_offset == 20
 
 
-async def test_plain_records_keep_their_offsets_across_gaps(node: Node) -> None:
+async def test_fetch_of_decoded_records_returns_their_original_offsets_across_offset_gaps(node: Node) -> None:
     stub_fetch(node, ROWS, 20)
     request = broker_pb2.FetchRequest(topic="orders", partition=0, offset=5, plain_records=True)
     answer = await node.broker.Fetch(request)

@@ -16,7 +16,7 @@ def heartbeat(*owned: groups_pb2.TopicPartitions) -> groups_pb2.HeartbeatRequest
     return groups_pb2.HeartbeatRequest(group="g", member_id="m", member_epoch=1, owned=owned)
 
 
-def test_heartbeat_resolves_topics_by_id_or_else_by_name() -> None:
+def test_consumer_heartbeat_resolves_owned_partitions_by_topic_id_or_else_by_topic_name() -> None:
     request = heartbeat(
         groups_pb2.TopicPartitions(topic="orders", partitions=[0, 2]),
         groups_pb2.TopicPartitions(topic="other", topic_id=9, partitions=[1]),
@@ -30,7 +30,7 @@ def test_heartbeat_ignores_owned_partitions_of_a_deleted_topic() -> None:
     assert beat_of(request, IDS).owned == frozenset()
 
 
-def test_heartbeat_owning_a_topic_not_yet_known_fails_as_not_ready() -> None:
+def test_consumer_heartbeat_naming_a_topic_unknown_to_the_node_fails_as_not_ready() -> None:
     request = heartbeat(
         groups_pb2.TopicPartitions(topic="orders", partitions=[0]),
         groups_pb2.TopicPartitions(topic="new", partitions=[0]),

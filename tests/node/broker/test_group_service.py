@@ -30,7 +30,7 @@ from tests.support.broker.group_service import COORDINATORS, commit, committed, 
 from tests.support.messages import says
 
 
-async def test_first_consumer_creates_the_coordinators_and_gets_all_partitions(node: Node) -> None:
+async def test_first_member_of_a_new_consumer_group_gets_all_partitions_and_the_group_is_listed(node: Node) -> None:
     lead(node)
     answer = await join(node)
     assert answer.member_epoch == 1
@@ -140,7 +140,7 @@ async def test_querying_an_unknown_consumer_group_does_not_create_it(node: Node)
     assert node.groups_host.entries == 0
 
 
-async def test_member_gets_unknown_member_from_a_node_without_any_groups(node: Node) -> None:
+async def test_consumer_heartbeat_for_a_missing_group_raises_unknown_member_not_unknown_group(node: Node) -> None:
     """UnknownGroup would stop a consumer that has just joined the group through another node."""
     lead(node)
     heartbeat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1)
@@ -152,7 +152,7 @@ async def test_member_gets_unknown_member_from_a_node_without_any_groups(node: N
         assert isinstance(refused, UnknownMember), refused
 
 
-async def test_coordinator_with_stale_metadata_does_not_skip_unknown_topics(node: Node) -> None:
+async def test_group_coordinator_with_stale_metadata_fails_offset_calls_as_not_ready(node: Node) -> None:
     """It may be cut off from only the controller leader, and believe that its metadata is current."""
     lead(node)
     for member in "ab":

@@ -105,7 +105,7 @@ async def test_offset_commit_that_races_with_the_transaction_end_is_fenced(
     assert not (await fetched(node)).offsets
 
 
-async def test_transactional_offset_commit_enlists_again_after_an_election(
+async def test_transactional_offset_commit_adds_the_group_to_the_transaction_again_on_a_new_term(
     node: Node, transactions: FakeTransactions
 ) -> None:
     await join(node)

@@ -83,7 +83,7 @@ async def test_unknown_grpc_method_is_unimplemented(node: Node) -> None:
     assert node.server.counts.snapshot() == {("unknown", "UNIMPLEMENTED"): 1}
 
 
-async def test_a_request_above_the_limit_is_refused_and_the_next_is_served(node: Node) -> None:
+async def test_grpc_server_rejects_an_oversized_request_as_too_large_and_serves_the_next(node: Node) -> None:
     error = await rejection(node.broker.Produce(produce(MAX_MESSAGE_BYTES)))
     assert type(error) is MessageTooLarge
     assert node.host.produced == []
@@ -262,7 +262,7 @@ async def test_grpc_server_fails_to_start_on_a_port_in_use(node: Node) -> None:
         await first.stop(0)
 
 
-async def test_a_call_in_flight_may_finish_while_the_listener_stops(node: Node) -> None:
+async def test_grpc_server_shutdown_lets_a_produce_in_flight_finish_and_refuses_new_calls(node: Node) -> None:
     entered, leave = asyncio.Event(), asyncio.Event()
     original = node.host.append
 
@@ -284,7 +284,7 @@ async def test_a_call_in_flight_may_finish_while_the_listener_stops(node: Node) 
     assert [one.group for one in node.host.produced] == [GroupId(1)]
 
 
-async def test_interceptor_also_wraps_generator_handlers(node: Node) -> None:
+async def test_grpc_interceptor_counts_a_health_watch_stream_that_ends_at_shutdown(node: Node) -> None:
     """The health and reflection libraries use such handlers."""
     watch: Any = node.channel.unary_stream(
         "/grpc.health.v1.Health/Watch",

@@ -42,7 +42,7 @@ def test_lease_of_a_single_message_can_be_extended_or_shortened(queues: Queues) 
     assert queues.counts().done == 1
 
 
-def test_message_with_its_own_lease_has_only_one_valid_token(queues: Queues) -> None:
+def test_message_whose_lease_was_extended_alone_is_acked_only_with_its_original_token(queues: Queues) -> None:
     """With two, batches that acknowledge it could be in flight side by side, and the second would halt the replicas."""
     queues.declare()
     queues.send(0, 1)
@@ -68,7 +68,7 @@ def test_late_ack_succeeds_if_enabled_and_the_message_is_not_redelivered(queues:
     assert values(queues.take()) == ([] if late_acks else [1])
 
 
-def test_next_messages_of_a_key_wait_until_its_whole_run_is_settled(queues: Queues) -> None:
+def test_key_ordered_queue_delivers_no_more_of_a_key_while_any_of_its_messages_is_leased(queues: Queues) -> None:
     queues.declare(ordered_by_key=True)
     queues.send(0, 1, key=b"ann")
     queues.send(10, key=b"bob")
@@ -82,7 +82,7 @@ def test_next_messages_of_a_key_wait_until_its_whole_run_is_settled(queues: Queu
     assert values(queues.take(key_run_max=10)) == [1, 2, 3, 4]
 
 
-def test_receive_with_fill_takes_messages_from_all_local_partitions(queues: Queues) -> None:
+def test_receive_with_the_fill_option_combines_messages_of_all_partitions_the_node_leads(queues: Queues) -> None:
     topic = queues.create_topic("wide", partitions=9)
     queues.declare("wide")
     here = [one.partition for one in topic.partitions if queues.leader(one.group) == queues.lead]
@@ -131,7 +131,7 @@ def test_delayed_messages_are_counted_before_the_first_receive(queues: Queues) -
     assert (queues.counts().ready, queues.counts().delayed) == (3, 0)
 
 
-def test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key(queues: Queues) -> None:
+def test_ack_after_lease_expiry_fails_while_an_earlier_message_of_its_key_is_leased_again(queues: Queues) -> None:
     """Otherwise another worker would process the first message after the second, and the second would not follow it
     again."""
     queues.declare(ordered_by_key=True, late_acks=True, lease_ms=1_000)

@@ -62,7 +62,7 @@ async def test_a_new_producer_gets_an_id_and_epoch_zero(node: Node) -> None:
     assert [(answer.producer_id, answer.producer_epoch) for answer in answers] == [(1001, 0), (1002, 0)]
 
 
-async def test_a_known_producer_gets_its_next_epoch(node: Node) -> None:
+async def test_init_producer_with_an_existing_id_returns_that_id_with_the_next_epoch(node: Node) -> None:
     request = broker_pb2.InitProducerRequest(producer_id=7, producer_epoch=4)
     answer = await node.broker.InitProducer(request)
     assert (answer.producer_id, answer.producer_epoch) == (7, 5)

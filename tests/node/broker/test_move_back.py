@@ -29,7 +29,7 @@ def queues() -> Iterator[Queues]:
         yield cluster
 
 
-def test_move_back_restores_dead_letters_and_skips_other_messages(queues: Queues) -> None:
+def test_move_back_returns_dead_letters_to_their_source_queue_and_skips_other_messages(queues: Queues) -> None:
     queues.send(8, topic="dead")
     queues.send(9, topic="dead", headers=[types_pb2.Header(name="x-last-death-queue", value=b"orders")])
     assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
@@ -69,7 +69,7 @@ def test_move_back_keeps_dead_letters_if_the_source_queue_is_full(queues: Queues
     assert values(queues.take(topic="dead")) == [0, 1, 2]
 
 
-def test_move_back_plan_allows_duplicates_only_after_a_warning(queues: Queues) -> None:
+def test_dead_letter_move_back_to_a_topic_with_other_groups_needs_allow_duplicates(queues: Queues) -> None:
     def plan(*, allow: bool) -> plans_pb2.Plan:
         move = queue_pb2.MoveBackRequest(topic="dead", group="workers", allow_duplicates=allow)
         return queues.call("Plans/MakePlan", plans_pb2.MakePlanRequest(move_back=move)).plan
@@ -89,7 +89,7 @@ def test_move_back_plan_allows_duplicates_only_after_a_warning(queues: Queues) -
     assert apply(warned) == "Moved 3 messages back."
 
 
-def test_move_back_requires_a_dead_letter_queue_that_holds_the_originals(queues: Queues) -> None:
+def test_dead_letter_move_back_rejects_an_ordinary_queue_or_one_that_holds_only_copies(queues: Queues) -> None:
     with pytest.raises(PreconditionFailed, match=message("not-dead-letter-queue")):
         queues.ask("MoveBack")
     queues.declare(dead_letter_topic="dead")

@@ -39,7 +39,7 @@ async def make_plan(node: Node, caller: Caller) -> plans_pb2.ApplyPlanRequest:
     )
 
 
-async def test_making_a_plan_requires_the_permission_for_its_change(guarded: Node) -> None:
+async def test_preview_of_an_admin_change_is_denied_without_the_permission_for_that_change(guarded: Node) -> None:
     assert CHANGES.keys() == MAKERS.keys() == set(plans_pb2.MakePlanRequest.DESCRIPTOR.fields_by_name)
     for kind, change in CHANGES.items():
         error = await refused(guarded, "Plans.MakePlan", plans_pb2.MakePlanRequest(**{kind: change}), BILLING)
@@ -47,7 +47,7 @@ async def test_making_a_plan_requires_the_permission_for_its_change(guarded: Nod
         assert "billing may" in error.message, kind
 
 
-async def test_plan_can_be_applied_only_by_its_creator_while_still_permitted(guarded: Node) -> None:
+async def test_previewed_admin_change_can_be_applied_only_by_its_creator_while_still_permitted(guarded: Node) -> None:
     rule = Rule("billing", EXCHANGE, "events", int(Operation.ALTER))
     allow(guarded, rule)
     apply = await make_plan(guarded, BILLING)
@@ -58,7 +58,7 @@ async def test_plan_can_be_applied_only_by_its_creator_while_still_permitted(gua
     assert says((await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message, "may-not", caller="billing")
 
 
-async def test_plan_limit_evicts_only_the_plans_of_the_same_user(guarded: Node) -> None:
+async def test_too_many_previewed_admin_changes_evict_only_the_same_users_oldest_preview(guarded: Node) -> None:
     allow(guarded, Rule("billing", EXCHANGE, "events", int(Operation.ALTER)))
     others, first = await make_plan(guarded, ADMIN), await make_plan(guarded, BILLING)
     for _ in range(PLANS_MAX):

@@ -165,7 +165,7 @@ async def test_poll_continues_from_given_positions_without_a_commit(node: Node) 
     assert [record.record.value for record in (await poll(node)).records] == [b"a", b"b"]
 
 
-async def test_new_group_starts_past_expiring_records_and_commits_that_offset(node: Node) -> None:
+async def test_first_poll_of_a_new_consumer_group_commits_the_start_offset_given_by_the_leader(node: Node) -> None:
     """Later members of the group start there too."""
     lead(node)
     await join(node)

@@ -98,33 +98,33 @@ def unchecked_batch(*listed: types_pb2.Record) -> types_pb2.RecordBatch:
     return seal_batch(types_pb2.BatchHeader(count=len(listed)), raw)
 
 
-async def test_check_records_rejects_a_batch_with_an_invalid_record(node: Node) -> None:
+async def test_produce_with_record_validation_rejects_a_batch_and_names_the_invalid_record(node: Node) -> None:
     batch = unchecked_batch(*records(b"a"), types_pb2.Record(deliver_at_ms=1_700_000_000))
     error = await rejection(node.broker.Produce(Produce(topic="orders", partition=0, batch=batch, check_records=True)))
     assert (error.reason, error.field) == ("INVALID_ARGUMENT", "batch.records[1].deliver_at_ms")
     assert not node.host.produced
 
 
-async def test_check_records_rejects_a_batch_with_too_many_records_to_check(node: Node) -> None:
+async def test_produce_with_record_validation_rejects_a_batch_of_more_than_10000_records(node: Node) -> None:
     batch = unchecked_batch(*records(*[b""] * 10_001))
     error = await rejection(node.broker.Produce(Produce(topic="orders", partition=0, batch=batch, check_records=True)))
     assert (error.reason, error.field) == ("INVALID_ARGUMENT", "batch.header.count")
 
 
-async def test_check_records_stores_a_valid_batch_unchanged(node: Node) -> None:
+async def test_produce_with_record_validation_stores_a_valid_batch_unchanged(node: Node) -> None:
     batch = unchecked_batch(types_pb2.Record(value=b"a", headers=[types_pb2.Header(name="trace", value=b"1")]))
     await node.broker.Produce(Produce(topic="orders", partition=0, batch=batch, check_records=True))
     assert node.host.produced[0].batch.payload == batch.records
 
 
-async def test_plain_records_become_one_batch(node: Node) -> None:
+async def test_produce_of_individual_records_appends_them_as_one_batch(node: Node) -> None:
     await node.broker.Produce(Produce(topic="orders", partition=0, records=records(b"a", b"b", b"c")))
     [produced] = node.host.produced
     header = types_pb2.BatchHeader.FromString(produced.batch.header_bytes)
     assert [record.value for record in decode_records(header, produced.batch.payload)] == [b"a", b"b", b"c"]
 
 
-async def test_keyless_records_follow_the_partition_of_the_keyed_ones() -> None:
+async def test_produce_sends_keyless_records_to_the_partition_of_the_requests_keyed_records() -> None:
     async with running(1, leaders=dict.fromkeys(LEADERS, 1)) as [node]:
         for partition in range(3):
             first, second = keys_of(partition, 2)
@@ -230,7 +230,7 @@ async def test_produce_is_reported_as_applied_only_if_all_partitions_applied_it(
     assert (type(error), error.outcome) == (DeadlineExceeded, outcome)
 
 
-async def test_expected_offset_is_passed_to_the_partition_leader(node: Node) -> None:
+async def test_conditional_produce_passes_its_expected_offset_to_the_partition_leader(node: Node) -> None:
     for expected in (None, 0, 2**63 - 1):
         await node.broker.Produce(Produce(topic="orders", partition=0, records=records(b"v"), expected_offset=expected))
     assert node.host.expected == [None, 0, 2**63 - 1]
@@ -316,12 +316,12 @@ async def test_empty_fetch_returns_the_same_next_offset(node: Node) -> None:
     assert answer.next_offset == 0
 
 
-async def test_fetch_limits_have_defaults(node: Node) -> None:
+async def test_fetch_defaults_to_1_mib_max_bytes_1_min_byte_and_no_wait(node: Node) -> None:
     await node.broker.Fetch(Fetch(topic="orders", partition=0, offset=0))
     assert node.host.asked == [RecordedFetch(GroupId(1), Offset(0), 1024 * 1024, 1, 0)]
 
 
-async def test_fetch_limits_are_passed_on_and_the_wait_is_clamped(node: Node) -> None:
+async def test_fetch_passes_its_byte_limits_to_the_partition_and_caps_max_wait_at_60_seconds(node: Node) -> None:
     request = Fetch(
         topic="orders", partition=2, offset=0, max_bytes=8 * 2**20, min_bytes=8 * 2**20, max_wait=Duration(seconds=900)
     )

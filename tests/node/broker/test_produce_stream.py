@@ -86,7 +86,7 @@ async def test_produce_stream_acks_every_batch_in_partition_order(node: Node) ->
         assert (receipt.partition, receipt.base_offset, receipt.count) == (n % 2 * 2, n // 2, 1)
 
 
-async def test_requests_in_flight_count_as_memory_until_they_are_answered(node: Node) -> None:
+async def test_produce_stream_requests_count_against_the_memory_limit_until_they_are_answered(node: Node) -> None:
     """This includes requests for a hanging leader on another node, which nothing else accounts for."""
     budget = MemoryBudget(1_000_000)
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES, budget=budget)
@@ -362,7 +362,7 @@ async def test_unparsable_message_ends_a_produce_stream_after_earlier_results(no
     assert node.server.counts.snapshot() == {(METHOD, "INVALID_ARGUMENT"): 1, (METHOD, "OK"): 1}
 
 
-async def test_a_stopping_node_settles_requests_in_flight_and_ends_the_stream(node: Node) -> None:
+async def test_shutdown_answers_produce_stream_requests_in_flight_then_raises_shutting_down(node: Node) -> None:
     original = node.host.append
     entered, leave = asyncio.Event(), asyncio.Event()
 
@@ -401,7 +401,9 @@ async def wait_until_appends_started(node: Node, count: int) -> None:
 
 
 @pytest.mark.parametrize("joins", [False, True])
-async def test_streamed_plain_records_need_no_task_and_can_share_a_response(node: Node, joins: bool) -> None:
+async def test_produce_stream_appends_unbatched_records_without_a_task_and_can_merge_responses(
+    node: Node, joins: bool
+) -> None:
     node.host.begins = True
     call = opened(node)
     for n in range(4):
@@ -419,7 +421,7 @@ async def test_streamed_plain_records_need_no_task_and_can_share_a_response(node
     assert await call.read() is cast(Any, aio).EOF
 
 
-async def test_streamed_plain_records_do_not_overtake_a_pending_batch(node: Node) -> None:
+async def test_produce_stream_appends_unbatched_records_after_an_earlier_pending_batch(node: Node) -> None:
     original = node.host.append
     entered = asyncio.Semaphore(0)
     held = asyncio.Event()

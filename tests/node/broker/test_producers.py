@@ -113,7 +113,7 @@ async def test_describe_producers_pages_list_each_producer_once(pair: Pair, size
     st.lists(st.booleans(), min_size=4, max_size=4),
     st.integers(1, 6),
 )
-def test_merged_producer_pages_equal_the_page_of_a_single_leader(
+def test_describe_producers_page_merged_from_several_leaders_equals_that_of_one_leader(
     known: list[set[int]], elsewhere: list[bool], size: int
 ) -> None:
     """However the leaders are placed, cutting each leader's page at the same size loses nothing from the

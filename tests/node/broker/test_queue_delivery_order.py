@@ -38,7 +38,7 @@ def test_high_priority_message_overtakes_a_long_backlog(queues: Queues) -> None:
     assert (values(answer.messages), answer.ready) == ([1, 0], 4 * AHEAD - 1)
 
 
-def test_receive_with_acks_from_a_backlog_writes_one_log_entry(queues: Queues) -> None:
+def test_receive_that_also_acks_the_previous_messages_writes_only_one_raft_entry(queues: Queues) -> None:
     """No second entry is needed to load further records into the group."""
     queues.declare()
     for _ in range(100):
@@ -49,7 +49,7 @@ def test_receive_with_acks_from_a_backlog_writes_one_log_entry(queues: Queues) -
     assert queues.machine.applied_index == index + 10
 
 
-def test_priority_turns_prevent_starvation_of_low_priorities(queues: Queues) -> None:
+def test_priority_queue_can_give_every_third_delivery_to_a_low_priority_message(queues: Queues) -> None:
     queues.declare(priority_turns=3)
     queues.send(0, 1)
     queues.send(*range(10, 16), priority=9)
@@ -115,7 +115,7 @@ def test_single_active_worker_stays_active_after_a_leader_change(queues: Queues)
     assert (queues.take(worker="b"), values(queues.take(worker="a"))) == ([], [1])
 
 
-def test_leaving_worker_gets_no_pending_delivery_and_creates_no_group(queues: Queues) -> None:
+def test_receive_with_the_leave_flag_empties_the_workers_long_poll_and_creates_no_group(queues: Queues) -> None:
     assert queues.take(worker="a", leave=True) == []
     assert not queues.image(queues.leader()).queue_groups
     queues.declare()

@@ -43,7 +43,7 @@ def dead_letter_settings(key: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("is_own", [False, True])
-def test_expired_message_is_parked_on_time_without_any_call(queues: Queues, is_own: bool) -> None:
+def test_expired_message_is_dead_lettered_on_time_without_any_client_request(queues: Queues, is_own: bool) -> None:
     queues.declare(at_expiry="park", message_ttl_ms=0 if is_own else 300)
     for value in range(2):
         queues.send(value, expires_at_ms=queues.wall_ms + (300 if is_own else 60_000))
@@ -57,7 +57,7 @@ def test_expired_message_is_parked_on_time_without_any_call(queues: Queues, is_o
     assert not is_own or queues.node_core(queues.lead).queues.driver(ORDERS)._timer is None, "nor looked at"
 
 
-def test_new_leader_parks_expired_messages_on_time(queues: Queues) -> None:
+def test_new_leader_dead_letters_an_expired_message_on_time_after_a_failover(queues: Queues) -> None:
     queues.declare(at_expiry="park", message_ttl_ms=3_000)
     queues.send(0)
     ends = queues.wall_ms + 3_000
@@ -66,7 +66,7 @@ def test_new_leader_parks_expired_messages_on_time(queues: Queues) -> None:
     assert 0 <= queues.wall_ms - ends <= 1000 * ON_TIME_S
 
 
-def test_leased_message_expires_on_return_and_a_redriven_one_never_does(queues: Queues) -> None:
+def test_message_ttl_applies_only_once_its_lease_ends_and_never_after_a_redrive(queues: Queues) -> None:
     queues.declare(at_expiry="park", message_ttl_ms=200)
     queues.send(0, 1, 2)
     released, done = queues.take(2)
@@ -125,7 +125,7 @@ def test_waiting_worker_receives_a_message_with_a_1_ms_ttl(queues: Queues) -> No
     assert values(waiting.result().messages) == [0]
 
 
-def test_held_message_expires_by_its_own_age(queues: Queues) -> None:
+def test_retried_message_trimmed_from_the_log_still_expires_by_its_own_age(queues: Queues) -> None:
     """The start of the log says nothing about a message that the log no longer contains."""
     queues.declare(message_ttl_ms=12_000, at_expiry="park", retention="delete_on_ack")
     for value in range(2):
@@ -152,7 +152,7 @@ def test_drop_oldest_keeps_the_newest_ready_messages(queues: Queues) -> None:
     assert (counts.ready, counts.unseen, counts.leased, counts.overflowed) == (2, 0, 6, 4)
 
 
-def test_overflow_is_parked_promptly_even_after_a_release(queues: Queues) -> None:
+def test_messages_over_the_depth_limit_are_dead_lettered_after_a_produce_or_a_release(queues: Queues) -> None:
     queues.declare(at_overflow="park", **EXACT)
     queues.send(0, 1)
     held = queues.take(1)
@@ -172,7 +172,7 @@ def test_waiting_worker_receives_a_burst_before_the_depth_limit_applies(queues: 
     assert (values(waiting.result().messages), values(queues.take())) == ([0, 1, 2, 3], [5, 6])
 
 
-def test_large_overflow_is_dropped_in_steps_before_any_delivery(
+def test_new_drop_oldest_limit_drops_the_whole_excess_backlog_before_the_next_delivery(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command_handlers, "SWEPT_MAX", 3)
@@ -183,7 +183,9 @@ def test_large_overflow_is_dropped_in_steps_before_any_delivery(
     assert values(queues.take()) == [18, 19]
 
 
-def test_depth_limit_larger_than_the_read_ahead_is_enforced(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drop_oldest_enforces_a_queue_depth_limit_larger_than_the_read_ahead_buffer(
+    queues: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(read_ahead, "AHEAD_MAX", 1_000)
     queues.declare(**EXACT | {"max_depth_records": 9_000})
     for first in range(0, 10_000, 1_000):
@@ -198,7 +200,7 @@ def test_byte_depth_limit_drops_messages_immediately(queues: Queues) -> None:
     assert values(queues.take()) == [3, 4]
 
 
-def test_rejecting_depth_limit_can_exclude_leased_messages(queues: Queues) -> None:
+def test_full_queue_accepts_messages_again_once_leased_ones_are_excluded_from_its_depth(queues: Queues) -> None:
     queues.declare(**EXACT | {"overflow": "reject"})
     queues.pass_time(ON_TIME_S)
     queues.send(0, 1)
@@ -208,7 +210,7 @@ def test_rejecting_depth_limit_can_exclude_leased_messages(queues: Queues) -> No
     queues.send(2, 3)
 
 
-def test_drop_lowest_priority_can_park_its_overflow(queues: Queues) -> None:
+def test_full_queue_can_dead_letter_its_lowest_priority_message_instead_of_dropping_it(queues: Queues) -> None:
     queues.declare(max_depth_records=2, overflow="drop_lowest_priority", at_overflow="park")
     for priority in (5, 0, 5):
         queues.send(priority, priority=priority)
@@ -218,7 +220,7 @@ def test_drop_lowest_priority_can_park_its_overflow(queues: Queues) -> None:
 # -- deliveries --------------------------------------------------------------------------------------------------------
 
 
-def test_release_counts_toward_the_delivery_limit_unless_undelivered(queues: Queues) -> None:
+def test_released_message_counts_toward_the_delivery_limit_unless_flagged_as_undelivered(queues: Queues) -> None:
     queues.declare(deliveries_max=2)
     queues.send(0, 1)
     seen = []
@@ -243,7 +245,7 @@ def test_messages_cut_by_max_bytes_do_not_count_as_delivered(queues: Queues) -> 
 # -- purge -------------------------------------------------------------------------------------------------------------
 
 
-def test_purge_keeps_leased_and_parked_messages(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_purge_keeps_in_flight_messages_and_dead_letters(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command_handlers, "SWEPT_MAX", 2)
     queues.declare(ordered_by_key=True)
     queues.send(0, 1, 2)
@@ -261,7 +263,7 @@ def test_purge_keeps_leased_and_parked_messages(queues: Queues, monkeypatch: pyt
     assert values(queues.take()) == [0, 7]
 
 
-def test_purge_and_undelivered_release_need_a_new_cluster_version(
+def test_older_cluster_version_rejects_purge_and_counts_every_release_as_a_delivery(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queues.declare()
@@ -292,7 +294,7 @@ def test_ttl_queue_and_dead_letter_exchange_implement_delayed_retry(queues: Queu
     assert (queues.parked(), queues.counts("waiting").done) == ({}, 150)
 
 
-def test_dead_letters_stay_parked_until_their_exchange_exists(queues: Queues) -> None:
+def test_dead_letters_stay_in_the_source_queue_until_their_exchange_exists_then_are_routed(queues: Queues) -> None:
     queues.declare(at_overflow="park", **EXACT, **dead_letter_settings("key"))
     queues.declare("letters")
     queues.send(*range(2_502))

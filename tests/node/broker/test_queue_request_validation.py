@@ -200,7 +200,7 @@ async def test_valid_queue_request_is_accepted(node: Node, name: str) -> None:
     await node.calls.target(METHODS[f"Queue.{name}"], valid_request(name), CallContext.starting(10_000, ANONYMOUS))
 
 
-def test_every_queue_request_field_has_a_validation_case() -> None:
+def test_queue_request_validation_tests_cover_every_protobuf_field() -> None:
     for name in GOOD:
         tried = {field.split("[")[0].split(".")[0] for method, field, _ in BAD if method == name}
         fields = {field.name for field in getattr(queue_pb2, f"{name}Request").DESCRIPTOR.fields}

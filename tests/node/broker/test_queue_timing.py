@@ -89,7 +89,7 @@ def test_a_scheduled_message_is_cancelled_after_it_has_left_the_log(queues: Queu
 
 
 @pytest.mark.parametrize(("waiting", "log_start"), [(2, 43), (9, 1)])
-def test_a_few_waiting_messages_do_not_keep_acknowledged_ones_in_the_log(
+def test_log_is_trimmed_past_acked_messages_if_only_a_few_older_ones_are_unacked(
     queues: Queues, monkeypatch: pytest.MonkeyPatch, waiting: int, log_start: int
 ) -> None:
     monkeypatch.setattr(maintenance, "SPARSE_BYTES_MIN", 1)
@@ -141,7 +141,9 @@ def test_queue_distinguishes_priorities_from_0_to_255(queues: Queues) -> None:
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_early_key_retries_redeliver_the_first_message_of_a_leased_run(queues: Queues, is_early: bool) -> None:
+def test_early_key_retries_redeliver_a_keys_first_message_while_a_later_one_is_leased(
+    queues: Queues, is_early: bool
+) -> None:
     queues.declare(ordered_by_key=True, early_key_retries=is_early)
     queues.send(0, 1, 2, 3, key=b"k")
     first, _, third = queues.take(3, key_run_max=3)
@@ -160,7 +162,7 @@ def test_late_ack_succeeds_until_a_receive_dead_letters_the_message(queues: Queu
     assert queues.parked() == {1: "TOO_MANY_DELIVERIES"}
 
 
-def test_cluster_version_12_keeps_the_old_ttl_and_priority_behavior(
+def test_cluster_version_12_caps_priority_at_9_and_expires_delayed_messages_before_due(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (admin, settings):

@@ -144,7 +144,7 @@ def test_number_of_quota_buckets_is_bounded(monkeypatch: pytest.MonkeyPatch) -> 
     setting.refused("d", LIST)
 
 
-def test_quota_client_is_the_client_id_or_else_the_ip_address() -> None:
+def test_quota_is_keyed_by_the_client_id_header_or_else_by_the_peers_ip_address() -> None:
     assert client_of((("raftmq-client-id", "app"),), "ipv4:10.0.0.7:5000") == "app"
     assert client_of((("user-agent", "x"),), "ipv4:10.0.0.7:5000") == "@ipv4:10.0.0.7"
     assert client_of(None, "unix:") == "@unix"

@@ -106,13 +106,17 @@ def worker(workers: list[Worker]) -> Worker:
     return workers[0]
 
 
-async def test_receive_calls_after_the_first_share_a_stream(worker: Worker, queue: Queue) -> None:
+async def test_client_sends_its_first_receive_as_a_unary_call_and_later_ones_on_one_grpc_stream(
+    worker: Worker, queue: Queue
+) -> None:
     assert [await worker.receive(attempt_id) for attempt_id in "abcd"] == [1, 2, 3, 4]
     assert queue.attempts == list("abcd")
     assert (worker.unary_calls, worker.node.calls.open_streams) == (1, 1)
 
 
-async def test_long_poll_receives_and_those_without_a_backlog_stay_unary(worker: Worker, queue: Queue) -> None:
+async def test_client_opens_no_receive_stream_for_a_long_poll_or_a_queue_without_a_backlog(
+    worker: Worker, queue: Queue
+) -> None:
     queue.ready = 0
     await worker.receive()
     queue.ready = 1
@@ -121,7 +125,7 @@ async def test_long_poll_receives_and_those_without_a_backlog_stay_unary(worker:
     assert (worker.unary_calls, worker.node.calls.open_streams) == (3, 0)
 
 
-async def test_forwarded_receive_offers_no_stream(workers: list[Worker]) -> None:
+async def test_client_keeps_using_unary_receives_through_a_node_that_forwards_them(workers: list[Worker]) -> None:
     """The forwarding node may run an older release than the leader."""
     for _ in range(3):
         await workers[1].receive()
@@ -167,7 +171,9 @@ async def test_cancelling_a_streamed_receive_cancels_it_on_the_node(worker: Work
     await open_streams(worker.node, 0)
 
 
-async def test_receive_streams_are_avoided_after_a_timeout(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_falls_back_to_unary_receives_after_a_streamed_receive_times_out(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await worker.receive()
     monkeypatch.setattr(worker_stream.ReceiveCalls, "serve", lambda *_: asyncio.Event().wait())
     with pytest.raises(DeadlineExceeded) as raised:
@@ -178,7 +184,9 @@ async def test_receive_streams_are_avoided_after_a_timeout(worker: Worker, monke
     assert worker.unary_calls == 3
 
 
-async def test_a_node_that_shuts_down_answers_the_call_in_flight(worker: Worker, queue: Queue) -> None:
+async def test_shutdown_answers_the_receive_in_flight_before_closing_its_grpc_stream(
+    worker: Worker, queue: Queue
+) -> None:
     call = await worker.blocked(queue)
     worker.node.calls.end_streams()
     await worker.node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())

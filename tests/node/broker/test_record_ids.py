@@ -70,7 +70,7 @@ def test_record_ids_expire_by_count_and_by_age(queues: Queues) -> None:
     assert places(queues.call("Broker/Produce", request_with_ids("ca"))) == [(4, False), (5, False)]
 
 
-def test_record_ids_are_not_fetched_and_share_a_namespace_with_message_ids(queues: Queues) -> None:
+def test_per_record_dedup_id_is_hidden_from_fetch_and_conflicts_with_an_equal_message_id(queues: Queues) -> None:
     queues.call("Broker/Produce", request_with_ids("a"))
     (batch,) = queues.call("Broker/Fetch", broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)).batches
     size = batch.header.ByteSize()
@@ -86,7 +86,7 @@ def test_record_ids_need_a_new_cluster_version(queues: Queues, monkeypatch: pyte
         queues.call("Broker/Produce", request_with_ids("a"))
 
 
-def test_seek_can_forget_record_ids_but_not_batch_message_ids(queues: Queues) -> None:
+def test_queue_seek_can_reset_deduplication_by_record_id_but_not_by_batch_message_id(queues: Queues) -> None:
     batch = broker_pb2.ProduceRequest(topic="orders", records=[types_pb2.Record(value=b"7")], message_id="m")
     queues.call("Broker/Produce", batch)
     queues.call("Broker/Produce", request_with_ids("ab"))
@@ -102,7 +102,7 @@ def test_seek_can_forget_record_ids_but_not_batch_message_ids(queues: Queues) ->
     assert places(queues.call("Broker/Produce", request_with_ids("a"))) == [(3, True)]
 
 
-def test_former_record_id_is_looked_up_but_not_stored(queues: Queues) -> None:
+def test_produce_deduplicates_by_a_records_former_id_but_remembers_only_its_new_id(queues: Queues) -> None:
     queues.call("Broker/Produce", request_with_ids("a"))
     request = request_with_ids("xy")
     request.former_record_ids.extend("ab")

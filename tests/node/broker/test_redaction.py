@@ -34,7 +34,7 @@ def test_queue_full_error_hides_groups_that_the_caller_may_not_see() -> None:
     assert (told.message, told.metadata) == ("its topic allows 4; a group is furthest behind", {})
 
 
-def test_stream_and_publish_errors_hide_forbidden_group_names() -> None:
+def test_queue_full_errors_of_streams_and_publishes_hide_groups_the_caller_may_not_see() -> None:
     def refuse() -> None:
         raise FULL
 

@@ -246,7 +246,7 @@ async def test_invalid_subscription_is_rejected_with_its_field(
     assert node.host.asked == []
 
 
-async def test_a_second_subscription_ends_the_stream(node: Node) -> None:
+async def test_second_subscription_on_a_subscribe_stream_ends_it_with_invalid_argument(node: Node) -> None:
     call = await subscribed(node, subscription(), records=1, bytes=1)
     await call.write(Request(subscription=subscription()))
     error = await rejection(call.read())

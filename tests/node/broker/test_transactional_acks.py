@@ -79,7 +79,7 @@ async def test_transactional_ack_does_not_enlist_a_partition_twice(nodes: list[N
     assert [request.enlistment for request in queues.reserved] == [None]
 
 
-async def test_transactional_ack_reserves_nothing_after_the_transaction_ended(
+async def test_transactional_ack_after_the_transaction_ended_is_fenced_and_locks_no_message(
     nodes: list[Node], queues: Queues
 ) -> None:
     assert isinstance(nodes[0].view.transactions, FakeTransactions)

@@ -241,7 +241,7 @@ async def test_single_active_worker_leaves_when_its_stream_ends(
     assert await left == "ann"
 
 
-async def test_worker_without_deliveries_leaves_when_its_stream_ends(
+async def test_single_active_worker_that_got_no_message_leaves_the_group_when_it_disconnects(
     nodes: list[Node], queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waiting = asyncio.Event()
@@ -277,7 +277,7 @@ async def asyncio_errors():
 
 
 @pytest.mark.parametrize("fails_first", [True, False])
-async def test_no_error_is_logged_if_a_send_fails_as_the_client_disconnects(asyncio_errors, fails_first):
+async def test_grpc_stream_logs_no_asyncio_error_if_a_send_fails_as_the_client_disconnects(asyncio_errors, fails_first):
     async def send(_):
         try:
             handler.cancel()
@@ -295,7 +295,9 @@ async def test_no_error_is_logged_if_a_send_fails_as_the_client_disconnects(asyn
 
 
 @pytest.mark.parametrize("request_of", [ack, publish])
-async def test_no_error_is_logged_if_a_result_cannot_be_sent(nodes, queues, asyncio_errors, monkeypatch, request_of):
+async def test_worker_stream_logs_no_asyncio_error_if_sending_a_publish_result_fails(
+    nodes, queues, asyncio_errors, monkeypatch, request_of
+):
     has_failed = asyncio.Event()
 
     async def send(*_):

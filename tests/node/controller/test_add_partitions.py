@@ -107,7 +107,7 @@ def test_message_id_deduplication_survives_adding_partitions() -> None:
             assert produce(cluster, name, *keys) == {number: (base, True) for number, (base, _) in spread.items()}
 
 
-def test_former_partition_counts_are_kept_for_the_deduplication_window() -> None:
+def test_topic_reports_its_former_partition_counts_until_the_deduplication_window_ends() -> None:
     topic = topic_record("orders", [1, 2, 3, 4, 5])
     assert former_counts(topic, 10**12) == []
     added = [0, 0, 1_000, 1_000, 5_000]

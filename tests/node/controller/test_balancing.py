@@ -134,7 +134,7 @@ def test_cancelled_balance_leaves_every_partition_fully_replicated(cluster: Node
     expect_settled(cluster)
 
 
-def test_drain_dry_run_predicts_the_replica_moves() -> None:
+def test_node_drain_dry_run_lists_the_same_replica_moves_as_the_real_drain() -> None:
     with running(nodes=4) as cluster:
         before = {partition.group: partition.replicas for partition in cluster.create_topic("orders", 4).partitions}
         cluster.pass_time(2)

@@ -74,7 +74,7 @@ def test_bootstrap_waits_for_a_silent_or_misconfigured_voter(
     assert said in reason(decided(replica(1), answers))
 
 
-def test_node_adopts_a_formation_that_lists_its_disk_despite_silent_voters() -> None:
+def test_bootstrapping_node_joins_a_cluster_that_lists_its_disk_though_a_voter_is_silent() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert decided(replica(3), {1: None, 2: cluster.answer(replica(2))}) == cluster
 
@@ -106,7 +106,7 @@ def test_removed_and_wiped_node_suggests_add_node_instead_of_repair_node() -> No
     assert "repair-node 3" in reason(decided(replica(3, 999), {1: cluster.answer(replica(1), nodes=known)}))
 
 
-def test_node_prefers_the_formation_that_lists_its_disk() -> None:
+def test_bootstrapping_node_offered_two_clusters_joins_the_one_that_lists_its_disk() -> None:
     """Only one of the two can have, or get, a majority: this disk was seen empty when the second was formed."""
     old, new = formed(replica(1), replica(2), replica(3)), formed(replica(1), replica(2), replica(3, 999))
     assert decided(replica(3, 999), {1: old.answer(replica(1)), 2: new.answer(replica(2))}) == new
@@ -131,7 +131,7 @@ def test_node_does_not_join_a_cluster_with_another_name() -> None:
         assert says(reason(decided(me, {1: foreign.answer(replica(1))})), "not-named")
 
 
-def test_node_does_not_adopt_a_formation_from_a_peer_at_the_wrong_address() -> None:
+def test_bootstrapping_node_waits_if_another_node_answers_at_a_peers_address() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert says(
         reason(decided(replica(3), {1: cluster.answer(replica(2))})), "node-is-listening-on-peer-address", node=2
@@ -151,7 +151,7 @@ def test_cluster_id_depends_on_the_name_the_seed_and_every_voter() -> None:
     assert cluster_id_of(NAME, SEED, members[::-1]) == cluster_id_of(NAME, SEED, members)
 
 
-def test_cluster_formation_round_trips_through_its_encoding() -> None:
+def test_cluster_bootstrap_record_decodes_to_the_value_that_was_encoded() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert Formation.decode(cluster.encode()) == cluster
 
@@ -274,7 +274,7 @@ async def test_bootstrap_never_forms_two_majorities_when_a_disk_is_replaced(no_p
     assert formed_ones > SCHEDULES // 2, "otherwise nothing was tried"
 
 
-async def test_bootstrap_without_its_confirmation_round_can_form_two_clusters(
+async def test_bootstrap_simulation_finds_a_split_brain_if_peer_confirmation_is_disabled(
     no_pauses: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This shows that the random schedules can detect a split into two clusters."""
@@ -320,7 +320,7 @@ def fail_on_wait(reason: str) -> None:
     raise AssertionError(reason)
 
 
-async def test_cluster_formation_is_durable_before_join_returns() -> None:
+async def test_cluster_bootstrap_record_survives_a_crash_right_after_the_node_joins() -> None:
     config = configuration()
     seed = config.seed_digest
     store = MemoryStore(node=NodeId(1), store_id=StoreId(101))

@@ -155,7 +155,9 @@ def _consumer_groups(cluster: Nodes) -> None:
     cluster.do(leader, cluster.at(leader).ensure_groups_topic(10_000))
 
 
-def test_node_reports_a_persistently_failing_control_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_reports_the_exception_of_its_control_loop_only_while_it_keeps_failing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with running(1) as cluster:
         cluster.pass_time(1)
         assert cluster.node_core(1).trouble == ""

@@ -28,7 +28,7 @@ def fenced(cluster: Nodes, at: int) -> list[int]:
     return [node.id.node for node in cluster.image(at).nodes.values() if node.fenced]
 
 
-def test_every_node_registers_with_disk_boot_and_addresses(cluster: Nodes) -> None:
+def test_every_node_registers_its_disk_id_boot_count_and_client_port_in_the_metadata(cluster: Nodes) -> None:
     for number, known in cluster.image(1).nodes.items():
         process = cluster.process(number)
         assert (known.id.store, known.boot_count) == (process.info.store, process.info.boot)
@@ -119,7 +119,7 @@ def test_control_loop_survives_an_unexpected_exception(cluster: Nodes, monkeypat
     assert times > 1
 
 
-def test_control_loop_tolerates_a_leadership_that_just_ended(cluster: Nodes) -> None:
+def test_bad_disk_check_does_not_raise_for_a_partition_whose_leadership_was_just_lost(cluster: Nodes) -> None:
     """This happens on a node that resumes after a pause: its replica has seen a newer leader, but no round has run
     since."""
     orders = cluster.create_topic("orders").partitions[0].group

@@ -37,7 +37,7 @@ def first_ids(decided: list[Sequence[Event]]) -> list[int]:
     return [events[0].first for events in decided]  # type: ignore[union-attr]
 
 
-def test_each_controller_decision_sees_the_previous_one(cluster: Nodes) -> None:
+def test_concurrent_controller_changes_are_serialized_and_allocate_distinct_producer_ids(cluster: Nodes) -> None:
     leader = cluster.leader()
 
     async def many() -> list[Sequence[Event]]:
@@ -68,7 +68,7 @@ def test_only_one_of_concurrent_creations_of_a_topic_succeeds(cluster: Nodes) ->
     assert cluster.image(leader).next_topic_id == 2
 
 
-def test_timed_out_controller_decision_is_seen_by_the_next_one(cluster: Nodes) -> None:
+def test_controller_does_not_reuse_producer_ids_of_a_timed_out_proposal_that_commits_later(cluster: Nodes) -> None:
     """It was appended and may commit later, so a decision on an image without it would allocate ids twice."""
     leader = cluster.leader()
     cluster.pass_time(3)  # every node has ids in stock

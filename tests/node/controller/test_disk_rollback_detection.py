@@ -47,7 +47,9 @@ def test_rolled_back_node_does_not_help_elect_a_leader_missing_committed_data() 
         assert {"before", "forgotten"} <= cluster.image(3).topics.keys()
 
 
-def test_disk_rollback_is_detected_on_a_node_that_never_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_with_a_disk_rolled_back_within_one_boot_detects_it_and_catches_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(disk_rollback_detection, "RENEW_S", 5.0)
     with running() as cluster:
         copy = cluster.nodes[3].store.disk.copy()
@@ -77,7 +79,7 @@ def test_two_rolled_back_disks_of_three_require_an_operator_recovery() -> None:
         assert "forgotten" in cluster.image(1).topics
 
 
-def test_recovery_abandons_two_rolled_back_nodes_that_wait_for_each_other() -> None:
+def test_cluster_recovery_excludes_two_nodes_whose_disks_were_rolled_back_to_old_copies() -> None:
     with running() as cluster:
         copies = {number: cluster.nodes[number].store.disk.copy() for number in (2, 3)}
         for number in copies:
@@ -112,7 +114,7 @@ def test_recovery_abandons_two_rolled_back_nodes_that_wait_for_each_other() -> N
         (1, None, -1, False),
     ],
 )
-def test_witness_detects_a_disk_rollback_by_comparing_epochs(
+def test_peer_detects_a_disk_rollback_if_the_reported_disk_epoch_contradicts_its_stored_one(
     held: int, confirmed: int | None, shown: int, is_known: bool
 ) -> None:
     def epoch(number: int) -> Epoch:
@@ -121,7 +123,7 @@ def test_witness_detects_a_disk_rollback_by_comparing_epochs(
     assert _knows(epoch(held), None if confirmed is None else epoch(confirmed), epoch(shown)) is is_known
 
 
-def test_unconfirmed_disk_epoch_is_reused_until_it_is_confirmed() -> None:
+def test_disk_rollback_marker_advances_on_restart_only_after_it_was_confirmed() -> None:
     pending = ShownEpochs().next(BOOT, lambda count: b"\1" * count)
     assert pending.next(BootCount(2), lambda count: b"\2" * count) == pending
     after = ShownEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)

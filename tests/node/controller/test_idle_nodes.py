@@ -27,7 +27,7 @@ def test_coordinators_stay_idle_until_their_internal_topic_exists(monkeypatch):
         assert set(looks) == {Coordinator}
 
 
-def test_periodic_tasks_wake_on_a_common_time_grid():
+def test_periodic_tasks_wake_at_multiples_of_their_interval_whenever_they_started():
     async def turns(every_s, first_s):
         await asyncio.sleep(first_s)
         for _ in range(3):

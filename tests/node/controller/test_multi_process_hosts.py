@@ -95,7 +95,7 @@ def test_power_cut_of_each_host_in_turn_loses_no_acked_record(seed: int, process
             wait_until_in_sync(cluster)
 
 
-def test_process_count_is_raised_host_by_host_and_lowered_again() -> None:
+def test_broker_processes_can_be_added_host_by_host_and_one_removed_while_producing() -> None:
     """Each host has the new number only in its own file, so the main processes must have the others added."""
     with running() as cluster, producing(cluster) as acknowledged:
         for host in (1, 2, 3):
@@ -142,7 +142,7 @@ def test_a_host_that_lost_its_disk_is_repaired_with_one_operation() -> None:
         assert disks == {(3, 7003), (1003, 8003)}
 
 
-def test_the_processes_of_a_rolled_back_host_do_not_wait_for_each_other() -> None:
+def test_all_broker_processes_of_a_host_recover_after_its_disk_is_rolled_back() -> None:
     with running(processes=2) as cluster:
         copies = {number: cluster.nodes[number].store.disk.copy() for number in processes_of(cluster, 3)}
         stop_host(cluster, 3)
@@ -155,7 +155,7 @@ def test_the_processes_of_a_rolled_back_host_do_not_wait_for_each_other() -> Non
         cluster.until(lambda: not any(cluster.nodes[number].is_put_back for number in copies))
 
 
-def test_the_main_process_reports_a_process_that_is_down() -> None:
+def test_hosts_main_broker_process_reports_a_stopped_sibling_process_as_down() -> None:
     with running(processes=2) as cluster:
         cluster.until(lambda: not cluster.node_core(2).processes_down)
         cluster.stop(1002)

@@ -81,7 +81,7 @@ def test_offline_node_can_be_drained_and_removed():
         assert values(cluster) == list(range(30))
 
 
-def test_a_drain_is_not_rejected_because_topics_are_being_created():
+def test_node_drain_completes_while_topics_are_being_created():
     with running(nodes=4) as cluster:
         leader = cluster.leader()
         controller = cluster.at(leader)

@@ -59,7 +59,7 @@ def test_replica_move_adds_the_target_and_deletes_the_source(cluster: Nodes, whi
     )
 
 
-def test_replica_moved_back_to_a_node_is_suspect_until_it_catches_up(cluster: Nodes) -> None:
+def test_replica_moved_back_to_a_former_node_keeps_its_term_and_is_suspect_until_in_sync(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
     down, back = topic.partitions[0].replicas[1].node, spare(cluster, topic)
@@ -202,7 +202,7 @@ def test_drained_and_removed_node_does_not_rejoin_after_a_restart(cluster: Nodes
     assert gone not in {member.node for member in cluster.group(cluster.leader()).node.membership.all}
 
 
-def test_node_removed_right_after_its_drain_learns_of_its_removal(cluster: Nodes) -> None:
+def test_node_removed_right_after_being_drained_marks_itself_as_removed(cluster: Nodes) -> None:
     """Otherwise it would keep asking to be admitted. Without replicas, the drain ends as soon as the node is no longer
     a voter."""
     gone = cluster.others(cluster.leader())[0]
@@ -282,7 +282,7 @@ def test_cancelled_drain_reports_its_progress_and_how_to_undo_it(cluster: Nodes)
     assert not cluster.image(cluster.leader()).nodes[NodeId(node)].leaving
 
 
-def test_cancelling_a_finished_drain_is_rejected_with_an_add_node_hint(cluster: Nodes) -> None:
+def test_cancelling_a_finished_node_drain_fails_and_suggests_the_add_node_command(cluster: Nodes) -> None:
     controller = cluster.leader()
     node = next(number for number in cluster.nodes if number != controller)
     operation = ask(cluster, "drain_node", NodeId(node))

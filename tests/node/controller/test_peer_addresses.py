@@ -122,7 +122,7 @@ def test_connected_peer_keeps_its_address_despite_stale_metadata() -> None:
     assert peers.dialled == {TWO: ("newer", 2)}
 
 
-def test_reported_address_is_ignored_while_the_peer_is_connected() -> None:
+def test_newly_reported_peer_address_is_dialled_only_while_that_peer_is_disconnected() -> None:
     peers = PeerAddresses(config())
     peers.follow(registered("b"), {TWO})
     peers.report(TWO, "copy", 5, ())
@@ -140,7 +140,7 @@ def test_peer_with_a_new_disk_is_dialled_at_its_new_address_while_connected() ->
     assert peers.dialled == {TWO: ("new", 2)}
 
 
-def test_peer_override_is_the_only_address_dialled_and_is_not_shared() -> None:
+def test_configured_peer_address_override_is_the_only_one_dialled_and_is_not_advertised() -> None:
     peers = PeerAddresses(config(', peer_overrides: {2: "proxy:9"}'))
     peers.follow(registered("old"), {TWO})
     peers.report(TWO, "new", 5, {TWO})

@@ -38,7 +38,7 @@ def test_membership_query_goes_to_the_leader_known_by_the_local_replica() -> Non
     assert ask(own=(NodeId(3), Term(2)), told=4) == [3]
 
 
-def test_membership_query_uses_the_leader_notice_without_a_local_replica() -> None:
+def test_node_without_a_replica_sends_a_raft_membership_query_to_the_announced_leader() -> None:
     assert ask(own=None, told=4) == [4]
 
 

@@ -225,7 +225,7 @@ def test_replica_lost_with_synced_writes_is_recreated_and_catches_up(
     cluster.until(lambda: not cluster.group(3, 1).node.suspect)
 
 
-def test_replicas_of_topics_created_after_lost_writes_are_not_suspect(
+def test_node_that_once_lost_disk_writes_creates_replicas_of_later_topics_normally(
     cluster: Nodes, log: list[tuple[str, int, GroupId]]
 ) -> None:
     """The loss is remembered permanently and may cover every group id, so a single replica would stay
@@ -245,7 +245,7 @@ def test_replicas_of_topics_created_after_lost_writes_are_not_suspect(
 # -- what a node can say of topics -----------------------------------------------------------------------------------
 
 
-def test_restarted_nodes_metadata_is_current_only_once_there_is_a_controller(cluster: Nodes) -> None:
+def test_restarted_node_considers_its_metadata_stale_until_a_controller_is_elected(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     assert all(cluster.at(number).is_current() for number in (1, 2, 3))
     for number in (1, 2, 3):
@@ -259,7 +259,7 @@ def test_restarted_nodes_metadata_is_current_only_once_there_is_a_controller(clu
     cluster.until(lambda: len(cluster.up()) == 3 and all(cluster.at(number).is_current() for number in (1, 2, 3)))
 
 
-def test_returning_node_is_current_only_after_applying_missed_metadata(cluster: Nodes) -> None:
+def test_restarted_node_reports_up_to_date_metadata_only_after_applying_what_it_missed(cluster: Nodes) -> None:
     """A fully applied log that ends in the current term does not prove that nothing was committed after it."""
     down = next(number for number in (1, 2, 3) if number != cluster.leader())
     cluster.stop(down)

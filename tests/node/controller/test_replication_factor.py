@@ -77,7 +77,7 @@ def test_lowering_the_replication_factor_removes_the_offline_replica(cluster: No
     assert kept in partition.replicas[1:]
 
 
-def test_a_change_spreads_the_preferred_leaders_over_the_nodes() -> None:
+def test_replication_factor_change_spreads_the_preferred_leaders_evenly_over_the_nodes() -> None:
     with running(nodes=1) as cluster:
         cluster.create_topic("orders", partitions=6, replicas=1)
         grow_to_three(cluster)
@@ -87,14 +87,14 @@ def test_a_change_spreads_the_preferred_leaders_over_the_nodes() -> None:
             check_groups(cluster, topic, factor)
 
 
-def test_partitions_with_different_factors_do_not_count_as_chosen(cluster: Nodes) -> None:
+def test_half_applied_replication_factor_change_does_not_count_as_chosen_by_the_user(cluster: Nodes) -> None:
     before = cluster.create_topic("orders", partitions=2)
     lowered = change(cluster, 1)
     cancelled = replace(lowered, partitions=(lowered.partitions[0], before.partitions[1]))
     assert (lowered.has_chosen_replicas, cancelled.has_chosen_replicas) == (True, False)
 
 
-def test_a_change_is_rejected_if_the_only_replica_of_a_partition_is_down(cluster: Nodes) -> None:
+def test_replication_factor_change_is_rejected_if_a_partitions_only_replica_is_down(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders", partitions=5, replicas=1)
     leader = cluster.leader()
     lost = next(partition for partition in topic.partitions if partition.replicas[0].node != leader)
@@ -181,7 +181,7 @@ def test_stale_reassignment_step_does_not_remove_replicas_of_a_later_change(clus
     check_groups(cluster, topic, 3)
 
 
-def test_cluster_grown_from_one_node_replicates_its_metadata_and_groups_topic() -> None:
+def test_growing_from_one_node_to_three_replicates_the_metadata_and_consumer_offsets_topic() -> None:
     with running(nodes=1) as cluster:
         old = cluster.create_topic("old", replicas=1)
         cluster.do(1, cluster.at(1).ensure_groups_topic(TIMEOUT_MS))

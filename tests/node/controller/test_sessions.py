@@ -66,7 +66,7 @@ def test_newly_registered_node_gets_one_session_timeout_before_fencing() -> None
     assert world.observe(3 * TIMEOUT + 1) == ([3], [])
 
 
-def test_node_session_age_resets_after_silence() -> None:
+def test_controller_resets_a_nodes_time_online_to_zero_when_its_heartbeats_stop() -> None:
     world = World()
     world.observe(0)
     assert world.sessions.age(NodeId(2), Tick(500)) == 500
@@ -78,7 +78,7 @@ def test_node_session_age_resets_after_silence() -> None:
     assert world.sessions.age(NodeId(2), Tick(900)) == 100
 
 
-def test_node_restart_starts_a_new_session() -> None:
+def test_controller_resets_a_nodes_time_online_to_zero_when_the_node_restarts() -> None:
     world = World()
     world.observe(0)
     world.image = world.image.replay(replace(registered(2), boot_count=BootCount(2)))
@@ -87,5 +87,5 @@ def test_node_restart_starts_a_new_session() -> None:
     assert world.sessions.age(NodeId(1), Tick(1_000)) == 1_000
 
 
-def test_unknown_node_has_no_session() -> None:
+def test_controller_reports_zero_time_online_for_an_unregistered_node() -> None:
     assert World().sessions.age(NodeId(7), Tick(0)) == 0

@@ -111,7 +111,7 @@ async def transfer(cluster: Cluster, source: int, target: int) -> None:
     cluster.node_core(source).local_partitions.transfer(GROUP, NodeId(target))
 
 
-def test_records_stay_while_a_new_consumer_may_start_at_their_offset(
+def test_consumed_records_are_not_trimmed_while_a_group_coordinator_is_unreachable(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(DepthLimit())
@@ -164,7 +164,7 @@ def groups_with_different_coordinators(cluster: Cluster) -> tuple[str, str]:
     return first, next(other for other in others if cluster.coordinator_of(other) != cluster.coordinator_of(first))
 
 
-def test_read_positions_rejects_a_non_coordinator_and_bad_bytes(cluster: Cluster) -> None:
+def test_peer_request_for_committed_offsets_rejects_a_non_coordinator_and_malformed_bytes(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     leader = cluster.leader()
     positions = cluster.node_core(leader)._positions
@@ -175,7 +175,7 @@ def test_read_positions_rejects_a_non_coordinator_and_bad_bytes(cluster: Cluster
         cluster.do(leader, positions.peer_methods.call(READ_POSITIONS.name, b"\xff", 1_000))
 
 
-def test_read_positions_is_not_ready_for_a_topic_not_yet_known(cluster: Cluster) -> None:
+def test_peer_request_for_committed_offsets_of_a_topic_not_yet_known_fails_as_not_ready(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     at = cluster.coordinators()[0]
     leader = cluster.leader(at)

@@ -39,7 +39,7 @@ from tests.support.coordinator.coordinator import (
 __all__ = ["setting"]  # fixtures
 
 
-async def test_members_share_partitions_and_steady_heartbeats_write_no_entries(setting: Setting) -> None:
+async def test_two_consumers_split_the_partitions_and_later_heartbeats_write_no_raft_entries(setting: Setting) -> None:
     assert await setting.beat(AT, "a") == (1, [0, 1])
     assert await setting.beat(AT, "b") == (2, [])
     assert await setting.beat(AT, "a", 1, 0, 1) == (2, [0])
@@ -76,7 +76,7 @@ class ScanCountingDict(dict[TopicPartition, str]):
         return super().values()
 
 
-async def test_assignment_is_scanned_once_for_the_heartbeats_of_all_members(setting: Setting) -> None:
+async def test_group_coordinator_scans_the_assignment_at_most_once_for_all_members_heartbeats(setting: Setting) -> None:
     for name in "abcdef":
         await setting.beat(AT, name)
     group = setting.coordinator.group(AT, "g")
@@ -216,7 +216,7 @@ async def test_coordinator_with_stale_metadata_keeps_assignments_and_offsets(
     assert not setting.coordinator.group(AT, "g").offsets
 
 
-async def test_coordinator_is_not_ready_for_a_topic_until_its_groups_have_seen_it(setting: Setting) -> None:
+async def test_group_coordinator_raises_not_ready_for_a_new_topic_until_it_updates_its_groups(setting: Setting) -> None:
     later, setting.image = setting.image, image_of()
     await setting.beat(AT, "a")
     with pytest.raises(NotReady):

@@ -135,7 +135,7 @@ def test_batch_overtaken_by_its_transactions_end_marker_is_rejected(
     assert cluster.read() == ["behind"]
 
 
-def test_transaction_markers_are_numbered_only_from_the_new_cluster_version(
+def test_transaction_end_markers_get_sequence_numbers_only_after_the_cluster_upgrade(
     cluster: MarkerRecordingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transaction that is open when the cluster version rises is the first to get a number."""

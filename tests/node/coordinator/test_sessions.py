@@ -10,7 +10,7 @@ from raftmq.node.coordinator.sessions import Sessions
 from tests.core.consumer_groups.build import GROUP, Log, joining
 
 
-def test_sessions_are_scanned_only_at_a_possible_expiry_or_after_a_change() -> None:
+def test_consumer_session_expiry_scans_members_only_at_a_deadline_or_after_a_group_change() -> None:
     log = Log()
     log.do(joining("a"))
     sessions = Sessions(Term(1), log.machine, Tick(0), grace_ms=0)

@@ -230,7 +230,7 @@ def test_new_coordinator_completes_a_decided_transaction(cluster: Cluster, monke
     assert not machine.unsettled
 
 
-def test_deposed_partition_leader_voids_a_pending_enlistment(cluster: Cluster) -> None:
+def test_leadership_transfer_invalidates_a_pending_add_of_the_partition_to_a_transaction(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)

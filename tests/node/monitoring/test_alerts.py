@@ -84,7 +84,7 @@ def test_under_replicated_alert_counts_partitions_across_all_nodes() -> None:
     assert found.title == "5 partitions and 1 internal partition under-replicated"
 
 
-def test_group_alert_does_not_use_record_age_as_its_duration() -> None:
+def test_abandoned_consumer_group_alert_shows_the_oldest_records_age_but_no_duration() -> None:
     group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
     (found,) = alerts.of_groups([group])
     assert (found.HasField("lasting"), says(found.detail, "oldest-is-old", lag_ms="40 min")) == (False, True)
@@ -111,7 +111,7 @@ def test_dead_letter_target_without_consumers_raises_a_no_consumer_alert() -> No
         (1, Lag(9, 1, 600_000), 500, "STUCK"),
     ],
 )
-def test_group_progress_distinguishes_stuck_from_slow(
+def test_lagging_consumer_group_is_slow_if_it_committed_recently_and_otherwise_stuck(
     members: int, lag: Lag, committed_s_ago: int, expected: str
 ) -> None:
     group = fake(size=members, offsets={TopicPartition(1, 0): fake(wall_ms=10**6 - 1000 * committed_s_ago)})
@@ -141,7 +141,7 @@ def test_amqp_queue_is_shown_under_its_declared_name(text: str, name: str) -> No
     assert declared_name(fake(settings=fake(amqp_settings=text))) == name
 
 
-def test_activity_list_is_sorted_before_it_is_limited() -> None:
+def test_queue_stats_list_sorts_by_backlog_before_applying_the_limit() -> None:
     rows = [
         wire.QueueActivity(group=name, ready=ready, unseen=unseen)
         for name, ready, unseen in (("c", 1, 1), ("b", 0, 9), ("a", 2, 0))

@@ -46,7 +46,7 @@ def commands(found: Explanation) -> str:
         (snapshot(topic=partition(leader=2), disk="full"), Level.UNAVAILABLE, "disk of its leader", "orders -p 0"),
     ],
 )
-def test_explain_partition_gives_level_cause_and_command(
+def test_explain_partition_gives_the_health_level_the_cause_and_a_suggested_command(
     seen: Snapshot, level: Level, cause: str, command: str
 ) -> None:
     topic = seen.cluster.topics[0]

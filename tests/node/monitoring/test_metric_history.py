@@ -45,7 +45,7 @@ def test_metric_history_overwrites_samples_when_the_clock_goes_back() -> None:
     assert history.newest["records_in"] == 4.0
 
 
-def test_node_histories_are_merged_per_interval() -> None:
+def test_merging_metric_histories_of_nodes_sums_rates_and_takes_the_maximum_lag() -> None:
     """Rates are added, and durations take the maximum. A node contributes nothing to the intervals that it has no
     samples for."""
     early, late = history_of((7, 1.0), (8, 2.0), (9, 3.0)).to_proto(), history_of((9, 10.0), (10, 20.0)).to_proto()
@@ -55,7 +55,7 @@ def test_node_histories_are_merged_per_interval() -> None:
     assert join([]) == monitoring_pb2.History()
 
 
-def test_quantile_covers_only_values_since_the_last_sample() -> None:
+def test_histogram_quantile_covers_only_values_added_since_the_previous_sample() -> None:
     histogram = Histogram([1.0, 2.0, 4.0])
     assert math.isnan(quantile(histogram.spread(), (), 0.99))
     for _ in range(100):
@@ -69,7 +69,7 @@ def test_quantile_covers_only_values_since_the_last_sample() -> None:
     assert quantile(histogram.spread(), (*histogram.spread().counts[:-1], 0), 0.99) == 4.0
 
 
-async def test_the_first_cpu_sample_excludes_the_start_of_the_process() -> None:
+async def test_first_cpu_usage_sample_excludes_the_cpu_time_spent_on_startup() -> None:
     ticks = chain((0, 0), repeat(10_000))
     cpu_s = iter((40.0, 41.0))
     node: Any = SimpleNamespace(image=MetadataImage(), replicas=SimpleNamespace(led={}))

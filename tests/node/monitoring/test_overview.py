@@ -16,7 +16,7 @@ from raftmq.node.broker.monitoring import overview
 from raftmq.v1 import cluster_pb2, types_pb2
 
 
-async def test_slow_thread_pool_does_not_extend_the_cluster_snapshot_cache_time(
+async def test_cluster_overview_cache_lifetime_is_not_extended_by_a_slow_thread_pool(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def describe(*_: object) -> cluster_pb2.DescribeClusterResponse:

@@ -304,7 +304,7 @@ def test_stuck_queue_raises_an_alert_with_its_cause(observed, cell):
     assert alert.title.endswith(observed.diagnoses[cell].cause.partition(":")[0].removeprefix("the queue"))
 
 
-def test_only_known_queues_are_reported_and_the_alert_list_is_complete(observed):
+def test_queue_alerts_name_only_existing_queues_and_their_total_matches_the_list(observed):
     assert {name for states in observed.states for name in states} <= {cell.name for cell in CELLS}
     assert observed.alerts.total == len(observed.alerts.concerns), "the list of alerts must be complete"
 
@@ -315,5 +315,5 @@ def test_stuck_queue_recovers_when_the_suggested_step_is_followed(observed, cell
 
 
 @cells(lambda cell: cell.is_declared_normal)
-def test_suggested_alert_after_policy_clears_the_queue_alert(observed, cell):
+def test_stuck_queue_alert_clears_once_the_suggested_alert_delay_is_set(observed, cell):
     assert cell.name not in observed.afterwards

@@ -24,7 +24,7 @@ def depths(history: QueueHistory) -> list[float | None]:
     return [None if math.isnan(value) else value for value in values]
 
 
-def test_queue_history_has_gaps_under_other_leaders_and_keeps_one_hour() -> None:
+def test_queue_depth_samples_cover_one_hour_with_gaps_while_another_node_was_leader() -> None:
     history = QueueHistory()
     for interval, ready in enumerate([5, 5, None, 7]):
         history.add(interval * INTERVAL_MS, {} if ready is None else {1: QueueLevels(ready, 0, 0, 0)})
@@ -50,7 +50,9 @@ def test_queue_history_has_gaps_under_other_leaders_and_keeps_one_hour() -> None
         ({"dead_letter_exchange": "missing"}, []),
     ],
 )
-def test_dead_letter_queues_are_found_by_their_routes(settings: dict[str, Any], expected: list[str]) -> None:
+def test_monitoring_identifies_dead_letter_queues_by_following_exchange_bindings(
+    settings: dict[str, Any], expected: list[str]
+) -> None:
     labels = {"jobs": "", "a": "", "b": "", "c_x3a_d": '{"name": "c:d"}'}
     topics = {
         name: SimpleNamespace(name=name, settings=SimpleNamespace(amqp_settings=label))
@@ -71,7 +73,7 @@ def test_dead_letter_queues_are_found_by_their_routes(settings: dict[str, Any], 
     assert [name for name in topics if any(index.sources(name))] == expected
 
 
-async def test_connection_reports_rates_and_drops_idle_consumers() -> None:
+async def test_connection_stats_report_publish_and_delivery_rates_and_omit_idle_consumers() -> None:
     activity = ClientActivity("grpc", "::1", 7, lambda _: None)
     start = activity.now()
     activity.begin(broker_pb2.ProduceRequest(batch={"header": {"count": 50}}))

@@ -11,7 +11,7 @@ from raftmq.v1 import monitoring_pb2
 from tests.core.partition.queues.build import GROUP, Partition
 
 
-def test_record_trace_marks_an_ack_as_transactional() -> None:
+def test_message_trace_shows_the_delivery_and_labels_an_ack_made_in_a_transaction() -> None:
     partition, entries = Partition(), list[LogEntry]()
     apply = partition.machine.apply
     partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]

@@ -162,7 +162,7 @@ def test_a_saturated_node_degrades_the_status_and_raises_one_warning_with_its_us
     }
 
 
-def test_the_status_prints_markup_in_a_name_as_plain_text() -> None:
+def test_cluster_status_output_prints_rich_markup_in_a_user_name_literally() -> None:
     name = "[/][blink]:smile:"
     console = Console(width=1_000)
     with console.capture() as captured:

@@ -80,7 +80,7 @@ def test_unusable_s3_ca_bundle_is_rejected(tmp_path: Path, content: bytes | None
         open_store("s3://b", StoreOptions.from_environment(keys | {"AWS_CA_BUNDLE": str(tmp_path / "ca.pem")}))
 
 
-async def test_store_probe_requires_delete_permission_only_when_needed() -> None:
+async def test_object_store_access_check_passes_without_delete_permission_if_deletes_are_optional() -> None:
     class AppendOnly(SimObjectStore):
         async def delete(self, key: str) -> None:
             raise AccessDenied("no deletion", key)

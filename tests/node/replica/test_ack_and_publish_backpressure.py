@@ -94,7 +94,9 @@ def test_blocked_ack_and_publish_gets_queue_full_before_its_deadline(full: FullQ
 
 
 @pytest.mark.parametrize("limit", [replace(LIMIT, overflow=Overflow.REJECT), replace(LIMIT, max_records=4)])
-def test_ack_and_publish_does_not_block_under_reject_or_below_the_limit(full: FullQueue, limit: DepthLimit) -> None:
+def test_ack_and_publish_fails_at_once_on_a_full_rejecting_queue_and_succeeds_if_not_full(
+    full: FullQueue, limit: DepthLimit
+) -> None:
     claims = full.fill()
     began = full.agenda.now
     task = full.hand_over(claims[0], limit=limit)

@@ -38,7 +38,7 @@ def start_ack_and_publish(host: LocalQueues, what: PublishRequest) -> asyncio.Ta
     return asyncio.create_task(GroupCalls(host.driver(PARTITION), RECORD).publish(what))
 
 
-async def test_ack_and_publish_calls_run_in_order_after_an_in_flight_operation() -> None:
+async def test_ack_and_publish_calls_waiting_behind_a_lease_extension_append_in_call_order() -> None:
     world = leased(records=2)
     host = host_of(world)
     driver = host.driver(PARTITION)
@@ -93,7 +93,7 @@ async def test_queued_ack_and_publish_is_not_applied_on_timeout_or_close() -> No
     assert depths(world) == [(0, 1)] * 3
 
 
-async def test_accumulated_queue_operations_are_split_into_bounded_entries() -> None:
+async def test_many_waiting_acks_are_batched_into_several_raft_entries_of_bounded_size() -> None:
     """Operations accumulate without limit while they wait, and together they could exceed the maximum message size."""
     world = leased()
     host = host_of(world)

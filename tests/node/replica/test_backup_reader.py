@@ -36,7 +36,7 @@ def copies(world: World, number: int) -> LogCopies:
     return LogCopies(world.nodes[NodeId(number)].replicas, Disk(world, number), 1 << 40)
 
 
-async def test_every_replica_serves_the_same_log_and_matching_state_to_a_backup(world: World) -> None:
+async def test_backup_reads_the_same_log_and_a_matching_state_snapshot_from_every_replica(world: World) -> None:
     last = world.group(1).machine.applied_index
     logs = []
     for number in (1, 2, 3):

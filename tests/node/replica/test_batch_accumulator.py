@@ -33,7 +33,7 @@ def test_produce_requests_share_the_next_entry_while_one_is_in_flight(world: Wor
         assert world.records(node) == [[b"first"], [b"a", b"b", b"c", b"d"]]
 
 
-def test_receipt_reports_the_time_spent_in_the_accumulator(world: World) -> None:
+def test_produce_response_reports_how_long_the_request_waited_for_batching(world: World) -> None:
     leader = world.elect()
     world.run(1_000, world.equal)
     first = start_in_flight_request(world, leader)
@@ -200,7 +200,7 @@ def test_accumulator_does_not_linger_for_few_requests(world: World) -> None:
     assert all(few)
 
 
-def test_producers_that_shared_an_entry_are_batched_together_again(world: World) -> None:
+def test_leader_lingers_so_that_producers_answered_together_share_the_next_raft_entry_too(world: World) -> None:
     """They get their responses at the same moment. The first one to send again must not get an entry to itself."""
     leader = world.elect()
     commit_one_request(world, leader)

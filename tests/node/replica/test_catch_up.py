@@ -44,13 +44,13 @@ def test_lagging_follower_receives_and_applies_entries_in_bounded_steps():
     assert max(last - done for last, done in zip(received, applied, strict=True)) <= 2 * window
 
 
-def test_follower_progresses_when_the_shared_apply_budget_is_used_up(monkeypatch):
+def test_lagging_follower_applies_a_minimum_of_entries_when_the_nodes_apply_limit_is_spent(monkeypatch):
     monkeypatch.setattr(RoundOutput, "_applies_left", 0)
     _, applied = catch_up()
     assert largest_step(applied) == APPLY_PER_REPLICA
 
 
-def test_replicas_of_a_node_share_one_apply_budget_per_round():
+def test_replicas_of_a_node_share_one_limit_on_raft_entries_applied_per_loop_iteration():
     outbox = RoundOutput(1)
     allowed = [outbox.reserve_applies(backlog) for backlog in (APPLY_PER_ROUND - 100, BACKLOG, BACKLOG)]
     assert allowed == [APPLY_PER_ROUND - 100, 100, APPLY_PER_REPLICA]

@@ -108,7 +108,7 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "BATCH_BYTES", 60)
 
 
-def test_compaction_steps_in_any_order_produce_the_same_segment() -> None:
+def test_incremental_log_compaction_gives_the_same_segment_for_any_order_of_steps() -> None:
     for seed in range(15):
         rng = Random(seed)
         log = random_log(rng, 40)

@@ -46,7 +46,7 @@ def test_all_replicas_compact_to_the_same_latest_record_per_key(world: World) ->
     assert all(value for offset, (_, value) in table.read(leader).items() if offset < end - 5)
 
 
-def test_appends_do_not_invalidate_a_compaction_slice_in_progress(world: World) -> None:
+def test_compaction_result_is_still_applied_if_records_were_appended_meanwhile(world: World) -> None:
     """A partition takes records all the time, so each round would otherwise discard the slice that is being built."""
     leader, table = world.elect(), Table(world)
     world.compact(Compaction())

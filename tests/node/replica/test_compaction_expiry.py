@@ -17,7 +17,9 @@ async def offsets(client: Client) -> list[int]:
         return [record.offset async for record in consumer]
 
 
-def test_compacted_segment_expiry_resumes_at_the_last_oldest_record(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retention_scan_of_a_compacted_segment_resumes_at_the_oldest_record_it_last_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise every check would pass the deleted rows of all replaced records again."""
     oldest_record, begins = expiry.oldest_record, []
 

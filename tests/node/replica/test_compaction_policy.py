@@ -49,7 +49,7 @@ def test_newest_batch_is_not_compacted_at_an_older_cluster_version() -> None:
     assert plan(Extents()) is None
 
 
-def test_compaction_does_not_take_a_noop_entry_for_the_newest_batch() -> None:
+def test_compaction_spares_the_newest_data_batch_even_if_raft_noop_entries_follow_it() -> None:
     log, found = LogBuilder(), Extents()
     for entry in (log.data(1), log.data(1), log.noop(), log.noop()):
         found.add(entry)
@@ -59,7 +59,7 @@ def test_compaction_does_not_take_a_noop_entry_for_the_newest_batch() -> None:
     assert plan(found) == (2, 5)
 
 
-def test_compaction_stops_at_the_reader_limit_and_the_minimum_lag() -> None:
+def test_compaction_spares_records_past_the_reader_limit_or_younger_than_the_minimum_lag() -> None:
     found = extents(*[10] * 5)
     assert plan(found, most=2) == (2, 3)
     assert plan(found, most=0) is None

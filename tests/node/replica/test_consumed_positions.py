@@ -16,20 +16,20 @@ GROUP = GroupId(1)
 TOLD_AT = Tick(5_000)
 
 
-def test_consumed_position_becomes_unknown_when_stale() -> None:
+def test_partitions_cached_consumer_offset_becomes_unknown_when_its_last_update_is_too_old() -> None:
     backlog = ConsumedPositions(lambda _: None)
     backlog.update({GROUP: Consumers(Offset(7), is_awaited=False)}, TOLD_AT, {})
     assert backlog.is_known(GROUP, Tick(TOLD_AT + FRESH_MS))
     assert not backlog.is_known(GROUP, Tick(TOLD_AT + FRESH_MS + 1))
 
 
-def test_consumed_position_is_unknown_for_a_partition_missing_from_the_update() -> None:
+def test_partitions_cached_consumer_offset_is_unknown_if_the_last_update_omitted_it() -> None:
     backlog = ConsumedPositions(lambda _: None)
     backlog.update({}, TOLD_AT, {})
     assert not backlog.is_known(GROUP, TOLD_AT)
 
 
-def test_only_a_leader_announces_the_start_offset_for_new_groups() -> None:
+def test_only_a_partition_leader_reports_the_start_offset_for_new_consumer_groups() -> None:
     """A candidate's term may become the term of a leader that has announced nothing."""
     machine = Partition(QueueSettings(retention=QueueRetention.DELETE_ON_ACK), 10).machine
     group: Any = SimpleNamespace(machine=machine, node=SimpleNamespace(term=Term(3)), is_leader=False)
@@ -39,7 +39,7 @@ def test_only_a_leader_announces_the_start_offset_for_new_groups() -> None:
     assert backlog.announce([GROUP], TOLD_AT) == {GROUP: (3, 0)}
 
 
-def test_consumed_positions_count_as_known_without_a_source_of_updates() -> None:
+def test_partitions_cached_consumer_offset_counts_as_known_if_it_is_never_updated() -> None:
     assert ConsumedPositions(lambda _: None).is_known(GROUP, Tick(10 * FRESH_MS))
 
 

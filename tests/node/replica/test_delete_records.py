@@ -48,7 +48,7 @@ def test_delete_records_trims_the_log_on_every_replica(partition: Partition) -> 
     assert partition.produce(partition.lead, b"c").base_offset == RECORDS
 
 
-def test_replica_manager_reports_trimmed_entries_as_no_longer_stored(partition: Partition) -> None:
+def test_replica_manager_reports_indexes_and_offsets_as_gone_after_delete_records(partition: Partition) -> None:
     replicas, group = partition.node_core(partition.lead).replicas, partition.group(partition.lead, GROUP)
     generation = group.generation
     assert replicas.stores(generation, index=1, offset=0)

@@ -241,7 +241,7 @@ def test_empty_partition_accepts_a_low_priority_record_at_any_depth_limit(limits
         full.admit(batch(), log_start=9)
 
 
-def test_low_priority_batch_may_fill_only_an_empty_partition() -> None:
+def test_drop_lowest_priority_admits_a_large_low_priority_batch_only_to_an_empty_partition() -> None:
     full = FullPartition(Overflow.DROP_LOWEST_PRIORITY, max_records=10)
     assert full.admit(batch(10), log_start=10) is None
     with pytest.raises(OverflowDropped):

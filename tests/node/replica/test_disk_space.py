@@ -96,7 +96,7 @@ class FakeFileSystem:
             raise self.broken
 
 
-async def test_disk_watch_reports_only_level_changes_and_throttles_reclaim() -> None:
+async def test_disk_space_monitor_logs_only_level_changes_and_reclaims_space_once_per_interval() -> None:
     disk = FakeFileSystem()
     with capture_logs() as logs:
         for disk.free in (9_000, 999, 900, 300, 800, 2_000, 3_000):

@@ -93,7 +93,7 @@ def test_adaptive_election_timeout_is_capped() -> None:
     assert node.adaptive_timeout.with_leader(None) == LEAST, "a machine that was suspended for long forgets it as soon"
 
 
-def test_silent_peers_stop_lengthening_the_election_timeout() -> None:
+def test_election_timeout_returns_to_its_minimum_once_slow_peers_go_silent() -> None:
     node = Node()
     node.hear(SLOW, 3_000)
     node.hear(QUICK, 9_000)
@@ -180,7 +180,7 @@ def test_leadership_is_stable_while_all_event_loops_stall(seed: int) -> None:
     assert world.time.now - died < 2 * LEAST + 500, "in quiet times a silent leader is replaced as soon as ever"
 
 
-def test_leader_extends_its_timeout_only_if_it_or_its_quorum_is_cpu_starved() -> None:
+def test_leader_extends_its_check_quorum_timeout_only_if_it_or_its_quorum_is_cpu_starved() -> None:
     me, node = ReplicaId(NodeId(1), StoreId(1)), Node()
     timeout = node.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), node.heartbeats, me)
     node.hear(SLOW, 300)

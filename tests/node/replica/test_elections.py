@@ -145,7 +145,7 @@ def test_late_messages_from_a_dead_leader_do_not_delay_failover(seed: int) -> No
     assert world.time.now - died < world.nodes[NodeId(leader)].replicas._settings.raft.election_timeout
 
 
-def test_leader_deposed_before_its_first_round_fails_all_pending_calls() -> None:
+def test_leader_deposed_right_after_its_election_fails_pending_proposals_and_read_barriers() -> None:
     world = World(seed=3).create_group()
 
     def unnoticed() -> list[int]:
@@ -221,7 +221,7 @@ def count_messages(world: World, to: int) -> list[GroupMessage]:
     return sent
 
 
-def test_slow_but_timely_elections_do_not_lower_the_concurrency_limit() -> None:
+def test_limit_on_concurrent_elections_is_not_lowered_by_slow_disks_if_they_finish_in_time() -> None:
     world = led_by_node_one()
     world.slow_disk = dict.fromkeys(world.nodes, 300)
     kill_and_notify(world, 1)

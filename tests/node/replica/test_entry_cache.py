@@ -38,7 +38,7 @@ def test_entry_cache_range_respects_max_bytes_but_returns_at_least_one_entry() -
     assert tail.range(LogIndex(5), LogIndex(9), 1 << 20) == ()
 
 
-def test_entry_cache_batches_start_at_the_offset_and_skip_noops() -> None:
+def test_log_cache_read_starts_at_the_batch_containing_the_offset_and_skips_noop_entries() -> None:
     tail = filled(0, 3, 0, 2, 4)
     found = tail.batches(Offset(2), Offset(9), 1 << 20)
     assert found is not None
@@ -49,7 +49,9 @@ def test_entry_cache_batches_start_at_the_offset_and_skip_noops() -> None:
 
 
 @pytest.mark.parametrize("wall_ms, found", [(0, None), (100, None), (101, 3), (200, 3), (201, 3), (300, 3), (301, 5)])
-def test_entry_cache_finds_an_offset_by_time_only_after_its_first_entry(wall_ms: int, found: int | None) -> None:
+def test_log_cache_timestamp_lookup_answers_only_for_times_after_its_first_entry(
+    wall_ms: int, found: int | None
+) -> None:
     """Evicted entries may match the time of the first cached entry or any earlier time."""
     tail = EntryCache(LogIndex(1))
     tail.append(entries(3, 0, 2, walls=(100, 200, 300)))
@@ -141,7 +143,7 @@ def test_entry_cache_budget_evicts_from_the_least_recently_used_group_first() ->
     assert budget.total == 10 * SIZE
 
 
-def test_entry_cache_budget_skips_entries_that_cannot_be_evicted() -> None:
+def test_log_cache_over_its_memory_limit_evicts_only_unpinned_entries() -> None:
     budget = EntryCacheBudget(4 * SIZE)
     stuck, free, busy = FakeReplica(1, 3, kept=3), FakeReplica(2, 3), FakeReplica(3, 3, kept=3)
     for group in (stuck, free, busy):

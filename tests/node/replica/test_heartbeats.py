@@ -42,7 +42,7 @@ def pair() -> tuple[Node, Node]:
     return leader, follower
 
 
-def test_heartbeat_sends_the_led_groups_once_and_then_only_changes() -> None:
+def test_node_heartbeat_lists_all_raft_groups_it_leads_once_and_then_only_changes() -> None:
     leader, follower = pair()
     first, _ = exchange(leader, follower, 10)
     second, _ = exchange(leader, follower, 20)
@@ -66,7 +66,7 @@ def test_heartbeat_sends_all_led_groups_to_an_older_node() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_led_group_sets_converge_despite_lost_late_or_repeated_heartbeats(seed: int) -> None:
+def test_follower_learns_which_raft_groups_a_peer_leads_despite_lost_or_repeated_heartbeats(seed: int) -> None:
     rng, (leader, follower) = Random(seed), pair()
     there, beats, acks = follower.info.node, [], []
     led, versions, changes = {G: Term(4)}, {0: {}}, 0
@@ -110,7 +110,7 @@ def test_heartbeat_deltas_do_not_accumulate_for_an_offline_node() -> None:
     assert beat.led == LedSet(beat.led_version, {G: Term(4)})
 
 
-def test_heartbeat_refreshes_contact_only_for_the_led_group_and_term() -> None:
+def test_node_heartbeat_counts_as_leader_contact_only_for_the_raft_group_and_term_it_leads() -> None:
     leader, follower = pair()
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
     exchange(leader, follower, 10)
@@ -149,7 +149,7 @@ def test_heartbeat_ack_from_a_node_without_the_replica_is_not_follower_contact()
     assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
 
 
-def test_heartbeat_stops_refreshing_a_group_that_is_no_longer_led() -> None:
+def test_node_heartbeat_is_not_leader_contact_for_a_raft_group_the_sender_no_longer_leads() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     leader.beats.unlead(G)
@@ -157,7 +157,7 @@ def test_heartbeat_stops_refreshing_a_group_that_is_no_longer_led() -> None:
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
 
 
-def test_peer_restart_resets_heartbeat_state_and_old_frames_are_outdated() -> None:
+def test_heartbeat_with_a_higher_boot_count_marks_the_peer_restarted_and_a_lower_outdated() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     reborn = Node(1, boot=2)
@@ -169,14 +169,14 @@ def test_peer_restart_resets_heartbeat_state_and_old_frames_are_outdated() -> No
     assert follower.beats.peer(NodeId(1)).heard == 20
 
 
-def test_led_groups_are_resent_after_a_lost_heartbeat() -> None:
+def test_node_heartbeat_lists_the_raft_groups_it_leads_again_after_a_lost_heartbeat() -> None:
     leader, follower = pair()
     leader.beats.beat(follower.info.node)  # lost
     beat, _ = exchange(leader, follower, 10)
     assert beat.led is not None
 
 
-def test_heartbeat_contact_does_not_apply_to_another_store_id() -> None:
+def test_heartbeat_is_not_leader_contact_for_the_same_node_id_with_another_disk_id() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     impostor = ReplicaId(leader.info.node, StoreId(999))

@@ -60,7 +60,7 @@ def test_scheduled_message_survives_retention_without_any_receive(queue: Queue) 
     assert list(group.delayed) == [0]
 
 
-def test_simultaneous_lease_expiries_are_spread_over_consecutive_entries(
+def test_many_leases_expiring_at_once_are_requeued_over_several_raft_entries(
     queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replica applies an entry in one step, and a million expiring leases in one entry would take seconds."""
@@ -80,7 +80,7 @@ def test_simultaneous_lease_expiries_are_spread_over_consecutive_entries(
     assert queue.machine.applied_index - applied >= 10
 
 
-def test_continuously_due_messages_cost_one_entry_per_maintenance_interval() -> None:
+def test_steadily_due_scheduled_messages_add_at_most_one_raft_entry_per_interval() -> None:
     """Entries must not follow back to back just because another message is due whenever one commits."""
     with formed(Queue()) as queue:
         queue.form(retention_bytes=1 << 30)
@@ -146,7 +146,7 @@ def test_topic_retention_removes_messages_once_the_delete_on_ack_group_acks_them
     assert queue.machine.log_start_offset == 2
 
 
-def test_log_is_not_trimmed_past_dead_letters_that_exceed_the_held_limit(queue: Queue) -> None:
+def test_retention_stops_at_the_first_dead_letter_that_does_not_fit_the_side_store(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 300] * 5)
     queue.pass_time(TRIMMED_S)
@@ -155,7 +155,7 @@ def test_log_is_not_trimmed_past_dead_letters_that_exceed_the_held_limit(queue: 
     assert queue.machine.queues.held.bytes <= 1_000
 
 
-def test_smaller_dead_letter_is_held_once_an_oversized_one_is_acked(queue: Queue) -> None:
+def test_acking_an_oversized_dead_letter_lets_retention_copy_the_next_aside_and_trim(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 2_000, b"y"])
     queue.produce(queue.lead, b"z")
@@ -168,7 +168,7 @@ def test_smaller_dead_letter_is_held_once_an_oversized_one_is_acked(queue: Queue
     assert queue.machine.log_start_offset > 1
 
 
-def test_unreadable_dead_letter_blocks_the_trim_until_it_can_be_held(
+def test_retention_stops_at_an_unreadable_dead_letter_until_it_is_readable_again(
     queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The failure is logged, and the records after it are not held for a trim that cannot happen."""

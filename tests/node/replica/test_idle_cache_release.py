@@ -49,7 +49,7 @@ async def test_caches_are_released_once_after_the_node_becomes_idle() -> None:
     assert not any(held.looks(2 * QUIET_LOOKS))
 
 
-def test_caches_are_kept_while_downloaded_records_are_being_delivered() -> None:
+def test_idle_cache_release_waits_until_the_node_no_longer_reports_being_busy() -> None:
     held, is_busy = FakeCaches(), True
     held.entries = 5 * WORTH_BYTES
     held.idle = IdleMemory(lambda: 0, held.flush, [held], held.failures.append, lambda: is_busy)

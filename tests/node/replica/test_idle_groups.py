@@ -122,7 +122,7 @@ def test_restart_of_an_idle_leader_triggers_an_election_after_the_timeout(world:
     assert world.run(3 * TIMEOUT, lambda: bool(world.leaders()))
 
 
-def test_idle_leader_steps_down_when_its_last_follower_drops_the_replica(world: World) -> None:
+def test_idle_leader_steps_down_when_its_only_reachable_follower_deletes_its_replica(world: World) -> None:
     """The follower's node reports this only in its heartbeat responses. It is still alive, so no other node is
     notified."""
     leader = elect_and_idle(world)

@@ -72,7 +72,7 @@ def test_voter_that_keeps_up_with_slow_commits_stays_in_sync_until_they_stop() -
     assert in_sync.members(Tick(now + LAG + 10)) == [ME], "B holds up the last one"
 
 
-def test_finished_write_burst_does_not_keep_a_lagging_voter_in_sync() -> None:
+def test_lagging_voter_leaves_the_in_sync_set_on_the_first_append_after_an_old_burst() -> None:
     voters = Voters({ME: 9, B: 9, C: 5})
     in_sync = in_sync_set_of(voters)
     in_sync.grew(Tick(100), LogIndex(9))
@@ -82,7 +82,7 @@ def test_finished_write_burst_does_not_keep_a_lagging_voter_in_sync() -> None:
     assert in_sync.members(Tick(9_100)) == [ME, B]
 
 
-def test_in_sync_set_is_idle_once_all_appends_are_older_than_the_maximum_lag() -> None:
+def test_in_sync_set_needs_no_more_checks_once_the_last_append_is_older_than_max_lag() -> None:
     in_sync = in_sync_set_of(Voters({ME: 9, B: 5, C: 9}))
     rests = [in_sync.is_at_rest]
     in_sync.grew(Tick(100), LogIndex(9))
@@ -148,7 +148,7 @@ def test_voter_low_on_disk_space_leaves_the_in_sync_set() -> None:
     assert in_sync.members(Tick(LAG)) == [ME, B, C]
 
 
-def test_acks_all_counts_a_voters_silence_from_before_the_new_term() -> None:
+def test_acks_all_stops_waiting_for_a_voter_max_lag_after_its_last_reply_in_any_term() -> None:
     in_sync = in_sync_set_of(Voters({ME: 9, B: 9, C: 0}, answered_at={C.node: -1_500}))
     assert in_sync.held_by_all(Tick(LAG - 1_500)) == 0
     assert in_sync.held_by_all(Tick(LAG - 1_499)) == 9

@@ -197,7 +197,7 @@ async def test_writes_queued_during_an_fsync_share_the_next_fsync() -> None:
         assert bench.disk.happened[:4] == ["write 1", "sync", "write 2 3 4", "sync"]
 
 
-async def test_round_without_writes_waits_only_for_earlier_rounds() -> None:
+async def test_io_batch_without_writes_completes_at_once_unless_an_earlier_fsync_is_pending() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
@@ -230,7 +230,9 @@ async def test_backlog_from_a_hung_disk_is_written_in_bounded_batches(monkeypatc
         assert written == ["write 1", "write 2 3", "write 4 5", "write 6"]
 
 
-async def test_wakeups_during_an_fsync_coalesce_into_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_io_driver_polls_replicas_once_for_all_wakeups_that_arrive_during_an_fsync(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("raftmq.node.replica.io_driver.GATHER_S", 3_600.0)
     async with running() as bench:
         bench.disk.gate.clear()
@@ -246,7 +248,7 @@ async def test_wakeups_during_an_fsync_coalesce_into_one_round(monkeypatch: pyte
         assert bench.pump.rounds == before + 1
 
 
-async def test_hung_disk_does_not_block_new_rounds() -> None:
+async def test_io_driver_keeps_polling_replicas_for_work_while_an_fsync_hangs() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
@@ -257,7 +259,7 @@ async def test_hung_disk_does_not_block_new_rounds() -> None:
         assert bench.pump.told == [], "the disk hangs still"
 
 
-async def test_round_without_must_sync_skips_the_fsync() -> None:
+async def test_io_driver_skips_the_fsync_for_a_write_that_does_not_require_one() -> None:
     async with running() as bench:
         await bench.put(1, must_sync=False)
         await bench.pump.until("persisted 1")
@@ -320,7 +322,7 @@ async def test_nothing_is_written_or_acked_after_a_failed_write_or_fsync(where: 
         assert bench.failures == [error], "told once"
 
 
-async def test_idle_io_driver_settles_the_sync_checkpoint() -> None:
+async def test_io_driver_makes_the_sync_checkpoint_durable_when_idle_after_an_fsync() -> None:
     async with running() as bench:
         await bench.put(1)
         await wait_for_event(bench.disk.settled)
@@ -329,7 +331,7 @@ async def test_idle_io_driver_settles_the_sync_checkpoint() -> None:
         assert bench.disk.happened[:5] == ["write 1", "sync", "settle", "write 2", "sync"]
 
 
-async def test_io_driver_stop_writes_queued_rounds_without_acking_them() -> None:
+async def test_stopping_the_io_driver_writes_and_fsyncs_queued_batches_without_acking_them() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
@@ -345,7 +347,7 @@ async def test_io_driver_stop_writes_queued_rounds_without_acking_them() -> None
         assert not bench.failures
 
 
-async def test_io_driver_stop_flushes_the_derived_state() -> None:
+async def test_stopping_the_io_driver_writes_and_fsyncs_unflushed_state_machine_state() -> None:
     async with running() as bench:
         bench.pump.state.append(Round(1, [PutNode("state", b"")], must_sync=True))
         await bench.driver.stop()
@@ -461,7 +463,7 @@ async def test_reads_after_the_io_driver_stops_raise_unavailable():
             await driver.read(pytest.fail, 1, "the state")
 
 
-async def test_io_driver_write_survives_a_crash_of_the_memory_store() -> None:
+async def test_write_synced_by_the_io_driver_is_readable_after_a_simulated_store_crash() -> None:
     """The other tests use a fake of ``interfaces.Store``. This one uses a store that keeps its data."""
     store = MemoryStore(node=NodeId(1), store_id=StoreId(7))
     pump = FakeReplicas()

@@ -29,11 +29,11 @@ def leader_of(*, own: Leader = None, term: int | None = None, told: Leader = Non
 
 
 @pytest.mark.parametrize("told", [None, (2, 1), (1, 3)])
-def test_leader_lookup_prefers_the_local_replica_to_older_notices(told: Leader) -> None:
+def test_leader_lookup_prefers_the_local_replica_to_an_older_leader_announcement(told: Leader) -> None:
     assert leader_of(own=(1, 3), term=3, told=told) == (1, 3)
 
 
-def test_leader_lookup_prefers_a_newer_notice_to_a_stale_local_replica() -> None:
+def test_leader_lookup_prefers_a_higher_term_announcement_to_a_stale_local_replica() -> None:
     """A leader died while adding the replica, which therefore never campaigns.
 
     An operation that removes it must not keep asking the dead leader.
@@ -41,13 +41,13 @@ def test_leader_lookup_prefers_a_newer_notice_to_a_stale_local_replica() -> None
     assert leader_of(own=(1, 1), term=1, told=(4, 3)) == (4, 3)
 
 
-def test_leader_lookup_ignores_older_notices_in_a_leaderless_term() -> None:
+def test_leader_lookup_returns_none_if_the_local_term_is_leaderless_and_none_is_newer() -> None:
     assert leader_of(term=3, told=(1, 2)) is None
     assert leader_of(term=3, told=(1, 3)) is None
     assert leader_of(term=3) is None
 
 
-def test_leader_lookup_uses_notices_without_a_working_local_replica() -> None:
+def test_leader_lookup_uses_the_announced_leader_if_the_local_replica_is_absent_or_halted() -> None:
     assert leader_of(told=(2, 5)) == (2, 5)
     assert leader_of(own=(1, 9), term=9, told=(2, 5), halted="damaged") == (2, 5)
     assert leader_of() is None

@@ -26,7 +26,7 @@ def notice(term: int, leader: int, *in_sync: int) -> LeaderNotice:
     return LeaderNotice(GROUP, Term(term), NodeId(leader), tuple(NodeId(node) for node in in_sync))
 
 
-def test_stale_or_empty_leader_notice_keeps_the_known_in_sync_set() -> None:
+def test_leader_table_keeps_its_in_sync_set_on_an_older_term_or_empty_announcement() -> None:
     leading = LeaderTable(
         NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100
     )
@@ -40,7 +40,7 @@ def test_stale_or_empty_leader_notice_keeps_the_known_in_sync_set() -> None:
     assert leading.known[GROUP] == notice(4, 3)
 
 
-def test_replayed_leader_notice_does_not_undo_a_later_one_of_the_same_term() -> None:
+def test_leader_table_ignores_a_replayed_announcement_with_a_lower_sequence_number() -> None:
     """Otherwise a follower would consider itself out of sync forever and serve no reads."""
     leading = LeaderTable(
         NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100

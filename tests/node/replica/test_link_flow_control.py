@@ -102,7 +102,7 @@ def test_node_lagging_in_many_groups_catches_up_at_link_speed_without_overflow()
         assert world.time.now - began < 1.5 * missing / BYTES_PER_MS
 
 
-def test_groups_blocked_by_a_full_link_resume_in_fifo_batches() -> None:
+def test_raft_groups_blocked_by_a_full_peer_link_resume_in_order_a_few_at_a_time() -> None:
     full = {DOWN}
     links = LinkFlowControl(lambda node, channel, more: node not in full and more < 1_000)
     groups = [GroupId(number) for number in range(AT_ONCE + 3, 0, -1)]

@@ -58,7 +58,7 @@ def test_produce_on_a_follower_raises_not_leader(partition: Partition) -> None:
     assert refused.value.outcome is Outcome.NOT_APPLIED
 
 
-def test_produce_timeout_is_unknown_before_the_commit_and_applied_after_it(partition: Partition) -> None:
+def test_produce_timeout_reports_outcome_unknown_if_uncommitted_and_applied_if_committed(partition: Partition) -> None:
     lead = partition.lead
     partition.pass_time(3)
     partition.hang_followers()
@@ -340,7 +340,7 @@ def test_only_one_of_two_concurrent_conditional_appends_succeeds(partition: Part
     assert first.result().base_offset == 0
 
 
-def test_read_waits_for_a_minimum_high_watermark(partition: Partition) -> None:
+def test_waiting_for_a_high_watermark_returns_once_it_is_reached_or_raises_not_ready(partition: Partition) -> None:
     lead = partition.lead
     partition.produce(lead, b"a")
     partition.do(lead, partition.host(lead).reached(GROUP, Offset(1), 100))

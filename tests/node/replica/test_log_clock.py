@@ -12,20 +12,20 @@ from tests.support.replica.host import GROUP, Partition
 DAY_MS = 86_400_000
 
 
-def test_log_tick_resumes_from_the_last_entry_and_skips_leaderless_time() -> None:
+def test_log_clock_of_a_new_leader_continues_from_the_last_entrys_logical_time() -> None:
     clock = LogClock(now=Tick(5_000), wall_ms=1_000_000, last_log_tick=70, last_wall_ms=900_000)
     assert clock.stamp(Tick(5_000), 1_000_000) == (70, 1_000_000)
     assert clock.stamp(Tick(5_250), 1_000_250) == (320, 1_000_250)
 
 
-def test_wall_stamp_never_decreases() -> None:
+def test_log_entry_timestamp_never_decreases_when_the_wall_clock_is_behind() -> None:
     clock = LogClock(now=Tick(0), wall_ms=50, last_log_tick=0, last_wall_ms=1_000)
     assert clock.stamp(Tick(10), 60) == (10, 1_000)
     assert clock.stamp(Tick(20), 2_000) == (20, 2_000)
     assert clock.stamp(Tick(30), 1_500) == (30, 2_000)
 
 
-def test_log_clock_ignores_and_counts_a_large_forward_clock_jump() -> None:
+def test_entry_timestamps_ignore_a_large_forward_wall_clock_jump_and_the_jump_is_counted() -> None:
     clock = LogClock(now=Tick(0), wall_ms=1_000_000, last_log_tick=0, last_wall_ms=0)
     _, wall = clock.stamp(Tick(100), 1_000_000 + 2 * MAX_DRIFT_MS)
     assert wall == 1_000_100

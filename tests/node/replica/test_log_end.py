@@ -39,13 +39,13 @@ def test_noop_and_membership_entries_keep_log_timestamps_monotonic() -> None:
     assert stamps == sorted(stamps) == [(0, 0), (0, 0), (10, 1_010), (10, 1_010), (20, 1_020)]
 
 
-def test_noop_of_an_already_deposed_leader_is_sealed_without_a_clock() -> None:
+def test_noop_entry_of_a_leader_deposed_at_once_gets_zero_offset_and_timestamps() -> None:
     """A replica that is elected and deposed in one round never starts its clock, but the entry is still in its log."""
     sealed = LogEnd(Anchor(), None).seal(entry(1, EntryKind.NOOP))
     assert (sealed.base_offset, sealed.log_tick, sealed.wall_ms) == (0, 0, 0)
 
 
-def test_sealing_an_entry_assigns_offsets_and_extends_the_hash_chain() -> None:
+def test_leader_assigns_offsets_to_new_log_entries_and_chains_their_hashes() -> None:
     end = leading()
     stamp = end.stamp(Tick(100), 1_000)
     noop = end.seal(entry(1, EntryKind.NOOP))

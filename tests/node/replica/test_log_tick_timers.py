@@ -71,7 +71,7 @@ def leased() -> Iterator[LeaseQueue]:
 
 
 @pytest.mark.parametrize("disturb", [LeaseQueue.hand_over, LeaseQueue.kill_leader])
-def test_lease_expires_on_time_across_leader_changes_without_clock_checkpoints(
+def test_message_lease_expires_on_time_across_leader_changes_without_clock_log_entries(
     leased: LeaseQueue, disturb: Callable[[LeaseQueue], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clock_checkpoints, "UNRECORDED_MIN_MS", 1 << 40)
@@ -107,7 +107,7 @@ def test_partition_without_timers_writes_no_clock_checkpoints(leased: LeaseQueue
     assert leased.log_tick_s == pytest.approx(before, abs=0.2)
 
 
-def test_a_transaction_times_out_although_its_coordinator_keeps_moving() -> None:
+def test_transaction_times_out_despite_repeated_coordinator_leadership_transfers() -> None:
     with formed(Cluster()) as cluster:
         cluster.begin()
         request = transactions_pb2.BeginTransactionRequest(id="slow", timeout={"seconds": 10})

@@ -96,7 +96,7 @@ def test_expired_entries_stay_on_disk_for_an_offline_follower(world: World) -> N
         check_disk(world, number)
 
 
-def test_replica_trims_only_entries_that_it_has_persisted() -> None:
+def test_follower_with_a_slow_disk_does_not_trim_its_log_past_its_persisted_index() -> None:
     """It may have applied a trim of entries that its disk is still writing."""
     world = World(held_bytes_max=0).create_group()
     leader = world.elect()
@@ -114,7 +114,7 @@ def test_replica_trims_only_entries_that_it_has_persisted() -> None:
     check_disk(world, slow)
 
 
-def test_failed_read_of_trimmed_entries_is_not_damage(world: World) -> None:
+def test_read_failure_halts_a_replica_only_if_repeated_and_the_entry_was_not_trimmed(world: World) -> None:
     leader = world.elect()
     world.retain(Retention(size_bytes=1))
     fill(world, leader, 20)

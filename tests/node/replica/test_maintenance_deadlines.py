@@ -16,7 +16,7 @@ def leader(group: int) -> Any:
     return SimpleNamespace(id=group, stamp=LogClock(Tick(0), WALL_MS, 0, 0).stamp)
 
 
-def test_maintenance_deadline_fires_once_and_can_be_moved_or_removed() -> None:
+def test_per_group_maintenance_timer_fires_once_and_can_be_rescheduled_or_cancelled() -> None:
     deadlines = Deadlines()
     for group, wait_ms in ((1, 100), (2, 100), (3, 100), (4, 0), (2, 500), (3, None)):
         deadlines.set(leader(group), wait_ms, Tick(0), WALL_MS)

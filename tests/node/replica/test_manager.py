@@ -82,7 +82,7 @@ def test_removing_a_replica_deletes_all_its_rows(world: World) -> None:
     assert list(store.scan_headers(generation, world.group(follower_of(leader)).row.raft_start)) == []
 
 
-def test_recreated_replica_does_not_send_its_predecessors_replies(world: World) -> None:
+def test_deleted_and_recreated_replica_does_not_send_the_old_replicas_pending_replies(world: World) -> None:
     """The predecessor's replies wait for the disk, and would acknowledge a log that no longer exists."""
     leader = world.elect()
     world.run(1_000)
@@ -111,7 +111,7 @@ def test_recreated_replica_does_not_send_its_predecessors_replies(world: World) 
     assert not [message for frame in sent for message in frame.messages]
 
 
-def test_follower_replies_after_an_fsync_without_another_round(world: World) -> None:
+def test_follower_sends_its_append_reply_on_fsync_completion_without_another_wakeup(world: World) -> None:
     leader = world.elect()
     world.run(1_000)
     follower = node(world, follower_of(leader))
@@ -140,7 +140,7 @@ def test_follower_replies_after_an_fsync_without_another_round(world: World) -> 
     assert not follower.wake, "there is nothing to do"
 
 
-def test_leader_runs_a_round_after_an_fsync_only_if_the_commit_index_advances(world: World) -> None:
+def test_fsync_completion_wakes_the_leaders_raft_loop_only_if_the_commit_index_advances(world: World) -> None:
     leader = world.elect()
     world.run(1_000, world.equal)
     here, group, follower = node(world, leader), world.group(leader), node(world, follower_of(leader))
@@ -166,7 +166,7 @@ def test_leader_runs_a_round_after_an_fsync_only_if_the_commit_index_advances(wo
     assert here.wake
 
 
-def test_replica_removal_is_written_before_its_recreation(world: World) -> None:
+def test_deleting_and_recreating_a_replica_writes_the_delete_first_in_one_synced_batch(world: World) -> None:
     world.elect()
     replicas = node(world, 1).replicas
     replicas.drop(GROUP)
@@ -241,7 +241,7 @@ def test_restarted_follower_is_in_sync_only_after_an_append_reply(world: World) 
     assert follower.replica in in_sync.members(world.time.tick())
 
 
-def test_peer_lost_event_for_an_earlier_boot_is_ignored(world: World) -> None:
+def test_restarted_follower_stays_in_sync_on_a_peer_lost_event_from_before_its_restart(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))
     world.crash(follower.number)
@@ -251,7 +251,7 @@ def test_peer_lost_event_for_an_earlier_boot_is_ignored(world: World) -> None:
     assert follower.replica in world.leadership(leader).in_sync.members(world.time.tick())
 
 
-def test_frames_from_an_earlier_process_and_from_unknown_peers_are_dropped(world: World) -> None:
+def test_raft_frames_sent_before_a_peers_restart_or_by_an_unknown_node_are_ignored(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))
     old = follower.info

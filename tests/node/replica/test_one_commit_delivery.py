@@ -51,7 +51,7 @@ def flow():
         yield cluster
 
 
-def test_record_its_lease_and_the_previous_ack_commit_together(flow):
+def test_ack_sent_with_a_waiting_receive_commits_with_the_next_record_and_its_lease(flow):
     first = flow.deliver(flow.wait(), b"first")
     node = flow.group(flow.lead, GROUP).node
     before, task, commits = node.last_index, flow.wait(first), set()
@@ -64,7 +64,7 @@ def test_record_its_lease_and_the_previous_ack_commit_together(flow):
     assert [delivery.record.value for delivery in task.result().deliveries] == [b"second"]
 
 
-def test_piggybacked_ack_lingers_only_briefly_for_the_next_record(flow):
+def test_ack_sent_with_a_waiting_receive_commits_after_a_short_delay_if_nothing_arrives(flow):
     task = flow.wait(flow.deliver(flow.wait(), b"first"))
     flow.pass_time(ACK_LINGER_MS / 1000 + MOMENT_S)
     assert flow.acknowledged == 1
@@ -80,7 +80,7 @@ def test_piggybacked_ack_lingers_only_briefly_for_the_next_record(flow):
         ({"max_depth_records": 1}, 30_000),
     ],
 )
-def test_piggybacked_ack_does_not_linger_if_a_lease_or_limit_depends_on_it(flow, settings, lease_ms):
+def test_ack_sent_with_a_receive_commits_at_once_under_a_short_lease_or_a_queue_limit(flow, settings, lease_ms):
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.delete("orders", "workers", 10_000))
     change = SetQueueGroup("orders", "workers", QueueSettings(**settings))
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.set(change, 10_000))
@@ -89,7 +89,7 @@ def test_piggybacked_ack_does_not_linger_if_a_lease_or_limit_depends_on_it(flow,
     assert flow.acknowledged == 1
 
 
-def test_deposed_leader_discards_records_leased_before_their_commit(flow):
+def test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitted_record(flow):
     old = flow.lead
     task, driver = flow.wait(), flow.node_core(old).queues.driver(GROUP)
     flow.cut_off(old)

@@ -48,7 +48,7 @@ def redriven_values(cluster: LargeState) -> list[bytes]:
     return [message.record.value for message in received.deliveries]
 
 
-def test_state_is_paged_only_once_the_cluster_version_allows_it(cluster: LargeState) -> None:
+def test_replica_state_switches_to_the_paged_format_only_after_the_cluster_upgrade(cluster: LargeState) -> None:
     version = PAGED_STATE - 1
     for number in cluster.up():
         cluster.node_core(number).state_upkeep._cluster_version = lambda: version
@@ -103,7 +103,7 @@ def test_replica_that_lost_a_held_record_is_rebuilt_and_delivers_it(cluster: Lar
     assert redriven_values(cluster) == [b"id-%d" % number for number in range(COUNT)]
 
 
-def test_held_records_are_read_ahead_only_on_sequential_access(
+def test_disk_reads_of_dead_letters_kept_past_retention_double_in_size_when_sequential(
     cluster: LargeState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.park_ids(COUNT)
@@ -143,7 +143,7 @@ def test_a_replica_whose_state_cannot_be_read_is_rebuilt(cluster: LargeState, mo
 
 
 @pytest.mark.parametrize("written", range(7))
-def test_state_rows_read_the_same_whether_writes_are_queued_or_done(written: int) -> None:
+def test_state_scan_overlays_queued_writes_on_stored_rows_and_ignores_later_writes(written: int) -> None:
     generation, kind, store = Generation(1), StateKind.PRODUCER, MemoryStore(node=NodeId(1), store_id=StoreId(1))
     store.write([PutState(generation, kind, key, b"old") for key in (b"a", b"c", b"d", b"f", b"g")])
     ops: list[WriteOp] = [
@@ -211,7 +211,7 @@ def test_memory_pressure_rejects_new_producers_and_ordering_keys(monkeypatch: py
             send(1, sequence=2)
 
 
-def test_deleted_topics_state_is_freed_without_collecting_its_replica(cluster: LargeState) -> None:
+def test_deleting_a_topic_frees_follower_state_machines_without_garbage_collection(cluster: LargeState) -> None:
     """A real node exempts the replicas that it has loaded at its start from collection, but not their leader state."""
     cluster.park_ids(COUNT)
     cluster.until_equal()

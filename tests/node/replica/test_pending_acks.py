@@ -9,7 +9,7 @@ def wait_for(acks: Acks, index: int, answers: list[Ack | RaftmqError], deadline:
     return PendingAck(LogIndex(index), Term(3), Offset(index * 10), 1, acks, Tick(deadline), answers.append, Tick(0))
 
 
-def test_pending_acks_complete_per_acks_level_in_log_order() -> None:
+def test_waiting_produces_are_released_in_log_order_separately_for_each_acks_level() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     for index in (7, 5, 6):
         waits.add(wait_for(Acks.QUORUM, index, answers))
@@ -19,7 +19,7 @@ def test_pending_acks_complete_per_acks_level_in_log_order() -> None:
     assert waits.reached(Acks.ALL, LogIndex(4)) == []
 
 
-def test_expired_pending_ack_is_unknown_before_the_commit_and_applied_after_it() -> None:
+def test_produce_waiter_times_out_as_applied_if_committed_and_as_unknown_otherwise() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     waits.add(wait_for(Acks.ALL, 5, answers))
     waits.add(wait_for(Acks.ALL, 6, answers))
@@ -65,7 +65,7 @@ def test_completed_pending_acks_do_not_accumulate_until_their_deadline() -> None
     assert len(waits._deadlines) <= 65
 
 
-def test_pending_acks_record_when_the_leader_persisted_each_entry() -> None:
+def test_produce_waiters_can_look_up_the_time_at_which_the_leader_persisted_an_entry() -> None:
     waits = PendingAcks()
     waits.persisted(LogIndex(3), Tick(10))
     waits.persisted(LogIndex(3), Tick(11))

@@ -206,7 +206,7 @@ def test_rejecting_queue_group_fails_produce_at_once_despite_a_blocking_group(li
     assert limited.agenda.now - began < 1_000_000
 
 
-def test_ack_and_publish_passes_a_queue_depth_limit_unless_it_adds_depth(limited: LimitedQueue) -> None:
+def test_ack_and_publish_to_a_full_queue_succeeds_unless_it_publishes_more_than_it_acks(limited: LimitedQueue) -> None:
     """Otherwise the workers of a full group that publish to its own topic would wait for themselves, and the workers of
     two such groups would wait for each other."""
     limited.limit_to(DepthLimit(max_records=2))
@@ -306,7 +306,9 @@ def test_queue_overflow_drops_the_lowest_priorities_first_in_a_large_backlog(
     assert sorted(one.offset for one in limited.take(99)) == list(range(0, 30, 3))
 
 
-def test_sample_overflow_samples_once_and_keeps_at_most_twice_the_limit(limited: LimitedQueue) -> None:
+def test_full_queue_with_sample_overflow_keeps_one_in_n_old_messages_up_to_twice_its_limit(
+    limited: LimitedQueue,
+) -> None:
     limited.limit_to(DepthLimit(max_records=40, overflow=Overflow.SAMPLE, sample_one_in=2))
     for _ in range(10):
         limited.put(batch(10))

@@ -168,7 +168,7 @@ def test_circuit_breaker_logs_when_it_opens_and_closes():
     assert logged(900, 8) == ["open"], "a new leader finds it open"
 
 
-def test_receive_times_out_before_a_long_scheduled_backlog_is_loaded():
+def test_receive_returns_empty_at_its_deadline_while_a_scheduled_backlog_is_still_loading():
     partition = Partition(3 * ENQUEUE_MAX, SCHEDULED)
     call = partition.receive()
     partition.group.end_wait(call)
@@ -234,7 +234,7 @@ def test_pausing_a_queue_fails_waiting_receives():
 
 
 @pytest.mark.parametrize("error", [QueuePaused, UnknownQueueGroup])
-def test_receive_with_an_empty_grant_fails_in_a_paused_or_deleted_group(error):
+def test_in_flight_receive_that_leases_nothing_fails_if_its_group_was_paused_or_deleted(error):
     partition = Partition(1)
     call = partition.receive()
     partition.run()
@@ -248,7 +248,7 @@ def test_receive_with_an_empty_grant_fails_in_a_paused_or_deleted_group(error):
     assert isinstance(call.outcome, error)
 
 
-def test_partition_share_of_the_drain_rate_follows_partition_count_and_version():
+def test_queue_delivery_rate_limit_is_split_again_when_the_partition_count_changes():
     partition, shares = Partition(1, drain_per_s=10), []
     for partitions, version in ((3, 3), (3, 4), (3, 4), (2, 4), (4, 4), (4, 6), (4, 6)):
         partition.context = SettingsContext(partitions, version)
@@ -271,7 +271,7 @@ def enqueued(**settings):
     return partition.group.state.frontier
 
 
-def test_fair_queuing_reads_further_ahead_in_the_log(monkeypatch):
+def test_queue_with_fairness_by_key_loads_more_of_its_backlog_than_a_plain_queue(monkeypatch):
     monkeypatch.setattr(read_ahead, "AHEAD", 100)
     monkeypatch.setattr(read_ahead, "STEP_AHEAD", 50)
     monkeypatch.setattr(read_ahead, "AHEAD_MAX", 5_000)
@@ -279,7 +279,7 @@ def test_fair_queuing_reads_further_ahead_in_the_log(monkeypatch):
     assert 5_000 <= enqueued(fair_by="key") <= 5_000 + BATCH
 
 
-def test_read_ahead_bounds_messages_blocked_behind_their_key(monkeypatch):
+def test_key_ordered_queue_stops_loading_its_backlog_once_too_many_messages_are_blocked(monkeypatch):
     monkeypatch.setattr(read_ahead, "WAITING_MAX", 1_000)
     assert 1_000 <= enqueued(ordered_by_key=True) < 1_000 + AHEAD + STEP_AHEAD + BATCH
 

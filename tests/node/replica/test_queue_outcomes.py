@@ -91,7 +91,9 @@ async def test_interrupted_redrive_returns_its_partial_count(monkeypatch: pytest
         await redrive(group)
 
 
-async def test_redrive_starts_no_step_just_before_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redrive_near_its_deadline_starts_no_more_batches_and_returns_a_partial_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A step that does not commit in time would make the outcome unknown, although most messages were redriven."""
     monkeypatch.setattr(peek, "REDRIVE_STEP", 5)
     world = leased(records=20)
@@ -111,7 +113,7 @@ async def test_redrive_starts_no_step_just_before_its_deadline(monkeypatch: pyte
     assert (task.result().matched, task.result().redriven) == (20, 10)
 
 
-async def test_repeated_ack_of_a_processed_key_reports_already_processed_again() -> None:
+async def test_ack_reusing_another_messages_idempotency_key_always_reports_already_processed() -> None:
     world = leased(records=2)
     group = group_of(world)
     expected = [[Status.OK], [Status.ALREADY_PROCESSED], [Status.ALREADY_PROCESSED], [Status.DUPLICATE]]
@@ -124,7 +126,9 @@ async def test_repeated_ack_of_a_processed_key_reports_already_processed_again()
 
 
 @pytest.mark.parametrize(("end", "status"), [(AtEnd.PARK, Status.PARKED), (AtEnd.DROP, Status.DROPPED)])
-async def test_repeated_nack_at_the_attempt_limit_reports_parked_or_dropped_again(end: AtEnd, status: Status) -> None:
+async def test_repeated_nack_at_the_attempt_limit_again_reports_dead_lettered_or_dropped(
+    end: AtEnd, status: Status
+) -> None:
     """Otherwise a worker that lost the first response would expect the message to be redelivered."""
     world = leased(2, Rules(lease_ms=500, attempts_max=1, at_end=end))
     group = group_of(world)

@@ -48,7 +48,7 @@ def test_peek_shows_messages_of_a_queue_without_workers(queue: Queue) -> None:
     assert ([one.offset for one in delayed], after) == ([1], 3)
 
 
-def test_peek_of_unrouted_dead_letters_includes_their_records(queue: Queue) -> None:
+def test_listing_dead_letters_that_await_forwarding_returns_their_offsets_and_records(queue: Queue) -> None:
     queue.park([b"first", b"second"])
     found, _ = queue.do(queue.lead, queue_calls.unrouted(queue.node_core(queue.lead).queues, queue.known))
     assert [(one.offset, one.record and one.record.value) for one in found] == [(0, b"first"), (1, b"second")]

@@ -166,7 +166,7 @@ def test_unregistered_queue_group_has_no_messages_or_leases(queue: TwoMessageQue
         queue.run_there(publish(queues, new, claims, request(batch(b"result"))))
 
 
-def test_redrive_and_routing_ignore_offsets_that_are_not_dead_letters(queue: TwoMessageQueue) -> None:
+def test_redrive_and_dead_letter_forwarding_ignore_offsets_that_are_not_dead_letters(queue: TwoMessageQueue) -> None:
     queue.rule(queue.take()[:1], SettleKind.PARK)
     count = queue.run_there(redrive(queue.queues, queue.known, 10, {0, 1, 7}, dry_run=True))
     assert count == RedriveCount(1, 0, 0)
@@ -177,7 +177,7 @@ def test_redrive_and_routing_ignore_offsets_that_are_not_dead_letters(queue: Two
     assert list(queue.machine.queues.groups[group].parked.offsets) == [0]
 
 
-def test_hold_is_rejected_for_a_record_that_no_group_needs(queue: TwoMessageQueue) -> None:
+def test_command_to_keep_a_record_past_retention_is_rejected_if_no_queue_group_needs_it(queue: TwoMessageQueue) -> None:
     queue.rule(queue.take())
     for offset in (0, 7):
         leader = queue.run_there(queue.queues.group(GROUP, queue.known))

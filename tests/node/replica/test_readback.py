@@ -23,12 +23,12 @@ def order(read_back: ReadBack) -> RoundOutput:
     return outbox
 
 
-def test_log_read_back_allows_one_read_in_flight_per_follower(read_back: ReadBack) -> None:
+def test_leader_starts_only_one_disk_read_at_a_time_for_a_lagging_follower(read_back: ReadBack) -> None:
     assert len(order(read_back).reads) == 1
     assert order(read_back).reads == []
 
 
-def test_truncation_discards_entries_read_back_from_disk(read_back: ReadBack) -> None:
+def test_log_truncation_clears_the_entries_cached_for_a_lagging_follower(read_back: ReadBack) -> None:
     log = LogBuilder()
     entries = (log.data(), log.data())
     read_back.done(order(read_back).reads[0], entries)

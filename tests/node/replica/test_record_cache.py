@@ -56,7 +56,7 @@ def row(base: int, batch: types_pb2.RecordBatch) -> BatchRow:
         types_pb2.Record(deliver_at_ms=SMALLEST, expires_at_ms=SMALLEST),
     ],
 )
-def test_out_of_range_delivery_options_are_clamped_to_a_valid_enqueue(record: types_pb2.Record) -> None:
+def test_out_of_range_priority_delivery_time_and_expiry_are_clamped_when_enqueued(record: types_pb2.Record) -> None:
     special = delivery_options(Offset(0), record)
     introduction = Enqueue(QueueId(1), Offset(0), Offset(1), options=() if special is None else (special,))
     command = QueueCommand((introduction,))
@@ -136,7 +136,7 @@ async def test_record_cache_is_shared_by_partitions_and_expires_idle_batches() -
     assert cache.total == 0
 
 
-async def test_record_held_and_trimmed_during_a_read_is_still_returned() -> None:
+async def test_record_cache_finds_a_record_that_retention_moves_to_the_side_store_mid_read() -> None:
     """Otherwise the worker would not get it, and the expiry of its lease would count as a failure."""
     batch = make_batch([types_pb2.Record(value=b"x")])
     held: dict[int, bytes] = {}
@@ -157,7 +157,7 @@ async def test_record_held_and_trimmed_during_a_read_is_still_returned() -> None
         await Records(trimmed, held_in({}), RecordCache()).at(Offset(0))
 
 
-async def test_record_read_returns_data_loss_but_raises_not_leader() -> None:
+async def test_record_cache_read_returns_a_data_loss_error_as_a_value_but_raises_not_leader() -> None:
     failure: RaftmqError = DataLoss("a checksum")
 
     async def read(_: Offset, __: int) -> list[BatchRow]:
@@ -170,7 +170,7 @@ async def test_record_read_returns_data_loss_but_raises_not_leader() -> None:
         await records.attempt(Offset(0))
 
 
-async def test_enqueue_after_a_held_record_covers_the_rest_of_its_batch_once() -> None:
+async def test_enqueue_lists_each_record_once_if_one_is_in_both_the_side_store_and_the_log() -> None:
     """Another group still needs the held record, and its batch is still readable because the log is not trimmed yet.
     With one key hash too many, every replica would reject the entry."""
     batch = make_batch([types_pb2.Record(key=b"%d" % number, value=b"x", priority=1) for number in range(4)])

@@ -218,7 +218,7 @@ def test_sole_replica_starts_without_its_last_two_segments(alone):
     assert alone.lost_among([0, *alone.fill(1)]) == []
 
 
-def test_replica_drops_its_stand_in_entries_when_the_lost_file_is_restored(alone):
+def test_replica_replaces_its_placeholders_with_records_when_a_lost_segment_is_put_back(alone):
     name, files = alone.place(1, RECORDS - 1)[0], alone.nodes[1].store.disk.files
     alone.lose_file(1, RECORDS - 1)
     alone.restart(1)
@@ -228,7 +228,7 @@ def test_replica_drops_its_stand_in_entries_when_the_lost_file_is_restored(alone
     assert alone.lost_among(range(alone.fill(1).stop)) == []
 
 
-def test_repair_accepts_applied_entries_beyond_the_stored_commit_index(cluster):
+def test_lost_segment_is_repaired_without_a_rebuild_despite_a_stale_stored_commit_index(cluster):
     node, row = cluster.nodes[1], cluster.group(1, GROUP).row
     cluster.lose_file(1, RECORDS - 1)
     node.kill()
@@ -239,7 +239,7 @@ def test_repair_accepts_applied_entries_beyond_the_stored_commit_index(cluster):
     assert (cluster.group(1, GROUP).end_offset, cluster.rebuilds()) == (RECORDS, 0)
 
 
-def test_give_up_lost_discards_only_the_named_offsets(alone):
+def test_accepting_data_loss_skips_only_the_lost_records_within_the_given_offset_range(alone):
     for offset in (5, 6, 8):
         alone.flip(1, offset)
     assert alone.lost_among(ALL) == [5, 6, 8]
@@ -252,7 +252,7 @@ def test_give_up_lost_discards_only_the_named_offsets(alone):
     assert alone.lost_among([8]) == [8]
 
 
-def test_checker_rejects_a_placeholder_that_no_operator_authorized(alone):
+def test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_operator_consent(alone):
     lose_everywhere(alone, 5)
     alone.checker.histories.of(GROUP).given_up = [range(5), range(6, RECORDS)]
 
@@ -264,7 +264,7 @@ def test_checker_rejects_a_placeholder_that_no_operator_authorized(alone):
         destroy_and_check()
 
 
-def test_a_lost_metadata_entry_is_not_logged_as_repaired(alone, monkeypatch):
+def test_replacing_a_lost_metadata_log_entry_logs_a_warning_and_no_repair_message(alone, monkeypatch):
     monkeypatch.setattr(file_repair, "_log", log := Mock())
     generation = alone.group(1).generation
     first = alone.nodes[1].logs.catalog.get(generation)[0]
@@ -275,7 +275,7 @@ def test_a_lost_metadata_entry_is_not_logged_as_repaired(alone, monkeypatch):
     log.info.assert_not_called()
 
 
-def test_node_with_unreadable_metadata_is_not_advised_to_join(cluster):
+def test_node_halted_by_a_lost_metadata_segment_shows_no_advice_to_join_the_cluster(cluster):
     generation = cluster.group(1).generation
     segments = cluster.nodes[1].logs.catalog.get(generation)
     for number in cluster.nodes:
@@ -306,21 +306,21 @@ def time_out_on(monkeypatch, silent):
     monkeypatch.setattr(Repairer, "_give_up_on", failing)
 
 
-def test_give_up_lost_succeeds_if_a_later_replica_times_out(cluster, monkeypatch):
+def test_accepting_data_loss_succeeds_if_only_a_replica_after_the_first_times_out(cluster, monkeypatch):
     lose_everywhere(cluster, 5)
     time_out_on(monkeypatch, 3)
     assert cluster.give_up(5, 5) == 1
     cluster.eventually(lambda: all(map(cluster.is_whole, cluster.nodes)), 90)
 
 
-def test_give_up_lost_has_an_unknown_outcome_if_the_first_replica_times_out(cluster, monkeypatch):
+def test_accepting_data_loss_has_an_unknown_outcome_if_the_first_replica_times_out(cluster, monkeypatch):
     lose_everywhere(cluster, 5)
     time_out_on(monkeypatch, 1)
     with pytest.raises(DeadlineExceeded, check=lambda error: error.outcome is Outcome.UNKNOWN):
         cluster.give_up(5, 5)
 
 
-def test_give_up_lost_reports_the_first_range_if_the_second_fails(alone, monkeypatch):
+def test_accepting_the_loss_of_two_ranges_returns_a_partial_count_if_the_second_fails(alone, monkeypatch):
     lose_everywhere(alone, 5, 8)
     replace_file = FileRepair._replace
 
@@ -334,7 +334,7 @@ def test_give_up_lost_reports_the_first_range_if_the_second_fails(alone, monkeyp
     assert alone.read(5) is None
 
 
-def test_give_up_lost_is_rejected_at_an_older_cluster_version(alone, monkeypatch):
+def test_accepting_data_loss_raises_cluster_too_old_at_an_older_cluster_version(alone, monkeypatch):
     monkeypatch.setattr(cluster_operations, "PLACEHOLDERS", 1_000)
     with pytest.raises(ClusterTooOld):
         alone.give_up(5, 5)
@@ -354,7 +354,7 @@ def test_partition_accepts_writes_when_its_last_record_is_lost_on_all_replicas(c
         cluster.eventually(lambda number=number: cluster.is_whole(number))
 
 
-def test_follower_skips_given_up_lost_records_with_a_snapshot(cluster):
+def test_lagging_follower_catches_up_by_snapshot_after_an_operator_accepts_a_lost_record(cluster):
     lead = cluster.lead
     behind, other = cluster.others(lead)
     cluster.stop(behind)
@@ -421,7 +421,7 @@ def test_recovery_restores_replica_data_quarantined_by_an_older_release(cluster,
     assert cluster.lost_among(range(start, RECORDS + 1)) == []
 
 
-def test_give_up_lost_works_after_a_recovery_from_a_lost_quorum(cluster):
+def test_operator_can_accept_the_loss_of_a_corrupt_record_after_a_quorum_recovery(cluster):
     cluster.checker.mute()
     for number in (2, 3):
         cluster.stop(number)
@@ -459,7 +459,7 @@ def test_recovery_marks_halted_replicas_suspect_and_then_rebuilds_them(cluster):
     assert cluster.lost_among(ALL) == []
 
 
-def test_replica_of_two_repairs_a_lost_last_segment_not_known_to_be_committed():
+def test_leader_of_two_replicas_that_loses_its_last_segment_repairs_it_without_a_rebuild():
     with with_files(2) as cluster:
         cluster.fill(RECORDS)
         lead = cluster.lead

@@ -35,7 +35,7 @@ def test_acks_all_receipt_lists_every_replica_and_logs_converge(world: World) ->
     assert world.group(2).machine.next_offset == 3
 
 
-def test_single_record_costs_the_leader_two_rounds(world: World) -> None:
+def test_replicating_one_record_takes_the_leader_two_raft_loop_iterations(world: World) -> None:
     leader = world.elect()
     replicas = world.nodes[NodeId(leader)].replicas
     rounds = []
@@ -65,7 +65,7 @@ def test_a_follower_writes_new_entries_before_it_applies_earlier_ones() -> None:
     assert follower.node.commit_index > follower.machine.applied_index
 
 
-def test_a_follower_with_a_slow_disk_defers_applying_only_once() -> None:
+def test_follower_with_a_slow_disk_applies_postponed_commits_on_the_next_append() -> None:
     world, follower = defer_a_commit()
     world.produce(1, b"c")
     assert world.run(100, lambda: follower.end_offset == 3)
@@ -230,7 +230,7 @@ def test_duplicate_older_than_the_sequence_window_is_acked_without_an_offset(wor
     assert len(answer.replicas) == 3
 
 
-def test_deposed_leader_invalidates_its_leadership_and_stays_a_follower(world: World) -> None:
+def test_isolated_leader_marks_its_leader_handle_stale_and_stays_a_follower_after_healing(world: World) -> None:
     leader = world.elect()
     leadership = world.leadership(leader)
     world.cut_off(leader)
@@ -273,7 +273,7 @@ def test_idle_group_sends_no_raft_messages_and_keeps_its_leader(world: World) ->
     assert (world.group(leader).node.term, world.group(leader).node.last_index) == (term, last)
 
 
-def test_append_through_a_stale_leadership_raises_not_leader(world: World) -> None:
+def test_append_through_the_handle_of_a_deposed_leader_raises_not_leader(world: World) -> None:
     leader = world.elect()
     stale = world.leadership(leader)
     world.cut_off(leader)

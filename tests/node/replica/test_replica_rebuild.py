@@ -141,7 +141,7 @@ def test_damaged_sole_replica_halts_and_keeps_its_data() -> None:
 # -- while it runs -----------------------------------------------------------------------------------------------------
 
 
-def test_replica_damaged_twice_in_one_process_halts() -> None:
+def test_replica_damaged_again_after_a_rebuild_halts_instead_of_being_rebuilt_again() -> None:
     world, leader = filled()
     follower = next(n for n in world.nodes if n != leader)
     first = world.group(follower)
@@ -156,7 +156,7 @@ def test_replica_damaged_twice_in_one_process_halts() -> None:
     assert second.halted == "unreadable again"
 
 
-def test_poison_entry_does_not_trigger_a_rebuild() -> None:
+def test_replica_halted_by_an_entry_that_it_cannot_apply_is_not_rebuilt() -> None:
     """Every replica would halt on the same entry, so a rebuild would not help."""
     world, leader = filled()
     group = world.group(leader)

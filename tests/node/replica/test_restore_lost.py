@@ -62,7 +62,7 @@ def test_replica_that_was_down_gets_restored_records_from_the_others(cluster):
     cluster.eventually(lambda: cluster.is_whole(down))
 
 
-def test_backup_of_another_log_with_the_same_terms_restores_nothing(cluster):
+def test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges(cluster):
     lost, chain, other = lose_everywhere(cluster, RECORDS - 1), committed(cluster)[0].chain, []
     for entry in committed(cluster)[1:]:
         fields = {name: getattr(entry, name) for name in ("index", "term", "kind", "version", "base_offset", "count")}
@@ -78,7 +78,7 @@ def test_backup_of_another_log_with_the_same_terms_restores_nothing(cluster):
     assert cluster.lost_among(ALL) == lost
 
 
-def test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries():
+def test_placeholder_entries_for_a_lost_segment_keep_the_original_raft_terms():
     with with_files(1, summary_every=1_000) as alone:  # A log's summary has its terms too.
         for _ in range(3):
             alone.fill(1)
@@ -96,7 +96,7 @@ def test_placeholders_for_a_lost_file_keep_the_terms_of_its_entries():
         assert [entry.term for entry in stored][: len(terms)] == terms
 
 
-def test_replicas_that_lost_a_term_with_an_older_file_take_it_from_one_that_knows_it():
+def test_replicas_that_lost_an_old_format_segment_recover_its_raft_terms_from_a_peer():
     with with_files(format_version=SEGMENT_FILES, summary_every=1_000) as cluster:
         cluster.fill(1)
         cluster.restart(cluster.lead)

@@ -105,20 +105,20 @@ def test_retention_does_not_propose_the_same_trim_twice() -> None:
     assert plan(FIVE, Retention(age_ms=1), now=3_001, log_start=4) is None
 
 
-def test_entries_kept_for_a_replica_are_trimmed_once_enough_bytes_are_freed() -> None:
+def test_retention_deletes_already_expired_entries_from_disk_only_if_it_frees_enough_bytes() -> None:
     large = log(*[(RECLAIM_BYTES // 4, 0)] * 4)
     assert plan(large, Retention(age_ms=1), now=10, log_start=4) == trim(4, 5)
     assert plan(large[:3], Retention(age_ms=1), now=10, log_start=3) is None
 
 
-def test_trim_entries_do_not_trigger_further_trims() -> None:
+def test_retention_plans_no_trim_when_the_log_holds_only_the_previous_trim_command() -> None:
     """An idle partition whose records are all gone would otherwise keep trimming its last trim forever."""
     entries = log((100, 0), (-1, 0))
     assert plan(entries, Retention(age_ms=1), now=10) == trim(1, 3)
     assert plan(entries, Retention(age_ms=1), now=20, log_start=1, raft_start=2) is None
 
 
-def test_log_extents_from_headers_match_those_from_full_entries() -> None:
+def test_retention_size_and_age_summary_is_the_same_with_or_without_entry_payloads() -> None:
     read = [decode(entry.row, None) for entry in FIVE]
     assert list(extents_of(read)) == list(extents_of(FIVE))
 

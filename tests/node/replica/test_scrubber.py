@@ -100,7 +100,7 @@ def test_scrubber_is_rate_limited_and_resumes_after_a_restart(alone, monkeypatch
     assert second.verified_bytes < first.verified_bytes - 4_000
 
 
-def test_node_keeps_its_metadata_image_while_rebuilding_the_metadata_replica(cluster):
+def test_node_keeps_its_cached_cluster_metadata_while_its_metadata_replica_is_rebuilt(cluster):
     number = cluster.others(cluster.leader())[0]
     replica, image = cluster.group(number), cluster.image(number)
     cluster.process(number).post(cluster.node_core(number).replicas.damage_found, replica, "unreadable")

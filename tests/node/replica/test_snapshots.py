@@ -131,7 +131,7 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
             snapshot.take(SnapshotEnd(bytes(16)))
 
 
-def test_generation_of_an_unfinished_snapshot_is_not_reused() -> None:
+def test_next_storage_generation_number_exceeds_that_of_an_unfinished_snapshot_install() -> None:
     row = fresh_row(GROUP, Generation(3), Membership(frozenset()), None)
     assert next_generation([replace(row, installing=Generation(8))]) == 9
     assert next_generation([replace(row, generation=Generation(8), installing=Generation(3))]) == 9
@@ -393,7 +393,7 @@ def test_snapshot_install_adopts_the_snapshots_term(as_leader: bool) -> None:
     assert_replicas_converge(world)
 
 
-def test_state_flush_does_not_overwrite_the_row_of_a_starting_snapshot() -> None:
+def test_concurrent_state_flush_does_not_erase_the_stored_snapshot_in_progress_marker() -> None:
     """A state flush and the start of a snapshot both precede the next round, and the flush has the older row."""
     world, _leader, follower, parts = lagging()
     node = world.nodes[NodeId(follower)]
@@ -428,7 +428,7 @@ def switching() -> tuple[World, int, int]:
     return world, leader, follower
 
 
-def test_state_flush_during_a_snapshot_switch_does_not_break_catch_up() -> None:
+def test_follower_installing_a_snapshot_skips_its_state_flush_and_still_catches_up() -> None:
     world, _leader, follower = switching()
     replicas = world.nodes[NodeId(follower)].replicas
     replicas.maintenance._unflushed.add(GROUP)
@@ -439,7 +439,7 @@ def test_state_flush_during_a_snapshot_switch_does_not_break_catch_up() -> None:
     assert_replicas_converge(world)
 
 
-def test_recreated_replica_ignores_its_predecessors_snapshot_switch() -> None:
+def test_replica_recreated_during_a_snapshot_install_stays_in_service_without_its_data() -> None:
     world, _leader, follower = switching()
     node = world.nodes[NodeId(follower)]
     membership = world.group(follower).node.membership

@@ -31,7 +31,7 @@ def unflushed(world: World) -> int:
     return world.group(1).machine.applied_index - row.commit_index
 
 
-def test_the_state_of_a_quiet_partition_is_written_only_after_the_maximum_delay(world: World) -> None:
+def test_state_machine_of_a_low_traffic_partition_is_flushed_only_after_the_maximum_delay(world: World) -> None:
     produce(world, 1)
     world.run(DELAY_MAX_MS - 3 * CHECK_MS)
     produce(world, 1)
@@ -41,13 +41,15 @@ def test_the_state_of_a_quiet_partition_is_written_only_after_the_maximum_delay(
 
 
 @pytest.mark.parametrize(("count", "size"), [(SUMMARY_EVERY_ENTRIES, 1), (4, FLUSH_BYTES // 4)])
-def test_state_is_flushed_at_the_next_check_after_many_entries_or_bytes(world: World, count: int, size: int) -> None:
+def test_state_machine_is_flushed_early_once_many_entries_or_bytes_are_unflushed(
+    world: World, count: int, size: int
+) -> None:
     produce(world, count, size)
     world.run(CHECK_MS + 10)
     assert unflushed(world) < count // 2
 
 
-def test_state_that_was_flushed_for_a_clean_stop_is_not_replayed(world: World) -> None:
+def test_replica_restarts_with_its_state_machine_current_after_a_shutdown_flush(world: World) -> None:
     produce(world, 1)
     world.run(CHECK_MS + 10)
     world.nodes[NodeId(1)].replicas.flush_state()
@@ -57,7 +59,7 @@ def test_state_that_was_flushed_for_a_clean_stop_is_not_replayed(world: World) -
     assert world.group(1).machine.next_offset == 1
 
 
-def test_a_dropped_replica_is_not_flushed(world: World) -> None:
+def test_periodic_state_flush_does_not_write_a_deleted_replica_back_to_the_store(world: World) -> None:
     produce(world, 1)
     world.run(CHECK_MS + 10)
     world.nodes[NodeId(1)].replicas.drop(GROUP)

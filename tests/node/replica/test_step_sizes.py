@@ -195,7 +195,7 @@ def steps() -> Iterator[dict[int, dict[str, LongestStep]]]:
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_longest_event_loop_step_does_not_grow_with_the_state(
+def test_longest_event_loop_callback_of_each_operation_does_not_grow_with_state_size(
     steps: dict[int, dict[str, LongestStep]], operation: str
 ) -> None:
     small, large = steps[SMALL][operation], steps[LARGE][operation]
@@ -208,7 +208,7 @@ def test_startup_loads_state_pages_without_decoding_their_items(steps: dict[int,
     assert steps[LARGE]["start"].lines - steps[SMALL]["start"].lines < items
 
 
-def test_lowering_the_depth_limit_costs_a_step_bounded_work_per_trim_slice(
+def test_lowering_a_queue_depth_limit_adds_little_callback_work_per_batch_of_drops(
     steps: dict[int, dict[str, LongestStep]],
 ) -> None:
     """The trims are proposed together, because the batch must follow them. They are applied one in each round."""

@@ -42,7 +42,7 @@ def test_duplicate_batch_is_not_counted_as_traffic() -> None:
     assert all(sum(stage.spread().counts) == 0 for stage in traffic.stages.values())
 
 
-def test_fetch_traffic_is_counted_and_forgotten_with_its_group() -> None:
+def test_fetch_counters_sum_batches_records_and_bytes_and_are_removed_with_the_partition() -> None:
     traffic = Traffic()
     row = BatchRow(Offset(0), 4, LogIndex(2), Term(1), 0, b"header", b"payload")
     traffic.read(GROUP, [row, row])

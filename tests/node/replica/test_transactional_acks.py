@@ -79,7 +79,7 @@ async def test_in_flight_transactional_ack_already_fences_older_producer_epochs(
     assert list(map(type, late)) == [FencedProducer]
 
 
-async def test_transactional_ack_is_rejected_without_a_valid_enlistment() -> None:
+async def test_transactional_ack_raises_not_ready_unless_the_partition_joined_the_transaction() -> None:
     setting = LeasedPartition()
     enlistment = setting.leader.enlistments.begin(SHOP)
     setting.leader.enlistments.void(SHOP)

@@ -17,7 +17,7 @@ from raftmq.settings import DepthLimit, Overflow
 from tests.support.replica.transactional_log import Log
 
 
-def test_aborted_transaction_does_not_count_toward_depth() -> None:
+def test_queue_depth_counts_records_of_an_open_transaction_but_not_of_an_aborted_one() -> None:
     log = Log()
     log.write(99, producer=7)
     assert measured(log.extents, Offset(0), log.end, 0, wall_ms=50).records == 99, "it may still be committed"
@@ -49,7 +49,7 @@ def test_queue_group_depth_excludes_aborted_records() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_visible_record_count_stays_within_its_error_bound_after_merging(
+def test_estimated_count_of_non_aborted_records_is_never_low_and_within_its_error_bound(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(undeliverable_offsets, "MERGE_EVERY", 16)

@@ -17,7 +17,7 @@ from tests.clock import LoopClock
 MIB = 1024 * 1024
 
 
-def test_resident_memory_reduces_the_budget_available_to_calls() -> None:
+def test_memory_budget_rejects_calls_sooner_when_the_resident_set_size_is_high() -> None:
     budget = MemoryBudget(100 * MIB)
     budget.take(10 * MIB)
     budget.observe(70 * MIB)
@@ -50,7 +50,7 @@ def test_memory_budget_without_a_limit_rejects_nothing() -> None:
     assert budget.refused == 0
 
 
-def test_memory_watch_marks_the_budget_tight_only_near_the_limit() -> None:
+def test_memory_monitor_reports_pressure_only_while_resident_memory_is_near_the_limit() -> None:
     readings = iter([10, 90, 95, 40])
     budget = MemoryBudget(100)
     watch = MemoryWatch(budget, lambda: next(readings), lambda: None)

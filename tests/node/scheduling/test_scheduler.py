@@ -68,7 +68,7 @@ async def node():
     await asyncio.gather(*node.tasks, return_exceptions=True)
 
 
-async def test_idle_scheduler_runs_a_step_at_once(node: Node) -> None:
+async def test_idle_cpu_scheduler_runs_a_submitted_callback_synchronously(node: Node) -> None:
     node.flow("ann").call(lambda: node.spend("ann"))
     assert node.used["ann"] == 1
     assert not node.scheduler.is_busy
@@ -146,7 +146,7 @@ async def test_scheduler_runs_a_connections_steps_in_order(node: Node) -> None:
     assert seen == list(range(100))
 
 
-async def test_task_inherits_the_scheduler_flow_of_its_parent(node: Node) -> None:
+async def test_child_task_is_charged_to_the_same_client_as_its_parent_by_the_cpu_scheduler(node: Node) -> None:
     async def child() -> Flow | None:
         return current_flow()
 
@@ -171,7 +171,7 @@ async def test_scheduler_does_not_run_the_queued_work_of_cancelled_tasks(node: N
     assert all(task.cancelled() for task in node.tasks)
 
 
-async def test_long_loop_yields_only_when_the_time_budget_is_used_up(node: Node) -> None:
+async def test_cooperative_pause_yields_to_the_event_loop_only_when_the_time_slice_is_used_up(node: Node) -> None:
     async def work() -> None:
         for _ in range(100):
             node.spend("ann")
@@ -220,7 +220,7 @@ async def test_scheduler_reports_saturation_only_under_a_sustained_backlog(node:
     assert not history.is_saturated(node.now_s + 10)
 
 
-async def test_scheduler_defers_steps_while_accepting_calls_up_to_a_time_limit(node):
+async def test_cpu_scheduler_postpones_queued_work_for_a_limited_time_while_new_calls_arrive(node):
     node.keep_busy(node.flow("busy"), "busy")
     await node.run_for(2 * BUDGET_S)
     used, accepted = node.used["busy"], 0
@@ -233,7 +233,9 @@ async def test_scheduler_defers_steps_while_accepting_calls_up_to_a_time_limit(n
 
 
 @pytest.mark.parametrize(("share", "is_loaded"), [(LOADED_SHARE * 0.8, False), (LOADED_SHARE * 1.2, True)])
-async def test_scheduler_reports_load_while_steps_exceed_a_share_of_its_time(node, monkeypatch, share, is_loaded):
+async def test_cpu_scheduler_reports_loaded_only_while_utilization_exceeds_its_threshold(
+    node, monkeypatch, share, is_loaded
+):
     flow = node.flow("steady")
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "time", lambda: node.now_s)

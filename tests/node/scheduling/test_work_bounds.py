@@ -142,7 +142,7 @@ def test_event_loop_work_is_bounded_under_overload_from_each_protocol(scenario) 
     run(scenario)
 
 
-def test_work_bound_check_fails_and_names_the_unscheduled_work(monkeypatch) -> None:
+def test_event_loop_work_check_fails_and_names_the_culprit_if_time_slicing_is_disabled(monkeypatch) -> None:
     monkeypatch.setattr(scheduler, "BUDGET_S", 1e9)
     with pytest.raises(AssertionError, match=r"one (pass|callback) made \d+ calls.*Most came from \w+"):
         run(amqp_consumers_replay_a_stream)

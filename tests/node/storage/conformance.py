@@ -361,7 +361,7 @@ class StoreConformance:
 
     # -- held rows -------------------------------------------------------------------------------------------------
 
-    def test_held_rows_are_read_by_key_range_and_by_key(self, store: Store) -> None:
+    def test_store_reads_records_kept_past_retention_by_key_range_and_by_key(self, store: Store) -> None:
         store.write([held((b"b", b"1"), (b"a", b""), (b"b\0", b"2"), (b"c", b"3"), (b"gone", b"4"), (b"gone", None))])
         assert list(store.held(GENERATION, b"a", b"c")) == [(b"a", b""), (b"b", b"1"), (b"b\0", b"2")]
         assert list(store.held(GENERATION, b"b\0", b"\xff")) == [(b"b\0", b"2"), (b"c", b"3")]
@@ -369,14 +369,16 @@ class StoreConformance:
         assert store.held_values(GENERATION, [b"c", b"gone", b"a", b"c"]) == [b"3", None, b"", b"3"]
         assert store.held_values(GENERATION, []) == []
 
-    def test_held_row_scan_does_not_see_later_writes(self, store: Store) -> None:
+    def test_scan_of_records_kept_past_retention_does_not_see_later_writes(self, store: Store) -> None:
         store.write([held((b"a", b"1"), (b"b", b"2"))])
         found = store.held(GENERATION, b"a", b"c")
         store.write([held((b"a", b"3"), (b"b", None), (b"bb", b"4"))])
         assert list(found) == [(b"a", b"1"), (b"b", b"2")]
         assert list(store.held(GENERATION, b"a", b"c")) == [(b"a", b"3"), (b"bb", b"4")]
 
-    def test_held_rows_survive_a_trim_and_are_dropped_with_their_replica(self, harness: Harness) -> None:
+    def test_records_kept_past_retention_survive_a_log_trim_and_are_deleted_with_the_replica(
+        self, harness: Harness
+    ) -> None:
         log, store = mixed_log(9), harness.store
         store.write([put_row(), put(log.entries), held((b"k", b"v")), held((b"k", b"other"), generation=8)])
         store.write([log.trimmed(9)])
@@ -475,7 +477,7 @@ class StoreConformance:
         store.sync()
         assert read_all(harness.kill(), 11) == log.entries[10:]
 
-    def test_a_trim_spares_other_generations_and_derived_state(self, store: Store) -> None:
+    def test_trimming_a_log_leaves_other_logs_and_its_state_machine_rows_unchanged(self, store: Store) -> None:
         log = mixed_log(9)
         store.write([put(log.entries), put(log.entries, GENERATION - 1), put(log.entries, GENERATION + 1)])
         store.write([put_state(b"k", b"v"), log.trimmed(9)])
@@ -505,7 +507,7 @@ class StoreConformance:
             with pytest.raises(StorageError):
                 call()
 
-    def test_sync_and_settle_without_writes_are_harmless(self, harness: Harness) -> None:
+    def test_store_synced_without_any_writes_reports_no_lost_writes_after_a_kill(self, harness: Harness) -> None:
         for _ in range(3):
             harness.store.sync()
             harness.store.settle()
@@ -513,7 +515,7 @@ class StoreConformance:
 
     # -- a disk that was put back --------------------------------------------------------------------------------------
 
-    def test_suspect_all_durably_marks_replicas_suspect_in_a_higher_term(self, harness: Harness) -> None:
+    def test_marking_all_replicas_suspect_raises_their_term_and_survives_a_kill(self, harness: Harness) -> None:
         harness.store.write([put_row(term=3), put_row(group=8, generation=9, term=5)])
         harness.store.sync()
         store = harness.restart()

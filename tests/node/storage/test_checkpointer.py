@@ -133,7 +133,7 @@ def test_checkpoints_keep_the_write_ahead_log_small(node):
         assert node.size("0*.log") < TUNING.checkpoint_bytes + MB // 4
 
 
-def test_quiet_logs_get_no_segment_files_and_do_not_pin_a_busy_logs_space(node):
+def test_only_busy_logs_get_segment_files_and_trimming_them_frees_their_disk_space(node):
     for generation in range(10, 110):
         node.append(generation, 2_000)
         node.fill([1], 3)
@@ -228,7 +228,7 @@ def test_segment_migration_keeps_every_entry_across_repeated_kills(old_node):
     assert kills > 4
 
 
-def test_a_full_disk_postpones_the_checkpoint(node):
+def test_moving_log_entries_to_segment_files_waits_until_the_full_disk_has_space(node):
     node.spare = 0
     node.fill([1], 60)
     assert node.size("*.seg") == 0
@@ -238,7 +238,7 @@ def test_a_full_disk_postpones_the_checkpoint(node):
     node.expect_whole()
 
 
-def test_space_reserve_is_refilled_only_on_a_node_with_data_and_spare_space(node, monkeypatch):
+def test_emergency_disk_reserve_is_allocated_only_once_a_node_has_data_and_free_space(node, monkeypatch):
     monkeypatch.setattr(module, "CLOSE_IDLE_EVERY_S", 0)
     node.checkpointer.work()
     assert node.store.database.reserve.missing_bytes == TUNING.wal_total

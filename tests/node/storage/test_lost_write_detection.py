@@ -75,14 +75,14 @@ def assert_suspect(rows: list[ReplicaRow], term: int) -> None:
     "boot, sequence, lost",
     [(3, 100, False), (3, 101, False), (4, 100, False), (3, 99, True), (4, 99, True), (2, 100, True), (2, 500, True)],
 )
-def test_writes_are_lost_if_the_sequence_or_boot_count_is_below_the_checkpoint(
+def test_disk_behind_its_sync_checkpoint_in_sequence_or_boot_count_reports_lost_writes(
     boot: int, sequence: int, lost: bool
 ) -> None:
     mark = MarkerRecord(BootCount(3), 100, Term(1), 0)
     assert (loss(mark, BootCount(boot), sequence) is not None) is lost
 
 
-def test_term_after_lost_writes_exceeds_every_known_term() -> None:
+def test_disk_that_lost_writes_raises_its_replicas_raft_term_above_every_recorded_term() -> None:
     rows = [row(group=2, generation=1, term=4)]
     mark = MarkerRecord(BootCount(1), 9, Term(7), 12)
     before = LostTail(GroupId(30), Term(20))
@@ -93,7 +93,7 @@ def test_term_after_lost_writes_exceeds_every_known_term() -> None:
     assert_suspect(list(suspect(rows, mark, before).rows), 21)
 
 
-def test_a_boot_count_is_never_used_twice() -> None:
+def test_next_boot_count_exceeds_those_in_both_the_database_and_the_sync_checkpoint() -> None:
     mark = MarkerRecord(BootCount(7), 9, Term(1), 0)
     assert next_boot(None, BootCount(3)) == 4
     assert next_boot(mark, BootCount(3)) == 8
@@ -198,7 +198,7 @@ def test_database_restored_from_an_old_copy_is_suspect(path: Path, tmp_path: Pat
     store.close()
 
 
-def test_lost_replica_row_is_remembered_by_its_group_id_across_restarts(path: Path) -> None:
+def test_store_that_lost_its_wal_remembers_the_affected_group_and_term_across_restarts(path: Path) -> None:
     write_and_kill(path)
     delete_the_log(path)
     store = RocksStore(path, node=NODE)
@@ -309,7 +309,7 @@ def test_sync_checkpoint_records_a_new_term_or_group_before_the_wal_sync(
     store.close()
 
 
-def test_second_loss_of_writes_raises_the_recorded_group_and_term(path: Path) -> None:
+def test_second_wal_loss_updates_the_stored_highest_affected_raft_group_and_term(path: Path) -> None:
     write_and_kill(path)
     cut_the_end(path)
     store = RocksStore(path, node=NODE)

@@ -126,7 +126,7 @@ def test_losing_synced_batches_makes_the_disk_suspect(store: MemoryStore) -> Non
     assert later.replicas() == [row]
 
 
-def test_loss_of_the_last_sync_is_detected_only_after_the_checkpoint_settles(store: MemoryStore) -> None:
+def test_memory_store_detects_a_lost_last_sync_only_once_its_sync_checkpoint_is_durable(store: MemoryStore) -> None:
     log = LogBuilder()
     for settled in (False, True):
         append(store, log)
@@ -148,7 +148,7 @@ def test_boot_count_increases_even_if_the_last_boot_was_lost(store: MemoryStore)
     assert third.identity.boot_count == 3
 
 
-def test_term_after_lost_writes_exceeds_the_term_of_the_last_sync(store: MemoryStore) -> None:
+def test_memory_store_that_loses_synced_writes_reports_a_term_above_the_last_synced_one(store: MemoryStore) -> None:
     """A vote in the very last sync may have been sent, so the raised term must be above it."""
     store.write([put_row(term=3)])
     store.sync()
@@ -161,7 +161,7 @@ def test_term_after_lost_writes_exceeds_the_term_of_the_last_sync(store: MemoryS
     assert again.identity.lost.group == 9
 
 
-def test_sync_checkpoint_covers_the_term_and_group_of_the_first_sync(store: MemoryStore) -> None:
+def test_memory_store_that_loses_its_first_sync_still_reports_its_group_and_next_term(store: MemoryStore) -> None:
     store.write([put_row(term=12)])
     store.sync()
     store.crash(lose_synced=2)
@@ -208,7 +208,7 @@ def test_memory_store_in_use_cannot_be_reopened(store: MemoryStore) -> None:
         store.reopen()
 
 
-def test_lost_writes_are_recorded_with_their_group_and_the_next_term(store: MemoryStore) -> None:
+def test_memory_store_that_loses_a_synced_write_reports_its_raft_group_and_the_next_term(store: MemoryStore) -> None:
     store.write([put_row(group=2, generation=3, term=4)])
     store.sync()
     store.settle()

@@ -353,7 +353,7 @@ def test_abandoned_scan_releases_its_rocksdb_cursor(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_missing_database_is_not_recreated(tmp_path: Path) -> None:
+def test_opening_a_missing_rocksdb_database_without_create_raises_storage_error(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="does not exist"):  # RocksDB's text
         Database(tmp_path / "db", Tuning(), create=False)
     database = Database(tmp_path / "db", Tuning(), create=True)

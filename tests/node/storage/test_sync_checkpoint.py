@@ -108,7 +108,7 @@ def test_sync_checkpoint_never_moves_backwards(path: Path) -> None:
     marker.close()
 
 
-def test_sync_checkpoint_covers_terms_and_groups_up_to_its_ceilings() -> None:
+def test_sync_checkpoint_covers_only_terms_and_group_ids_up_to_its_recorded_maximums() -> None:
     ceiling = MarkerRecord(BootCount(1), 5, Term(7), 3)
     assert ceiling.last_group == GroupId(2)
     assert mark(5).last_group is None

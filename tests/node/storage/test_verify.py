@@ -351,7 +351,9 @@ def test_verify_detects_a_term_or_commit_index_that_contradicts_the_log(flushed:
     assert any(says(error, "entries-up-to-were-committed", commit_index=99, index=40) for error in found)
 
 
-def test_verify_detects_a_log_that_does_not_continue_its_snapshot_anchor(flushed: Path, tmp_path: Path) -> None:
+def test_verify_reports_a_checksum_mismatch_if_a_trimmed_logs_start_record_is_wrong(
+    flushed: Path, tmp_path: Path
+) -> None:
     path = copied(flushed, tmp_path)
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(replace(store.replicas()[2], anchor=Anchor(offset=Offset(1))))])

@@ -147,7 +147,9 @@ def test_quorum_recovery_stops_object_deletion_until_an_operator_resumes_it(
     three.until(lambda: of_the_majority not in three.store.objects)
 
 
-def test_sweeper_honours_a_conflict_marker_stored_since_its_last_check(one: TieredCluster, monkeypatch) -> None:
+def test_tier_cleanup_deletes_no_orphan_if_an_ownership_conflict_appears_while_it_lists(
+    one: TieredCluster, monkeypatch
+) -> None:
     fill(one)
     cluster_id, list_objects = one.client.cluster_id, one.store.list
     unlisted = layout.segment_key(cluster_id, one.group, f"{2:020d}-{0:016x}")

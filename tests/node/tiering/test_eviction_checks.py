@@ -6,7 +6,7 @@ from raftmq.node.tiering import layout
 from tests.support.tiering import VALUES, TieredCluster
 
 
-def test_eviction_continues_after_a_partition_loses_all_its_objects(one: TieredCluster) -> None:
+def test_tiered_partition_keeps_offloading_new_records_after_all_its_objects_are_lost(one: TieredCluster) -> None:
     for one.topic in ("other", "t"):
         one.create()
         one.write()
@@ -22,7 +22,9 @@ def test_eviction_continues_after_a_partition_loses_all_its_objects(one: TieredC
     assert one.read() == (VALUES * 2)[evicted_below:]
 
 
-def test_the_rest_of_a_trimmed_segment_stays_on_disk_if_its_object_is_missing(one: TieredCluster, monkeypatch) -> None:
+def test_partly_deleted_segment_stays_on_local_disk_if_its_tiered_object_is_missing(
+    one: TieredCluster, monkeypatch
+) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("raftmq.node.tiering.uploader.Uploader._evictable", lambda *_: [])
         one.create()

@@ -109,7 +109,7 @@ def test_backup_with_a_lost_tiered_object_restores_all_other_records(
     assert received == [*others, b"new"]
 
 
-def test_backup_chain_stores_a_log_with_a_gap_once_and_fills_the_gap_later(
+def test_incremental_backup_stays_small_with_a_lost_tiered_object_and_adds_it_once_back(
     filled: TieredCluster, tmp_path: Path
 ) -> None:
     bucket, (_, removed) = Bucket(tmp_path), lose(filled)
@@ -121,7 +121,7 @@ def test_backup_chain_stores_a_log_with_a_gap_once_and_fills_the_gap_later(
     assert take(filled, bucket, bucket.process(filled.client.backups)).manifest.lost == ()
 
 
-def test_new_backup_chain_salvages_lost_records_and_can_repair_their_object(
+def test_full_backup_copies_a_lost_tiered_object_from_an_older_backup_and_can_restore_it(
     filled: TieredCluster, tmp_path: Path
 ) -> None:
     async def at_once(work):
@@ -167,7 +167,7 @@ def test_full_backup_downloads_each_tiered_object_once(three: TieredCluster, tmp
     assert 0 < sum(core.tiering.bucket.read_bytes for core in three.cluster.assemblies) <= three.leader.remote_bytes
 
 
-def test_restore_keeps_a_late_commit_after_a_gap_and_extends_its_expiry(
+def test_restore_with_a_lost_tiered_object_delivers_a_transaction_committed_mid_backup(
     filled: TieredCluster, start, tmp_path: Path, monkeypatch
 ) -> None:
     """A transaction commits after the partition's state was read, so the backup needs the entries that follow it."""

@@ -33,7 +33,7 @@ def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredC
     assert 0 < size.local_bytes < sizes[0]
 
 
-def test_restart_keeps_the_size_of_a_tiered_log_with_merged_extents(one: TieredCluster) -> None:
+def test_tiered_partition_reports_the_same_total_size_after_eviction_and_a_restart(one: TieredCluster) -> None:
     one.create(local_retention_bytes=40_000)
     one.write(VALUES * 12)
     one.until_evicted(150)
@@ -124,7 +124,7 @@ def test_new_replica_of_a_tiered_topic_does_not_copy_evicted_records(start) -> N
     assert core.tiering.bucket.read_bytes
 
 
-def test_tier_manifest_is_summarized_in_bounded_steps_and_not_again_on_restart(
+def test_snapshot_install_and_restart_decode_only_part_of_a_large_tier_manifest_at_once(
     three: TieredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     three.create()
@@ -176,7 +176,7 @@ def test_tiered_uploads_and_reads_continue_after_the_leader_fails(three: TieredC
     three.until_evicted(2 * len(VALUES) - 8)
 
 
-def test_several_processes_tier_a_topic_of_a_virtual_host(start) -> None:
+def test_multi_process_nodes_tier_a_vhost_topic_without_a_bucket_ownership_conflict(start) -> None:
     several = start(new_cluster(3, processes=2), "shop~t")
     several.do(several.client.admin.create_virtual_host("shop"))
     several.create(partitions=2)
@@ -220,7 +220,7 @@ def test_a_search_by_time_finds_evicted_records(one: TieredCluster) -> None:
         assert found.offset_appended_at == max(10, sum(time < wall_ms for time in times))
 
 
-def test_tiering_starts_at_a_log_start_offset_inside_an_extent(one: TieredCluster) -> None:
+def test_enabling_tiering_after_delete_records_offloads_and_serves_the_remaining_records(one: TieredCluster) -> None:
     one.create(tiered=False)
     one.write(VALUES * 12)
     extent = one.leader.extents[1]

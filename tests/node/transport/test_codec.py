@@ -121,7 +121,9 @@ def test_peer_frame_round_trips_through_the_codec(frame: Frame) -> None:
 
 @given(frames, frames)
 @settings(max_examples=50, deadline=None)
-def test_frame_encoding_is_deterministic_and_pieces_can_be_concatenated(first: Frame, second: Frame) -> None:
+def test_peer_frame_encoding_is_deterministic_and_concatenated_chunks_decode_as_one_frame(
+    first: Frame, second: Frame
+) -> None:
     assert encode_frame(first) == encode_frame(first)
     data = [piece for frame in (first, second) for piece in encode_frame(frame) if piece.lane >= Lane.CONTROL]
     whole = decoded(b"".join(piece.data for piece in data)).frame
@@ -158,7 +160,7 @@ def test_heartbeat_without_a_leader_set_decodes_to_none() -> None:
     assert decoded(piece.data).frame.heartbeat == NodeHeartbeat(1, 5, None)
 
 
-def test_frame_pieces_are_assigned_to_their_send_lanes() -> None:
+def test_frame_encoder_tags_heartbeats_control_messages_and_appends_with_their_priority() -> None:
     zero = (PEER, ME, Term(1))
     probe = AppendEntries(*zero, LogIndex(0), Term(0), (), LogIndex(0))
     frame = Frame(

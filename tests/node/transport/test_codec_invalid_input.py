@@ -146,7 +146,7 @@ def test_invalid_raft_message_is_dropped_and_the_rest_of_the_frame_decodes(name:
     assert len(result.faults) == 1
 
 
-def test_valid_append_decodes_without_faults() -> None:
+def test_peer_frame_with_a_valid_append_entries_decodes_with_no_message_dropped() -> None:
     """This is the control case for the invalid appends."""
     result = decode_beside_a_good_one(appended(wire_entry(FIVE), wire_entry(SIX)))
     assert result.faults == ()

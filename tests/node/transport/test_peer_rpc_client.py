@@ -68,7 +68,7 @@ async def test_forward_to_a_silent_address_times_out_as_not_applied(pair: tuple[
     await relay.close()
 
 
-async def test_connecting_has_a_shorter_timeout_than_the_call(pair, monkeypatch):
+async def test_forward_to_a_silent_peer_fails_at_the_connect_timeout_before_the_call_deadline(pair, monkeypatch):
     monkeypatch.setattr(peer_rpc_client, "CONNECT_TIMEOUT_S", 0.05)
     one, two = pair
     relay = await Relay(two.port).start()
@@ -79,7 +79,9 @@ async def test_connecting_has_a_shorter_timeout_than_the_call(pair, monkeypatch)
     await relay.close()
 
 
-async def test_a_call_for_another_cluster_is_refused(pair: tuple[Node, Node]) -> None:
+async def test_forwarded_call_with_another_cluster_id_raises_not_ready_and_is_not_applied(
+    pair: tuple[Node, Node],
+) -> None:
     request = peer_pb2.ForwardRequest(cluster_id="cluster-b", request=b"question")
     with pytest.raises(NotReady) as raised:
         await pair[0].transport.forward(TWO, request, TIMEOUT_S)
@@ -95,7 +97,7 @@ async def scripted_forward(request: peer_pb2.ForwardRequest) -> peer_pb2.Forward
     return peer_pb2.ForwardResponse()
 
 
-async def test_forward_keeps_the_peers_outcome_or_else_reports_unknown() -> None:
+async def test_forwarded_call_keeps_the_peers_error_outcome_and_is_unknown_without_a_response() -> None:
     """The response's trailers give the outcome, which is unknown without them. This layer does not infer it."""
 
     def ask(what: bytes, timeout_s: float) -> Awaitable[peer_pb2.ForwardResponse]:
@@ -123,14 +125,14 @@ async def test_forward_keeps_the_peers_outcome_or_else_reports_unknown() -> None
     await one.stop()
 
 
-async def test_identify_returns_the_node_id(pair: tuple[Node, Node]) -> None:
+async def test_peer_identify_rpc_returns_the_remote_nodes_id_and_seed_digest(pair: tuple[Node, Node]) -> None:
     one, two = pair
     request = peer_pb2.IdentifyRequest(cluster_name="any", seed_digest=b"digest")
     response = await one.transport.identify("127.0.0.1", two.port, request, TIMEOUT_S)
     assert (response.me.node, response.seed_digest) == (2, b"digest")
 
 
-async def test_identify_on_a_stopped_node_is_unavailable(pair: tuple[Node, Node]) -> None:
+async def test_peer_identify_rpc_to_a_stopped_node_raises_unavailable_with_its_address(pair: tuple[Node, Node]) -> None:
     one, two = pair
     await two.stop()
     with pytest.raises(Unavailable, match=f"127.0.0.1:{two.port}"):

@@ -143,7 +143,9 @@ async def test_boot_counts_are_tracked_per_store_id(node: Node, channel: aio.Cha
     [hello(boot=1, channel=1), hello(boot=2, channel=1), hello(boot=2, channel=2)],
     ids=["same boot", "newer boot", "newer boot, other channel"],
 )
-async def test_frames_of_a_stream_that_was_replaced_are_dropped(node: Node, channel: aio.Channel, newer: bytes) -> None:
+async def test_peer_server_aborts_an_old_stream_and_drops_its_frames_once_a_newer_one_connects(
+    node: Node, channel: aio.Channel, newer: bytes
+) -> None:
     older_call = await accepted(channel, hello(boot=1, channel=1))
     newer_call = await accepted(channel, newer)
     await older_call.write(wire(heartbeat(1)))

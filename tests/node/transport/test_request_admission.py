@@ -42,7 +42,7 @@ async def pass_time(clock: LoopClock, seconds: int) -> None:
             await asyncio.sleep(0)
 
 
-async def test_memory_limit_bounds_the_requests_read_at_a_time() -> None:
+async def test_grpc_server_under_a_memory_limit_reads_only_a_few_request_bodies_at_a_time() -> None:
     arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
     contexts, reading = await started(arrivals, AT_ONCE_MIN + 2)
     assert sum(context.is_asked_for for context in contexts) == AT_ONCE_MIN
@@ -55,7 +55,7 @@ async def test_memory_limit_bounds_the_requests_read_at_a_time() -> None:
     await asyncio.gather(*reading)
 
 
-async def test_all_requests_are_read_at_once_without_a_memory_limit() -> None:
+async def test_grpc_server_without_a_memory_limit_reads_all_request_bodies_concurrently() -> None:
     contexts, reading = await started(Arrivals(LARGEST, 10, MemoryBudget(0)), 99)
     assert all(context.is_asked_for for context in contexts)
     for context in contexts:
@@ -63,7 +63,7 @@ async def test_all_requests_are_read_at_once_without_a_memory_limit() -> None:
     await asyncio.gather(*reading)
 
 
-async def test_slow_requests_count_as_memory_and_do_not_block_others() -> None:
+async def test_stalled_grpc_request_bodies_use_memory_budget_until_timeout_and_block_no_others() -> None:
     clock = LoopClock()
     budget = MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
     contexts, reading = await started(Arrivals(LARGEST, 10, budget), 4 * AT_ONCE_MIN)
@@ -79,7 +79,7 @@ async def test_slow_requests_count_as_memory_and_do_not_block_others() -> None:
     assert budget.used == 0
 
 
-async def test_cancelled_request_frees_its_read_slot() -> None:
+async def test_cancelled_grpc_requests_free_their_admission_slots_for_the_next_request() -> None:
     arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST))
     _, reading = await started(arrivals, 2 * AT_ONCE_MIN)
     for task in reading:
@@ -91,7 +91,7 @@ async def test_cancelled_request_frees_its_read_slot() -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 10_000])
-async def test_request_that_never_arrives_times_out(limit: int) -> None:
+async def test_grpc_request_whose_body_never_arrives_fails_with_deadline_exceeded(limit: int) -> None:
     clock = LoopClock()
     _, (reading,) = await started(Arrivals(LARGEST, 10, MemoryBudget(limit)), 1)
     await pass_time(clock, 11)

@@ -71,7 +71,7 @@ async def address(names: Resolver) -> str:
 
 
 @pytest.mark.parametrize("security", ["plain", "both"])
-async def test_one_late_dns_answer_serves_streams_calls_and_probes(
+async def test_slow_dns_answer_is_cached_and_reused_by_peer_streams_rpcs_and_liveness_probes(
     dns: NameServer, tmp_path: Path, security: str
 ) -> None:
     """With "both", the dial must also discover that the other node accepts only plaintext."""

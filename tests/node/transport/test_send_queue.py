@@ -57,7 +57,7 @@ def test_send_queue_keeps_only_the_newest_heartbeat_and_merges_the_rest() -> Non
     assert (outbox.pieces, outbox.bytes, outbox.take()) == (0, 0, None)
 
 
-def test_a_frame_is_queued_whole_or_not_at_all() -> None:
+def test_peer_send_queue_rejects_a_whole_frame_if_any_part_would_exceed_its_limits() -> None:
     outbox = SendQueue(OutboxLimits(max_pieces=3, max_bytes=10))
     assert outbox.offer([data(b"1234")])
     assert not outbox.offer([data(b"5"), data(b"123456")]), "over the bytes"

@@ -75,7 +75,7 @@ async def test_node_refuses_to_start_with_tls_settings_that_would_isolate_it(
             await check_encryption(config)
 
 
-def test_plaintext_client_is_listed_while_connected_and_for_an_hour_after() -> None:
+def test_tls_migration_lists_a_plaintext_client_while_connected_and_for_an_hour_after() -> None:
     now = 0.0
     clients = PlainTextClients(lambda: now)
     for host in ("10.0.0.7", "10.0.0.7", "10.0.0.8"):
@@ -90,7 +90,7 @@ def test_plaintext_client_is_listed_while_connected_and_for_an_hour_after() -> N
     assert clients.hosts() == []
 
 
-async def test_shared_port_records_plaintext_hosts_but_not_silent_ones() -> None:
+async def test_dual_tls_and_plaintext_port_records_only_clients_that_send_plaintext() -> None:
     clients, named, came_from = PlainTextClients(), list[str](), list[str]()
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

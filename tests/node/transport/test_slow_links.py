@@ -30,7 +30,7 @@ def accepted_stream(node: Node, *metadata: str) -> Wire:
     return wire
 
 
-async def test_a_stream_acknowledges_keepalives_and_the_progress_of_a_large_message(
+async def test_peer_server_acks_keepalives_and_periodically_acks_a_partly_received_message(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wire = accepted_stream(pair[1], KEEPALIVE_METADATA)

@@ -36,7 +36,7 @@ class ShortQueue:
         return batches
 
 
-async def test_a_burst_is_appended_as_the_consumers_make_room() -> None:
+async def test_amqp_publish_burst_to_a_length_limited_queue_is_paced_to_the_consumers_speed() -> None:
     assert await ShortQueue(speed=60).publish(250, capacity=100) == [100, 60, 60, 30]
 
 
@@ -45,7 +45,7 @@ async def test_burst_is_not_paced_for_consumers_without_credit() -> None:
     assert (await queue.publish(250, capacity=100), queue.counts) == ([250], 0)
 
 
-async def test_burst_pacer_counts_a_queue_only_when_its_limit_is_near() -> None:
+async def test_amqp_publish_pacer_queries_the_queue_length_only_when_near_the_length_limit() -> None:
     queue = ShortQueue(speed=1_000)
     for _ in range(150):
         await queue.publish(10, capacity=1_000)
@@ -63,6 +63,8 @@ async def test_burst_pacing_is_suspended_until_slow_consumers_catch_up(
     assert await queue.publish(15, capacity=10) == [10, 5]
 
 
-async def test_slow_consumers_hold_a_burst_back_only_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_amqp_publish_pacer_appends_the_rest_of_a_burst_once_its_maximum_delay_is_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(burst_pacing, "HOLD_S", 0)
     assert await ShortQueue(speed=1).publish(1_000, capacity=1) == [1, 999]

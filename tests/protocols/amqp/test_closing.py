@@ -31,7 +31,7 @@ async def close_after_a_late_acknowledgement(cluster: FrontEndCluster) -> list[t
     return types
 
 
-def test_a_channel_close_is_not_confirmed_if_an_acknowledgement_came_too_late() -> None:
+def test_amqp_channel_close_after_a_late_ack_gets_connection_close_and_no_close_ok() -> None:
     """pika would read a ``channel.close-ok`` behind ``connection.close``, and report a clean close."""
     with front_end_cluster() as cluster:
         assert cluster.run(close_after_a_late_acknowledgement(cluster)) == [Connection.Close]
@@ -51,7 +51,7 @@ async def redeliveries_after_a_lost_connection(cluster: FrontEndCluster, *, is_d
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-def test_requeued_messages_keep_order_if_a_lost_consumers_receive_ends_late(monkeypatch, is_durable):
+def test_amqp_redeliveries_keep_their_order_if_a_lost_consumer_is_cleaned_up_slowly(monkeypatch, is_durable):
     source = Topic if is_durable else RemoteQueue
     leave = source.leave
 

@@ -34,7 +34,7 @@ def change(directory: Directory, rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_gossiped_registry_is_always_a_consistent_and_monotonic_snapshot(seed: int) -> None:
+def test_transient_queue_registry_stays_consistent_under_lost_and_reordered_gossip(seed: int) -> None:
     """Calls are lost, duplicated and reordered."""
     changed: list = []
     rng, original, copy = Random(seed), Directory(THERE, on_own=changed.append), Directory(HERE)
@@ -57,7 +57,7 @@ def test_gossiped_registry_is_always_a_consistent_and_monotonic_snapshot(seed: i
     assert newest > 100
 
 
-def test_registry_rejects_deltas_after_a_restart_and_forgets_a_lost_node() -> None:
+def test_transient_queue_registry_rejects_a_restarted_peers_delta_and_forgets_a_lost_peer() -> None:
     told: list[str] = []
     original, copy = Directory(THERE), Directory(HERE, on_others=told.append)
     original.set_queue("a", Home(THERE, 5, Declaration("a")))

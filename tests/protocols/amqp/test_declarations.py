@@ -79,7 +79,7 @@ def test_valid_queue_arguments_give_valid_settings_and_round_trip(arguments: dic
      '{"name": "x", "type": "mine"}', '{"name": "x", "type": "x-delayed-message"}'],
     ids=range(8),
 )  # fmt: skip
-def test_invalid_stored_declaration_is_ignored(label: str) -> None:
+def test_malformed_stored_amqp_queue_declaration_parses_to_none(label: str) -> None:
     assert from_label(label) is None
 
 
@@ -101,7 +101,7 @@ def test_amqp_priorities_are_capped_and_keep_their_order(most: int) -> None:
 
 
 @pytest.mark.parametrize(("cluster_version", "mib"), [(1, 17), (12, 8), (13, 17)])
-def test_a_new_queue_takes_the_largest_batches_that_the_cluster_version_allows(cluster_version: int, mib: int) -> None:
+def test_max_batch_size_of_a_new_amqp_queue_depends_on_the_cluster_version(cluster_version: int, mib: int) -> None:
     assert batch_bytes_max(cluster_version) == mib * 2**20
 
 

@@ -38,7 +38,7 @@ def leading(cluster, queue="jobs"):
 
 @pytest.mark.parametrize("node", [1, 2])
 @pytest.mark.parametrize("prefetch", [1, 200])
-def test_steady_flow_needs_one_log_entry_per_message_for_delivery_and_ack(node, prefetch):
+def test_steady_amqp_traffic_costs_two_raft_entries_per_publish_delivery_and_ack(node, prefetch):
     async def scenario():
         async with cluster.amqp(3) as publisher, cluster.amqp(node) as consumer:
             await publisher.declare("jobs")
@@ -77,7 +77,7 @@ async def next_interval(cluster, node):
     await asyncio.sleep(interval_s - cluster.sim.nodes[node].process.loop.time() % interval_s + 0.005)
 
 
-def test_the_acknowledgements_of_quiet_queues_are_committed_together():
+def test_amqp_acks_on_several_low_traffic_queues_are_delayed_briefly_to_share_fsyncs():
     async def scenario():
         queues = [f"jobs-{number}" for number in range(9)]
         async with cluster.amqp(1) as amqp:
@@ -116,7 +116,7 @@ def test_amqp_ack_is_committed_within_the_ack_interval_at_any_rate():
         cluster.run(scenario())
 
 
-def test_amqp_ack_is_flushed_when_a_request_or_limit_depends_on_it():
+def test_amqp_ack_commits_at_once_on_close_count_purge_cancel_or_in_a_limited_queue():
     async def scenario():
         cases = {
             "close": ({}, Channel.Close(200, "", 0, 0)),
@@ -143,7 +143,7 @@ def test_amqp_ack_is_flushed_when_a_request_or_limit_depends_on_it():
 
 
 @pytest.mark.parametrize("retention", ["delete_on_ack", "all_groups"])
-def test_commit_notice_to_followers_is_delayed_only_for_pure_queues(retention):
+def test_followers_learn_the_commit_index_after_a_delay_only_for_delete_on_ack_queues(retention):
     def have_followers_applied_all():
         leader = leading(cluster)[0]
         applied = {core.replicas.group(leader.id).machine.applied_index for core in cluster.sim.assemblies}
@@ -164,7 +164,7 @@ def test_commit_notice_to_followers_is_delayed_only_for_pure_queues(retention):
         cluster.run(scenario())
 
 
-def test_amqp_publish_on_the_leader_skips_the_produce_call(monkeypatch):
+def test_amqp_publish_uses_the_produce_rpc_only_on_nodes_that_do_not_lead_the_queue(monkeypatch):
     call, methods = ClientContext.call, []
 
     def noted(context, method, *more, **options):
@@ -232,7 +232,7 @@ def test_leases_of_a_dead_node_expire_despite_overload(monkeypatch):
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_worker_name_implies_lease_grace_only_for_amqp_on_older_nodes(monkeypatch, is_upgraded):
+def test_amqp_worker_name_extends_a_lease_without_the_grace_flag_only_before_the_upgrade(monkeypatch, is_upgraded):
     monkeypatch.setattr(receive, "LEASE_GRACE_FLAG", CLUSTER_VERSION + (not is_upgraded))
 
     async def create():
@@ -279,7 +279,7 @@ async def flow_slowly(amqp, count, queue="jobs", pause_s=0.4):
 
 @pytest.mark.usefixtures("loaded")
 @pytest.mark.parametrize("pause_s", [0.11, 0.4, 1.9])
-def test_loaded_node_needs_one_entry_per_quiet_delivery_and_ack(pause_s):
+def test_slow_amqp_queue_on_a_busy_node_costs_two_raft_entries_per_message(pause_s):
     async def scenario():
         async with cluster.amqp(1) as amqp:
             amqp.send(Basic.Ack(await deliver_slowly(amqp)))
@@ -294,7 +294,7 @@ def test_loaded_node_needs_one_entry_per_quiet_delivery_and_ack(pause_s):
 
 
 @pytest.mark.usefixtures("loaded")
-def test_loaded_node_commits_acks_within_four_seconds_at_any_rate():
+def test_busy_node_commits_amqp_acks_within_four_seconds_at_any_message_rate():
     async def check_later(count):
         await asyncio.sleep(2 * RIDE_ALONG_MS / 1000 + 0.03)
         assert acked(cluster) >= count
@@ -318,7 +318,7 @@ def test_loaded_node_commits_acks_within_four_seconds_at_any_rate():
 @pytest.mark.usefixtures("loaded")
 @pytest.mark.parametrize("node", [1, 2])
 @pytest.mark.parametrize("has_ridden", [False, True])
-def test_piggybacked_acks_do_not_delay_close_count_cancel_or_nack(node, has_ridden):
+def test_deferred_amqp_ack_commits_at_once_on_close_passive_declare_cancel_or_nack(node, has_ridden):
     async def scenario():
         requests = {
             "close": lambda _: Channel.Close(200, "", 0, 0),

@@ -263,7 +263,7 @@ def test_topic_declared_as_a_stream_survives_the_streams_deletion(cluster: Front
     cluster.run(scenario(), 300)
 
 
-def test_a_deleted_stream_keeps_its_topic_for_a_queue_group(cluster: FrontEndCluster) -> None:
+def test_deleting_an_amqp_stream_keeps_its_messages_if_a_queue_group_uses_its_topic(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await amqp.declare("worked", x_max_age="1h", **STREAM)

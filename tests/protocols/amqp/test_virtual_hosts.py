@@ -117,7 +117,7 @@ def test_vhost_prefix_addresses_a_queue_over_grpc_but_not_over_amqp(cluster: Fro
     cluster.run(scenario())
 
 
-def test_dead_letters_move_back_within_their_virtual_host(cluster: FrontEndCluster) -> None:
+def test_moving_dead_letters_back_returns_them_to_the_source_queue_of_the_same_vhost(cluster: FrontEndCluster) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1, LIVE) as live, cluster.grpc() as client:
             await live.declare("failed jobs")

@@ -39,7 +39,7 @@ def test_acl_rule_round_trips_through_kafka_acl_bindings(resource, name):
         assert (allowed, denied) == (rule.allow, rule.deny)
 
 
-def test_all_operations_rule_lists_read_as_its_own_kafka_acl():
+def test_rule_allowing_all_operations_is_listed_with_an_explicit_kafka_read_acl():
     assert READ in set(bindings_of(Rule("billing", Resource.TOPIC, "orders", ALL_OPERATIONS)))
 
 
@@ -101,7 +101,7 @@ def test_acl_filters_match_names_as_in_kafka(pattern_type, name, expected):
         ("User:billing", set()),
     ],
 )
-def test_acl_for_a_principal_that_it_cannot_affect_is_rejected(principal, rejected):
+def test_kafka_acl_that_would_have_no_effect_on_its_principal_raises_invalid_argument(principal, rejected):
     for permission in PermissionType:
         rule = rule_of(READ._replace(principal=principal, permission_type=permission))
         with pytest.raises(InvalidArgument) if permission in rejected else nullcontext():

@@ -61,7 +61,7 @@ def test_kafka_batch_is_stored_unchanged_and_readable_by_kafka_and_grpc(codec):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_first_keyless_record_of_a_kafka_batch_is_found(codec):
+def test_kafka_batch_scan_returns_the_index_of_the_first_record_without_a_key_or_none(codec):
     batch = kafka_batch.read_batch(batch_of(codec))
     assert first_without_key(batch.header, batch.records) == 1
     keyed = [(b"k" * n, b"text " * n, headers) for n, (_, _, headers) in enumerate(RECORDS)]

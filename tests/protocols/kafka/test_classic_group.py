@@ -95,7 +95,7 @@ def subscription(topic: bytes, owned: bytes) -> bytes:
         ({"sticky": subscription(b"orders", b"")}, State.SYNCING),
     ],
 )
-async def test_a_restarted_static_member_rebalances_only_for_other_topics_or_assignors(protocols, state):
+async def test_restarted_static_member_causes_a_rebalance_only_if_its_topics_or_assignors_change(protocols, state):
     group = ClassicGroup()
     joined = join(group, member("old", instance="i", range=subscription(b"orders", b"partitions")), 0.0)
     group.advance(FIRST_JOIN_S)

@@ -53,7 +53,7 @@ def test_alter_client_quotas_changes_single_rates_through_any_node(cluster):
         {"producer_byte_rate": 1, "entity_type": "ip"},
     ],
 )
-def test_a_quota_that_would_not_be_enforced_is_rejected(cluster, arguments):
+def test_alter_client_quotas_rejects_unsupported_quota_types_and_invalid_rates(cluster, arguments):
     async def scenario():
         async with cluster.kafka_requests(1) as kafka:
             result = await alter_quota(kafka, "rejected", **arguments)
@@ -94,7 +94,7 @@ async def replicas_when_done(kafka, name):
     return sorted((await kafka.call(ApiKey.METADATA, topics=[{"name": name}])).topics[0].partitions[0].replica_nodes)
 
 
-def test_a_reassignment_moves_one_replica(cluster):
+def test_kafka_partition_reassignment_moves_a_replica_and_rejects_invalid_replica_lists(cluster):
     async def scenario():
         async with cluster.kafka_requests(1) as kafka:
             await create(kafka, "moved", [1, 2])
@@ -140,7 +140,7 @@ def test_a_reassignment_can_be_cancelled(cluster):
     cluster.run(scenario())
 
 
-def test_a_quota_for_a_certificate_subject_can_only_be_removed(cluster):
+def test_alter_client_quotas_can_remove_but_not_set_a_quota_for_a_certificate_subject(cluster):
     async def scenario():
         async with cluster.kafka_requests(1) as kafka:
             for rate, code in ((1_000, ErrorCode.INVALID_REQUEST), (None, ErrorCode.NONE)):

@@ -90,7 +90,9 @@ async def altered(handlers: ConfigHandlers, topic: broker_pb2.TopicInfo, *config
     return TOPIC_SETTINGS.given(session.calls[-1])
 
 
-async def test_alter_configs_keeps_settings_that_kafka_does_not_know(handlers: ConfigHandlers) -> None:
+async def test_alter_configs_does_not_reset_topic_settings_without_a_kafka_config_name(
+    handlers: ConfigHandlers,
+) -> None:
     topic = broker_pb2.TopicInfo(name="t", replication_factor=3)
     changed = await altered(handlers, topic, config("retention.ms", "5"), replace=True)
     assert changed.keys() == set(NAMES.values())

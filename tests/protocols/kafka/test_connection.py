@@ -91,7 +91,7 @@ async def test_fragmented_kafka_requests_are_reassembled_in_order(seed: int) -> 
         assert await reader.read() == b"", "it closes its side, too"
 
 
-async def test_kafka_requests_run_one_at_a_time_except_for_produces() -> None:
+async def test_kafka_connection_runs_produces_concurrently_and_other_requests_one_at_a_time() -> None:
     """Produce requests run concurrently, because each waits for the disks."""
     in_flight: list[ApiKey] = []
     seen: list[tuple[ApiKey, int]] = []
@@ -121,7 +121,7 @@ async def test_kafka_requests_run_one_at_a_time_except_for_produces() -> None:
     assert [others for _, others in seen[:4]] == [0, 1, 0, 0]
 
 
-async def test_no_request_overtakes_one_whose_login_check_waits() -> None:
+async def test_pipelined_kafka_requests_stay_in_order_when_an_authentication_check_is_slow() -> None:
     handled: list[int] = []
     passes = [100, 0, 0, 3, 0]
 
@@ -150,7 +150,7 @@ async def secured_node() -> AsyncIterator[tuple[Node, list[str]]]:
 
 
 @pytest.mark.parametrize("key", [key for key in map(ApiKey, APIS) if key not in (17, 18, 36)])
-async def test_a_client_must_authenticate_before_a_request_is_read(key: ApiKey) -> None:
+async def test_kafka_request_before_authentication_closes_the_connection_and_is_not_handled(key: ApiKey) -> None:
     handler = AsyncMock()
     async with secured_node() as (node, _), listening(node, {key: handler}) as (reader, writer):
         writer.write(request(1, b"x", key, b"\xff" * 100))  # which cannot be read
@@ -228,7 +228,7 @@ async def test_sasl_handshake_v0_accepts_raw_tokens_and_logs_no_secrets() -> Non
     assert "sword" not in str(logged)
 
 
-def test_kafka_request_is_limited_in_its_total_array_items() -> None:
+def test_kafka_request_with_too_many_array_items_in_total_is_rejected_as_malformed() -> None:
     """The limit covers all arrays together, because they can be nested."""
     delete = APIS[ApiKey.DELETE_GROUPS]
 

@@ -234,7 +234,7 @@ async def test_group_switches_protocol_only_when_empty_and_fences_former_members
     await clients.join_classic()
 
 
-async def test_a_static_member_does_not_wait_for_its_predecessor_of_the_other_protocol(clients: Clients) -> None:
+async def test_static_member_switches_between_classic_and_kip_848_without_a_session_timeout(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     await clients.join_classic()
     assert (await clients.beat("other", instance_id="b")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -244,7 +244,7 @@ async def test_a_static_member_does_not_wait_for_its_predecessor_of_the_other_pr
     await clients.join_classic()
 
 
-async def test_a_superseded_classic_member_that_still_runs_is_fenced(clients: Clients) -> None:
+async def test_classic_static_member_replaced_by_a_kip_848_member_gets_fenced_instance_id(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     classic = await clients.join_classic()
     group = clients.classic.group(GroupName(GROUP))
@@ -289,7 +289,7 @@ async def test_classic_join_that_loses_a_race_to_a_new_consumer_leaves_no_member
     assert not clients.classic.group(GroupName(GROUP)).members
 
 
-async def test_the_range_assignor_needs_its_cluster_version(clients: Clients) -> None:
+async def test_kip_848_range_assignor_gets_unsupported_assignor_on_an_older_cluster_version(clients: Clients) -> None:
     for version, code in ((RANGE_ASSIGNOR - 1, ErrorCode.UNSUPPORTED_ASSIGNOR), (RANGE_ASSIGNOR, 0)):
         clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=version)
         assert (await clients.beat("a", server_assignor="range")).code == code
@@ -304,7 +304,9 @@ async def test_consumer_group_describe_does_not_find_a_group_without_members(cli
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_no_two_members_ever_read_one_partition(clients: Clients, seed: int) -> None:
+async def test_kip_848_group_never_assigns_a_partition_to_two_members_under_random_churn(
+    clients: Clients, seed: int
+) -> None:
     """Members join, leave, revoke late and lose responses. Each reads its assigned partitions until it revokes them."""
     rng = Random(seed)
     reads: dict[str, set[int]] = {}
@@ -341,7 +343,7 @@ async def test_oversize_offset_metadata_fails_only_its_partition(clients: Client
     assert await committed(clients.node) == {("orders", 1): 2}
 
 
-async def test_classic_group_is_gone_once_its_last_members_leave_is_confirmed(clients: Clients) -> None:
+async def test_delete_groups_gets_group_id_not_found_after_the_last_classic_member_leaves(clients: Clients) -> None:
     await clients.leave_classic(await clients.join_classic())
     deleted = await clients.tools.delete_groups(SimpleNamespace(groups_names=[GROUP]), 2, clients.session)
     assert deleted["results"] == [{"group_id": GROUP, "error_code": ErrorCode.GROUP_ID_NOT_FOUND}], (

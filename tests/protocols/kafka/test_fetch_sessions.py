@@ -205,7 +205,7 @@ def open_session(cache: FetchSessions, count: int, now_s: float = 0) -> Any:
     return cache.open("ann", partitions, update(partitions, request(count)), now_s)
 
 
-def test_fetch_session_checks_its_principal_and_wraps_its_epoch() -> None:
+def test_fetch_session_rejects_another_principal_and_wraps_its_epoch_from_max_to_1() -> None:
     cache = FetchSessions(MemoryBudget(0))
     session = open_session(cache, 1)
     session.epoch = INT32_MAX
@@ -217,7 +217,7 @@ def test_fetch_session_checks_its_principal_and_wraps_its_epoch() -> None:
     ("age_s", "unused_s", "partitions", "is_evicted"),
     [(EVICTION_S, 0, 9, False), (EVICTION_S + 1, 0, 2, False), (EVICTION_S + 1, 0, 3, True), (200, 150, 1, True)],
 )
-def test_fetch_session_is_evicted_if_unused_or_old_and_smaller(
+def test_full_fetch_session_cache_evicts_an_idle_session_or_an_old_one_for_a_larger_one(
     monkeypatch: pytest.MonkeyPatch, age_s: float, unused_s: float, partitions: int, is_evicted: bool
 ) -> None:
     monkeypatch.setattr(fetch_sessions, "SESSIONS_MAX", 1)
@@ -229,7 +229,9 @@ def test_fetch_session_is_evicted_if_unused_or_old_and_smaller(
 
 
 @given(st.lists(st.tuples(st.sampled_from(["open", "grow", "close"]), st.integers(1, 30), st.integers(0, 100))))
-def test_fetch_sessions_stay_within_their_memory_share(steps: list[tuple[str, int, int]]) -> None:
+def test_fetch_session_cache_stays_within_its_memory_limit_and_frees_it_on_close(
+    steps: list[tuple[str, int, int]],
+) -> None:
     limit = 40 * PARTITION_BYTES
     budget = MemoryBudget(limit * BUDGET_SHARE)
     cache, sessions, now_s = FetchSessions(budget), [], 0

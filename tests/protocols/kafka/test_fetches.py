@@ -105,7 +105,7 @@ def test_kafka_fetch_waits_for_min_bytes_or_max_wait(
     cluster.run(scenario())
 
 
-def test_idle_partitions_in_a_fetch_need_no_reads(cluster: FrontEndCluster) -> None:
+def test_kafka_fetch_reads_no_log_and_does_little_work_for_partitions_without_records(cluster: FrontEndCluster) -> None:
     async def steps(partitions: int) -> int:
         topic = await new_topic(cluster, partitions)
         async with cluster.kafka_requests(1) as kafka:
@@ -118,7 +118,7 @@ def test_idle_partitions_in_a_fetch_need_no_reads(cluster: FrontEndCluster) -> N
     assert (cluster.run(steps(21)) - cluster.run(steps(1))) / 20 < 400
 
 
-def test_stored_batches_are_sent_without_a_copy(cluster: FrontEndCluster) -> None:
+def test_kafka_fetch_returns_stored_batches_unchanged_without_copying_their_payload(cluster: FrontEndCluster) -> None:
     local = cluster.sim.assemblies[0].local_partitions
 
     async def scenario() -> None:
@@ -192,7 +192,7 @@ def test_slow_read_does_not_use_up_the_fetch_response_size(
     cluster.run(scenario())
 
 
-def test_fetch_session_stops_waiting_for_a_slow_partition(
+def test_incremental_fetch_returns_ready_partitions_without_waiting_for_a_slow_one(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -413,7 +413,7 @@ def test_read_committed_stops_at_an_open_transaction_and_lists_an_aborted_one(cl
     cluster.run(scenario())
 
 
-def test_an_empty_batch_moves_a_client_past_a_gap_at_the_end(
+def test_kafka_fetch_returns_an_empty_batch_to_skip_compacted_offsets_at_the_log_end(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def compacted_away(*_arguments: object, **_options: object) -> Fetched:

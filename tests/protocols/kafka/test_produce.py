@@ -44,7 +44,7 @@ async def results(kafka: Connection) -> dict[int, Any]:
 
 
 @pytest.mark.parametrize("value", [b"small", b"large" * 4_000])
-def test_kafka_produce_appends_directly_without_a_dispatcher_call(
+def test_kafka_produce_appends_to_partitions_without_going_through_the_rpc_dispatcher(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
     async def scenario() -> None:
@@ -60,7 +60,7 @@ def test_kafka_produce_appends_directly_without_a_dispatcher_call(
 
 
 @pytest.mark.parametrize("producer", [{}, {"id": 7, "epoch": 0}])
-def test_single_partition_produce_does_not_overtake_a_multi_partition_one(
+def test_pipelined_single_and_multi_partition_produces_get_offsets_in_request_order(
     cluster: FrontEndCluster, producer: dict[str, int]
 ) -> None:
     async def scenario() -> None:
@@ -74,7 +74,7 @@ def test_single_partition_produce_does_not_overtake_a_multi_partition_one(
     cluster.run(scenario())
 
 
-def test_direct_append_does_not_overtake_a_dispatched_batch(
+def test_kafka_batches_keep_their_order_when_only_the_first_misses_the_fast_append_path(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, begun = ClientContext.begin_append, count()
@@ -135,7 +135,7 @@ def test_unauthorized_produce_reveals_nothing_about_the_topic(
     cluster.run(scenario())
 
 
-def test_a_revoked_permission_applies_to_the_next_batch(
+def test_revoking_a_write_acl_fails_the_next_produce_on_an_open_kafka_connection(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -172,7 +172,9 @@ def test_throttled_kafka_batches_are_delayed_in_order(
     cluster.run(scenario())
 
 
-def test_client_context_appends_checked_batches_and_plain_records(cluster: FrontEndCluster) -> None:
+def test_fast_append_path_stores_records_rejects_keyless_ones_and_skips_unknown_topics(
+    cluster: FrontEndCluster,
+) -> None:
     core, counts = cluster.sim.assemblies[0], CallCounts()
     client = ClientContext(core.dispatcher, counts)
     checked = check_batch(make_batch([RECORD]), max_batch_bytes=1_000)

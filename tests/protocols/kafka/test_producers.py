@@ -10,7 +10,7 @@ from raftmq.protocols.kafka.transactions import PRODUCER_EPOCH_MAX, TransactionH
 from tests.node.broker.cluster import running
 
 
-async def test_a_producer_without_epochs_left_gets_a_new_id() -> None:
+async def test_init_producer_id_returns_a_new_id_when_the_producer_epoch_is_exhausted() -> None:
     async with running(1) as (node,):
         handlers = TransactionHandlers()
         session = Session(node.calls, CallCounts(), "host")

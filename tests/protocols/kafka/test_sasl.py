@@ -40,7 +40,7 @@ async def test_temporary_sasl_failure_closes_the_connection(mechanism: str) -> N
 
 
 @pytest.mark.parametrize("mechanism", ["OAUTHBEARER", "PLAIN"])
-async def test_a_wrong_credential_is_an_authentication_error(mechanism: str) -> None:
+async def test_invalid_kafka_credentials_get_sasl_authentication_failed(mechanism: str) -> None:
     response = await log_in(mechanism, verified=Unauthenticated("the token has expired"))
     assert response["error_code"] == ErrorCode.SASL_AUTHENTICATION_FAILED
 

@@ -126,7 +126,9 @@ async def test_share_fetch_respects_max_records_and_rotates_partitions(cluster: 
 
 
 @simulated
-async def test_a_backlog_does_not_hold_up_the_redeliveries_of_another_partition(cluster: FrontEndCluster) -> None:
+async def test_share_fetch_redelivers_expired_records_despite_a_backlog_in_another_partition(
+    cluster: FrontEndCluster,
+) -> None:
     async with joined(cluster, 1, {LOCK_DURATION: "2000"}, partitions=2) as member:
         await asyncio.sleep(2)
         assert len(await member.fetch()) == 2
@@ -136,7 +138,9 @@ async def test_a_backlog_does_not_hold_up_the_redeliveries_of_another_partition(
 
 
 @simulated
-async def test_waiting_share_fetch_leaves_excess_records_undelivered(cluster: FrontEndCluster) -> None:
+async def test_long_polling_share_fetch_does_not_count_a_delivery_for_batches_it_leaves_out(
+    cluster: FrontEndCluster,
+) -> None:
     async with joined(cluster, 0, partitions=3) as member, cluster.kafka_requests(1) as producer:
         began, waiting = now(), asyncio.create_task(member.fetch(2, max_wait_ms=20_000))
         await asyncio.sleep(1)
@@ -186,7 +190,9 @@ async def test_acquisition_lock_expires_unless_it_is_renewed(cluster: FrontEndCl
 
 
 @simulated
-async def test_poison_record_does_not_use_up_the_deliveries_of_its_batch(cluster: FrontEndCluster) -> None:
+async def test_share_group_drops_only_the_record_that_crashes_consumers_not_its_whole_batch(
+    cluster: FrontEndCluster,
+) -> None:
     async with joined(cluster, 4, {DELIVERY_LIMIT: "3"}) as first:
         accepted = []
         for life in range(7):
@@ -241,7 +247,7 @@ async def test_closed_share_session_releases_its_records_and_memory(cluster: Fro
 
 
 @simulated
-async def test_share_members_sessions_and_acquired_records_are_limited(
+async def test_share_group_enforces_limits_on_members_share_sessions_and_acquired_records(
     cluster: FrontEndCluster, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(share_members, "MEMBERS_MAX", 1)
@@ -349,7 +355,9 @@ async def test_rejected_records_move_to_the_dead_letter_topic(cluster: FrontEndC
 
 
 @simulated
-async def test_deleted_records_are_neither_redelivered_nor_left_as_dead_letters(cluster: FrontEndCluster) -> None:
+async def test_share_release_or_reject_of_a_deleted_record_neither_redelivers_nor_dead_letters(
+    cluster: FrontEndCluster,
+) -> None:
     async with joined(cluster, 3, {DEAD_LETTER_TOPIC: await new_topic(cluster, 1)}) as member:
         await send(member.kafka, member.topic, 1)
         assert len(await member.fetch(3)) == 3
@@ -363,7 +371,9 @@ async def test_deleted_records_are_neither_redelivered_nor_left_as_dead_letters(
 
 
 @simulated
-async def test_share_groups_skip_compacted_records_and_queues_keep_parked_ones(cluster: FrontEndCluster) -> None:
+async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_dead_letters(
+    cluster: FrontEndCluster,
+) -> None:
     topic = await new_topic(cluster, 1, cleanup_policy="compact", max_compaction_lag_ms=1_000)
     core = cluster.sim.assemblies[0]
     async with cluster.kafka_requests(1) as kafka, cluster.grpc() as client:
@@ -392,7 +402,9 @@ async def test_share_groups_skip_compacted_records_and_queues_keep_parked_ones(c
 
 @pytest.mark.parametrize("kind", ["queue", "share"])
 @simulated
-async def test_depth_limit_and_queue_list_cover_share_and_queue_groups(cluster: FrontEndCluster, kind: str) -> None:
+async def test_share_and_queue_groups_count_toward_max_depth_and_are_listed_as_queues(
+    cluster: FrontEndCluster, kind: str
+) -> None:
     topic = await new_topic(cluster, 1, max_depth_records=2, overflow="reject")
     async with cluster.grpc() as client, client.producer(topic, delivery_timeout_ms=5_000) as producer:
         await client.queues.set_group(topic, topic, QueueSettings(kind=kind))
@@ -415,7 +427,9 @@ async def described(kafka: Connection, group: str) -> list[str]:
 
 
 @simulated
-async def test_share_releases_count_toward_a_queue_groups_attempts_max(cluster: FrontEndCluster) -> None:
+async def test_share_consumer_releases_dead_letter_a_record_at_the_queues_max_attempts(
+    cluster: FrontEndCluster,
+) -> None:
     topic = await new_topic(cluster, 1)
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
         await client.queues.set_group(topic, topic, QueueSettings(lease_ms=120_000, attempts_max=2))
@@ -465,7 +479,9 @@ def test_cluster_lock_duration_applies_unless_a_share_group_sets_its_own(monkeyp
 
 
 @simulated
-async def test_set_group_without_a_kind_keeps_a_share_group(cluster: FrontEndCluster) -> None:
+async def test_updating_a_share_group_over_grpc_without_a_kind_leaves_it_a_share_group(
+    cluster: FrontEndCluster,
+) -> None:
     async with joined(cluster, 0) as member, cluster.grpc() as client:
         request = queue_pb2.SetGroupRequest(topic=member.topic, group=member.topic)
         await client.queues._write(rpc_methods.SET_GROUP, request, 10_000)
@@ -485,7 +501,9 @@ async def test_share_members_split_partitions_and_take_over_after_a_leave(
         assert first.partitions == [0, 1, 2, 3]
 
 
-def test_share_group_expires_only_without_members_workers_or_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_share_group_expires_only_if_it_has_no_members_grpc_consumers_or_dead_letters(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario() -> None:
         await create_coordinators(cluster)
         topic = await new_topic(cluster, 1)
@@ -634,7 +652,7 @@ async def test_share_group_update_fails_if_its_queue_group_was_created_meanwhile
             share_groups.set_share_group(image, group, group, [SetQueueGroup(member.topic, group.name)])
 
 
-def test_share_group_update_checks_cluster_version_and_previous_state() -> None:
+def test_share_group_metadata_update_needs_its_cluster_version_and_rejects_stale_state() -> None:
     blank, group = share_groups.ShareGroupSet("billing"), share_groups.ShareGroupSet("billing", exists=True)
     (event,) = share_groups.set_share_group(MetadataImage(), blank, group, [])
     assert needed_for(event) == SHARE_GROUPS
@@ -688,7 +706,7 @@ async def test_share_member_needs_read_permission_on_group_and_topic(
 
 
 @simulated
-async def test_a_dead_letter_config_copies_only_what_its_author_may_read(
+async def test_share_group_dead_letter_topic_needs_write_acl_and_covers_only_readable_topics(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dead, readable, secret = [await new_topic(cluster, 1) for _ in range(3)]

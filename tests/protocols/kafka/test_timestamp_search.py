@@ -175,7 +175,7 @@ async def test_timestamp_search_returns_none_for_a_range_without_records() -> No
 
 
 @pytest.mark.parametrize("removed", [0, 1, 500])
-async def test_the_last_batch_is_found_before_a_gap_at_the_end(removed: int) -> None:
+async def test_last_batch_lookup_finds_the_newest_batch_when_the_log_tail_is_compacted_away(removed: int) -> None:
     left, read = compacted([1_000 * number for number in range(1, 50)], Random(1))
     last = await last_batch(read, Offset(0), Offset(49 + removed))
     assert last is not None

@@ -63,7 +63,7 @@ def test_local_retention_config_distinguishes_unlimited_from_the_default(text: s
     assert described(configs) == configs
 
 
-def test_setting_changed_outside_kafka_overrides_the_stored_config() -> None:
+def test_describe_configs_shows_the_native_topic_setting_over_a_stale_kafka_value() -> None:
     topic = broker_pb2.TopicInfo(replication_factor=3, retention_bytes=7, kafka_settings="retention.bytes=-1")
     assert [config["value"] for config in describe(topic) if config["name"] == "retention.bytes"] == ["7"]
 
@@ -82,7 +82,7 @@ def test_cleanup_policy_is_parsed_in_all_list_notations(text: str | None, policy
     assert read([("cleanup.policy", text)], 3)["cleanup_policy"] == policy
 
 
-def test_stored_compaction_configs_apply_once_the_topic_is_compacted() -> None:
+def test_kafka_compaction_configs_set_earlier_apply_when_cleanup_policy_becomes_compact() -> None:
     before = "min.cleanable.dirty.ratio=0.1 min.compaction.lag.ms=5 segment.ms=1"
     topic = broker_pb2.TopicInfo(replication_factor=3, kafka_settings=before)
     found = {config["name"]: config["value"] for config in describe(topic)}
@@ -134,7 +134,7 @@ class SessionAtClusterVersion:
         return given
 
 
-async def test_older_cluster_version_drops_only_configs_that_have_no_effect() -> None:
+async def test_older_cluster_version_drops_inert_kafka_topic_configs_and_rejects_needed_ones() -> None:
     stamped = "message.timestamp.type=LogAppendTime"
     assert has_time_of_append(stamped)
     request = admin_pb2.CreateTopicRequest(kafka_settings="segment.ms=1", min_dirty_percent=5)
@@ -148,7 +148,7 @@ async def test_older_cluster_version_drops_only_configs_that_have_no_effect() ->
 
 
 @pytest.mark.parametrize(("version", "mib"), [(12, 8), (13, 17)])
-async def test_the_batch_size_limit_is_the_largest_that_the_cluster_version_allows(version: int, mib: int) -> None:
+async def test_max_message_bytes_is_capped_at_the_maximum_of_the_cluster_version(version: int, mib: int) -> None:
     request = admin_pb2.CreateTopicRequest()
     TOPIC_SETTINGS.write(read([("max.message.bytes", "20971520")], 3), request)
     assert (await write(SessionAtClusterVersion(version), "", request))["max_batch_bytes"] == mib * 2**20

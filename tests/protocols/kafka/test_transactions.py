@@ -192,7 +192,7 @@ def markers(*, commit: bool = False) -> SimpleNamespace:
         (listing(1), True, ErrorCode.INVALID_REQUEST, ""),
     ],
 )
-async def test_write_txn_markers_aborts_at_the_coordinator_or_the_partition(
+async def test_write_txn_markers_aborts_via_the_coordinator_if_known_else_at_the_partition(
     tools: TransactionToolHandlers, known: Any, commit: bool, code: ErrorCode, ends: str
 ) -> None:
     producer = broker_pb2.ProducerInfo(producer_id=7, producer_epoch=3, transaction_first_offset=0)

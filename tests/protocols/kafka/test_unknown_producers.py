@@ -18,7 +18,7 @@ def attempt(producers: UnknownProducers, *sequences: int, now_s: float = 0.0, ke
     return allowed
 
 
-def test_unknown_producer_resumes_only_with_a_retry_of_its_oldest_batch() -> None:
+def test_unknown_kafka_producer_id_is_accepted_only_on_a_retry_of_its_lowest_sequence() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 10, 11, 12) == [False, False, False]
     assert attempt(producers, 10, 11, 12) == [True, False, False]
@@ -26,14 +26,14 @@ def test_unknown_producer_resumes_only_with_a_retry_of_its_oldest_batch() -> Non
     assert attempt(producers, 10) == [False]
 
 
-def test_unknown_producer_does_not_resume_with_a_reordered_batch() -> None:
+def test_unknown_kafka_producer_id_is_not_accepted_at_a_sequence_that_arrived_early() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 11) == [False], "batch 10 went to the previous leader"
     assert attempt(producers, 10, 11) == [False, False]
     assert attempt(producers, 10, 11) == [True, False]
 
 
-def test_abandoned_batch_does_not_block_an_unknown_producer_forever() -> None:
+def test_unknown_kafka_producer_id_is_accepted_at_a_later_sequence_after_a_timeout() -> None:
     producers = UnknownProducers()
     attempt(producers, 10)
     assert attempt(producers, 11, 11, now_s=ABANDONED_S - 1) == [False, False]
@@ -41,7 +41,9 @@ def test_abandoned_batch_does_not_block_an_unknown_producer_forever() -> None:
     assert attempt(producers, 11, now_s=10 * ABANDONED_S) == [True]
 
 
-def test_unknown_producer_tracking_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracker_of_unknown_kafka_producer_ids_evicts_the_oldest_entry_when_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(unknown_producers, "PRODUCERS_MAX", 1)
     producers = UnknownProducers()
     attempt(producers, 10)

@@ -81,7 +81,7 @@ def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo
     assert with_attributes(told, is_fifo=is_fifo) == told
 
 
-def test_delay_seconds_moves_to_the_queue_group_on_a_newer_cluster_version() -> None:
+def test_sqs_delay_seconds_survives_an_upgrade_and_becomes_a_queue_setting_when_set_again() -> None:
     first = attributes.first_settings(is_fifo=True, is_own=True)
     settings, label = attributes.changed(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
     assert (QUEUE_GROUP_SETTINGS.since(settings), label.delay_s) == (11, 5)
@@ -92,13 +92,13 @@ def test_delay_seconds_moves_to_the_queue_group_on_a_newer_cluster_version() -> 
 
 
 @given(ANY_JSON)
-def test_any_stored_sqs_attributes_json_is_readable(written: Any) -> None:
+def test_stored_sqs_queue_attributes_parse_from_any_json_and_round_trip(written: Any) -> None:
     label = label_of(json.dumps(written))
     assert label_of(label.text) == label
 
 
 @given(ANY_JSON)
-def test_json_value_limit_ignores_the_contents_of_strings(tricky: Any) -> None:
+def test_sqs_json_parser_rejects_too_many_values_but_does_not_count_those_in_strings(tricky: Any) -> None:
     text = {"first": tricky, "body": '{"a":[1],\\' * request_parameters.VALUES_MAX}
     assert request_parameters.json_object(json.dumps(text)) == text
     assert request_parameters.json_object(json.dumps({**text, "many": [{}] * request_parameters.VALUES_MAX})) is None
@@ -168,7 +168,7 @@ def test_transient_errors_map_to_sqs_errors_that_sdks_retry(kind: type[errors.Ra
     assert (error.status >= 500 or error.code == "RequestThrottled", error.is_senders_fault) == (True, False)
 
 
-def test_a_mirrored_fifo_message_keeps_its_id_but_a_republished_one_does_not() -> None:
+def test_sqs_fifo_message_id_is_kept_by_mirroring_but_changes_on_republishing() -> None:
     headers = {record_mapping.ORIGIN: b"source"}
     original = record_mapping.message_id(types_pb2.Record(), headers, b"source", 0, 7)
     assert record_mapping.message_id(types_pb2.Record(source_append_time_ms=1), headers, b"standby", 0, 7) == original

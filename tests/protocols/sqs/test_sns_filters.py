@@ -101,7 +101,7 @@ def test_invalid_filter_policy_is_rejected(policy: Any) -> None:
         accepts(policy, {})
 
 
-def test_filter_policy_may_reach_its_size_limits_but_nesting_is_restricted() -> None:
+def test_sns_filter_policy_is_accepted_at_its_size_limits_and_rejected_for_bad_nesting() -> None:
     assert accepts({"a": list(range(150)), **{key: [1] for key in "bcde"}}, dict.fromkeys("abcde", 1))
     with pytest.raises(BadPolicy, match="MessageBody"):
         compiled('{"a": {"b": [1]}}', may_nest=False)

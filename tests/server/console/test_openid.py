@@ -91,7 +91,7 @@ async def test_login_fails_for_mismatched_or_unverified_user_info(
 
 
 @pytest.mark.parametrize("user_info", [(503, {"error": "busy"}), (401, {}), (307, {}), (200, "a signed token")])
-async def test_an_outage_of_user_info_fails_only_logins_that_need_it_for_the_name(
+async def test_openid_user_info_outage_fails_a_login_only_if_the_id_token_lacks_the_user_name(
     scripted: Scripted, user_info: tuple[int, Any]
 ) -> None:
     scripted.user_info = user_info
@@ -168,7 +168,7 @@ async def test_concurrent_logins_at_a_hanging_provider_are_limited(scripted: Scr
 
 
 @pytest.mark.parametrize("page", ["https://other.test/", "//other.test", "#/" + "x" * 2000, "#/a b", ""])
-def test_a_login_returns_only_to_a_route_of_the_console(page: str) -> None:
+def test_console_login_discards_a_return_url_that_is_not_a_console_page(page: str) -> None:
     assert Attempt.new("issuer", CONSOLE, page).page == ""
     assert Attempt.decode(Attempt("secret", "issuer", CONSOLE, page).encode()).page == ""
 

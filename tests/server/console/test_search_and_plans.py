@@ -92,7 +92,9 @@ async def test_dead_letters_are_counted_by_cause_and_listed_in_pages(api: Api) -
     assert {(one["valueBytes"], one["message"]["record"]["value"]) for one in listed} == {(300_000, b64("xxx"))}
 
 
-async def test_drop_plan_removes_exactly_the_counted_dead_letters_or_none(cluster: LocalCluster, api: Api) -> None:
+async def test_applying_a_dry_run_drops_only_the_previewed_dead_letters_or_fails_as_outdated(
+    cluster: LocalCluster, api: Api
+) -> None:
     await api.topic("mails", *"0123")
     await api.park("mails", "mailer", "TEMPLATE", "", 2)
     dropping, redriving = await plan(api, drop=MAILER), await plan(api, redrive=MAILER)
@@ -112,7 +114,7 @@ async def test_drop_plan_removes_exactly_the_counted_dead_letters_or_none(cluste
     assert await api.causes("mails", "mailer") == {"OTHER: ": 2}
 
 
-async def test_plan_is_rejected_as_outdated_after_a_conflicting_change(api: Api) -> None:
+async def test_applying_a_console_dry_run_fails_as_outdated_after_a_conflicting_change(api: Api) -> None:
     await apply(api, await plan(api, createTopic={"name": "-mails", "partitions": 1, "settings": ["retention=7d"]}))
     described = (await api("Monitoring.DescribeSettings", topic="-mails"))["settings"]
     assert [one["name"] for one in described] == [one.name for one in TOPIC_SETTINGS]

@@ -133,7 +133,9 @@ async def test_cookies_stay_secure_behind_a_tls_terminating_proxy(home: Home, pa
     assert are_secure == [True] * 3  # the attempt, the session, and the attempt's deletion
 
 
-async def test_consumer_role_lands_on_the_topics_page_and_sees_its_roles(home: Home, page: Page) -> None:
+async def test_console_sso_user_with_the_consumer_role_lands_on_topics_and_sees_their_roles(
+    home: Home, page: Page
+) -> None:
     await asyncio.to_thread(home.done, "acl", "allow", "corp:carol@example.com", "write", "--topic", "receipts")
     refused = []
     page.on("response", lambda response: refused.append(response.url) if response.status == 403 else None)
@@ -156,7 +158,7 @@ async def test_consumer_role_lands_on_the_topics_page_and_sees_its_roles(home: H
     await expect(page.get_by_role("alert")).to_contain_text(re.compile("^corp:carol@"), use_inner_text=True)
 
 
-async def test_user_without_roles_is_shown_the_contact(page: Page) -> None:
+async def test_console_sso_user_without_roles_sees_the_account_page_with_a_support_contact(page: Page) -> None:
     await page.goto("/#/nodes/2")
     await log_in(page, "bob")
     await page.get_by_role("heading", name="Your account").wait_for()
@@ -164,7 +166,9 @@ async def test_user_without_roles_is_shown_the_contact(page: Page) -> None:
     await expect(page.get_by_role("definition")).to_have_text(["corp:bob@example.com", "staff", "none", "none"])
 
 
-async def test_logins_in_two_tabs_both_succeed_beside_other_cookies(home: Home, page: Page) -> None:
+async def test_console_sso_logins_in_two_tabs_both_succeed_despite_large_unrelated_cookies(
+    home: Home, page: Page
+) -> None:
     others = [{"name": f"other-{number}", "value": "x" * 3000, "url": console(home, 1)} for number in range(3)]
     await page.context.add_cookies(others)
     await page.goto("/")

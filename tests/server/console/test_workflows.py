@@ -25,7 +25,7 @@ __all__ = ["home"]
 pytestmark = pytest.mark.integration
 
 
-async def test_test_browser_starts_without_a_default_page(chromium: str) -> None:
+async def test_chromium_fixture_starts_without_loading_a_default_page(chromium: str) -> None:
     """Every other test would wait for that page to load."""
     async with async_playwright() as playwright:
         browser = await playwright.chromium.connect_over_cdp(chromium, timeout=TIMEOUT_MS)
@@ -239,7 +239,7 @@ async def test_console_reports_failed_nodes_and_offers_another_node(
 
 
 @pytest.mark.slow
-async def test_console_moves_a_replica_and_rejects_an_impossible_drain(page: Page, api: Api) -> None:
+async def test_console_moves_a_replica_and_refuses_a_node_drain_with_too_few_other_nodes(page: Page, api: Api) -> None:
     created = await api("Admin.CreateTopic", name="moving", partitions=1, replicationFactor=1)
     (holder,) = created["topic"]["partitions"][0]["replicas"]
     user = Visitor(page)

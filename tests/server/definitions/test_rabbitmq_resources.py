@@ -48,7 +48,7 @@ def states(cluster: FrontEndCluster, folder: Path, export: dict[str, Any], call:
     return [result.state.value for result in on_leader(cluster, apply_resources(call, resources, 13, **options))]
 
 
-def test_a_policy_that_would_change_an_existing_grpc_queue_is_not_created(
+def test_rabbitmq_import_reports_a_conflict_for_a_policy_matching_an_existing_grpc_queue(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
     call, topic = broker(cluster), admin_pb2.CreateTopicRequest(name="payments", partitions=1)
@@ -58,7 +58,7 @@ def test_a_policy_that_would_change_an_existing_grpc_queue_is_not_created(
     assert states(cluster, tmp_path, {"policies": policies}, call, dry_run=True) == ["missing", "different"]
 
 
-def test_policy_import_fails_if_its_exempting_policy_could_not_be_created(
+def test_rabbitmq_policy_import_fails_if_a_higher_priority_policy_could_not_be_created(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
     async def call(method: AnyMethod, request: Any) -> Any:
@@ -70,7 +70,7 @@ def test_policy_import_fails_if_its_exempting_policy_could_not_be_created(
     assert states(cluster, tmp_path, {"policies": policies}, call) == ["failed", "failed"]
 
 
-def test_an_imported_password_does_not_gain_the_permissions_of_an_existing_name(
+def test_rabbitmq_import_reports_a_conflict_for_a_user_whose_name_already_has_acls(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
     call, rule = broker(cluster), Rule("backup", Resource.CLUSTER, "*", int(Operation.WRITE))

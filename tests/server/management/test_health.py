@@ -17,7 +17,7 @@ from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import admin_pb2
 
 
-def test_the_quorum_check_counts_the_metadata_and_all_processes_of_the_host() -> None:
+def test_quorum_critical_check_fails_if_stopping_the_host_loses_metadata_or_queue_quorum() -> None:
     sim = SimCluster(Plan(0, 3, 3, heartbeat_ms=200, election_ms=2_000, processes=2))
 
     def core_of(node: int) -> NodeCore:

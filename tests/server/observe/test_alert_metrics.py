@@ -8,7 +8,7 @@ from tests.node.controller.nodes import running
 from tests.support.observe.alerts import read
 
 
-def test_suspect_and_halted_replicas_are_counted_on_their_node() -> None:
+def test_node_metrics_count_its_halted_replicas_and_those_that_may_have_lost_writes() -> None:
     with running() as cluster:
         group = cluster.create_topic("orders").partitions[0].group
         node = next(number for number in cluster.nodes if number != cluster.leader())

@@ -19,7 +19,7 @@ def behind(me, metadata, orders, down=(), catch_up=None):
     return (catch_up or CatchUp()).behind(me, IMAGE, NODES, notices, lambda node: DOWN_AFTER_S * (node in down))
 
 
-def test_exactly_one_node_is_unready_while_any_replica_lags():
+def test_exactly_one_node_fails_its_readiness_check_while_any_replica_is_out_of_sync():
     for metadata, orders in product(SETS, SETS):
         unready = [node for node in NODES if behind(node, metadata, orders)]
         assert len(unready) == (metadata != NODES or orders != NODES)
@@ -31,7 +31,7 @@ def test_no_node_is_unready_merely_because_another_is_down():
         assert [behind(node, (1, 2), in_sync, down=[3]) for node in (1, 2)] == [0, 0]
 
 
-def test_leaderless_partition_affects_readiness_only_after_a_start():
+def test_leaderless_partition_fails_readiness_only_until_the_node_first_catches_up():
     catch_up = CatchUp()
     assert behind(3, NODES, (), catch_up=catch_up) == 1
     assert behind(3, NODES, NODES, catch_up=catch_up) == 0

@@ -16,7 +16,7 @@ def reasons(state: NodeState) -> list[str]:
     return [f"{name}: {said}" for name, well, said in ready(state).findings if not well]
 
 
-def test_a_node_that_serves_is_live_and_ready() -> None:
+def test_healthy_node_passes_liveness_and_readiness_and_lists_each_check_as_ok() -> None:
     assert live(WELL).is_well
     assert ready(WELL).is_well
     assert str(ready(WELL)) == (
@@ -60,7 +60,9 @@ def test_starting_node_lists_every_reason_that_it_is_not_ready() -> None:
         ),
     ],
 )
-def test_each_problem_fails_readiness_but_not_liveness(state: NodeState, reason: str) -> None:
+def test_node_that_is_starting_stopping_leaderless_or_stalled_is_live_but_not_ready(
+    state: NodeState, reason: str
+) -> None:
     assert reasons(state) == [reason]
     assert not ready(state).is_well
     assert live(state).is_well
@@ -76,7 +78,7 @@ def test_readiness_lists_halted_replicas_with_advice() -> None:
     ]
 
 
-def test_a_slow_sync_is_not_a_hanging_disk() -> None:
+def test_node_stays_ready_while_a_slow_disk_sync_is_within_the_sync_timeout() -> None:
     assert ready(replace(WELL, busy_s=SYNC_TIMEOUT_S)).is_well
 
 

@@ -130,7 +130,7 @@ def test_prometheus_parser_reads_counters_gauges_and_histograms() -> None:
     ]
 
 
-def test_metrics_render_in_catalog_order_and_omit_unread_ones() -> None:
+def test_metrics_render_in_declaration_order_and_omit_those_without_a_value() -> None:
     readings = Readings()
     for metric in reversed(CATALOGUE):
         if metric.kind is Kind.HISTOGRAM:

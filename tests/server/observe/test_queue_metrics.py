@@ -142,14 +142,14 @@ def test_ack_counter_does_not_double_count_after_a_leader_change(cluster: Cluste
         assert acked(cluster) == total
 
 
-def test_summed_counter_does_not_drop_when_a_replica_is_removed_or_reset() -> None:
+def test_counter_metric_summed_over_replicas_never_drops_when_one_is_removed_or_reset() -> None:
     one, two = GroupId(1), GroupId(2)
     total = Sum()
     readings: list[dict[GroupId, int]] = [{one: 3, two: 1}, {one: 4}, {one: 4, two: 0}, {one: 1, two: 2}, {}]
     assert [total.read(counted) for counted in readings] == [4, 5, 5, 8, 8]
 
 
-def test_records_not_yet_loaded_by_a_queue_are_counted_as_unseen(cluster: Cluster) -> None:
+def test_queue_metrics_count_records_as_unseen_before_any_consumer_receives(cluster: Cluster) -> None:
     async def produce(client: Client) -> None:
         async with client:
             await client.queues.set_group(TOPIC, GROUP)
@@ -218,7 +218,7 @@ def _forget_what_was_closed(group: QueueGroup) -> None:
 
 
 @pytest.mark.parametrize("damage", [_lose_one, _have_one_twice, _forget_what_was_closed])
-def test_record_in_no_state_or_two_counts_as_a_violation_on_each_replica(
+def test_violation_metric_counts_each_queue_replica_with_a_record_in_no_state_or_two(
     cluster: Cluster, damage: Callable[[QueueGroup], None]
 ) -> None:
     cluster.run(work(cluster.client(), QueueSettings(lease_ms=3_600_000)))

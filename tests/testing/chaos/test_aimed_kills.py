@@ -71,7 +71,7 @@ def message_7(topic: str = "orders", group: str = "billing") -> list[Span]:
     return [Span(topic, 0, 7, 8, group=group)]
 
 
-async def test_a_trigger_fires_once_and_only_for_its_moment_topic_and_group(scene: Scene) -> None:
+async def test_chaos_kill_trigger_fires_once_and_only_for_its_event_topic_and_group(scene: Scene) -> None:
     trigger = Trigger("acknowledged", "orders", [scene.pid], group="billing")
     scene.files.arm(trigger)
     assert scene.first.observe(scene.worker, "delivered", message_7()) is None
@@ -84,14 +84,14 @@ async def test_a_trigger_fires_once_and_only_for_its_moment_topic_and_group(scen
 
 
 @pytest.mark.parametrize(("moment", "kind"), [("received", "delivered"), ("acknowledging", "acknowledged")])
-async def test_a_bystander_in_the_same_group_does_not_fire_a_trigger(scene: Scene, moment, kind) -> None:
+async def test_chaos_kill_trigger_ignores_a_non_target_consumer_in_the_same_group(scene: Scene, moment, kind) -> None:
     scene.files.arm(Trigger(moment, None, [scene.pid]))
     assert scene.first.observe(scene.bystander, kind, message_7()) is None
     assert scene.first.observe(scene.worker, kind, message_7()) is not None
     assert [event.pid for event in scene.files.events() if event.fired] == [scene.pid]
 
 
-async def test_a_commit_that_acknowledges_no_record_does_not_fire_a_trigger(scene: Scene) -> None:
+async def test_chaos_kill_trigger_ignores_an_offset_commit_that_covers_no_new_record(scene: Scene) -> None:
     scene.second.observe(scene.bystander, "delivered", [Span("orders", 0, 0, 20)])
     scene.second.observe(scene.worker, "delivered", [Span("orders", 0, 8, 20)])
     scene.second.observe(scene.worker, "committed", [Span("orders", 1, 4, 5, group="billing")])
@@ -102,7 +102,7 @@ async def test_a_commit_that_acknowledges_no_record_does_not_fire_a_trigger(scen
     assert scene.first.observe(scene.worker, "committed", [advance]) is not None
 
 
-def test_a_source_port_has_no_owner_for_another_destination() -> None:
+def test_socket_owner_lookup_finds_the_client_process_only_if_both_ports_match() -> None:
     with (
         socket.create_server((HOST, 0)) as listener,
         client_process(port := listener.getsockname()[1]) as (pid, source),
@@ -113,7 +113,7 @@ def test_a_source_port_has_no_owner_for_another_destination() -> None:
 
 @needs_toxiproxy
 @pytest.mark.integration
-async def test_a_relayed_proxy_keeps_the_source_port_and_refuses_when_disabled(tmp_path: Path) -> None:
+async def test_chaos_proxy_keeps_the_clients_source_port_and_refuses_connections_when_disabled(tmp_path: Path) -> None:
     async def tell_port(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(await reader.readline() + b"%d" % writer.get_extra_info("peername")[1])
         writer.close()
@@ -169,7 +169,7 @@ def beside_a_bystander(protocol: str, *faults: dict[str, object]) -> Experiment:
 @pytest.mark.integration
 @pytest.mark.parametrize("is_proxied", [False, pytest.param(True, marks=needs_toxiproxy)])
 @pytest.mark.parametrize("protocol", SOURCES)
-async def test_each_moment_fires_on_a_message_that_the_target_held(
+async def test_chaos_kills_on_receive_and_around_ack_fire_on_the_target_consumers_own_messages(
     tmp_path: Path, protocol: str, is_proxied: bool
 ) -> None:
     kills = [{"process": "worker", "when": moment} for moment in ("acknowledging", "acknowledged", "received")]
@@ -187,7 +187,7 @@ async def test_each_moment_fires_on_a_message_that_the_target_held(
 
 @pytest.mark.slow
 @pytest.mark.integration
-async def test_a_kill_without_a_process_is_aimed_at_each_consumer_in_turn(tmp_path: Path) -> None:
+async def test_chaos_kill_trigger_that_names_no_process_kills_each_consumer_in_turn(tmp_path: Path) -> None:
     plan = beside_a_bystander("grpc", {"when": "acknowledging", "at": 2.9})
     _, verdict, _ = await short_runs.run(plan, tmp_path)
     assert [fault["evidence"]["call"]["process"] for fault in verdict.faults] == ["worker.1", "bystander.1"]

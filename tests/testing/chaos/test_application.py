@@ -79,7 +79,7 @@ def test_application_that_recovers_passes_the_experiment() -> None:
     assert 0 < found.figures["application"]["queue tasks"]["unobserved_s"] <= 2.0
 
 
-def test_a_report_describes_properties_without_their_ids() -> None:
+def test_chaos_check_descriptions_do_not_start_with_an_internal_property_id() -> None:
     assert [check.name for check in all_checks(Bounds()) if re.match(r"[A-Z]\d", check.description)] == []
 
 
@@ -126,7 +126,7 @@ def test_dead_letters_do_not_count_as_application_progress() -> None:
 
 
 @pytest.mark.parametrize(("hits", "level"), [(2, Level.INVALID), (3, Level.PASS)])
-def test_chaos_run_is_invalid_if_a_repeating_fault_has_too_few_hits(hits: int, level: Level) -> None:
+def test_chaos_run_is_invalid_if_a_repeating_fault_fires_fewer_times_than_required(hits: int, level: Level) -> None:
     kills = "faults: [{fault: application, when: received, repeat: {end: 9, lasts: [1, 1], pause: [1, 1], hits: 3}}]"
     assert judge(parse(TEXT + kills, source="x"), recorded(), [FIRED | {"repeat_of": 0}] * hits).level is level
 
@@ -204,7 +204,9 @@ def is_alive(pid: int) -> bool:
         return False
 
 
-async def test_signals_reach_the_children_and_a_killed_process_is_revived(environment: Environment) -> None:
+async def test_chaos_app_pause_and_kill_reach_child_processes_and_the_app_can_be_restarted(
+    environment: Environment,
+) -> None:
     worker = ApplicationProcess("worker.1", ["sh", "-c", "sleep 600 & echo ${WORD} $!; wait"], environment)
     worker.start()
     printed = asyncio.create_task(worker.printed("ready"))

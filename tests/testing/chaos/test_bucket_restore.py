@@ -30,7 +30,9 @@ GOOD = History(committed={0: 10, 2: 99}, aborted={1}, received=set(WHOLE), lost_
         ({"acknowledged": {WHOLE[0]: 20}, "received_after": {WHOLE[0]}}, ["two intervals"]),
     ],
 )
-def test_bucket_restore_verdict_names_each_violation(changes: dict[str, Any], expected: list[str]) -> None:
+def test_bucket_restore_experiment_reports_partial_aborted_duplicate_or_stale_data(
+    changes: dict[str, Any], expected: list[str]
+) -> None:
     violations = replace(GOOD, **changes).violations()
     assert all(word in violation for word, violation in zip(expected, violations, strict=True)), violations
 

@@ -26,7 +26,7 @@ def test_the_readme_starts_with_the_five_experiments_to_run_first() -> None:
     assert set(catalog.FIRST) <= set(experiment.available())
 
 
-def test_list_names_the_first_five_and_shows_a_users_text_as_it_is(
+def test_chaos_list_shows_five_starter_experiments_first_and_prints_markup_literally(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -15,7 +15,7 @@ from raftmq.testing.history.jsonl_recorder import Recorder
 from tests.testing.chaos.fake_arena import N1
 
 
-async def test_cluster_monitor_observes_a_leader_that_responds_slowly(
+async def test_chaos_monitor_identifies_a_partition_leader_that_takes_two_seconds_to_respond(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leaders: asyncio.Queue[int | None] = asyncio.Queue()

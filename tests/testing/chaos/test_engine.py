@@ -143,7 +143,7 @@ async def test_faults_overlap_unless_one_at_a_time_is_set(tmp_path: Path, one_at
 
 
 @pytest.mark.parametrize(("outcomes", "runs"), [([True] * 9, 3), ([True, False] + [True] * 9, 2)])
-async def test_fault_repeats_until_it_reaches_its_hit_count_or_misses(
+async def test_repeating_chaos_fault_stops_at_its_required_count_or_when_it_fails_to_fire(
     tmp_path: Path, outcomes: list[bool], runs: int
 ) -> None:
     repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"
@@ -159,7 +159,7 @@ async def test_fault_repeats_until_it_reaches_its_hit_count_or_misses(
     assert len(run.log) == runs
 
 
-async def test_a_repeating_fault_whose_turn_comes_after_the_end_still_runs_once(tmp_path: Path) -> None:
+async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactly_once(tmp_path: Path) -> None:
     repeat = "{end: 9, lasts: [1, 1], pause: [1, 1]}"
     text = f"name: x\nshows: y\none_at_a_time: true\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]"
     plan = parse(text, source="x")

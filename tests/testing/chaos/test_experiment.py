@@ -186,7 +186,7 @@ def test_a_cluster_too_small_for_a_fault_is_refused(fault: str, fewest: int) -> 
         parse(text.format(fewest - 1, fault), source="x")
 
 
-def test_each_cut_shape_cuts_a_link_in_its_smallest_allowed_cluster() -> None:
+def test_each_network_partition_shape_blocks_a_link_at_its_minimum_cluster_size() -> None:
     for shape in ("isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"):
         plan = Cut.model_validate({"fault": "cut", "shape": shape, "at": 1})
         fewest = plan.fewest_nodes(3)

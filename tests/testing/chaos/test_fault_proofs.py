@@ -142,7 +142,9 @@ async def test_fault_without_an_effect_is_not_reported_as_fired(plan: dict[str, 
 
 
 @pytest.mark.parametrize("plan", BARE, ids=_id)
-async def test_fallback_fault_without_an_effect_is_not_reported_as_fired(plan: dict[str, Any], tmp_path: Path) -> None:
+async def test_chaos_fault_without_toxiproxy_is_not_reported_as_fired_if_it_had_no_effect(
+    plan: dict[str, Any], tmp_path: Path
+) -> None:
     async with fake_arena.arena(tmp_path, proxied=False) as (arena, done):
         fault = of(plan, arena)
         await once(fault)
@@ -158,7 +160,9 @@ async def test_network_fault_on_an_already_dead_link_has_not_fired(plan: dict[st
         assert not fault.proof.fired, fault.proof.evidence
 
 
-async def test_drain_fault_on_an_empty_node_has_not_fired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_drain_fault_is_not_reported_as_fired_on_a_node_without_replicas(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with fake_arena.arena(tmp_path, nodes=4) as (arena, _):
         monkeypatch.setattr(arena.admin, "list_replicas", AsyncMock(return_value=[]))
         monkeypatch.setattr(arena.admin, "wait", AsyncMock(return_value=SimpleNamespace(state="done")))
@@ -168,7 +172,7 @@ async def test_drain_fault_on_an_empty_node_has_not_fired(tmp_path: Path, monkey
         assert not fault.proof.fired
 
 
-async def test_starve_fault_on_a_dead_process_has_not_fired(tmp_path: Path) -> None:
+async def test_cpu_starvation_fault_is_not_reported_as_fired_on_a_dead_node(tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
         fault = of({"fault": "starve"}, arena)
         await once(fault)
@@ -190,11 +194,13 @@ async def test_second_crash_point_on_the_same_node_is_rejected(tmp_path: Path) -
     ("starts", "outlived"),
     [({0: 6, 1: 0, 3: 9}, True), ({0: 6, 1: 9, 3: 8}, False), ({0: 6, 1: 9}, False), ({}, False)],
 )
-def test_outlive_fault_needs_every_log_start_past_the_nodes_log_end(starts: dict[int, int], outlived: bool) -> None:
+def test_outage_outlasts_retention_only_if_every_log_start_passes_the_nodes_log_end(
+    starts: dict[int, int], outlived: bool
+) -> None:
     assert cluster._is_outlived({0: 5, 3: 8}, starts) is outlived
 
 
-def test_proof_tests_cover_every_fault_class() -> None:
+def test_every_chaos_fault_class_is_covered_by_the_tests_of_faults_without_effect() -> None:
     every = {
         crash_points.DieAtWriteFault,
         *faults._CLASSES.values(),

@@ -10,7 +10,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.topology import Launcher
 
 
-def test_launcher_applies_settings_to_one_node_only(tmp_path: Path) -> None:
+def test_chaos_node_launcher_applies_extra_environment_and_arguments_to_one_node_only(tmp_path: Path) -> None:
     launcher = Launcher(tmp_path / "launch", "/bin/echo")
     launcher.set(NodeId(2), ["export SHOWN=two", 'set -- "$@" "$SHOWN"'])
     arguments = ["-m", "raftmq", "serve", "--node"]

@@ -90,7 +90,7 @@ def test_fault_layer_passes_peer_up_and_peer_lost_events(layer: FaultyReceiver, 
     assert heard.numbers == [-1, -2]
 
 
-def test_fault_layer_drops_frames_only_from_the_marked_node(
+def test_fault_injector_drops_peer_frames_only_from_the_blocked_node_until_unblocked(
     layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     cells.mark(Order.DROP_FROM, [2], True)

@@ -58,7 +58,9 @@ BATCHES: list[tuple[str, Sequence[WriteOp], set[Write]]] = [
 
 
 @pytest.mark.parametrize(("ops", "brings"), [batch[1:] for batch in BATCHES], ids=[batch[0] for batch in BATCHES])
-def test_crash_injector_classifies_the_writes_in_a_batch(ops: Sequence[WriteOp], brings: set[Write]) -> None:
+def test_crash_injector_detects_the_kinds_of_raft_writes_in_a_storage_batch(
+    ops: Sequence[WriteOp], brings: set[Write]
+) -> None:
     assert {write for write in Write if group_of(write, ops, [OLD]) is not None} == brings
     assert all(group_of(write, ops, [OLD]) == GROUP for write in brings)
 
@@ -119,7 +121,7 @@ def test_crash_injector_does_nothing_when_no_crash_point_is_set(cells: Frames) -
     ("order", "term", "synced"),
     [(Order.DIE_BEFORE_WRITE, 2, 1), (Order.DIE_BEFORE_SYNC, 3, 1), (Order.DIE_AFTER_SYNC, 3, 2)],
 )
-def test_crash_injector_crashes_at_the_chosen_point_of_the_second_vote(
+def test_crash_injector_crashes_before_write_before_sync_or_after_sync_of_the_nth_vote(
     cells: Frames, order: Order, term: int, synced: int
 ) -> None:
     node = Node(cells)

@@ -25,7 +25,7 @@ def acknowledged(begin_s: float, count: int, took_ms: int, first_op: int) -> Eve
     return [event for row in rows for event in row]
 
 
-def test_figures_report_when_p99_latency_recovered_after_a_fault() -> None:
+def test_chaos_report_gives_the_time_until_p99_latency_recovered_after_a_fault() -> None:
     events = of(
         history(
             acknowledged(1.9, 2, 900, 5000),  # they waited for connections
@@ -41,12 +41,12 @@ def test_figures_report_when_p99_latency_recovered_after_a_fault() -> None:
     assert told["p99_back_after_s"] == 4.5
 
 
-def test_figures_have_no_recovery_time_if_latency_stays_high() -> None:
+def test_chaos_report_gives_no_recovery_time_if_p99_latency_stays_high() -> None:
     events = of(history(acknowledged(4, 100, 30, 1), fault(6 * SECOND, 8 * SECOND), acknowledged(9, 300, 900, 1001)))
     assert verdict.latencies(events)["p99_back_after_s"] is None
 
 
-def test_operations_during_overlapping_faults_are_counted_once() -> None:
+def test_chaos_report_counts_an_operation_during_two_overlapping_faults_once() -> None:
     later = [event | {"fault": 1} for event in fault(15, 40)]
     events = of(
         history(fault(10, 20), later, *(send(i, i, t=i, until=50, offset=i) for i in range(5, 45)), poll(0, 1, t=30))
@@ -55,12 +55,12 @@ def test_operations_during_overlapping_faults_are_counted_once() -> None:
     assert verdict.count_in_faults(events, events.polls.time) == 1
 
 
-def test_figures_report_resource_usage_before_and_after_the_faults() -> None:
+def test_chaos_report_gives_each_nodes_first_and_last_thread_file_and_memory_usage() -> None:
     events = of(history(resources(1, 5), resources(1, 900, threads=24, memory=200 << 20)))
     assert verdict.resources(events) == {"1": [[20, 50, 85], [24, 50, 200]]}
 
 
-def test_machine_stall_time_is_summed_over_an_interval() -> None:
+def test_chaos_host_stall_time_sums_event_loop_lag_and_cpu_wait_within_an_interval() -> None:
     events = of(history(machine(2 * SECOND, lag=300_000, waited=100_000), machine(9 * SECOND, lag=0, waited=500_000)))
     assert events.stalled_s(0, 10 * SECOND) == 0.8
     assert events.stalled_s(0, 5 * SECOND) == 0.3

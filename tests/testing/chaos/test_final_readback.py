@@ -17,7 +17,7 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.testing.chaos import fake_arena
 
 
-async def test_final_readback_follows_a_log_start_that_retention_advances(
+async def test_chaos_final_replica_read_retries_further_on_when_retention_moves_the_log_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
@@ -40,7 +40,7 @@ async def test_final_readback_follows_a_log_start_that_retention_advances(
     assert asked == [100, 300]
 
 
-def test_a_reader_has_caught_up_if_only_a_transaction_marker_is_left() -> None:
+def test_chaos_consumer_lag_is_zero_if_only_a_transaction_marker_is_unread() -> None:
     async def ask(client: Client) -> list[int]:
         async with client:
             async with client.transaction("writer") as transaction:
@@ -55,7 +55,7 @@ def test_a_reader_has_caught_up_if_only_a_transaction_marker_is_left() -> None:
 
 
 @pytest.mark.parametrize(("backlogs", "left"), [([9, 5, 1, 0, 7], [7]), ([9, 5, 6, 0], [0])])
-async def test_drain_wait_continues_while_the_backlog_shrinks(
+async def test_chaos_run_waits_for_consumers_past_the_timeout_only_while_the_backlog_shrinks(
     monkeypatch: pytest.MonkeyPatch, backlogs: list[int], left: list[int]
 ) -> None:
     remaining = list(backlogs)

@@ -31,7 +31,9 @@ def producing(keys: str, rest: str = "") -> Experiment:
 
 
 @pytest.mark.parametrize(("rate", "multiple"), [("200", None), ("max", 1), ("0.67x max", 0.67), ("10x max", 10)])
-def test_a_rate_is_a_number_or_a_multiple_of_the_capacity(rate: str, multiple: float | None) -> None:
+def test_chaos_produce_rate_parses_as_a_number_or_a_multiple_of_max_throughput(
+    rate: str, multiple: float | None
+) -> None:
     plan = producing(f"rate: {rate}")
     assert cast(Produce, plan.workloads[0]).multiple == multiple
     assert Experiment.model_validate_json(plan.model_dump_json()) == plan
@@ -44,12 +46,12 @@ def test_an_invalid_rate_is_rejected_with_its_key(rate: str) -> None:
     assert [problem.partition(":")[0] for problem in rejected.value.problems] == ["workloads[0].rate"]
 
 
-def test_a_separate_topic_must_not_be_one_of_the_experiments_own() -> None:
+def test_chaos_produce_workload_rejects_a_topic_name_reserved_by_the_engine() -> None:
     with pytest.raises(ExperimentError, match="'burst'"):
         producing("topic: burst")
 
 
-def test_an_overload_offers_more_and_keeps_more_in_flight_than_the_measurement() -> None:
+def test_chaos_load_at_3x_max_triples_the_measured_rate_and_the_in_flight_window() -> None:
     pace = MeasuredRate(3)
     window = pace.window(10)
     assert (pace.offered, pace.expected) == (math.inf, 0)
@@ -58,7 +60,7 @@ def test_an_overload_offers_more_and_keeps_more_in_flight_than_the_measurement()
     assert pace.window(10) >= 3 * window
 
 
-async def test_a_partition_without_acknowledgements_does_not_hold_up_the_others(tmp_path: Path) -> None:
+async def test_chaos_producer_keeps_sending_to_other_partitions_when_one_never_acks(tmp_path: Path) -> None:
     class HalfAvailable:
         async def enqueue_batch(self, _records: object, partition: int) -> asyncio.Future[Any]:
             sent[partition] += 1
@@ -78,7 +80,7 @@ async def test_a_partition_without_acknowledgements_does_not_hold_up_the_others(
     assert sent[0] == pace.window(2)
 
 
-async def test_a_measurement_far_below_the_previous_one_is_repeated(
+async def test_chaos_throughput_measurement_is_retried_if_far_below_the_previous_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftmq.testing.chaos.workloads.runner.WARM_UP_S", 0)
@@ -87,13 +89,13 @@ async def test_a_measurement_far_below_the_previous_one_is_repeated(
     assert await WorkloadRunner(load).measure() == 500
 
 
-def test_the_values_of_each_process_are_indexed_in_an_array_of_their_own() -> None:
+def test_chaos_history_indexes_far_apart_values_of_load_processes_in_compact_arrays() -> None:
     events = of(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
     assert [events.sent_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
     assert sum(map(len, events.row_of.values())) == 7
 
 
-def test_a_separate_topic_needs_no_consumer_but_must_keep_its_records() -> None:
+def test_chaos_load_only_topic_is_exempt_from_the_delivery_check_but_not_the_loss_check() -> None:
     main = client("a"), send(1, 10, t=1, until=2, offset=0), poll(0, 10, t=3), final(10)
     sent = send(2, 11, 12, t=1, until=2, offset=0, partition="load/0")
     stored = [event | {"partition": "load/0"} for event in final(11, 12)]
@@ -109,7 +111,7 @@ async def process_id(_runner: WorkloadRunner) -> int:
 
 
 @pytest.mark.integration
-async def test_a_load_process_that_dies_is_reported(tmp_path: Path) -> None:
+async def test_killed_chaos_load_generator_process_raises_an_error_with_its_exit_code(tmp_path: Path) -> None:
     history_file = tmp_path / "history.jsonl"
     workloads = Workloads(producing("rate: 1"), 1, Load("", "records", 1, Recorder(history_file)), history_file)
     try:
@@ -126,7 +128,7 @@ async def test_a_load_process_that_dies_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.integration
-async def test_a_run_under_overload_keeps_its_schedule_and_counts_its_elections(tmp_path: Path) -> None:
+async def test_chaos_run_with_a_leader_kill_at_4x_max_load_passes_and_counts_elections(tmp_path: Path) -> None:
     text = """
 name: overload
 shows: The engine keeps up.

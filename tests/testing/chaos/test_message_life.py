@@ -42,7 +42,7 @@ def billing(time_ns: int, kind: EventKind, offset: int, text: str = "", fired: M
     return MessageEvent(time_ns, kind, "orders", 0, offset, offset + 1, text, "billing", pid=10, fired=fired)
 
 
-async def test_message_timeline_follows_the_message_named_by_the_failed_check() -> None:
+async def test_chaos_failure_timeline_traces_the_message_that_the_failed_check_names() -> None:
     events = [
         billing(1, "delivered", 0, "order a-1"),
         billing(2, "acknowledged", 0, fired="acknowledged"),
@@ -58,7 +58,7 @@ async def test_message_timeline_follows_the_message_named_by_the_failed_check() 
         assert [time for time, _ in life.steps] == times
 
 
-async def test_the_life_of_a_message_omits_the_calls_and_kills_of_another_group() -> None:
+async def test_chaos_failure_timeline_omits_commits_and_kills_of_another_consumer_group() -> None:
     events = [
         billing(1, "delivered", 0, "order a-1"),
         MessageEvent(2, "delivered", "orders", 0, 0, 1, pid=20),
@@ -69,7 +69,7 @@ async def test_the_life_of_a_message_omits_the_calls_and_kills_of_another_group(
     assert life.steps == [(1, "delivered to worker.1"), (5, "worker.1 killed"), (5, "never acknowledged")]
 
 
-def test_message_timeline_picks_an_uncommitted_record_first() -> None:
+def test_chaos_failure_timeline_prefers_a_delivered_but_uncommitted_record() -> None:
     events = [
         MessageEvent(1, "delivered", "orders", 0, 0, 3),
         MessageEvent(2, "committed", "orders", 0, 1, 2, fired="acknowledged"),
@@ -95,13 +95,15 @@ def resuming(after_s: int, *, killed: bool, member: str = "worker.1") -> Verdict
 @pytest.mark.parametrize(
     ("after_s", "killed", "level"), [(74, True, Level.PASS), (76, True, Level.FAIL), (46, False, Level.FAIL)]
 )
-def test_only_a_killed_consumers_session_extends_the_resume_deadline(after_s: int, killed: bool, level: Level) -> None:
+def test_chaos_resume_deadline_grows_by_the_session_timeout_only_for_a_killed_consumer(
+    after_s: int, killed: bool, level: Level
+) -> None:
     verdict = resuming(after_s, killed=killed)
     assert verdict.level is level
     assert ("45 s" in verdict.figures["application"]["group audit"]["takeover"]) is killed
 
 
-def test_the_kill_of_a_bystander_does_not_extend_the_time_to_resume() -> None:
+def test_chaos_resume_deadline_is_not_extended_by_killing_an_unrelated_process() -> None:
     assert resuming(46, killed=True, member="auditor.1").level is Level.FAIL
 
 
@@ -124,7 +126,7 @@ async def test_application_commands_resolve_on_the_users_path_first(
 
 
 @pytest.mark.parametrize("keys", ["when: received, manner: pause", "when: received, after_output: x", "topic: orders"])
-def test_when_trigger_is_valid_only_for_a_plain_kill(keys: str) -> None:
+def test_chaos_experiment_rejects_when_with_pause_or_after_output_and_topic_without_when(keys: str) -> None:
     with pytest.raises(ExperimentError, match=r"faults\[0\].*'when'"):
         parse(f"{TEXT}faults: [{{fault: application, at: 1, {keys}}}]", source="x")
 

@@ -83,7 +83,7 @@ def test_power_loss_keeps_synced_overwrites(cells: Shim, table: Synced, data: Pa
     assert (data / "marker").read_text() == "XYcd"
 
 
-def test_shim_counts_overwrites_that_it_cannot_revert(cells: Shim, data: Path) -> None:
+def test_power_loss_shim_counts_an_unsynced_overwrite_that_it_cannot_revert(cells: Shim, data: Path) -> None:
     run_with(
         cells,
         opened(data / "a", "os.O_WRONLY | os.O_CREAT") + "os.pwrite(f, b'abcd', 0); os.fsync(f); os.pwrite(f, b'X', 0)",

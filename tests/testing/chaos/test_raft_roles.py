@@ -117,7 +117,7 @@ def test_follower_target_holds_a_replica_and_majority_includes_the_leader(nodes:
 
 
 @pytest.mark.parametrize("role", [*GROUP_OF_ROLE, "follower"])
-def test_a_fault_that_hit_its_role_passes(nodes: Nodes, role: str) -> None:
+def test_chaos_run_passes_if_a_fault_hit_a_node_that_had_the_targeted_raft_role(nodes: Nodes, role: str) -> None:
     assert verdict(nodes.aim(role)).level is Level.PASS
 
 
@@ -138,7 +138,7 @@ def test_role_tracker_drops_a_leader_whose_process_ended(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("role", GROUP_OF_ROLE)
-def test_fault_that_hit_a_replaced_leader_makes_the_run_invalid(nodes: Nodes, role: str) -> None:
+def test_chaos_run_is_invalid_if_the_targeted_leader_was_replaced_before_the_fault(nodes: Nodes, role: str) -> None:
     proof = nodes.aim(role)
     (successor, *_) = set(nodes.nodes) - set(proof.nodes)
     nodes.log(successor, "began", GROUP_OF_ROLE[role], 2)
@@ -148,7 +148,7 @@ def test_fault_that_hit_a_replaced_leader_makes_the_run_invalid(nodes: Nodes, ro
     assert says(found.reasons[0], "was-hit-but-node-led", leader=successor)
 
 
-def test_fault_that_hit_a_newly_elected_follower_makes_the_run_invalid(nodes: Nodes) -> None:
+def test_chaos_run_is_invalid_if_the_targeted_follower_became_leader_before_the_fault(nodes: Nodes) -> None:
     proof = nodes.aim("follower")
     (node,) = proof.nodes
     nodes.log(node, "began", 1, 2)
@@ -156,7 +156,7 @@ def test_fault_that_hit_a_newly_elected_follower_makes_the_run_invalid(nodes: No
     assert says(verdict(proof).reasons[0], "node-was-not-follower", hit=node, group="records/0")
 
 
-def test_role_of_a_killed_leader_comes_from_its_own_last_log_lines(nodes: Nodes) -> None:
+def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_leader(nodes: Nodes) -> None:
     proof = nodes.aim("leader")
     nodes.pids[2] = None
     nodes.log(1, "began", 1, 2)
@@ -166,7 +166,7 @@ def test_role_of_a_killed_leader_comes_from_its_own_last_log_lines(nodes: Nodes)
     assert says(verdict(proof).reasons[0], "had-no-leader-when-node", group="records/0", hit=2)
 
 
-def test_fault_without_proof_of_its_target_role_makes_the_run_invalid() -> None:
+def test_chaos_run_is_invalid_without_evidence_that_a_leader_fault_hit_the_leader() -> None:
     found = judge(parse(TEXT, source="x"), of(history(*good())), [FIRED | {"role": "leader"}])
     assert found.level is Level.INVALID
     assert says(found.reasons[0], "there-is-no-evidence-that-target", fault="leader")
@@ -186,7 +186,7 @@ async def test_fault_on_the_leader_waits_for_an_election(nodes: Nodes, monkeypat
 @pytest.mark.parametrize(
     "plan", [{"fault": "cut"}, {"fault": "disturb", "toxic": "reset_peer", "links": "target"}], ids=["cut", "disturb"]
 )
-async def test_election_during_the_first_probe_makes_the_run_invalid(
+async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_is_set_up(
     plan: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with fake_arena.arena(tmp_path) as (world, _):

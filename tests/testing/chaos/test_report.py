@@ -16,7 +16,7 @@ from tests.testing.history.events import P, good, history, observe, send
 FAULT = FIRED | {"name": "kill <node> 1", "evidence": {"killed": {"1": 77}}}
 
 
-def test_chart_buckets_count_sends_by_completion_time() -> None:
+def test_chaos_chart_counts_acked_failed_and_unknown_sends_per_completion_time_bucket() -> None:
     found = charts.buckets(of(history(*good())), 50)
     assert [bucket.acknowledged for bucket in found[:3]] == [3, 0, 1]
     assert (found[1].unknown, found[1].failed) == (1, 2)
@@ -27,22 +27,22 @@ def test_empty_chart_bucket_has_no_percentile() -> None:
     assert charts.Bucket().percentile(0.5) is None
 
 
-def test_leadership_span_ends_when_the_node_stops_reporting_it() -> None:
+def test_chaos_chart_ends_a_leadership_bar_when_the_node_last_reported_being_leader() -> None:
     said = [*observe(1, 10, term=3), *observe(1, 500, term=3), {"t": 900, "f": "observe", "node": 1, "leads": {}}]
     assert charts.leadership(of(said)) == {P: [Span(10, 500, 1, 3)]}
 
 
-def test_leadership_span_of_a_stale_leader_ends_at_a_later_term() -> None:
+def test_chaos_chart_ignores_a_stale_leaders_reports_once_a_later_term_has_a_leader() -> None:
     said = [*observe(1, 10, term=3), *observe(2, 500, term=4), *observe(1, 600, term=3), *observe(2, 700, term=4)]
     assert charts.leadership(of(said)) == {P: [Span(10, 10, 1, 3), Span(500, 700, 2, 4)]}
 
 
-def test_leadership_span_has_a_gap_while_the_leader_is_silent() -> None:
+def test_chaos_chart_splits_a_leadership_bar_while_the_leader_does_not_respond() -> None:
     said = [*observe(1, 10, term=3), *observe(1, 5_000_000, term=3)]
     assert charts.leadership(of(said)) == {P: [Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)]}
 
 
-def test_gap_within_one_term_is_charted_as_leader_silence() -> None:
+def test_chaos_chart_marks_a_gap_as_an_unresponsive_leader_only_within_one_raft_term() -> None:
     before, after = Span(10, 10, 1, 3), Span(5_000_000, 5_000_000, 1, 3)
     assert charts.silences([before, after, Span(6_000_000, 7_000_000, 1, 4)]) == [(before, after)]
 

@@ -30,24 +30,24 @@ def ended(group: int) -> str:
     return f"'leadership ended' group={group} term=4"
 
 
-def test_leaderships_that_end_during_shutdown_count_as_handed_over() -> None:
+def test_rolling_restart_counts_leaderships_ended_during_shutdown_as_transferred() -> None:
     assert handed_over(log("'starting' version='1'", began(0), began(1), "'stopping'", ended(1), ended(0))) == (2, 0)
 
 
-def test_leadership_kept_until_exit_does_not_count_as_handed_over() -> None:
+def test_rolling_restart_does_not_count_a_leadership_kept_until_exit_as_transferred() -> None:
     assert handed_over(log("'starting'", began(0), began(1), "'stopping'", ended(1), "'stopped'")) == (2, 1)
 
 
-def test_leadership_that_ended_before_shutdown_is_not_a_handover() -> None:
+def test_rolling_restart_does_not_count_a_leadership_that_ended_before_shutdown() -> None:
     assert handed_over(log("'starting'", began(0), ended(0), began(1), "'stopping'", ended(1))) == (1, 0)
 
 
-def test_handover_count_covers_only_the_last_process_in_the_log() -> None:
+def test_rolling_restart_counts_leader_transfers_only_since_the_last_start_in_a_node_log() -> None:
     before = log("'starting'", began(0), began(1), "'stopping'", ended(0))
     assert handed_over(before + log("'starting'", began(2), "'stopping'", ended(2))) == (1, 0)
 
 
-def test_node_that_never_began_shutdown_has_no_handovers() -> None:
+def test_rolling_restart_counts_no_leader_transfers_if_the_node_never_logged_a_shutdown() -> None:
     assert handed_over(log("'starting'", began(0), began(1))) == (2, 2)
 
 

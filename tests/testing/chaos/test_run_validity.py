@@ -46,55 +46,55 @@ def only_reason(found: Verdict) -> str:
     return reason
 
 
-def test_a_run_at_less_than_half_its_rate_is_invalid() -> None:
+def test_chaos_run_is_invalid_if_producers_reach_less_than_half_the_planned_rate() -> None:
     assert verdict(rates(1000, 500, 500, 500)).level is Level.PASS
     assert says(only_reason(verdict(rates(1000, 490, 490, 490))), "reached-records-per-second", name=NAME)
 
 
-def test_an_outage_during_a_fault_does_not_count_against_the_rate() -> None:
+def test_chaos_throughput_check_ignores_seconds_in_which_a_fault_was_active() -> None:
     events = of(history(rates(100, 100, 0, 0, 0, 100), fault(SECOND, 4 * SECOND)))
     found = judge(parse(TEXT, source="x"), events, [FIRED])
     assert found.figures["rates"][NAME] == {"planned": 100, "reached": 40, "without_faults": 100}
     assert not says(" ".join(found.reasons), "reached-records-per-second")
 
 
-def test_a_run_in_which_most_records_fail_is_invalid() -> None:
+def test_chaos_run_is_invalid_if_most_sends_fail() -> None:
     assert verdict(rates(100, 100, 100, unsuccessful=200)).level is Level.PASS
     assert says(only_reason(verdict(rates(100, 100, 100, unsuccessful=201))), "records-failed-or-unknown", name=NAME)
 
 
-def test_a_capacity_that_the_producer_itself_limited_is_invalid() -> None:
+def test_chaos_run_is_invalid_if_the_producers_cpu_limited_the_measured_max_throughput() -> None:
     found = verdict(capacity(100, 1, cpu_share=0.97), rates(100, 100, 100))
     assert says(only_reason(found), "capacity-is-not-that-of-nodes", name=NAME)
 
 
-def test_a_capacity_of_zero_is_invalid() -> None:
+def test_chaos_run_is_invalid_if_the_measured_max_throughput_is_zero() -> None:
     assert says(only_reason(verdict(capacity(0, 0.5), rates(0, 0, 0))), "acknowledged-nothing-while-measured")
 
 
-def test_a_capacity_that_collapses_between_two_measurements_is_invalid() -> None:
+def test_chaos_run_is_invalid_if_max_throughput_collapses_between_two_measurements() -> None:
     assert verdict(capacity(560, 0.5), capacity(140, 0.5), rates(70, 70, 70)).level is Level.PASS
     assert says(only_reason(verdict(capacity(560, 0.5), capacity(24, 0.5), rates(12, 12, 12))), "capacity-collapsed")
 
 
-def test_an_overload_with_which_the_nodes_keep_up_is_invalid() -> None:
+def test_chaos_overload_run_is_invalid_if_the_cluster_keeps_up_with_the_offered_rate() -> None:
     assert verdict(capacity(100, 3), rates(100, 110, 110)).level is Level.PASS
     assert says(only_reason(verdict(capacity(100, 3), rates(100, 300, 300))), "did-not-overload-nodes", name=NAME)
 
 
-def test_the_figures_add_up_the_processes_of_a_workload() -> None:
+def test_chaos_report_sums_the_rates_of_all_load_generator_processes_of_a_workload() -> None:
     found = verdict(capacity(100, 0.5), rates(50, 40, 40), capacity(60, 0.5, process=1), rates(30, 30, 30, process=1))
     figures = found.figures["rates"][NAME]
     assert (figures["capacities"], figures["planned"], figures["reached"]) == ([160], 80, 70)
 
 
 @pytest.mark.parametrize("edge", ["began", "ended"])
-def test_a_fault_that_misses_its_schedule_by_much_is_invalid(edge: str) -> None:
+def test_chaos_run_is_invalid_if_a_fault_starts_or_ends_far_behind_schedule(edge: str) -> None:
     assert verdict(planned_s=5, **{f"{edge}_late_s": 2.9}).level is Level.PASS
     assert says(only_reason(verdict(planned_s=5, **{f"{edge}_late_s": 10.7})), "late-valid-run-allows", edge=edge)
 
 
-def test_the_summary_counts_elections_that_only_the_nodes_logs_show() -> None:
+def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:
     terms = [{"t": t, "f": "term", "node": 2, "group": 1, "term": term} for t, term in ((20, 2), (90, 4))]
     events = of(history(observe(1, 5, term=1), fault(10, 30), terms))
     figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
@@ -116,7 +116,7 @@ KILL = "name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n"
         ("workloads: [{workload: consume}]\nchecks: [epoch-order]", "minimum.acknowledged"),
     ],
 )
-async def test_an_experiment_that_cannot_pass_is_invalid_before_a_node_starts(
+async def test_chaos_experiment_missing_a_workload_or_bound_for_its_checks_is_invalid_up_front(
     tmp_path: Path, text: str, missing: str
 ) -> None:
     settings = engine.Settings(tmp_path / "run", 1, sys.executable, LocalCluster)
@@ -125,5 +125,5 @@ async def test_an_experiment_that_cannot_pass_is_invalid_before_a_node_starts(
     assert not (settings.folder / HISTORY_FILE).exists()
 
 
-def test_no_shipped_experiment_is_pointless() -> None:
+def test_every_shipped_chaos_experiment_has_the_workloads_and_bounds_its_checks_need() -> None:
     assert [name for name, path in experiment.available().items() if why_pointless(experiment.load(path))] == []

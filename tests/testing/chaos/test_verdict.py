@@ -26,7 +26,7 @@ def verdict(*parts: Events, text: str = "", **fault: Any) -> Verdict:
     return judge(parse(TEXT + text, source="x"), of(history(*parts)), [FIRED | fault])
 
 
-def test_good_history_gets_a_pass_verdict() -> None:
+def test_chaos_run_without_violations_gets_a_pass_verdict_and_counts_its_acks() -> None:
     found = verdict(*good())
     assert (found.level, found.reasons) == (Level.PASS, ())
     assert found.figures["acknowledged"] == 4
@@ -103,7 +103,7 @@ def storage_verdict(*held: Events, **figures: Any) -> Verdict:
     return judge(plan, of(history(*good(), bulk(), storage_samples(), *held, [done])), [FIRED])
 
 
-def test_run_passes_when_retention_restore_and_promotion_all_worked() -> None:
+def test_chaos_run_passes_when_retention_backup_restore_and_standby_promotion_are_correct() -> None:
     found = storage_verdict()
     assert (found.level, found.reasons) == (Level.PASS, ())
     assert {"retention", "restore", "promotion"} <= {one.name for one in found.judged if one.examined}
@@ -117,7 +117,7 @@ def test_run_passes_when_retention_restore_and_promotion_all_worked() -> None:
         ({"restore_points": 0}, "backup"),
     ],
 )
-def test_unexercised_storage_feature_makes_the_run_invalid(figures: dict[str, Any], subject: str) -> None:
+def test_chaos_run_is_invalid_if_data_fill_tiering_or_backup_fell_short(figures: dict[str, Any], subject: str) -> None:
     found = storage_verdict(**figures)
     assert found.level is Level.INVALID
     assert [subject in reason for reason in found.reasons] == [True]
@@ -131,7 +131,9 @@ def test_unexercised_storage_feature_makes_the_run_invalid(figures: dict[str, An
         ((contents(SOURCE, retained={0: 100, 1: 101} | RETAINED), contents(RESTORED), contents(STANDBY)), "retention"),
     ],
 )
-def test_missing_copy_or_idle_retention_makes_the_run_invalid(held: tuple[Events, ...], subject: str) -> None:
+def test_chaos_run_is_invalid_without_a_restored_or_standby_cluster_or_any_trimming(
+    held: tuple[Events, ...], subject: str
+) -> None:
     found = storage_verdict(*held)
     assert found.level is Level.INVALID
     assert [subject in reason for reason in found.reasons] == [True]

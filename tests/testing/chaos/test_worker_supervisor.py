@@ -38,7 +38,7 @@ async def wait_for_restart(folder: Path, working: asyncio.Task[None]) -> None:
     assert not working.done()
 
 
-async def test_killed_worker_is_revived_and_stops_when_cancelled(tmp_path: Path) -> None:
+async def test_killed_chaos_worker_restarts_with_a_new_pid_and_exits_when_cancelled(tmp_path: Path) -> None:
     workers = worker_processes(tmp_path)
     working = asyncio.create_task(workers.run(NAME, task(), asyncio.Event()))
     await workers.wait_begun([NAME])
@@ -58,7 +58,7 @@ async def test_killed_worker_is_revived_and_stops_when_cancelled(tmp_path: Path)
     assert (tmp_path / f"{NAME}.log").read_text() == ""
 
 
-async def test_worker_can_be_revived_before_its_exit_is_noticed(tmp_path: Path) -> None:
+async def test_chaos_worker_restarts_even_if_the_restart_is_requested_before_its_kill_ends(tmp_path: Path) -> None:
     workers = worker_processes(tmp_path)
     working = asyncio.create_task(workers.run(NAME, task(), asyncio.Event()))
     await workers.wait_begun([NAME])

@@ -10,7 +10,7 @@ from raftmq.testing.chaos.workloads.shared_state import TICK_S, Load
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 
-async def test_a_worker_can_be_cancelled_just_as_the_load_ends(tmp_path: Path) -> None:
+async def test_sleeping_chaos_workload_task_is_cancelled_even_if_the_load_stops_at_that_moment(tmp_path: Path) -> None:
     """An interrupted run does both at once, and would wait forever for a worker that missed its cancellation."""
     load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"))
     worker = asyncio.create_task(load.pause(3_600))

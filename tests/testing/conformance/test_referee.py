@@ -19,7 +19,7 @@ def found(log: Sequence[Stored] = LOG, **changed: list[str]) -> list[str]:
     return list(violations(log, {f"{role}.1": [line.split() for line in output] for role, output in lines.items()}))
 
 
-def test_referee_accepts_redeliveries_and_unrelated_output() -> None:
+def test_client_conformance_check_accepts_redeliveries_and_unrelated_output_lines() -> None:
     assert found(work=["", "handled 16", *HANDLED, "done"], consume=[*HANDLED[:2], "rejoining", *HANDLED, "done"]) == []
 
 
@@ -37,7 +37,9 @@ def test_referee_accepts_redeliveries_and_unrelated_output() -> None:
     ],
     ids=["lost", "no-receipt", "wrong-receipt", "gave-up", "no-shutdown", "skipped", "lease-lost", "out-of-order"],
 )
-def test_referee_reports_one_violation_for_a_wrong_output(role: str, output: list[str], named: str) -> None:
+def test_client_conformance_check_reports_one_violation_per_wrong_client_output(
+    role: str, output: list[str], named: str
+) -> None:
     [violation] = found(**{role: output})
     assert named in violation.replace("'", " ").split()
 
@@ -51,7 +53,9 @@ def test_referee_reports_one_violation_for_a_wrong_output(role: str, output: lis
     ],
     ids=["duplicate", "reordered", "wrong-partition"],
 )
-def test_referee_reports_one_violation_for_a_wrong_log(places: list[tuple[str, int, int]]) -> None:
+def test_client_conformance_check_flags_a_duplicate_reordered_or_misrouted_record(
+    places: list[tuple[str, int, int]],
+) -> None:
     receipts = [f"stored {value} {partition} {offset}" for value, partition, offset in places]
     handled = [*(f"handled {value}" for value, _, _ in places), "done"]
     log = [Stored(*place) for place in places]

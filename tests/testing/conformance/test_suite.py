@@ -19,7 +19,9 @@ def history(fault_s: int, done: list[int]) -> History:
 
 
 @pytest.mark.parametrize("name", suite.EXPERIMENTS)
-def test_experiment_runs_the_program_in_three_roles_on_a_secured_cluster(name: str, tmp_path: Path) -> None:
+def test_conformance_experiments_run_the_client_as_producer_worker_and_consumer_with_auth(
+    name: str, tmp_path: Path
+) -> None:
     application = suite.load(name, ["node", "a b.js"], tmp_path).application
     assert application is not None
     assert application.login is not None

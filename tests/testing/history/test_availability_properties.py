@@ -104,7 +104,7 @@ def test_election_check_counts_terms_without_a_winner() -> None:
 
 @pytest.mark.parametrize(("stall", "violations"), [(50_000, 1), (600_000, 0)])
 @pytest.mark.parametrize("check", ["availability", "elections"])
-def test_availability_and_election_checks_are_inconclusive_after_a_stall(
+def test_availability_and_election_checks_are_inconclusive_if_the_test_machine_stalled(
     check: str, stall: int, violations: int
 ) -> None:
     stalls = [machine(t * SECOND, waited=stall) for t in range(30)]

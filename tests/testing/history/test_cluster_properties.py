@@ -14,17 +14,17 @@ def test_delivery_check_flags_a_consumer_that_misses_the_log_tail() -> None:
     assert found.violations == ["records/0: c never received 1 of the records at offsets 2 to 2; the log ends at 3"]
 
 
-def test_delivery_check_combines_the_sessions_of_a_consumer() -> None:
+def test_delivery_check_accepts_records_read_across_a_consumer_restart() -> None:
     found = run("delivered", poll(0, 10, t=5), poll(1, 11, t=6, session=2), final(10, 11))
     assert (found.examined, found.violations) == (2, [])
 
 
-def test_delivery_check_flags_a_gap_between_sessions() -> None:
+def test_delivery_check_flags_a_record_skipped_across_a_consumer_restart() -> None:
     assert run("delivered", poll(0, 10, t=5), poll(2, 12, t=6, session=2), final(10, 11, 12)).count == 1
 
 
 @pytest.mark.parametrize(("told", "violations"), [("OFFSET_OUT_OF_RANGE", 0), ("records", 1), ("NOT_READY", 1)])
-def test_log_start_check_requires_out_of_range_below_the_start(told: str, violations: int) -> None:
+def test_log_start_check_flags_a_fetch_below_the_start_not_answered_out_of_range(told: str, violations: int) -> None:
     below = [{"t": 5, "f": "below", "partition": "records/0", "offset": 4, "start": 5, "told": told}]
     found = run("log-start", below)
     assert (found.examined, found.count) == (1, violations)
@@ -64,7 +64,7 @@ def test_assignment_check_flags_too_few_replicas() -> None:
     assert run("assignments", metadata(1, 5, replicas=(1,))).count == 1
 
 
-def test_assignment_check_allows_extra_replicas_only_before_the_end() -> None:
+def test_replica_assignment_check_flags_an_extra_replica_only_in_the_final_metadata() -> None:
     assert run("assignments", metadata(1, 5, replicas=(1, 2, 3))).count == 0
     assert run("assignments", metadata(1, 5, replicas=(1, 2, 3), last=True)).count == 1
 
@@ -95,7 +95,7 @@ def test_resource_check_needs_more_than_one_sample() -> None:
     assert run("resources", resources(1, 5)).examined == 0
 
 
-def test_liveness_check_accepts_a_silent_leader_that_kept_its_term() -> None:
+def test_liveness_check_accepts_a_leader_seen_late_only_if_its_term_is_unchanged() -> None:
     parts = (
         observe(1, 5, term=3), fault(10, 20), observe(1, 60 * SECOND, term=3), send(1, 10, t=30, until=40, offset=0),
     )  # fmt: skip

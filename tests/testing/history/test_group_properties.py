@@ -81,7 +81,7 @@ def test_group_progress_check_flags_an_accepted_backward_commit() -> None:
     assert violations("group-progress", high, commit(2, "a", 1, 4, t=3, until=4, refused=True)) == 0
 
 
-def test_group_progress_check_compares_reads_with_commits() -> None:
+def test_group_progress_check_flags_an_offset_read_or_commit_below_an_earlier_one() -> None:
     assert violations("group-progress", *overlapping(), ask(3, 5, t=7, until=8)) == 1
     assert violations("group-progress", *overlapping(), ask(3, 10, t=7, until=8)) == 0
     known = commit(1, "a", 1, 5, t=1, until=9, outcome="info")
@@ -113,7 +113,7 @@ def test_group_owners_check_flags_a_former_owner_that_still_reads() -> None:
     assert violations("group-owners", *taken, owns("a", 3, t=20), given("a", 0, 1, t=21)) == 0
 
 
-def test_group_checks_allow_a_start_offset_commit_before_assignment() -> None:
+def test_group_checks_allow_an_initial_commit_before_assignment_but_flag_a_zombie_commit() -> None:
     begins = commit(1, "a", 1, 0, t=1, until=2)
     assert violations("group-owners", begins, owns("b", 2, t=3), given("b", 0, 1, t=4)) == 0
     late = commit(2, "a", 1, 1, t=9, until=10)

@@ -93,7 +93,7 @@ def test_history_counts_one_event_per_record_in_a_batch() -> None:
     assert of(history(send(1, 10, 11, 12, t=1, until=2, offset=0))).events == 4
 
 
-def test_history_finds_sent_values_and_not_unsent_ones() -> None:
+def test_chaos_history_lookup_finds_a_produced_value_and_returns_minus_1_for_others() -> None:
     found = of(history(*good()))
     assert found.sent_row(14) >= 0
     assert found.sent_row(99) == found.sent_row(-1) == -1

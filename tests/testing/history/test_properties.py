@@ -149,7 +149,7 @@ def test_fencing_check_flags_an_acked_zombie_producer() -> None:
     assert run("fencing", *parts).count == 1
 
 
-def test_fencing_check_flags_a_zombie_write_after_its_successors() -> None:
+def test_fencing_check_flags_an_old_producer_epochs_record_stored_after_a_newer_epochs() -> None:
     parts = (
         client("old", producer="7", epoch=0),
         client("new", producer="7", epoch=1),
@@ -171,7 +171,7 @@ def test_poll_order_check_flags_a_skipped_record() -> None:
     assert found.violations[0].endswith("received offset 2 after offset 0, skipping offset 1")
 
 
-def test_poll_order_check_lets_a_new_session_start_anywhere() -> None:
+def test_poll_order_check_allows_a_restarted_consumer_to_reread_earlier_offsets() -> None:
     assert run("poll-order", poll(0, 10, 11, t=1), poll(0, 10, t=2, session=2)).count == 0
 
 
@@ -275,7 +275,7 @@ def test_replica_check_flags_records_that_differ_from_the_final_read() -> None:
     assert run("replicas-equal", final(*log), given(*log[:200])).count == 2, "too short, and the last fifty are missing"
 
 
-def test_replica_check_compares_from_the_first_whole_block_of_a_trimmed_log() -> None:
+def test_replica_check_of_a_trimmed_log_skips_only_the_first_partial_block_of_records() -> None:
     log = [*range(1, 251)]
     kept = final(*log[50:], offset=50, start=50)
     assert run("replicas-equal", kept, given(*log[100:], offset=100)).violations == []
@@ -298,7 +298,7 @@ def test_topic_check_lets_a_delete_with_an_unknown_outcome_apply_late() -> None:
     assert run("topics", *parts, topic(2, "delete", "x", t=3, until=4, outcome="info")).count == 0
 
 
-def test_topic_check_compares_each_listing_with_the_preceding_change() -> None:
+def test_topic_check_flags_each_listing_that_misses_a_repeatedly_recreated_topic() -> None:
     late = 2 * HEARD_WITHIN_US
     changes = [topic(n, ("create", "delete")[n % 2], "x", t=n * late, until=n * late + 1) for n in range(6)]
     missing = [topic(10 + n, "list", "", t=n * late + late - 5, until=n * late + late - 4) for n in range(6)]

@@ -66,7 +66,7 @@ def test_queue_token_check_allows_a_retried_settlement() -> None:
 
 
 @pytest.mark.parametrize("verdict", ["ack", "park"])
-def test_redelivery_check_flags_a_message_delivered_after_ack_or_park(verdict: str) -> None:
+def test_redelivery_check_flags_a_message_delivered_after_its_ack_or_dead_lettering(verdict: str) -> None:
     parts = queue(), deliver(0, 1, t=10), say(2, verdict, 0, 1, t=11, until=12)
     assert violations("queue-no-redelivery", *parts, deliver(0, 2, t=13, attempt=2)) == 1
     assert violations("queue-no-redelivery", *parts) == 0
@@ -105,7 +105,7 @@ def test_attempts_check_flags_a_repeated_attempt_number() -> None:
     assert violations("queue-attempts", queue(), *again) == 1
 
 
-def test_attempts_check_lets_share_groups_repeat_an_unsettled_attempt() -> None:
+def test_delivery_count_check_lets_only_share_groups_repeat_the_count_of_an_unsettled_try() -> None:
     shared = [queue(attempts_max=0)[0] | {"attempts_repeat": True, "expiry_fails": False}]
     first, again = deliver(0, 1, t=10, attempt=2), deliver(0, 2, t=13, attempt=2)
     assert violations("queue-attempts", shared, first, again) == 0
@@ -143,7 +143,7 @@ def test_attempts_check_flags_a_premature_dead_letter() -> None:
     assert violations("queue-attempts", queue(), parked, counts(done=0, acked=0, parked=1)) == 0
 
 
-def test_attempts_check_flags_a_first_failure_reported_as_the_last() -> None:
+def test_attempts_check_flags_a_broker_that_reports_attempts_exhausted_after_one_retry() -> None:
     told = deliver(0, 1, t=10), say(2, "retry", 0, 1, t=11, until=12, at_end=True)
     assert violations("queue-attempts", queue(), *told, counts(done=0, acked=0, retried=1)) == 1
 
@@ -238,7 +238,7 @@ def test_key_order_check_lets_a_late_acked_dead_letter_unblock_its_key(failures,
     assert violations("queue-key-order", queue(ordered=True, late_acks=True, attempts_max=3), *parts) == expected
 
 
-def test_key_order_check_lets_a_key_run_rewind_only_to_unacked_messages() -> None:
+def test_key_order_check_allows_same_key_batch_redelivery_unless_a_later_one_was_acked() -> None:
     runs, again = queue(ordered=True, key_runs=True), deliver(0, 2, t=120, attempt=2)
     both = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=30, outcome="info"), deliver(1, 1, t=12)
     assert violations("queue-key-order", runs, *both, again) == 0
@@ -298,7 +298,7 @@ def test_effectively_once_check_flags_an_acked_message_without_its_result(outcom
     ]
 
 
-def test_effectively_once_check_needs_no_result_after_a_park_or_plain_ack() -> None:
+def test_effectively_once_check_needs_no_output_for_dead_lettered_or_plainly_acked_input() -> None:
     parked = left(0), counts(done=0, acked=0, parked=1)
     assert violations(ONCE, queue(), *LOST, final(10), *parked) == 0
     plainly = say(3, "ack", 0, 1, t=13, until=14)
@@ -328,7 +328,7 @@ def test_schedule_check_flags_a_message_delivered_early() -> None:
     assert violations("queue-schedule", record, queue(), deliver(0, 1, t=5_000_000)) == 0
 
 
-def test_schedule_check_examines_only_overtaken_messages() -> None:
+def test_scheduled_delivery_check_counts_a_message_only_if_a_later_one_arrived_before_it() -> None:
     record, in_time = scheduled(1, 10, t=1, until=2, offset=0, due=50), deliver(0, 2, t=60)
     for behind, examined in ((deliver(1, 1, t=40), 1), (deliver(1, 3, t=70), 0)):
         assert run("queue-schedule", record, queue(), in_time, behind).examined == examined
@@ -341,7 +341,7 @@ def by_value(*more: Events) -> tuple[Events, ...]:
     return told, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more
 
 
-def test_queue_checks_handle_messages_identified_by_value() -> None:
+def test_queue_checks_find_loss_and_redelivery_when_messages_have_values_but_no_offsets() -> None:
     second = deliver(11, 1, t=20, value=11), deliver(11, 2, t=200, attempt=2, value=11)
     good = by_value(*second, say(3, "ack", 11, 2, t=210, until=220), counts(done=2, acked=2))
     assert [violations(name, *good) for name in QUEUE_CHECKS] == [0] * len(QUEUE_CHECKS)

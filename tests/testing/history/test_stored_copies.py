@@ -30,7 +30,7 @@ def only_violation(cluster: str, **changes: Any) -> str:
     return violation
 
 
-def test_stored_copy_checks_accept_equal_contents() -> None:
+def test_retention_restore_and_promotion_checks_pass_when_all_clusters_hold_the_same_data() -> None:
     found = [(one.examined, one.violations, one.unclear) for one in check(SOURCE).values()]
     in_a_copy = len(RECORDS) + len(RETAINED) + len(STATE)
     assert found == [(len(RETAINED), [], []), (in_a_copy, [], []), (in_a_copy, [], [])]
@@ -42,13 +42,17 @@ def test_stored_copy_checks_accept_equal_contents() -> None:
     [without(RETAINED, 3), RETAINED | {3: 99}, RETAINED | {6: 105}, RETAINED | {6: FOREIGN}, without(RETAINED, 2, 3)],
     ids=["lost", "replaced", "duplicated", "damaged", "trimmed-too-far"],
 )
-def test_stored_copy_checks_flag_a_damaged_bulk_topic(cluster: str, retained: dict[int, int]) -> None:
+def test_retention_restore_and_promotion_checks_flag_lost_changed_or_duplicated_records(
+    cluster: str, retained: dict[int, int]
+) -> None:
     assert only_violation(cluster, retained=retained).startswith("bulk/0 ")
 
 
 @pytest.mark.parametrize("cluster", CHECKS)
 @pytest.mark.parametrize("more", [{1: 101}, {6: 106}], ids=["not-yet-trimmed", "not-acknowledged"])
-def test_stored_copy_checks_allow_untrimmed_or_unacked_bulk_records(cluster: str, more: dict[int, int]) -> None:
+def test_retention_restore_and_promotion_checks_allow_untrimmed_or_unacked_records(
+    cluster: str, more: dict[int, int]
+) -> None:
     assert check(cluster, retained=RETAINED | more)[cluster].violations == []
 
 
@@ -63,7 +67,7 @@ def test_retention_check_is_inconclusive_if_nothing_was_removed() -> None:
     [(without(RECORDS, 0), 0), (without(RECORDS, 4), 4), (RECORDS | {2: 99}, 2), (RECORDS | {5: 99}, 5)],
     ids=["first-lost", "last-lost", "replaced", "added"],
 )
-def test_restore_and_promotion_checks_flag_different_records(
+def test_backup_restore_and_standby_promotion_checks_flag_lost_changed_or_added_records(
     cluster: str, records: dict[int, int], offset: int
 ) -> None:
     assert only_violation(cluster, records=records).startswith(f"records/0 offset {offset} ")
@@ -71,5 +75,7 @@ def test_restore_and_promotion_checks_flag_different_records(
 
 @pytest.mark.parametrize("cluster", [RESTORED, STANDBY])
 @pytest.mark.parametrize("state", [STATE | {"the backlog": 1}, {"the offset": 5}], ids=["different", "missing"])
-def test_restore_and_promotion_checks_flag_different_state(cluster: str, state: dict[str, int]) -> None:
+def test_backup_restore_and_standby_promotion_checks_flag_a_wrong_or_missing_backlog(
+    cluster: str, state: dict[str, int]
+) -> None:
     assert only_violation(cluster, state=state).startswith("the backlog ")

@@ -53,7 +53,9 @@ async def trace_messages(cluster: FrontEndCluster, disk: Counter[str]) -> list[T
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the bound is in the bytecode of Python 3.11")
 @pytest.mark.parametrize("is_loaded", BOUNDS)
-def test_amqp_message_stays_within_its_budget_of_steps_writes_and_syncs(monkeypatch, is_loaded) -> None:
+def test_one_amqp_message_stays_within_its_budget_of_bytecode_steps_disk_writes_and_syncs(
+    monkeypatch, is_loaded
+) -> None:
     if is_loaded:
         monkeypatch.setattr(Scheduler, "is_loaded", True)
     monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)  # other tests' import turns tracing on

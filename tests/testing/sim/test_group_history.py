@@ -33,7 +33,9 @@ def history(told: History) -> GroupHistory:
     return GroupHistory(told.groups["readers"], count().__next__, Counter(), lambda *_: None, lambda _: 7, True)
 
 
-def test_group_history_expects_the_higher_of_concurrent_commits(history: GroupHistory, told: History) -> None:
+def test_simulator_offset_check_expects_the_higher_of_two_concurrent_commits(
+    history: GroupHistory, told: History
+) -> None:
     (low,), (high,) = (history.committing("a", 1, {P: offset}) for offset in (5, 10))
     history.committed(high, Answer.OK)
     history.committed(low, Answer.OK)
@@ -44,7 +46,9 @@ def test_group_history_expects_the_higher_of_concurrent_commits(history: GroupHi
     assert says(group_progress(told).violations[0], "offset-was", offset=5, how="read")
 
 
-def test_offset_query_is_checked_only_for_the_partitions_it_named(history: GroupHistory, told: History) -> None:
+def test_simulator_offset_check_flags_a_missing_offset_only_for_requested_partitions(
+    history: GroupHistory, told: History
+) -> None:
     (commit,) = history.committing("a", 1, {P: 5})
     history.committed(commit, Answer.OK)
     history.answered(history.asking(), [Partition("t0", 1)], {})
@@ -53,7 +57,9 @@ def test_offset_query_is_checked_only_for_the_partitions_it_named(history: Group
     assert says(group_offsets(told).violations[0], "nothing-although-offset-had-been", answer="returned")
 
 
-def test_group_history_flags_commits_that_skip_records_after_the_start(history: GroupHistory, told: History) -> None:
+def test_simulator_delivery_check_flags_offset_commits_that_skip_unprocessed_records(
+    history: GroupHistory, told: History
+) -> None:
     def violations() -> list[str]:
         return [said.partition(" at ")[0] for said in group_delivered(told).violations]
 
@@ -69,7 +75,9 @@ def test_group_history_flags_commits_that_skip_records_after_the_start(history: 
     assert violations()[2:] == ["readers, t0/0: b requested a commit of offset 7"]
 
 
-def test_stale_assignment_does_not_take_ownership_from_a_newer_epoch(history: GroupHistory, told: History) -> None:
+def test_simulator_ownership_check_flags_reads_by_a_member_with_a_stale_assignment(
+    history: GroupHistory, told: History
+) -> None:
     history.owns("b", 3, P)
     history.owns("a", 2, P)
     history.given("b", P, 0)
@@ -78,7 +86,9 @@ def test_stale_assignment_does_not_take_ownership_from_a_newer_epoch(history: Gr
     assert says(group_owners(told).violations[0], "received-records-at-without-owning", member="a")
 
 
-def test_group_history_does_not_flag_a_non_member_commit_as_fenced(history: GroupHistory, told: History) -> None:
+def test_simulator_fencing_check_flags_a_stale_members_commit_but_not_a_non_members(
+    history: GroupHistory, told: History
+) -> None:
     history.owns("a", 3, P)
     (after_all,) = history.committing("", 0, {P: 5})
     history.committed(after_all, Answer.OK)

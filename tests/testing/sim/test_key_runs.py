@@ -70,7 +70,7 @@ def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **setting
     return given
 
 
-def test_leasing_key_runs_speeds_up_one_key_and_keeps_it_sequential(cluster: Cluster) -> None:
+def test_leasing_same_key_messages_in_batches_is_faster_and_still_handles_them_in_order(cluster: Cluster) -> None:
     given, took = list[int](), list[float]()
 
     async def handle(message: raftmq.QueueMessage) -> None:
@@ -112,7 +112,7 @@ def test_redelivered_message_is_not_overtaken_within_its_key(cluster: Cluster, f
     assert handled(cluster, "aaaa", handle, lease_ms=2_000) == [(0, 1), (1, 1), (1, 2), (2, 1), (3, 1)]
 
 
-def test_key_run_continues_after_a_dead_lettered_or_slow_message(cluster: Cluster) -> None:
+def test_same_key_batch_is_handled_once_in_order_despite_a_dead_lettered_or_slow_message(cluster: Cluster) -> None:
     async def handle(message: raftmq.QueueMessage) -> None:
         if message.offset == 1:
             await message.park("as planned")
@@ -122,7 +122,7 @@ def test_key_run_continues_after_a_dead_lettered_or_slow_message(cluster: Cluste
 
 
 @pytest.mark.parametrize("by_itself", [False, True])
-def test_failed_ack_redelivers_the_rest_of_its_key_run(
+def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_batch(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, by_itself: bool
 ) -> None:
     """The handler has already seen the later messages by then, and all of them are redelivered."""
@@ -164,7 +164,7 @@ def test_iterator_yields_a_keys_next_message_only_after_the_previous_ack(cluster
     cluster.run(whole(cluster.client()))
 
 
-def test_key_order_holds_for_final_deliveries_while_nodes_fail(cluster: Cluster) -> None:
+def test_last_deliveries_of_queue_messages_are_in_order_per_key_while_nodes_fail(cluster: Cluster) -> None:
     keys, rng, given = "ab" * 150, Random(5), list[int]()
 
     async def handle(message: raftmq.QueueMessage) -> None:
@@ -187,7 +187,7 @@ def test_key_order_holds_for_final_deliveries_while_nodes_fail(cluster: Cluster)
         assert [offset for offset in last if offset % 2 == key] == list(range(key, len(keys), 2))
 
 
-def test_one_receive_spans_partitions_and_accepts_late_acks_by_token(cluster: Cluster) -> None:
+def test_queue_receive_spans_partitions_and_late_acks_succeed_after_the_lease_expires(cluster: Cluster) -> None:
     cluster.create_topic("wide", partitions=9)
 
     async def whole(client: Client) -> None:

@@ -76,7 +76,7 @@ BUGS: list[tuple[Callable[[Patch], None], str]] = [
 ]
 
 
-def test_topic_churn_passes_without_injected_bugs() -> None:
+def test_simulation_that_creates_and_deletes_topics_reports_no_violation() -> None:
     results = [run(seed) for seed in range(2)]
     expect_clean(results)
     assert all(result.states["topics deleted"] for result in results)

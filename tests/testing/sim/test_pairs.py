@@ -25,7 +25,7 @@ def drawn_pairs() -> dict[int, set[str]]:
 
 
 @pytest.mark.timeout(1_200)  # It simulates dozens of runs, beside tests that start real nodes.
-def test_every_feature_pair_is_exercised_in_a_run_or_rejected() -> None:
+def test_simulation_seeds_exercise_every_pair_of_features_that_the_broker_allows() -> None:
     """A run reports a pair only if it saw the effects of both features, or the error that rejects them."""
     missing, seeds = set(PAIR_STATES), drawn_pairs()
     for _ in range(RUNS_MAX):
@@ -44,7 +44,7 @@ def plan_with(seed: int, *chosen: Feature) -> Plan:
     return Plan(seed, nodes=1, replication_factor=1, heartbeat_ms=100, election_ms=1_000, safety=600_000, pairs=pairs)
 
 
-def test_feature_pair_is_not_reported_if_one_feature_had_no_effect() -> None:
+def test_simulation_counts_a_feature_pair_as_covered_only_if_both_features_had_an_effect() -> None:
     """Schedules need a queue group, which this run lacks."""
     result = run_plan(plan_with(0, feature_catalog.COMPACT, feature_catalog.CONSUMER_GROUP, feature_catalog.SCHEDULES))
     assert result.passed, result.story()
@@ -79,7 +79,7 @@ def test_a_run_with_every_client_and_a_backup_is_deterministic() -> None:
         (backups.backup_without_consistent_cut, (feature_catalog.TRANSACTIONS, feature_catalog.BACKUP), "P2"),
     ],
 )
-def test_feature_pair_runs_catch_injected_bugs(
+def test_simulations_that_combine_features_catch_injected_feature_interaction_bugs(
     bug: Callable[[pytest.MonkeyPatch], None],
     chosen: tuple[Feature, ...],
     finding: str,

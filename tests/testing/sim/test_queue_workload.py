@@ -54,7 +54,7 @@ from tests.testing.sim.queue_plans import dense
 Patch = pytest.MonkeyPatch
 
 
-def test_queue_workload_reaches_every_settlement_without_violations() -> None:
+def test_simulated_queue_workload_covers_ack_retry_dead_letter_and_expiry_and_passes() -> None:
     results = [run_plan(dense(seed)) for seed in range(3)]
     expect_clean(
         results,
@@ -104,7 +104,7 @@ def test_ack_and_publish_stores_each_result_once_under_faults() -> None:
     )
 
 
-def test_some_generated_queue_groups_publish_results() -> None:
+def test_a_minority_of_simulated_queue_groups_use_atomic_ack_and_publish() -> None:
     shares = Counter(queue.results.share for seed in range(600) for queue in draw(seed).queues)
     assert set(shares) == {0.0, 0.5, 1.0}
     assert shares[0.0] > shares[0.5] + shares[1.0] > 30
@@ -161,7 +161,7 @@ def lettered(seed: int, *, remove: bool) -> Plan:
     return replace(plan, queues=queues, topics={**plan.topics, LETTERS: 1})
 
 
-def test_parked_messages_reach_the_dead_letter_topic_under_faults() -> None:
+def test_simulated_dead_letters_are_copied_to_the_dead_letter_topic_under_faults() -> None:
     results = [run_plan(lettered(seed, remove=seed == 1)) for seed in (1, 4)]
     expect_clean(
         results,
@@ -236,7 +236,7 @@ def record_id_plan(seed: int) -> Plan:
     return replace(dense(3 * seed), queues=[], named=[named])
 
 
-def test_per_message_leases_and_key_runs_keep_the_queue_invariants() -> None:
+def test_simulated_per_message_leases_and_same_key_batches_keep_the_queue_invariants() -> None:
     expect_clean(
         [run_plan(leasing(seed, runs=seed == 1)) for seed in range(2)],
         *(f"leases of single messages {how}" for how in ("prolonged", "shortened", "ended at once")),

@@ -94,7 +94,7 @@ def test_a_producer_continues_with_a_recreated_topic() -> None:
         assert sorted(value or b"" for value in cluster.run(values(cluster.client()))) == [b"0", b"1", b"2"]
 
 
-def test_a_record_of_the_deleted_topic_cannot_be_committed() -> None:
+def test_committing_the_offset_of_a_record_from_a_deleted_and_recreated_topic_fails() -> None:
     """Its offset would make the group skip records of the new topic."""
 
     async def commit_old_record(client: Client) -> None:

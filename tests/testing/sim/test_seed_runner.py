@@ -29,7 +29,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "deep" / "sim.json"
 
 
-def test_seed_results_accumulate_across_batches_without_double_counting(file: Path) -> None:
+def test_simulation_results_file_merges_seed_batches_and_counts_a_repeated_seed_once(file: Path) -> None:
     first, second = Results(file, "one"), Results(file, "one")
     for seed in (0, 1, 2, 7):
         first.add(_result(seed), 0.25)

@@ -25,7 +25,7 @@ def test_simulated_kafka_amqp_and_sqs_listeners_serve_their_clients() -> None:
 
 
 @pytest.mark.parametrize("fault", ["kill", "cut"])
-def test_a_fault_resets_connections_and_prevents_new_ones(fault: str) -> None:
+def test_simulated_node_kill_or_link_cut_resets_client_connections_and_refuses_new_ones(fault: str) -> None:
     async def lose_connection() -> None:
         async with cluster.amqp(1) as amqp:
             if fault == "kill":

@@ -74,7 +74,7 @@ def billing(seed: int) -> Plan:
     return replace(crowded(seed), safety=SECOND, transactions=using, steps=steps)
 
 
-def test_acks_and_offsets_follow_their_transaction_despite_late_end_requests() -> None:
+def test_simulated_transactional_acks_and_offsets_stay_atomic_despite_late_end_requests() -> None:
     expect_clean(
         [run_plan(billing(seed)) for seed in range(2)],
         "messages billed",
@@ -88,7 +88,7 @@ def test_simulation_with_transactions_is_deterministic() -> None:
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 
-def test_some_seeds_use_transactions_with_a_reduced_workload() -> None:
+def test_some_simulation_seeds_use_transactions_and_then_have_one_topic_and_no_queues() -> None:
     plans = [draw(seed) for seed in range(300)]
     assert 20 < sum(plan.transactions is not None for plan in plans) < 80
     assert all(list(plan.topics) == [ORDERS] and not plan.queues for plan in plans if plan.transactions)

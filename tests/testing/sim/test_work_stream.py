@@ -26,20 +26,20 @@ ANSWERED = "stream receives answered"
 SECOND = 1_000_000
 
 
-def test_workers_on_receive_streams_run_deterministically_under_faults() -> None:
+def test_simulated_queue_workers_on_grpc_streams_replay_identically_under_faults() -> None:
     plan = replace(dense(1, ordered_by_key=False), receive_streams=True)
     first, second = run_plan(plan), run_plan(plan)
     expect_clean([first], ANSWERED, "stream receives answered on a reused stream")
     assert (first.digest, first.states) == (second.digest, second.states)
 
 
-def test_workers_in_push_mode_keep_the_invariants_of_queues() -> None:
+def test_simulated_queue_workers_on_push_streams_ack_release_and_retry_without_violations() -> None:
     result = run_plan(replace(dense(2, ordered_by_key=False), receive_streams=True))
     states = ("messages", "ack", "release", "retry", "extend", "settlements refused")
     expect_clean([result], *(f"push streams: {state}" for state in states))
 
 
-def test_about_half_of_the_queue_seeds_use_streams() -> None:
+def test_about_half_of_the_simulation_seeds_with_queues_receive_over_grpc_streams() -> None:
     uses = [plan.receive_streams for seed in range(300) if (plan := draw(seed)).queues]
     assert 0.3 < sum(uses) / len(uses) < 0.7
 
@@ -84,19 +84,19 @@ def backlog() -> Iterator[Backlog]:
         made.cluster.close()
 
 
-def test_closing_an_idle_stream_ends_its_handler(backlog: Backlog) -> None:
+def test_idle_queue_receive_stream_is_closed_and_its_server_handler_ends(backlog: Backlog) -> None:
     backlog.cluster.run(int(3 * IDLE_S * SECOND))
     assert backlog.open_streams == 0
 
 
-def test_stream_handler_error_reaches_the_client_and_ends_the_stream(backlog: Backlog) -> None:
+def test_invalid_request_on_a_queue_receive_stream_raises_and_closes_the_stream(backlog: Backlog) -> None:
     with pytest.raises(InvalidArgument):
         backlog.receive(max_messages=1_000_000)
     assert backlog.open_streams == 0
     assert backlog.receive() == [3]
 
 
-def test_a_lost_request_times_out_and_the_next_calls_are_unary(backlog: Backlog) -> None:
+def test_lost_request_on_a_queue_receive_stream_times_out_and_falls_back_to_unary_calls(backlog: Backlog) -> None:
     network = backlog.cluster.network
     network.conditions.call_loss = 1.0
     with pytest.raises(DeadlineExceeded, match=message("timed-out-waiting-for-response")):
@@ -106,7 +106,7 @@ def test_a_lost_request_times_out_and_the_next_calls_are_unary(backlog: Backlog)
     assert (network.stream_receives[ANSWERED], backlog.open_streams) == (2, 0)
 
 
-def test_a_stream_does_not_survive_a_restart_of_its_node(backlog: Backlog) -> None:
+def test_queue_receive_stream_fails_with_unavailable_after_its_node_restarts(backlog: Backlog) -> None:
     backlog.node.kill()
     backlog.node.store.kill()
     backlog.node.boot()

@@ -36,7 +36,7 @@ def bits(offsets: list[int]) -> int:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_random_alignments_keep_the_queue_group_invariants(seed: int) -> None:
+def test_random_mirrored_queue_state_leaves_records_acked_dead_lettered_or_ready_as_given(seed: int) -> None:
     rng = Random(seed)
     ordering = Ordering.KEY if seed % 2 else Ordering.NONE
     settings = QueueSettings(ordering=ordering, is_fair=seed % 3 == 0, parks_expired=seed % 4 < 2, rules=DUE_RULES)
@@ -65,7 +65,7 @@ def test_random_alignments_keep_the_queue_group_invariants(seed: int) -> None:
         assert all(group.is_idle(at) for at in ready if not records[at].expires_at_ms)
 
 
-def test_realigned_record_has_only_one_expiry_timer() -> None:
+def test_record_reopened_by_mirrored_queue_state_has_only_one_expiry_timer() -> None:
     partition = started(QueueSettings(rules=DUE_RULES), 2)
     expires = partition.now.wall_ms + 10_000
     options = [DeliveryOptions(Offset(at), expires_at_ms=expires + at) for at in range(2)]
@@ -77,7 +77,7 @@ def test_realigned_record_has_only_one_expiry_timer() -> None:
     assert partition.group.expiries.pass_time(expires + 1, 10, lambda _: None) == 2
 
 
-def test_alignment_does_not_skip_or_reopen_records_outside_the_log() -> None:
+def test_mirrored_queue_state_does_not_skip_or_reopen_offsets_outside_the_log() -> None:
     partition = Partition(QueueSettings(), records=4)
     partition.publish(4)
     partition.trim(2)
@@ -86,7 +86,7 @@ def test_alignment_does_not_skip_or_reopen_records_outside_the_log() -> None:
     assert (list(partition.group.open), partition.group.frontier) == ([2, 3], 4)
 
 
-def test_entry_with_an_alignment_needs_the_align_command_version() -> None:
+def test_queue_state_mirroring_command_fails_to_decode_with_an_older_command_version() -> None:
     command = QueueCommand((Seek(GROUP, Offset(0), forgets_ids=True), Align(GROUP, 3, finished=5)))
     assert commands.decode(commands.encode(command), commands.ALIGN_VERSION) == command
     with pytest.raises(PoisonEntry):

@@ -30,7 +30,7 @@ def scheduled(**times: int) -> Partition:
     return partition
 
 
-def test_records_scheduled_for_one_moment_become_ready_over_several_entries() -> None:
+def test_queue_records_due_at_once_become_ready_a_few_per_log_entry() -> None:
     partition = scheduled(deliver_at_ms=10)
     for ready in (3, 6, 9, 10):
         partition.wait(10)
@@ -39,7 +39,7 @@ def test_records_scheduled_for_one_moment_become_ready_over_several_entries() ->
         partition.restart()
 
 
-def test_expired_records_are_not_delivered_before_their_removal() -> None:
+def test_queue_does_not_deliver_expired_records_that_still_await_cleanup() -> None:
     partition = scheduled(expires_at_ms=10)
     partition.wait(10)
     assert partition.group.ready == 7
@@ -59,7 +59,7 @@ def test_expired_lease_rejects_acks_before_its_records_are_requeued() -> None:
     assert partition.group.ready == 8
 
 
-def test_queue_groups_share_the_work_budget_of_one_entry() -> None:
+def test_limit_on_scheduled_records_made_ready_per_log_entry_is_shared_by_queue_groups() -> None:
     partition = scheduled(deliver_at_ms=10)
     other, due = QueueId(GROUP + 1), partition.log.wall + 10
     specials = [DeliveryOptions(Offset(at), deliver_at_ms=due) for at in range(10)]
@@ -72,7 +72,7 @@ def test_queue_groups_share_the_work_budget_of_one_entry() -> None:
     assert ready == [3, 6, 9, 12, 15, 18, 20]
 
 
-def test_lanes_emptied_by_a_drop_are_freed() -> None:
+def test_fair_queue_frees_the_state_of_tenants_whose_records_were_all_dropped() -> None:
     """They must not wait for their turn, which never comes in a group without workers."""
     partition = Partition(QueueSettings(is_fair=True))
     partition.publish(1_000)
@@ -84,7 +84,7 @@ def test_lanes_emptied_by_a_drop_are_freed() -> None:
     assert partition.grant().offsets == [999]
 
 
-def test_finished_timers_are_freed_behind_an_earlier_pending_one() -> None:
+def test_queue_schedule_frees_obsolete_timers_while_an_earlier_timer_is_pending() -> None:
     """Otherwise one record that expires early would keep the timers of all records behind it until their times."""
     schedule = Schedule(lambda offset, time: offset == 0)
     schedule.add(5, 0)

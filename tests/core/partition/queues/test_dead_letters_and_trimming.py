@@ -95,7 +95,7 @@ def test_record_is_dropped_after_its_last_attempt_if_so_configured() -> None:
     assert partition.group.floor == 1
 
 
-def test_ack_remembers_its_processed_key_and_evicts_the_oldest() -> None:
+def test_ack_with_a_seen_idempotency_key_reports_already_processed_and_old_keys_are_evicted() -> None:
     partition = Partition(QueueSettings(processed_keys_max=2), 4)
     lease = partition.grant().lease
     assert partition.ack(lease, 0, 1, processed_keys=(b"a", b"b")) == (Status.OK, Status.OK)
@@ -122,7 +122,7 @@ def test_a_seek_resets_the_group_and_invalidates_old_leases() -> None:
     assert granted.lease > lease
 
 
-def test_trim_stops_at_leased_delayed_or_parked_records_until_they_are_held() -> None:
+def test_log_trim_stops_at_leased_delayed_or_dead_lettered_records_until_they_are_copied() -> None:
     partition = Partition(SETTINGS, 10)
     first, second = partition.grant(2), partition.grant(2)
     partition.ack(first.lease, 0)
@@ -143,7 +143,7 @@ def test_trim_stops_at_leased_delayed_or_parked_records_until_they_are_held() ->
     assert partition.machine.queues.held.bytes == 18
 
 
-def test_a_held_record_is_freed_when_no_group_has_it_open() -> None:
+def test_copy_of_a_record_kept_outside_the_log_is_deleted_once_the_record_is_acked() -> None:
     partition = Partition(SETTINGS, 2)
     other = QueueId(8)
     partition.ask(Configure(other, SETTINGS, Offset(0)))
@@ -155,7 +155,7 @@ def test_a_held_record_is_freed_when_no_group_has_it_open() -> None:
     assert not [key for key in partition.disk if key[0] is StateKind.QUEUE_HELD]
 
 
-def test_trim_keeps_a_scheduled_record_the_group_has_not_loaded() -> None:
+def test_log_trim_waits_for_records_not_yet_enqueued_and_keeps_the_scheduled_one() -> None:
     """A trim must not skip records that the group has not seen, because they may be scheduled."""
     partition = Partition(SETTINGS, 2)
     partition.publish(6)
@@ -170,7 +170,7 @@ def test_trim_keeps_a_scheduled_record_the_group_has_not_loaded() -> None:
     assert partition.grant(elapsed=1_000_000).offsets == [4, 6, 7]
 
 
-def test_trim_keeps_a_scheduled_record_waiting_behind_its_key() -> None:
+def test_log_trim_stops_at_a_scheduled_record_queued_behind_another_with_the_same_key() -> None:
     partition = Partition(QueueSettings(ordering=Ordering.KEY))
     partition.publish(4)
     far = partition.now.wall_ms + 1_000_000
@@ -182,7 +182,7 @@ def test_trim_keeps_a_scheduled_record_waiting_behind_its_key() -> None:
     assert list(partition.group.delayed) == [1]
 
 
-def test_slow_worker_does_not_block_a_trim_indefinitely() -> None:
+def test_blocked_log_trim_skips_ready_records_so_a_slow_worker_cannot_lease_more_old_ones() -> None:
     """Otherwise the worker would lease another old record each time that its last one is held."""
     partition = Partition(SETTINGS, 10)
     partition.grant(1)
@@ -192,7 +192,7 @@ def test_slow_worker_does_not_block_a_trim_indefinitely() -> None:
     assert partition.trim(8) == 8
 
 
-def test_trim_for_disk_space_skips_records_the_group_has_not_loaded() -> None:
+def test_log_trim_for_disk_space_makes_a_queue_group_skip_records_not_yet_enqueued() -> None:
     partition = Partition(SETTINGS, 4)
     partition.publish(6)
     partition.trim(8, makes_room=True)
@@ -212,7 +212,7 @@ def test_delete_on_ack_group_keeps_unacknowledged_records() -> None:
     assert partition.machine.raft_start == 1
 
 
-def test_dead_letter_stays_marked_as_routed_until_it_is_redriven() -> None:
+def test_dead_letter_stays_marked_as_copied_to_the_dead_letter_topic_until_redriven() -> None:
     partition = Partition(QueueSettings(), 3)
     lease = partition.grant(3).lease
     partition.settle(lease, SettleKind.PARK, 0, 1, 2)
@@ -231,7 +231,7 @@ def test_dead_letter_stays_marked_as_routed_until_it_is_redriven() -> None:
 
 
 @pytest.mark.parametrize("remove", [False, True])
-def test_stale_routed_command_ignores_a_record_dead_lettered_again(remove: bool) -> None:
+def test_stale_dead_letter_copy_confirmation_ignores_a_record_that_was_dead_lettered_again(remove: bool) -> None:
     partition = Partition(QueueSettings(), 2)
     partition.settle(partition.grant(2).lease, SettleKind.PARK, 0, 1, elapsed=5)
     first = partition.now.log_tick
@@ -248,7 +248,7 @@ def test_stale_routed_command_ignores_a_record_dead_lettered_again(remove: bool)
 
 
 @pytest.mark.parametrize("ordering", list(Ordering))
-def test_dead_letter_moved_to_its_topic_is_closed(ordering: Ordering) -> None:
+def test_dead_letter_moved_to_the_dead_letter_topic_is_removed_from_its_queue_group(ordering: Ordering) -> None:
     partition = Partition(QueueSettings(ordering=ordering))
     partition.publish(2)
     partition.introduce(0, 2, keys=(5, 5) if ordering is Ordering.KEY else ())
@@ -262,7 +262,7 @@ def test_dead_letter_moved_to_its_topic_is_closed(ordering: Ordering) -> None:
     assert partition.machine.queues.depth(GROUP) == depth
 
 
-def test_trim_does_not_scan_all_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_trim_finds_leased_records_without_scanning_all_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """With 100,000 leases, a scan would take every replica a fifth of a second per trim."""
     partition = Partition(QueueSettings(), records=50)
     for _ in range(20):

@@ -22,7 +22,9 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @given(STEPS)
-def test_per_key_offset_index_matches_a_set_under_random_changes(steps: list[tuple[int, int]]) -> None:
+def test_ordered_queue_key_index_returns_each_keys_lowest_offset_under_random_changes(
+    steps: list[tuple[int, int]],
+) -> None:
     """Each step adds an offset to a key's hash, or removes it."""
     known, there = OffsetsByHash(), dict[int, set[int]]()
     for number, offset in steps:
@@ -39,7 +41,7 @@ def test_per_key_offset_index_matches_a_set_under_random_changes(steps: list[tup
             mine.remove(min(mine))
 
 
-def test_per_key_offset_index_is_compact_and_reports_its_memory() -> None:
+def test_ordered_queue_key_index_uses_under_30_bytes_per_key_and_reports_its_memory() -> None:
     count, rng = 50_000, Random(1)
     tracemalloc.start()
     try:
@@ -53,7 +55,7 @@ def test_per_key_offset_index_is_compact_and_reports_its_memory() -> None:
     assert known.memory_bytes == pytest.approx(size, rel=0.2)
 
 
-def test_per_key_offset_index_frees_the_space_of_removed_offsets() -> None:
+def test_ordered_queue_key_index_shrinks_when_offsets_are_removed() -> None:
     line = Line(0, 1)
     for offset in range(2, 1_000):
         line.add(offset)

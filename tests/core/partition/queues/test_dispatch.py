@@ -17,7 +17,9 @@ steps = st.one_of(
 
 
 @given(st.lists(steps, max_size=200))
-def test_fair_dispatch_alternates_lanes_and_takes_lowest_offsets_first(steps: list[tuple[str, int]]) -> None:
+def test_fair_queue_takes_each_tenants_lowest_offset_in_turn_under_random_operations(
+    steps: list[tuple[str, int]],
+) -> None:
     ready, lane_of, down = Dispatch(is_fair=True), list[int](), set[int]()
     waiting: dict[int, set[int]] = {lane: set() for lane in LANES}
     cursor = 0

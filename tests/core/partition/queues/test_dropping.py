@@ -14,7 +14,7 @@ from raftmq.internal.v1 import queues_pb2
 from tests.core.partition.queues.build import GROUP, Partition
 
 
-def test_overflow_drops_only_ready_records_the_group_has_loaded() -> None:
+def test_queue_overflow_drops_ready_records_but_not_leased_delayed_or_dead_lettered_ones() -> None:
     partition = Partition(QueueSettings(), 8)
     partition.publish(8)  # which it does not know: they may be scheduled
     lease = partition.grant(3).lease
@@ -32,14 +32,14 @@ def test_overflow_drops_only_ready_records_the_group_has_loaded() -> None:
     assert partition.machine.log_start_offset == 0, "others have them still"
 
 
-def test_overflow_drop_stops_at_the_end_of_the_committed_log() -> None:
+def test_queue_overflow_drop_past_the_log_end_drops_only_existing_records() -> None:
     partition = Partition(QueueSettings(), 4)
     assert partition.ask(Drop(GROUP, Offset(99))) == Overflowed(4)
     assert partition.group.frontier == 4
 
 
 @pytest.mark.parametrize("ordering", list(Ordering))
-def test_dropping_by_offset_skips_leased_and_delayed_records(ordering: Ordering) -> None:
+def test_queue_overflow_drop_of_listed_offsets_keeps_leased_and_delayed_records(ordering: Ordering) -> None:
     partition = Partition(QueueSettings(ordering=ordering))
     partition.publish(6)
     partition.introduce(0, 6, keys=(5, 5, 5, 6, 6, 7) if ordering is Ordering.KEY else ())
@@ -53,7 +53,7 @@ def test_dropping_by_offset_skips_leased_and_delayed_records(ordering: Ordering)
     assert partition.ask(Drop(GROUP, offsets=(offset,))) == Overflowed(0)
 
 
-def test_overflow_drops_due_scheduled_records_waiting_behind_their_key() -> None:
+def test_key_ordered_queue_overflow_drops_scheduled_records_only_once_they_are_due() -> None:
     """Otherwise each would need its own entry, as the first of its key, and the log would be kept for all of them."""
     partition = Partition(QueueSettings(ordering=Ordering.KEY, rules=RULES))
     partition.publish(12)
@@ -66,7 +66,7 @@ def test_overflow_drops_due_scheduled_records_waiting_behind_their_key() -> None
     assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(9)
 
 
-def test_drop_command_needs_its_own_version() -> None:
+def test_queue_overflow_drop_command_fails_to_decode_with_older_command_versions() -> None:
     """An older node must report the version that it lacks, instead of keeping a longer backlog than the others."""
     command = QueueCommand((Drop(GROUP, Offset(3), (5, 7)),))
     assert commands.version_of(command) == commands.DEPTHS_VERSION
@@ -76,7 +76,7 @@ def test_drop_command_needs_its_own_version() -> None:
             commands.decode(commands.encode(command), older)
 
 
-def test_group_row_without_overflow_stays_readable_by_older_nodes() -> None:
+def test_stored_queue_group_omits_the_overflow_counter_until_a_record_overflows() -> None:
     """Older nodes know thirteen counters, and install snapshots from a newer leader during an upgrade."""
     partition = Partition(QueueSettings(), 2)
 

@@ -93,14 +93,14 @@ def test_expired_lease_is_redelivered_with_a_higher_attempt_count() -> None:
     assert (again.attempt(0), again.failures(0), again.attempt(1)) == (2, 1, 1)
 
 
-def test_data_entry_also_advances_lease_expiry() -> None:
+def test_appending_a_record_after_a_lease_deadline_requeues_the_leased_record() -> None:
     partition = Partition(SETTINGS, 1)
     partition.grant()
     partition.machine.apply(partition.log.data(1, elapsed=1000))
     assert partition.group.ready == 1
 
 
-def test_repeated_settle_is_a_duplicate_and_a_different_one_is_rejected() -> None:
+def test_repeated_ack_or_nack_is_a_duplicate_and_a_conflicting_one_is_rejected() -> None:
     partition = Partition(SETTINGS, 4)
     lease = partition.grant().lease
     for offset, verdict in enumerate((SettleKind.ACK, SettleKind.RELEASE, SettleKind.RETRY, SettleKind.PARK)):
@@ -153,7 +153,7 @@ def test_queue_group_start_offset_is_clamped_to_the_log() -> None:
         assert partition.machine.queues.groups[QueueId(group)].frontier == begins
 
 
-def test_enqueue_accepts_only_the_next_committed_offsets() -> None:
+def test_queue_group_rejects_enqueuing_overlapping_gapped_or_uncommitted_offsets() -> None:
     partition = Partition(SETTINGS, 5)
     partition.publish(5)
     stale = Rejected(RejectReason.STALE)
@@ -178,7 +178,7 @@ def test_stale_queue_settings_version_is_rejected() -> None:
     assert partition.grant().deadline == 7
 
 
-def test_removed_queue_group_leaves_no_rows() -> None:
+def test_removing_a_queue_group_deletes_all_its_stored_state() -> None:
     partition = Partition(SETTINGS, 300)
     granted = partition.grant()
     partition.settle(granted.lease, SettleKind.RETRY, 0)
@@ -207,7 +207,7 @@ def test_leases_retries_and_dead_letters_survive_a_restart(is_flushed: bool) -> 
     assert (parked.reason, parked.error) == ("bad", "it broke")
 
 
-def test_worker_names_of_expired_leases_are_freed() -> None:
+def test_lease_table_keeps_a_bounded_number_of_worker_names_as_leases_expire() -> None:
     """A client can use any number of worker names."""
     leases = Leases()
     for number in range(1, 3 * SETTLED_MAX):
@@ -216,7 +216,7 @@ def test_worker_names_of_expired_leases_are_freed() -> None:
         assert len(leases._workers) <= SETTLED_MAX + 1
 
 
-def test_retimed_record_can_be_acked_under_its_lease_after_a_restart() -> None:
+def test_record_with_an_extended_visibility_timeout_can_be_acked_after_a_restart() -> None:
     partition = Partition(QueueSettings(), records=2)
     lease = partition.grant(lease_ms=100).lease
     partition.ask(Retime(GROUP, lease, SECRET, [0], 1_000))
@@ -224,7 +224,7 @@ def test_retimed_record_can_be_acked_under_its_lease_after_a_restart() -> None:
     assert partition.ack(lease, 0, elapsed=500) == (Status.OK,)
 
 
-def test_late_ack_is_rejected_for_a_record_that_was_never_delivered() -> None:
+def test_queue_with_late_acks_accepts_an_expired_lease_only_for_delivered_records() -> None:
     partition = Partition(QueueSettings(late_acks=True), records=2)
     lease = partition.grant(1, lease_ms=100).lease
     assert partition.ack(lease, 0, 1, elapsed=500) == (Status.OK, Status.LEASE_EXPIRED)

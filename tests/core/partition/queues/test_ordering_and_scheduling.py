@@ -86,14 +86,14 @@ def test_key_ordering_can_be_turned_off_and_on() -> None:
 # -- lanes and priorities ----------------------------------------------------------------------------------------------
 
 
-def test_fair_queue_serves_lanes_round_robin() -> None:
+def test_fair_queue_delivers_round_robin_across_tenants() -> None:
     partition = partition_with(QueueSettings(is_fair=True), 8, lanes=(1, 1, 1, 1, 1, 2, 3, 1))
     assert partition.grant(4).offsets == [0, 5, 6, 1]
     partition.restart()
     assert partition.grant(4).offsets == [2, 3, 4, 7]
 
 
-def test_fair_queue_position_survives_a_restart() -> None:
+def test_fair_queue_continues_with_the_next_tenant_after_a_restart() -> None:
     partition = partition_with(QueueSettings(is_fair=True), 4, lanes=(1, 1, 2, 2))
     assert partition.grant(1).offsets == [0]
     partition.restart()
@@ -196,7 +196,7 @@ def test_retry_jitter_is_bounded_and_deterministic() -> None:
 # -- what holds a group back -------------------------------------------------------------------------------------------
 
 
-def test_drain_rate_limits_deliveries_and_allows_a_small_burst() -> None:
+def test_queue_rate_limit_caps_deliveries_per_second_and_allows_a_small_burst() -> None:
     partition = Partition(QueueSettings(drain_per_s=100), 1000)
     partition.wait(10_000)
     assert len(partition.grant(500).offsets) == 10
@@ -208,7 +208,7 @@ def test_drain_rate_limits_deliveries_and_allows_a_small_burst() -> None:
 
 
 @pytest.mark.parametrize(("rate", "parts"), [(10, 3), (1, 12), (7, 7), (2_000, 3)])
-def test_partitions_share_a_drain_rate_exactly(rate: int, parts: int) -> None:
+def test_queue_rate_limit_split_across_partitions_adds_up_to_the_configured_rate(rate: int, parts: int) -> None:
     """Rounding up in each partition would turn 10 per second over three partitions, or 1 per second over twelve, into
     12."""
     seconds = 12 if rate < 100 else 3
@@ -222,7 +222,7 @@ def test_partitions_share_a_drain_rate_exactly(rate: int, parts: int) -> None:
     assert seconds * rate - parts <= handed_out <= seconds * rate + 1
 
 
-def test_adding_partitions_redistributes_the_drain_rate() -> None:
+def test_queue_rate_limit_can_be_split_over_more_partitions_but_not_over_fewer() -> None:
     partition = Partition(QueueSettings(drain_per_s=10, drain_parts=2), 1)
     fewer, more = (QueueSettings(drain_per_s=10, drain_parts=parts) for parts in (1, 3))
     assert partition.ask(Configure(GROUP, fewer, Offset(0))) == Rejected(RejectReason.STALE)

@@ -45,7 +45,9 @@ def parked_and_held(count: int) -> Partition:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_dead_letters_stay_correct_while_they_are_moved_into_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dead_letters_match_a_model_during_migration_to_the_paged_storage_format(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(queues, "PAGED_MAX", 1)
     monkeypatch.setattr(dead_letters, "DECODED_MAX", 2)
     rng, partition = Random(seed), Partition(QueueSettings())
@@ -92,7 +94,7 @@ def test_dead_letters_stay_correct_while_they_are_moved_into_pages(seed: int, mo
     assert stored == [held[offset] for offset in sorted(held)]
 
 
-def test_dead_letter_pages_are_not_stored_before_the_page_command() -> None:
+def test_dead_letters_keep_the_old_storage_format_until_the_paging_command_is_applied() -> None:
     partition = parked_and_held(300)
     partition.restart()
     assert partition.machine.needs_paging()
@@ -101,7 +103,9 @@ def test_dead_letter_pages_are_not_stored_before_the_page_command() -> None:
 
 @pytest.mark.parametrize("is_paged", [False, True])
 @pytest.mark.parametrize("count", [300, 1_100])
-def test_seek_deletes_a_groups_dead_letter_rows_and_held_records(count: int, is_paged: bool) -> None:
+def test_queue_seek_deletes_stored_dead_letters_and_record_copies_no_other_group_needs(
+    count: int, is_paged: bool
+) -> None:
     partition = parked_and_held(count)
     partition.flush()
     if is_paged:
@@ -117,7 +121,7 @@ def test_seek_deletes_a_groups_dead_letter_rows_and_held_records(count: int, is_
     assert not kinds(partition) & {StateKind.QUEUE_PARKED, StateKind.QUEUE_PARKED_PAGE}
 
 
-def test_removing_a_large_queue_group_deletes_its_rows_by_range() -> None:
+def test_removing_a_queue_group_with_many_dead_letters_uses_a_storage_range_delete() -> None:
     partition = parked_and_held(1_100)
     partition.flush()
     partition.ask(Remove(GROUP))
@@ -126,7 +130,7 @@ def test_removing_a_large_queue_group_deletes_its_rows_by_range() -> None:
 
 
 @pytest.mark.parametrize("kind", [StateKind.QUEUE_PARKED_PAGE, StateKind.QUEUE_HELD_PAGE])
-def test_queue_page_without_its_bitmap_is_corrupt(kind: StateKind) -> None:
+def test_restoring_a_truncated_queue_state_page_raises_corrupt_state(kind: StateKind) -> None:
     partition = parked_and_held(8)
     partition.page()
     rows = [(found, key, value[3:] if found is kind else value) for found, key, value in partition.machine.all_rows()]
@@ -147,7 +151,7 @@ def test_scheduled_records_come_due_in_order_after_a_restart() -> None:
 
 
 @pytest.mark.parametrize("count", [1, SPARSE_MAX, SPARSE_MAX + 1, 256])
-def test_sparse_attribute_page_uses_little_memory(count: int) -> None:
+def test_sparse_per_offset_array_keeps_its_values_and_uses_little_memory_for_few_of_them(count: int) -> None:
     column, loaded = Column("Q"), Column("Q")
     for offset in range(count):
         column[255 - offset] = offset + 1

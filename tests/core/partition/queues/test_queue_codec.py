@@ -38,7 +38,7 @@ def test_every_queue_operation_round_trips() -> None:
 
 
 @pytest.mark.parametrize("version", [commands.VERSION, commands.QUEUE_VERSION, commands.PARKINGS_VERSION])
-def test_routed_command_with_parking_times_needs_its_own_version(version: int) -> None:
+def test_dead_letters_copied_command_with_timestamps_decodes_only_with_its_own_version(version: int) -> None:
     """An older node must report the version that it lacks, instead of marking another dead letter than the
     other nodes."""
     named = QueueCommand((Resume(GROUP), Routed(GROUP, (1, 2), True, (7, 9))))
@@ -54,7 +54,7 @@ def test_routed_command_with_parking_times_needs_its_own_version(version: int) -
             commands.decode(plain, version)
 
 
-def test_shared_drain_rate_needs_its_own_command_version() -> None:
+def test_queue_rate_limit_split_across_partitions_fails_to_decode_with_older_versions() -> None:
     shared = QueueCommand((Configure(GROUP, QueueSettings(drain_per_s=10, drain_parts=3), Offset(0)),))
     assert commands.version_of(shared) == commands.SHARES_VERSION
     assert commands.decode(commands.encode(shared), commands.SHARES_VERSION) == shared
@@ -63,7 +63,7 @@ def test_shared_drain_rate_needs_its_own_command_version() -> None:
             commands.decode(commands.encode(shared), older)
 
 
-def test_newer_queue_rules_need_their_own_command_version() -> None:
+def test_queue_settings_with_a_newer_rules_revision_fail_to_decode_with_older_versions() -> None:
     """An older node must report the version that it lacks, instead of applying other rules than the other nodes."""
     ruled = QueueCommand((Configure(GROUP, QueueSettings(drain_parts=3, rules=RULES), Offset(0)),))
     assert commands.version_of(ruled) == commands.RULES_VERSION
@@ -153,14 +153,14 @@ def invalid_operations() -> list[queues_pb2.QueueOp]:
 
 
 @pytest.mark.parametrize("op", invalid_operations(), ids=str)
-def test_invalid_queue_operation_is_a_poison_entry(op: queues_pb2.QueueOp) -> None:
+def test_invalid_queue_operation_fails_to_decode_with_any_command_version(op: queues_pb2.QueueOp) -> None:
     body = storage_pb2.PartitionCommand(queue=queues_pb2.QueueCommand(ops=[op])).SerializeToString()
     for version in (commands.QUEUE_VERSION, commands.PARKINGS_VERSION, commands.RESERVE_VERSION):
         with pytest.raises(PoisonEntry):
             commands.decode(body, version)
 
 
-def test_queue_commands_need_their_own_version() -> None:
+def test_queue_command_fails_to_decode_with_the_base_partition_command_version() -> None:
     body = commands.encode(QueueCommand((Resume(GROUP),)))
     with pytest.raises(PoisonEntry):
         commands.decode(body, commands.VERSION)

@@ -37,7 +37,7 @@ def configure(partition: Partition) -> None:
     assert partition.machine.is_busy
 
 
-def test_queue_group_can_be_read_and_stored_during_reindexing(partition: Partition) -> None:
+def test_queue_group_stays_consistent_and_restorable_while_new_settings_rebuild_its_index(partition: Partition) -> None:
     configure(partition)
     machine, rows = partition.machine, partition.machine.all_rows()
     while machine.is_busy:
@@ -48,13 +48,13 @@ def test_queue_group_can_be_read_and_stored_during_reindexing(partition: Partiti
     restarted(machine, rows)
 
 
-def test_next_entry_completes_pending_reindexing(partition: Partition) -> None:
+def test_queue_index_rebuild_after_a_settings_change_finishes_before_the_next_log_entry(partition: Partition) -> None:
     configure(partition)
     partition.wait(1)
     assert partition.group.ready == RECORDS
 
 
-def test_later_operation_in_the_same_entry_completes_reindexing(partition: Partition) -> None:
+def test_lease_in_the_same_log_entry_that_turns_off_key_ordering_gets_all_records(partition: Partition) -> None:
     _, granted = partition.ask_all(UNORDERED, Grant(GROUP, "w", RECORDS, SECRET))
     assert isinstance(granted, Granted)
     assert len(granted.offsets) == RECORDS

@@ -31,7 +31,7 @@ def entry(partition: Partition, *settles: Settle, elapsed: int = 0, **batch: Any
     return partition.log.data(2, inline=inline, version=VERDICTS_VERSION, elapsed=elapsed, **batch)
 
 
-def test_batch_and_acks_in_one_entry_both_take_effect() -> None:
+def test_log_entry_with_records_and_acks_appends_the_records_and_applies_the_acks() -> None:
     partition = Partition(QueueSettings(lease_ms=100), 4)
     partition.grant(3)
     both = entry(partition, ack(0), ack(2), producer=(5, 0, 0))
@@ -54,7 +54,9 @@ def test_batch_and_acks_in_one_entry_both_take_effect() -> None:
         (ack(1),),
     ],
 )
-def test_batch_with_an_invalid_ack_is_a_poison_entry_and_changes_nothing(settles: tuple[Settle, ...]) -> None:
+def test_applying_a_batch_with_an_invalid_ack_raises_and_leaves_the_partition_unchanged(
+    settles: tuple[Settle, ...],
+) -> None:
     partition = Partition(QueueSettings(lease_ms=100), 4)
     partition.grant(3)
     partition.ack(LeaseId(1), 1)
@@ -65,7 +67,7 @@ def test_batch_with_an_invalid_ack_is_a_poison_entry_and_changes_nothing(settles
     assert partition.machine.all_rows() == before
 
 
-def test_batch_with_an_ack_on_a_just_expired_lease_is_a_poison_entry() -> None:
+def test_applying_a_batch_with_an_ack_on_a_just_expired_lease_raises_and_changes_nothing() -> None:
     partition = Partition(QueueSettings(lease_ms=100), 4)
     partition.grant(3)
     assert not partition.machine.queues.objection((ack(0),), 99)
@@ -86,7 +88,7 @@ def test_batch_with_an_ack_on_a_just_expired_lease_is_a_poison_entry() -> None:
         ).SerializeToString(),
     ],
 )
-def test_batch_with_malformed_settlements_is_a_poison_entry(appended: bytes) -> None:
+def test_applying_a_batch_with_malformed_embedded_acks_raises_an_error(appended: bytes) -> None:
     partition = Partition(QueueSettings(), 4)
     plain = partition.log.data(2)
     partition.log.take_back(plain, 0)
@@ -94,7 +96,7 @@ def test_batch_with_malformed_settlements_is_a_poison_entry(appended: bytes) -> 
         partition.machine.apply(partition.log.data(2, inline=plain.inline + appended, version=VERDICTS_VERSION))
 
 
-def test_acks_in_a_batch_are_hidden_from_readers_and_cannot_be_forged() -> None:
+def test_acks_embedded_in_a_batch_header_are_hidden_from_consumers_and_cannot_be_forged() -> None:
     partition = Partition(QueueSettings(lease_ms=100), 4)
     granted = partition.grant(3)
     forged = add_settles(partition.log.data(2).inline, [ack(*granted.offsets)])

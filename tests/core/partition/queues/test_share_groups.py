@@ -44,7 +44,7 @@ def test_trim_and_compaction_wait_for_a_queue_but_not_for_a_share_group(settings
         (SHARE, QueueRetention.ALL_GROUPS, 2),
     ],
 )
-def test_share_group_delays_deletion_only_under_all_groups_retention(
+def test_share_group_delays_record_deletion_only_if_retention_waits_for_all_groups(
     settings: QueueSettings, retention: QueueRetention, done_below: int
 ) -> None:
     partition = busy(settings)
@@ -62,7 +62,7 @@ def test_trimmed_share_group_record_can_be_acked_but_is_not_redelivered() -> Non
     assert [partition.group.counters[how] for how in (QueueCounter.ACKED, QueueCounter.SKIPPED)] == [1, 2]
 
 
-def test_share_group_dead_letters_pin_only_uncompacted_records() -> None:
+def test_share_group_dead_letter_blocks_trim_and_compaction_unless_already_compacted() -> None:
     partition = Partition(SHARE, 4)
     lease = partition.grant().lease
     assert compact(partition, 2) == 2
@@ -72,7 +72,9 @@ def test_share_group_dead_letters_pin_only_uncompacted_records() -> None:
 
 
 @pytest.mark.parametrize(("settings", "start"), [(QUEUE, 4), (SHARE, 0)])
-def test_only_a_share_group_starts_in_the_compacted_part(settings: QueueSettings, start: int) -> None:
+def test_share_group_can_start_at_compacted_offsets_but_a_queue_group_starts_after_them(
+    settings: QueueSettings, start: int
+) -> None:
     partition = Partition(records=6)
     compact(partition, 4)
     partition.ask(Configure(GROUP, settings, Offset(0)))

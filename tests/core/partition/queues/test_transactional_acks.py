@@ -53,7 +53,7 @@ def test_aborted_transactional_acks_requeue_without_counting_a_failure(ordering:
     assert (list(again.offsets), again.attempt(0), again.failures(0)) == ([0, 1], 2, 0)
 
 
-def test_reserved_message_cannot_expire_or_be_settled_or_extended() -> None:
+def test_message_acked_in_an_open_transaction_cannot_be_redelivered_settled_or_extended() -> None:
     partition = Partition(PLAIN, records=2)
     first = partition.grant(2)
     partition.reserve(first.lease, 0, 1)
@@ -90,7 +90,7 @@ def test_transactional_ack_from_a_stale_or_future_epoch_is_fenced() -> None:
     assert partition.reserve(granted.lease, 1, epoch=1) == (OK,)
 
 
-def test_ack_only_transaction_is_open_but_does_not_block_readers() -> None:
+def test_open_transaction_with_only_acks_does_not_hold_back_the_last_stable_offset() -> None:
     partition = Partition(PLAIN, records=1)
     partition.reserve(partition.grant().lease, 0)
     machine = partition.machine
@@ -126,7 +126,7 @@ def test_circuit_breaker_closes_only_when_a_transactional_ack_commits() -> None:
     assert len(partition.grant(3).offsets) == 2
 
 
-def test_seek_overrides_pending_transactional_acks() -> None:
+def test_queue_seek_redelivers_records_even_if_their_pending_transactional_acks_commit() -> None:
     partition = Partition(PLAIN, records=2)
     partition.reserve(partition.grant().lease, 0, 1)
     partition.ask(Seek(GROUP, Offset(0)))
@@ -146,7 +146,7 @@ def test_trim_keeps_transactionally_acked_records_until_the_commit() -> None:
     assert partition.trim(3) == 3
 
 
-def test_hidden_offsets_are_neither_delivered_nor_counted_as_done() -> None:
+def test_offsets_enqueued_as_invisible_are_neither_delivered_nor_counted_as_processed() -> None:
     partition = Partition(PLAIN)
     partition.publish(6)
     partition.introduce(0, 6, hidden=(0, 2, 3, 5))

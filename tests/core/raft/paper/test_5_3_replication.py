@@ -211,7 +211,7 @@ def test_commit_notice_waits_for_the_next_append_under_steady_load() -> None:
     assert appends(list(solo.tick(HEARTBEAT // 4))) == [(2, index, [], index), (3, index, [], index)]
 
 
-def test_commit_notice_delay_can_be_extended_by_the_caller() -> None:
+def test_raft_leader_sends_the_new_commit_index_only_after_the_requested_delay() -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
     solo.lead(2)
     solo.acked(2, 1)

@@ -102,7 +102,7 @@ def test_pre_vote_elects_a_leader_with_two_of_five_replicas_down() -> None:
         assert cluster.leader in (3, 4, 5)
 
 
-def test_known_leader_loss_triggers_an_immediate_staggered_election() -> None:
+def test_followers_told_that_the_leader_is_down_campaign_early_and_one_after_another() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     waits = []
@@ -117,7 +117,7 @@ def test_known_leader_loss_triggers_an_immediate_staggered_election() -> None:
     assert cluster[2].term == 2
 
 
-def test_append_from_a_leader_reported_lost_restores_the_election_timeout() -> None:
+def test_follower_told_its_leader_is_down_restores_the_election_timeout_on_a_new_append() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
     solo.node.leader_lost(solo.now)

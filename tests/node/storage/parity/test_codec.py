@@ -24,7 +24,7 @@ def repaired(damaged: bytes, original: bytes) -> tuple[bytes, int]:
 
 
 @given(LENGTHS, st.integers(0), st.integers(1, ROW_BYTES - PAGE_BYTES))
-def test_any_run_of_up_to_60_kib_is_rebuilt(length, at, size):
+def test_parity_repairs_any_contiguous_corruption_of_up_to_60_kib(length, at, size):
     rng, at = Random(length), at % length
     original = rng.randbytes(length)
     damaged = (original[:at] + rng.randbytes(size) + original[at + size :])[:length]
@@ -32,16 +32,16 @@ def test_any_run_of_up_to_60_kib_is_rebuilt(length, at, size):
 
 
 @given(LENGTHS, st.integers(1, ROW_BYTES - PAGE_BYTES))
-def test_a_lost_end_of_up_to_60_kib_is_rebuilt(length, size):
+def test_parity_restores_up_to_60_kib_truncated_from_the_end_of_the_data(length, size):
     original = Random(length).randbytes(length)
     assert repaired(original[:-size], original) == (original, 0)
 
 
-def test_appended_bytes_are_not_damage():
+def test_parity_repair_leaves_bytes_appended_after_the_parity_was_computed_unchanged():
     assert repaired(b"first and more", b"first") == (b"first and more", 0)
 
 
-def test_two_damaged_pages_of_a_column_stay_as_they_are_and_other_columns_are_rebuilt():
+def test_parity_repair_skips_two_bad_pages_that_share_a_parity_page_and_fixes_the_rest():
     original = Random(1).randbytes(3 * ROW_BYTES)
     beyond_repair = bytearray(original)
     beyond_repair[5] ^= 1
@@ -52,7 +52,7 @@ def test_two_damaged_pages_of_a_column_stay_as_they_are_and_other_columns_are_re
 
 
 @pytest.mark.parametrize("length", [1, 100, PAGE_BYTES + 1])
-def test_a_record_with_any_flipped_bit_or_a_missing_end_is_rejected(length):
+def test_parity_record_with_a_flipped_bit_or_a_truncated_end_decodes_to_none(length):
     record = codec.encode(Random(1).randbytes(length))
     for at in range(len(record)):
         assert codec.decode(record[:at]) is None
@@ -60,5 +60,5 @@ def test_a_record_with_any_flipped_bit_or_a_missing_end_is_rejected(length):
 
 
 @given(st.binary(max_size=40))
-def test_arbitrary_bytes_are_not_a_record(data):
+def test_arbitrary_bytes_do_not_decode_as_a_parity_record(data):
     assert codec.decode(b"\1\0\0\0" + data) is None

@@ -62,7 +62,7 @@ def stopped(tmp_path_factory):
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.blob", "MANIFEST-*", "CURRENT", "OPTIONS-*", "IDENTITY", "*.json"])
-def test_a_store_with_a_flipped_bit_in_any_file_opens_whole_and_compacts(stopped, tmp_path, pattern):
+def test_parity_lets_rocksdb_open_with_all_data_and_compact_after_a_bit_flip_in_any_file(stopped, tmp_path, pattern):
     (original, expected), rng = stopped, Random(pattern)
     for trial in range(4):
         path = shutil.copytree(original, tmp_path / str(trial))
@@ -102,7 +102,7 @@ def test_verify_of_a_repairable_file_names_it_and_does_not_advise_an_empty_direc
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.blob", "MANIFEST-*", "CURRENT"])
-def test_a_backup_of_a_disk_with_a_repairable_file_reads_everything_and_changes_nothing(stopped, tmp_path, pattern):
+def test_offline_backup_reads_all_rows_through_parity_without_modifying_the_corrupt_file(stopped, tmp_path, pattern):
     damaged_copy(stopped[0], path := tmp_path / "data", pattern)
     before = files_of(path)
 
@@ -118,7 +118,7 @@ def test_a_backup_of_a_disk_with_a_repairable_file_reads_everything_and_changes_
     assert files_of(path) == before
 
 
-def test_a_compaction_that_meets_damage_repairs_the_file_for_the_next_start(stopped, tmp_path):
+def test_compaction_of_a_corrupt_sst_fails_but_repairs_it_from_parity_for_the_next_start(stopped, tmp_path):
     path, expected = shutil.copytree(stopped[0], tmp_path / "data"), stopped[1]
     flip(max((path / "db").glob("*.sst"), key=lambda file: file.stat().st_size), 100_000)
     store = RocksStore(path, node=NODE)
@@ -150,7 +150,7 @@ def test_a_damaged_write_ahead_log_loses_no_write(tmp_path):
     store.close()
 
 
-def test_the_parity_of_a_compacted_file_is_removed(tmp_path):
+def test_parity_files_are_deleted_with_the_sst_files_that_rocksdb_compaction_removes(tmp_path):
     store = RocksStore(tmp_path / "data", node=NODE)
     for _ in range(3):
         store.write([put_row(GROUP, GENERATION)])
@@ -188,14 +188,14 @@ def protected(tmp_path):
     return Protected(tmp_path)
 
 
-def test_damage_in_a_file_that_grows_is_repaired_before_its_parity_is_extended(protected):
+def test_corruption_in_a_growing_file_stays_repairable_after_its_parity_is_extended(protected):
     flip(protected.path, 2 * STRIPE_BYTES + 5)
     protected.append(STRIPE_BYTES)
     flip(protected.path, len(protected.original) - 1)
     assert protected.is_intact_after_a_repair()
 
 
-def test_damage_beyond_repair_does_not_replace_the_parity(protected):
+def test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption(protected):
     for at in (0, ROW_BYTES):
         flip(protected.path, 2 * STRIPE_BYTES + at)
     protected.append(100)
@@ -204,14 +204,14 @@ def test_damage_beyond_repair_does_not_replace_the_parity(protected):
     assert protected.is_intact_after_a_repair()
 
 
-def test_damaged_parity_changes_nothing_and_is_computed_again(protected):
+def test_corrupt_parity_file_is_recomputed_and_leaves_the_data_file_intact(protected):
     flip(protected.parity_path, 5000)
     assert protected.is_intact_after_a_repair()
     flip(protected.path, 5000)
     assert protected.is_intact_after_a_repair()
 
 
-def test_a_page_that_the_disk_cannot_read_is_written_again(protected, monkeypatch):
+def test_parity_repair_rewrites_a_page_whose_read_fails_with_eio(protected, monkeypatch):
     pread, inode, bad = os.pread, protected.path.stat().st_ino, STRIPE_BYTES + 7 * PAGE_BYTES
 
     def failing(descriptor, size, at):
@@ -223,7 +223,7 @@ def test_a_page_that_the_disk_cannot_read_is_written_again(protected, monkeypatc
     assert (protected.is_intact_after_a_repair(), protected.files.repairs) == (True, 1)
 
 
-def test_the_parity_of_a_removed_file_is_not_applied_to_a_new_file_of_that_name(tmp_path):
+def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name(tmp_path):
     files, path = ParityFiles(tmp_path), tmp_path / "000007.log"
     path.write_bytes(b"old")
     run(files.protect(files.sizes()))
@@ -234,7 +234,7 @@ def test_the_parity_of_a_removed_file_is_not_applied_to_a_new_file_of_that_name(
     assert path.read_bytes() == b"new"
 
 
-def test_the_background_verification_repairs_a_file_that_nobody_reads_within_its_rate(protected):
+def test_rate_limited_background_scrub_repairs_an_unread_file_from_its_parity(protected):
     flip(protected.path, len(protected.original) - 1)
     thread, turns = ParityKeeper(protected.files, STRIPE_BYTES // 2, pytest.fail), 0
     while not protected.files.repairs:

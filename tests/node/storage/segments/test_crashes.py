@@ -153,17 +153,17 @@ def _copy(log):
     return other
 
 
-def test_no_fault_at_any_step_loses_or_changes_an_entry():
+def test_segment_store_loses_or_changes_no_entry_under_random_crashes_and_disk_faults():
     seen = sum((Run(seed).play(300) for seed in range(1, 61)), Counter())
     assert min(seen[what] for what in ("moved", "removed", "named", "failed sync", "full")) > 20, seen
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_real_files_and_rocksdb_behave_like_the_simulated_ones(seed, tmp_path):
+def test_segment_store_passes_the_random_fault_workload_on_real_files_and_rocksdb(seed, tmp_path):
     assert Run(seed, tmp_path / "data").play(400)["moved"] > 10
 
 
-def test_a_read_that_a_move_overtakes_is_repeated():
+def test_log_read_returns_all_batches_if_they_move_from_rocksdb_to_a_segment_mid_read():
     disk, log = Disk(), mixed_log(8)
     disk.store.write([put_row(), put(log.entries)])
     read_batches = disk.memory.read_batches

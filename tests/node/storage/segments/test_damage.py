@@ -40,7 +40,7 @@ def path_of(disk, number):
     return disk.path / "db" / "segments" / disk.files[number]
 
 
-def test_every_flipped_bit_is_found_unless_it_is_in_bytes_that_nothing_reads(disk, log):
+def test_bit_flip_in_any_used_byte_of_a_segment_file_raises_storage_error_on_read(disk, log):
     path, segment = path_of(disk, 0), disk.store.catalog.get(GENERATION)[0]
     blocks, content = disk.store.reader.blocks(GENERATION, segment), path.read_bytes()
     used = {at for each in blocks for at in range(each.position, each.position + each.rows_bytes + each.payload_bytes)}
@@ -61,7 +61,7 @@ def test_every_flipped_bit_is_found_unless_it_is_in_bytes_that_nothing_reads(dis
 
 
 @pytest.mark.parametrize("fault", ["removed", "shortened", "swapped"])
-def test_a_missing_or_foreign_file_is_named_and_the_others_stay_readable(disk, log, fault):
+def test_read_error_names_a_missing_short_or_swapped_segment_and_others_stay_readable(disk, log, fault):
     path, other = path_of(disk, 0), path_of(disk, 1)
     if fault == "removed":
         path.unlink()
@@ -76,7 +76,7 @@ def test_a_missing_or_foreign_file_is_named_and_the_others_stay_readable(disk, l
     assert read_all(store, first) == log.entries[first - 1 :]
 
 
-def test_a_log_continues_in_a_new_file_after_a_damaged_one(disk, log):
+def test_appends_go_to_a_new_segment_file_if_the_active_segment_is_corrupt(disk, log):
     while disk.store.catalog.get(GENERATION)[-1].is_sealed:
         disk.store.write([put([log.data(wall_ms=99_000)])])
         disk.checkpoint()
@@ -90,7 +90,7 @@ def test_a_log_continues_in_a_new_file_after_a_damaged_one(disk, log):
 
 
 @pytest.mark.parametrize("value", [b"damaged", None])
-def test_the_files_of_a_log_with_a_damaged_catalog_stay_until_its_replica_is_dropped(disk, value):
+def test_segment_files_with_a_corrupt_catalog_row_are_kept_until_the_replica_is_deleted(disk, value):
     files, key = disk.files, disk.store.catalog.get(GENERATION)[1].number.to_bytes(8)
     disk.store.write([PutState(GENERATION, LogRowKind.SEGMENT, key, value)])
     store = disk.restart()
@@ -103,7 +103,7 @@ def test_the_files_of_a_log_with_a_damaged_catalog_stay_until_its_replica_is_dro
     assert disk.files == []
 
 
-def test_a_file_that_is_no_segment_is_left_alone(disk):
+def test_segment_cleanup_does_not_delete_unrelated_files_in_the_segment_directory(disk):
     path_of(disk, 0).with_name("notes.txt").write_text("kept")
     disk.restart().write([drop()])
     disk.checkpoint()
@@ -111,7 +111,7 @@ def test_a_file_that_is_no_segment_is_left_alone(disk):
 
 
 @given(st.binary(max_size=300))
-def test_the_decoders_reject_any_bytes_with_their_own_error_even_if_the_checksum_fits(content):
+def test_segment_decoders_raise_only_storage_errors_on_random_bytes_with_a_valid_crc(content):
     crc = crc32c(content)
     with pytest.raises(CorruptEntry):
         decode_index(content + crc.to_bytes(4), crc)
@@ -121,7 +121,7 @@ def test_the_decoders_reject_any_bytes_with_their_own_error_even_if_the_checksum
         assert decode_row(content + crc.to_bytes(4)).length >= 0
 
 
-def test_verify_reads_the_files_and_the_tail_as_one_log(path):
+def test_verify_checks_a_log_across_segment_files_and_rocksdb_and_names_a_corrupt_segment(path):
     disk, entries = Disk(path), []
     for number in range(1, 41):
         payload = b"record %d" % number

@@ -40,21 +40,21 @@ def disk(tmp_path):
     disk.store.close()
 
 
-def test_a_scan_opens_each_file_once_and_leaves_only_the_last_one_open(disk):
+def test_sequential_log_read_opens_each_segment_file_once_and_keeps_only_one_open(disk):
     for index in range(1, disk.segments[-1].next_index):
         disk.read(index)
         assert len(disk.open_files) == 1
     assert disk.opens == len(disk.segments)
 
 
-def test_readers_of_neighboring_files_do_not_keep_closing_them(disk):
+def test_alternating_reads_of_two_adjacent_segment_files_do_not_keep_reopening_them(disk):
     for _ in range(10):
         disk.read(disk.segments[0].first_index)
         disk.read(disk.segments[1].first_index)
     assert disk.opens == 3
 
 
-def test_only_the_files_that_were_not_read_for_a_whole_period_are_closed(disk):
+def test_idle_sweep_closes_only_segment_files_not_read_since_the_previous_sweep(disk):
     busy, idle = disk.segments[0].first_index, disk.segments[2].first_index
     disk.read(idle)
     for still_open in (2, 1, 1):
@@ -67,7 +67,7 @@ def test_only_the_files_that_were_not_read_for_a_whole_period_are_closed(disk):
     disk.read(idle)
 
 
-def test_a_read_in_progress_outlives_the_closing_of_its_file(disk):
+def test_log_scan_returns_all_entries_if_its_segment_file_is_closed_as_idle_midway(disk):
     headers = disk.store.scan_headers(GENERATION, 1)
     first = next(headers)
     disk.store.reader.close_idle()

@@ -60,7 +60,7 @@ def log():
     return mixed_log(16)
 
 
-def test_a_flipped_bit_costs_at_most_the_entry_that_it_is_in(log):
+def test_salvaging_a_segment_file_with_a_flipped_bit_loses_only_the_affected_entry(log):
     whole = examine(written(log))
     assert whole.is_intact
     content = whole.content
@@ -78,7 +78,7 @@ def test_a_flipped_bit_costs_at_most_the_entry_that_it_is_in(log):
 
 
 @given(st.lists(st.tuples(st.integers(0, 3_000), st.binary(max_size=120)), max_size=4), st.integers(0, 4_000))
-def test_no_damage_gives_wrong_entries(overwrites, length):
+def test_salvaging_a_randomly_corrupted_segment_file_never_returns_a_wrong_entry(overwrites, length):
     log = mixed_log(16)
     whole = examine(written(log))
     content = bytearray(whole.content)
@@ -90,7 +90,7 @@ def test_no_damage_gives_wrong_entries(overwrites, length):
     assert not remains.missing()
 
 
-def test_a_file_with_an_unreadable_page_is_rewritten_even_if_no_entry_is_there(log, monkeypatch):
+def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_lost(log, monkeypatch):
     disk = written(log)
     content = examine(disk).content
 
@@ -104,14 +104,14 @@ def test_a_file_with_an_unreadable_page_is_rewritten_even_if_no_entry_is_there(l
     assert (remains.is_intact, remains.missing()) == (False, [])
 
 
-def test_the_file_of_another_log_gives_no_entries(log):
+def test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no_entries(log):
     other = LogBuilder()
     for _ in range(16):
         other.data(term=7)
     assert with_content(examine(written(log)), examine(written(other)).content).entries == {}
 
 
-def test_a_copy_from_another_history_is_rejected(log):
+def test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log(log):
     disk, last = written(log), log.entries[-1]
     flip(disk, last.row)
     log.cut(last.index)
@@ -121,7 +121,7 @@ def test_a_copy_from_another_history_is_rejected(log):
     assert remains.add_copies([last], never) == last.size
 
 
-def test_the_damaged_bytes_stay_until_every_entry_has_a_copy(log):
+def test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_recovered(log):
     disk, (first, second) = written(log), (log.entries[2], log.entries[11])
     for entry in (first, second):
         flip(disk, entry.payload)
@@ -145,7 +145,7 @@ def repair_steps(disk, log):
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_power_cut_at_any_step_of_a_repair_loses_nothing(log, seed):
+def test_power_cut_at_any_step_of_a_segment_repair_loses_no_intact_entry(log, seed):
     for taken in count():
         disk = written(log, seed=seed)
         steps = repair_steps(disk, log)
@@ -158,7 +158,7 @@ def test_a_power_cut_at_any_step_of_a_repair_loses_nothing(log, seed):
             break
 
 
-def test_a_checkpoint_at_any_step_of_a_repair_loses_nothing(log):
+def test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry(log):
     disk = written(log)
     for _ in repair_steps(disk, log):
         disk.store.pending.may_have_orphans = True
@@ -166,7 +166,7 @@ def test_a_checkpoint_at_any_step_of_a_repair_loses_nothing(log):
     assert read_all(disk.store) == log.entries
 
 
-def test_a_file_that_has_grown_since_it_was_examined_is_not_replaced(log):
+def test_segment_repair_does_not_replace_a_file_that_was_appended_to_in_the_meantime(log):
     disk = written(log)
     remains = examine(disk)
     disk.store.write([put([log.data(wall_ms=99_000)])])
@@ -175,7 +175,7 @@ def test_a_file_that_has_grown_since_it_was_examined_is_not_replaced(log):
     assert (read_all(disk.store), len(disk.files)) == (log.entries, 1)
 
 
-def test_a_trim_during_a_repair_holds(log):
+def test_segment_repair_does_not_bring_back_entries_trimmed_while_it_ran(log):
     disk = written(log)
     remains = examine(disk)
     disk.store.write([log.trimmed(6)])
@@ -195,7 +195,7 @@ def stopped(log, tmp_path):
 
 
 @pytest.mark.parametrize("is_mount_point", [False, True])
-def test_a_node_without_any_of_its_files_does_not_start(stopped, log, tmp_path, is_mount_point):
+def test_store_refuses_to_open_while_its_segment_directory_is_missing_or_empty(stopped, log, tmp_path, is_mount_point):
     disk, segments = stopped
     boots = disk.store.identity.boot_count
     segments.rename(tmp_path / "away")
@@ -209,7 +209,7 @@ def test_a_node_without_any_of_its_files_does_not_start(stopped, log, tmp_path, 
     store.close()
 
 
-def test_an_operator_can_confirm_once_that_the_files_are_gone(stopped, log):
+def test_refetch_marker_lets_a_store_open_without_its_segment_files_and_is_then_removed(stopped, log):
     disk, segments = stopped
     (file,) = segments.iterdir()
     file.unlink()
@@ -224,7 +224,7 @@ def test_an_operator_can_confirm_once_that_the_files_are_gone(stopped, log):
     disk.store.close()
 
 
-def test_a_file_that_may_not_be_read_is_no_damage(stopped, monkeypatch):
+def test_permission_error_on_a_segment_file_prevents_startup_and_is_not_corruption(stopped, monkeypatch):
     disk, segments = stopped
     (file,) = segments.iterdir()
     access = os.access
