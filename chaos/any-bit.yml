@@ -14,9 +14,9 @@ workloads:
 one_at_a_time: true
 faults:
   - {fault: rolling-restart, at: 4, lasts: 0}  # a stop writes table files
-  - {fault: flip-bit, target: random, repeat: {begin: 5, end: 60, lasts: [1, 1], pause: [2, 8]}}
-  - {fault: flip-bit, target: majority, repeat: {begin: 5, end: 60, lasts: [1, 1], pause: [2, 8]}}
-  - {fault: flip-bit, target: all, repeat: {begin: 5, end: 60, lasts: [1, 1], pause: [2, 8]}}
+  - {fault: flip-bit, target: random, repeat: {begin: 5, end: 60, lasts: [1, 1], pause: [2, 8], hits: 2}}
+  - {fault: flip-bit, target: majority, repeat: {begin: 5, end: 60, lasts: [1, 1], pause: [2, 8], hits: 2}}
+  - {fault: flip-bit, target: all, repeat: {begin: 5, end: 60, lasts: [1, 1], pause: [2, 8], hits: 2}}
   # A start reads most files.
   - {fault: kill, target: random, repeat: {begin: 20, end: 60, lasts: [1, 1], pause: [12, 20]}}
 minimum: {faults: 8}
