@@ -203,6 +203,7 @@ console: $(WEB_STAMP) ## Format, check and build the web console; needs Node.js
 verify: $(STAMP) $(WEB_STAMP) ## Check style, types, imports, .proto files and the web console without changing files
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/rumdl check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/buf lint proto
@@ -211,6 +212,7 @@ verify: $(STAMP) $(WEB_STAMP) ## Check style, types, imports, .proto files and t
 fix: $(STAMP) ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
+	$(BIN)/rumdl fmt .
 
 messages: $(STAMP) ## Update the snapshot of the messages that tests name, after adding or rewording one
 	@$(BIN)/python -m tests.support.messages.update
