@@ -111,7 +111,8 @@ def command_errors() -> Iterator[None]:
         raise CommandError(str(rejection), code=ExitCode.USAGE) from rejection
     except DamagedBackup as damage:
         raise CommandError(
-            f"the backup is damaged: {damage}", hint="take a new backup, or use an earlier one or another copy"
+            f"the backup is damaged: {damage}",
+            hint="use an earlier backup or another copy, and take a new one if you still can",
         ) from damage
     except ObjectStoreError as failure:
         raise CommandError(

@@ -98,7 +98,7 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     ),
     (errors.Overloaded, "send more slowly, or try again in a moment"),
     (errors.DeadlineExceeded, f"the cluster may have no quorum. {_NODES_DOWN}"),
-    (errors.DataLoss, "the node's log names the damaged entry; a copy on another node may be intact"),
+    (errors.DataLoss, "'raftmq cluster status' names what is damaged, and how to restore it or give it up"),
     (errors.InternalError, "this is a bug: please report it with the id and the node's log"),
     (errors.NoLeader, _NODES_DOWN),
     (

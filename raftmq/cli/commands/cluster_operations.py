@@ -406,7 +406,8 @@ COLUMNS = (
 
 _MISSING = (
     "Data that only the lost disks had acknowledged may be missing. Nothing is missing where a surviving replica was "
-    "in sync. For other partitions, compare the newest entry with the time of the failure."
+    "in sync, except records that 'raftmq cluster status' reports as damaged on it. "
+    "For other partitions, compare the newest entry with the time of the failure."
 )
 _INSTEAD = (
     "If one of these disks can still be read, start its node with it instead: then nothing is missing. If these nodes "

@@ -68,8 +68,9 @@ def restore_lost(
         output.show_result({"offsets": restored}, said, as_json=as_json)
         if not restored:
             raise CommandError(
-                "the backup has no copy of a record that is lost at these offsets",
-                hint="'raftmq cluster status' lists what is lost. Try a backup that was made soon after those records",
+                "either nothing is lost at these offsets, or the backup has no copy of it",
+                hint="'raftmq cluster status' lists what is lost. The backup must be of this cluster, and newer than "
+                "those records. Records that were given up cannot be restored",
             )
 
     return offer()

@@ -13,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise, starmap
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from raftmq.common.ids import Generation, Term
@@ -44,24 +44,24 @@ class Segment(NamedTuple):
     index_crc: int
     is_sealed: bool
     """Whether the file is complete, and never changes again. Only a log's last segment is ever extended."""
-    terms: tuple[tuple[int, int], ...] = ()
-    """The first index and the term of each run of entries with one term. With them, an entry's identity survives the
-    loss of the file. They are empty if the file was begun before cluster version 16."""
+    terms: bytes = b""
+    """The first index and the term of each run of entries with one term, packed as in the row. With them, an entry's
+    identity survives the loss of the file. They are empty if the file was begun before cluster version 16."""
     last_chain: bytes = CHAIN_LOST
     """The chain hash of the last entry, or ``CHAIN_LOST`` if that is not known."""
 
     def term_at(self, index: int) -> Term | None:
         """Return the term of one of the segment's entries, if the catalog has it."""
         assert self.first_index <= index < self.next_index
-        return Term(self.terms[bisect_right(self.terms, index, key=itemgetter(0)) - 1][1]) if self.terms else None
+        return max((Term(term) for first, term in _TERM_RUN.iter_unpack(self.terms) if first <= index), default=None)
 
     def with_identities(self, added: Sequence[LogEntry]) -> Segment:
         """Return the segment with the terms and the chain hash of the entries that were `added` to it."""
-        terms = list(self.terms)
+        runs = list(_TERM_RUN.iter_unpack(self.terms))
         for entry in added:
-            if not terms or terms[-1][1] != entry.term:
-                terms.append((entry.index, entry.term))
-        return self._replace(terms=tuple(terms), last_chain=added[-1].chain)
+            if not runs or runs[-1][1] != entry.term:
+                runs.append((entry.index, entry.term))
+        return self._replace(terms=b"".join(starmap(_TERM_RUN.pack, runs)), last_chain=added[-1].chain)
 
 
 Segments = tuple[Segment, ...]
@@ -73,10 +73,10 @@ def file_name(generation: Generation, number: int) -> str:
 
 
 def put_row(generation: Generation, segment: Segment) -> PutState:
-    *fixed, terms, last_chain = segment
+    *fixed, terms, _ = segment
     body = _ROW.pack(_FORMAT_WITH_TERMS if terms else _FORMAT, *fixed)
     if terms:
-        body += b"".join([last_chain, *starmap(_TERM_RUN.pack, segment.terms)])
+        body += segment.last_chain + segment.terms
     return PutState(generation, LogRowKind.SEGMENT, segment.number.to_bytes(8), body + _CRC.pack(crc32c(body)))
 
 
@@ -93,7 +93,7 @@ def decode_row(value: bytes) -> Segment:
         if version == _FORMAT and not last_chain:
             return Segment(*fixed)
         if version == _FORMAT_WITH_TERMS and runs and not len(runs) % _TERM_RUN.size:
-            return Segment._make((*fixed, tuple(_TERM_RUN.iter_unpack(runs)), last_chain))
+            return Segment._make((*fixed, runs, last_chain))
     raise StorageError("a row of the catalog of segment files is corrupt")
 
 
