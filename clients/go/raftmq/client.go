@@ -80,6 +80,9 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	}
 	if _, err := pb.NewBrokerClient(c).GetServerInfo(ctx, &pb.GetServerInfoRequest{}); err != nil {
 		c.Close()
+		if failure, ok := err.(*Error); ok && failure.Metadata["last_reason"] == string(ErrUnavailable) {
+			failure.Message += "; if the nodes are up, check that TLSFile has their CA and a client certificate"
+		}
 		return nil, err
 	}
 	for _, n := range c.nodes {

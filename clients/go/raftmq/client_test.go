@@ -74,6 +74,14 @@ func TestConnectQuotesTheTLSErrorOfAnUntrustedNode(t *testing.T) {
 	}
 }
 
+func TestConnectInPlainTextToASecuredClusterAdvisesTLS(t *testing.T) {
+	config := raftmq.Config{Addresses: clusterConfig(t).Addresses, CallTimeout: 5 * time.Second}
+	_, err := raftmq.Connect(t.Context(), config)
+	if failure := expectError(t, err, raftmq.ErrDeadlineExceeded, raftmq.NotApplied); !strings.Contains(failure.Message, "TLSFile") {
+		t.Errorf("got %v", failure)
+	}
+}
+
 func TestCallReadsTheTokenAgainAfterItsSessionEnded(t *testing.T) {
 	config := clusterConfig(t)
 	access := pb.NewAccessClient(connect(t, config))

@@ -155,7 +155,7 @@ func (m *member) poll(handle Handler) error {
 	}
 	request := &pb.PollRequest{Group: m.config.Group, MemberId: a.memberID, MemberEpoch: a.epoch, MaxWait: durationpb.New(pollWait)}
 	polled, err := m.groups.Poll(a.ctx, request)
-	if a.ctx.Err() != nil {
+	if hasEnded(a.ctx) {
 		return nil
 	}
 	if err != nil {

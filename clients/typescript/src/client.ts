@@ -1,6 +1,7 @@
 import type { DescService } from "@bufbuild/protobuf";
 import { Connection, type Stub } from "./connection.js";
 import { type ConsumerOptions, consume } from "./consumer.js";
+import { RaftmqError } from "./errors.js";
 import { Broker } from "./gen/raftmq/v1/broker_pb.js";
 import { type ConnectOptions, checkOptions } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
@@ -16,6 +17,8 @@ export async function connect(options: ConnectOptions): Promise<Client> {
     await connection.stub(Broker).getServerInfo({}, { signal: options.signal });
   } catch (error) {
     connection.close();
+    if (error instanceof RaftmqError && error.metadata.last_reason === "UNAVAILABLE")
+      error.message += "; if the nodes are up, check that the option tls has their CA and a client certificate";
     throw error;
   }
   return new Client(connection);

@@ -101,11 +101,8 @@ export function deadlineExceeded(outcome: Outcome, earlier: readonly RaftmqError
   const message = ["the time is up", ...new Set(earlier.map((error) => error.message))].join("; after ");
   const last = earlier.at(-1);
   const metadata: Record<string, string> = last ? { last_reason: last.reason } : {};
-  return new RaftmqError("DEADLINE_EXCEEDED", status.DEADLINE_EXCEEDED, message, {
-    outcome,
-    retriable: true,
-    metadata,
-  });
+  const details = { outcome, retriable: true, metadata };
+  return new RaftmqError("DEADLINE_EXCEEDED", status.DEADLINE_EXCEEDED, message, details);
 }
 
 export function invalidArgument(field: string, problem: string): RaftmqError {

@@ -8,8 +8,8 @@ type Data = string | Uint8Array;
 /** A record to send. Times are in milliseconds since the Unix epoch. */
 export interface NewRecord {
   key?: Data;
-  /** A record without a value is a tombstone. */
-  value?: Data;
+  /** A value of null makes a tombstone. */
+  value: Data | null;
   headers?: readonly { name: string; value: Data }[];
   timestampMs?: number;
   /** Queues do not deliver the record before this time. */
@@ -63,7 +63,8 @@ export function toMessage(
 
 export function toBuffer(data: Data): Buffer {
   if (typeof data === "string") return Buffer.from(data);
-  if (!(data instanceof Uint8Array)) throw invalidArgument("record", "keys and values must be strings or Uint8Arrays");
+  if (!(data instanceof Uint8Array))
+    throw invalidArgument("record", "its key and value must be strings or Uint8Arrays");
   return Buffer.isBuffer(data) ? data : Buffer.from(data.buffer, data.byteOffset, data.length);
 }
 
@@ -78,7 +79,7 @@ export type Entry = { data: Buffer; priority: number; needsCheck: boolean };
  * The key and the value are written directly, which is ten times faster than the general encoder.
  */
 export function encode(record: NewRecord, key: Buffer | undefined): Entry {
-  const value = record.value === undefined ? undefined : toBuffer(record.value);
+  const value = record.value === null ? undefined : toBuffer(record.value);
   const rest = encodeOtherFields(record);
   const size = fieldSize(key?.length) + fieldSize(value?.length) + (rest?.length ?? 0);
   const data = Buffer.allocUnsafe(fieldSize(size));

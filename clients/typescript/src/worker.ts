@@ -2,7 +2,7 @@ import { hostname } from "node:os";
 import { setTimeout } from "node:timers/promises";
 import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
 import { type Connection, keepAlivePolicy } from "./connection.js";
-import { checkPositive, errorFromProto, isRetriable, messageOf } from "./errors.js";
+import { checkPositive, errorFromProto, invalidArgument, isRetriable, messageOf } from "./errors.js";
 import { Queue, type QueueMessage, type VerdictFailure } from "./gen/raftmq/v1/queue_pb.js";
 import { type Handler, toMessage } from "./record.js";
 import { Scope, sleep } from "./signals.js";
@@ -37,6 +37,7 @@ export async function work(connection: Connection, options: WorkerOptions, handl
   const { topic, group, concurrency = 1, leaseMs, signal } = options;
   checkPositive({ concurrency }, MAX_CONCURRENCY);
   checkPositive({ leaseMs });
+  if (typeof handler !== "function") throw invalidArgument("handler", "must be a function");
   const queue = connection.stub(Queue);
   const lease = leaseMs === undefined ? undefined : durationFromMs(leaseMs);
   const warn = (text: string, error: unknown) => connection.warn(`queue ${topic}/${group}: ${text}`, error);

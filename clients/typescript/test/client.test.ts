@@ -38,6 +38,11 @@ test("connect fails without retrying on a wrong password", needsCluster, async (
   assert.equal(password.mock.callCount(), 1);
 });
 
+test("connect in plain text to a secured cluster advises TLS", needsCluster, async () => {
+  const { addresses } = optionsFromEnv();
+  await assert.rejects(connect({ addresses, callTimeoutMs: 5_000 }), { message: /the option tls/ });
+});
+
 test("connect quotes the TLS error of an untrusted node", needsCluster, async (t) => {
   const expected = { reason: "DEADLINE_EXCEEDED", outcome: "NOT_APPLIED", message: /certificate/ };
   await assert.rejects(open(t, { tls: testFile("other-ca.pem"), callTimeoutMs: 5_000 }), expected);

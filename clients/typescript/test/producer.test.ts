@@ -10,12 +10,22 @@ test("a producer maps keys as the broker does", needsCluster, async (t) => {
   const topic = await createTopic(client, { partitions: 5 });
   const producer = await client.producer(topic);
   const records = Array.from({ length: 200 }, (_, n) => ({ key: Buffer.from(n ? `ÿ${n * n}` : "") }));
-  const receipts = await Promise.all(records.map((record) => producer.send(record)));
+  const receipts = await Promise.all(records.map((record) => producer.send({ ...record, value: null })));
   const { results } = await client.stub(Broker).produce({ topic, records });
   assert.equal(results.length, 5);
   for (const { partition, recordPositions } of results) {
     for (const position of recordPositions) assert.equal(receipts[position]?.partition, partition);
   }
+});
+
+test("a record without a value and a worker without a handler are rejected", needsCluster, async (t) => {
+  const client = await open(t);
+  const topic = await createTopic(client, { partitions: 1 });
+  const producer = await client.producer(topic);
+  for (const record of ["a book", { key: "k", body: "x" }]) {
+    await assert.rejects(producer.send(record as never), { reason: "INVALID_ARGUMENT" });
+  }
+  await assert.rejects(client.work({ topic, group: "g" }, undefined as never), { field: "handler" });
 });
 
 test("a producer keeps the order of calls while its buffer is full", needsCluster, async (t) => {
@@ -32,7 +42,7 @@ test("a producer fails only the records that the topic rejects", needsCluster, a
   const client = await open(t);
   const topic = await createTopic(client, { partitions: 1, maxBatchBytes: 2048 });
   const producer = await client.producer(topic);
-  const inSeconds = { deliverAtMs: Math.floor(Date.now() / 1000) };
+  const inSeconds = { value: "", deliverAtMs: Math.floor(Date.now() / 1000) };
   const records = [{ value: "a" }, inSeconds, { value: "b" }, { value: "x".repeat(4096) }, { value: "c" }];
   const results = await Promise.allSettled(records.map((record) => producer.send(record)));
   const summary = results.map((result) => (result.status === "fulfilled" ? result.value.offset : result.reason.reason));
