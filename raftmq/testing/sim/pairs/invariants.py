@@ -161,11 +161,19 @@ class Checks:
             key = completion.group, completion.message
             completed[key] = min(completed.get(key, NEVER), self._completed_at(completion))
         for delivery in self._journal.deliveries:
-            if delivery.message in self._deleted:
+            if delivery.message in self._deleted or self._was_acknowledged_by_a_deleted_topic(delivery.message):
                 continue
             _require(delivery.message in self._visible, name, f"{delivery} is not a visible record of the log")
             since = completed.get((delivery.group, delivery.message), NEVER)
             _require(delivery.asked < since, name, f"{delivery} was completed at {since}")
+
+    def _was_acknowledged_by_a_deleted_topic(self, message: Message) -> bool:
+        """Return whether a receipt proves what `_deleted` may lack. A replica that is removed in the turn in which it
+        commits its last entry is not observed again."""
+        if message.id not in self._deleted_ids or (receipt := self._journal.writes[message.id].receipt) is None:
+            return False
+        is_in_place = (receipt.partition, receipt.offset) == (message.partition, message.offset)
+        return is_in_place and receipt.topic_id != self._live.topic.topic_id
 
     def _completions(self) -> None:
         """P6: Every queue and consumer group acknowledges or commits every readable record, and does so in at most one
