@@ -50,7 +50,7 @@ export class Node {
 
   /**
    * Returns a connected client, or rejects with the outcome NOT_APPLIED. If a request itself had to open the
-   * connection, a refusal could not be told apart from a lost response.
+   * connection, a refused connection could not be told apart from a lost response.
    */
   async connect(metadata: grpc.Metadata): Promise<grpc.Client> {
     const isReady = this.#client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
