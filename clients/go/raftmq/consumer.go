@@ -39,7 +39,7 @@ type ConsumerConfig struct {
 // at the oldest record.
 //
 // Consume outlasts any outage. It returns nil once ctx has ended and the member has left the group. It also leaves at
-// an error that no retry can mend, or at the handler's first error, and returns that. The next member then starts with
+// an error that no retry can fix, or at the handler's first error, and returns that. The next member then starts with
 // the record that failed.
 func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Handler) error {
 	config.SessionTimeout = cmp.Or(config.SessionTimeout, 30*time.Second)
@@ -103,7 +103,7 @@ func (m *member) assign(next assignment) {
 	m.current = &next
 }
 
-// sendHeartbeats runs until ctx ends, or returns an error that no retry can mend.
+// sendHeartbeats runs until ctx ends, or returns an error that no retry can fix.
 func (m *member) sendHeartbeats(ctx context.Context) error {
 	for {
 		m.mu.Lock()
@@ -196,7 +196,7 @@ func handleSome(a *assignment, at *pb.OffsetToCommit, records []*pb.StoredRecord
 	return len(records), nil
 }
 
-// tolerate logs an error that time or the next heartbeat will mend, and returns any other.
+// tolerate logs an error that time or the next heartbeat will fix, and returns any other.
 func (m *member) tolerate(a *assignment, consequence string, err error) error {
 	if !isRetriable(err) && !isEviction(err) && !errors.Is(err, ErrUnknownTopic) {
 		return err

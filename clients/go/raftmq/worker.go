@@ -44,7 +44,7 @@ type WorkerConfig struct {
 // handler returns nil, and otherwise retried with the group's backoff.
 //
 // Work outlasts any outage. It returns nil once ctx has ended and the running handlers have returned, or else the
-// error that no retry can mend, such as [ErrPermissionDenied].
+// error that no retry can fix, such as [ErrPermissionDenied].
 func (c *Client) Work(ctx context.Context, config WorkerConfig, handle Handler) error {
 	if config.Concurrency < 0 || config.Concurrency > maxConcurrency {
 		return invalidArgument("Concurrency", "must be from 1 to %d", maxConcurrency)

@@ -42,7 +42,7 @@ export class Client {
    * handler returns, and retried with the group's backoff if it throws.
    *
    * The worker outlasts any outage. It resolves once its signal is aborted and the running handlers have ended, or
-   * rejects with an error that no retry can mend, such as PERMISSION_DENIED.
+   * rejects with an error that no retry can fix, such as PERMISSION_DENIED.
    */
   work(options: WorkerOptions, handler: Handler): Promise<void> {
     return work(this.#connection, options, handler);
@@ -54,7 +54,7 @@ export class Client {
    * starts at the oldest record.
    *
    * The member outlasts any outage. It resolves once its signal is aborted and it has left the group. It also leaves
-   * at an error that no retry can mend, or at the handler's first error, and rejects with that. The next member then
+   * at an error that no retry can fix, or at the handler's first error, and rejects with that. The next member then
    * starts with the record that failed.
    */
   consume(options: ConsumerOptions, handler: Handler): Promise<void> {

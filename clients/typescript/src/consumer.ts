@@ -145,7 +145,7 @@ export async function consume(connection: Connection, options: ConsumerOptions, 
     await commit();
   }
 
-  /** Logs an error that time or the next heartbeat will mend, and throws any other. */
+  /** Logs an error that time or the next heartbeat will fix, and throws any other. */
   async function tolerate(consequence: string, error: unknown): Promise<undefined> {
     if (!isRetriable(error) && !hasReason(error, ...EVICTIONS, "UNKNOWN_TOPIC")) throw error;
     warn(consequence, error);
