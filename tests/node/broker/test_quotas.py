@@ -225,6 +225,22 @@ async def test_produce_stream_rejects_requests_over_the_quota(node: Node) -> Non
     assert len(node.host.produced) == 1
 
 
+async def test_stream_response_is_charged_before_it_is_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a client that cancels each call after its first response could read without limit."""
+    allowances = []
+
+    async def send_one(_path, _requests, send, *_) -> None:
+        asyncio.get_running_loop().call_soon(lambda: allowances.append(node.calls.quotas.fetch_allowance("app")))
+        await send(broker_pb2.SubscribeResponse(next_offset=2**40).SerializeToString())
+
+    node.cluster.image = replace(node.cluster.image, quotas={"app": ClientQuotaSet("app", fetch_bytes_per_s=1)})
+    monkeypatch.setattr(node.calls, "serve_stream", send_one)
+    call = cast(Any, node.broker).Subscribe(metadata=metadata("app"))
+    await call.read()
+    call.cancel()
+    assert allowances == [0]
+
+
 async def test_work_stream_is_delayed_when_over_the_quota() -> None:
     setting = QuotaFixture(ClientQuotaSet("app", requests_per_s=3))
 

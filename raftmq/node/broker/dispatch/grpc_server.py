@@ -299,6 +299,8 @@ class ClientServer:
             quotas, quota_principal = dispatcher.quotas, client.quota
 
             async def send(response: bytes) -> None:
+                if quotas.active:  # A client that has read the response may cancel the call before the write returns.
+                    quotas.answered(quota_principal, method, len(response))
                 if len(response) <= UNCOUNTED_BYTES:
                     await context.write(response)
                 else:
@@ -306,7 +308,6 @@ class ClientServer:
                         memory.resize((RESPONSE_COPIES + 1) * len(response))  # the caller still has the message
                         await context.write(response)
                 if quotas.active:
-                    quotas.answered(quota_principal, method, len(response))
                     await quotas.wait_for_quota(quota_principal, method)
 
             if not entry.refuses:
