@@ -22,14 +22,17 @@ shows: the means work
 duration: {duration}
 settle: 4
 bounds: {{leader_s: 60, acknowledged_s: 60, latency_s: 60}}
-minimum: {{acknowledged: {acknowledged}}}
+minimum: {{acknowledged: {acknowledged}, rate: 0}}
 cluster: {{tls: {tls}}}
 faults: {faults}
 """
 
 
 def short(faults: str, duration: int = 10, *, acknowledged: int = 300, tls: bool = False) -> Experiment:
-    """Build a short experiment. Its bounds catch a cluster that never recovers, and tolerate a slow machine."""
+    """Build a short experiment. Its bounds catch a cluster that never recovers, and tolerate a slow machine.
+
+    It requires a number of records but no rate, because a restart can take most of so short a run.
+    """
     text = SHORT.format(faults=faults, duration=duration, acknowledged=acknowledged, tls=str(tls).lower())
     return parse(text, source="short.yml")
 
