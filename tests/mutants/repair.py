@@ -174,13 +174,13 @@ def checker_accepts_any_placeholder(patch: Patch) -> None:
 @mutant(AREA, PARITY_CODEC, "test_parity_repair_skips_two_bad_pages_that_share_a_parity_page_and_fixes_the_rest")
 def page_rebuilt_without_proof(patch: Patch) -> None:
     """A page is overwritten with what the parity gives, although that does not match its checksum."""
-    rewrite(patch, parity_codec, "repair", "if crc32c(page) == parity.checksums[number]:", "if page:")
+    rewrite(patch, parity_codec, "repair", "if crc32c(candidate) == parity.checksums[number]:", "if candidate:")
 
 
 @mutant(AREA, PARITY_FILES, "test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption")
 def parity_computed_from_damage(patch: Patch) -> None:
     """The parity of a growing file is computed again from pages that are known to be damaged."""
-    rewrite(patch, ParityFiles, "_stripe", "if lost_pages or len(stripe)", "if len(stripe)")
+    rewrite(patch, ParityFiles, "_stripe", "(lost_pages or len(stripe)", "(len(stripe)")
 
 
 @mutant(AREA, PARITY_FILES, "test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name")

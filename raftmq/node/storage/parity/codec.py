@@ -11,6 +11,9 @@ A stripe's pages are laid out in rows, and each column has a parity page, the XO
 A checksum of each page tells which ones are damaged, and one of those in each column can be rebuilt. So any run of up
 to 60 KiB can be, and all of a file that has only one row. A rebuilt page is used only if it matches its checksum.
 
+Single flipped bits are also repaired in several pages of a column, or in its parity page. The XOR of the whole column
+shows their positions, and each damaged page is tried with every combination of those.
+
 A stripe's record is its format (u8, 1), the stripe's length, the CRC-32C of each page (u32 each), the parity pages, and
 a CRC-32C of all that. Numbers are big-endian.
 """
@@ -19,6 +22,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from itertools import chain, combinations
 from typing import NamedTuple
 
 from raftmq.core.records.log_entry import crc32c
@@ -27,6 +31,8 @@ PAGE_BYTES = 4096
 COLUMNS = 16
 ROW_BYTES = COLUMNS * PAGE_BYTES
 STRIPE_BYTES = 32 * ROW_BYTES
+FLIPS_MAX = 8
+"""The most flipped bits in a column that are searched for. A wrong page then passes with a chance of 2 ** -24."""
 
 _FORMAT = 1
 _HEAD = struct.Struct(">BI")
@@ -39,6 +45,8 @@ class Parity(NamedTuple):
     length: int
     checksums: tuple[int, ...]
     row: bytes
+    is_intact: bool
+    """Whether the record matches its own checksum. If not, it can still rebuild pages, but cannot prove damage."""
 
 
 class Repair(NamedTuple):
@@ -61,17 +69,16 @@ def encode(stripe: bytes) -> bytes:
 
 
 def decode(data: bytes) -> Parity | None:
-    """Return the record with which `data` begins, or None if it is incomplete or damaged."""
+    """Return the record with which `data` begins, or None if it is incomplete or its header is damaged."""
     if len(data) < _HEAD.size:
         return None
     version, length = _HEAD.unpack_from(data)
     if version != _FORMAT or not 0 < length <= STRIPE_BYTES or len(data) < (size := record_bytes(length)):
         return None
     body = data[: size - _CRC.size]
-    if _CRC.unpack_from(data, len(body)) != (crc32c(body),):
-        return None
+    is_intact = _CRC.unpack_from(data, len(body)) == (crc32c(body),)
     checksums = struct.unpack_from(f">{len(range(0, length, PAGE_BYTES))}I", body, _HEAD.size)
-    return Parity(length, checksums, body[-min(length, ROW_BYTES) :])
+    return Parity(length, checksums, body[-min(length, ROW_BYTES) :], is_intact)
 
 
 def repair(stripe: bytes, parity: Parity) -> Repair:
@@ -81,17 +88,30 @@ def repair(stripe: bytes, parity: Parity) -> Repair:
     damaged = [number for number, page in enumerate(pages) if crc32c(page) != parity.checksums[number]]
     if not damaged:
         return Repair({}, 0)
-    others = bytearray(covered.ljust(parity.length, b"\0"))
-    spans = {number: slice(number * PAGE_BYTES, min((number + 1) * PAGE_BYTES, parity.length)) for number in damaged}
-    for span in spans.values():
-        others[span] = bytes(span.stop - span.start)
-    missing = _xor_of_rows(parity.row.ljust(ROW_BYTES, b"\0") + others)
+    padded = covered.ljust(parity.length, b"\0")
+    differences = _xor_of_rows(parity.row.ljust(ROW_BYTES, b"\0") + padded)
     rebuilt = {}
-    for number, span in spans.items():
-        page = missing[span.start % ROW_BYTES :][: span.stop - span.start]
-        if crc32c(page) == parity.checksums[number]:
-            rebuilt[span.start] = page
+    for number in damaged:
+        at = number * PAGE_BYTES
+        page = padded[at : at + PAGE_BYTES]
+        for candidate in _candidates(page, differences[at % ROW_BYTES :][: len(page)]):
+            if crc32c(candidate) == parity.checksums[number]:
+                rebuilt[at] = candidate
+                break
     return Repair(rebuilt, len(damaged) - len(rebuilt))
+
+
+def _candidates(page: bytes, difference: bytes) -> Iterator[bytes]:
+    """Yield `page` with all bits of `difference` inverted, and then, if those are few, with each subset of them."""
+    content, wrong = int.from_bytes(page, "little"), int.from_bytes(difference, "little")
+    yield (content ^ wrong).to_bytes(len(page), "little")
+    if wrong.bit_count() <= FLIPS_MAX:
+        bits = []
+        while wrong:
+            bits.append(wrong & -wrong)
+            wrong ^= bits[-1]
+        for subset in chain.from_iterable(combinations(bits, count) for count in range(len(bits))):
+            yield (content ^ sum(subset)).to_bytes(len(page), "little")
 
 
 def _pieces(data: bytes, size: int) -> Iterator[bytes]:

@@ -6,7 +6,8 @@ gone is removed before the database is opened, which is the only time at which a
 
 Restoring the end of a log that was written but never synced is harmless too: it might as well have reached the disk.
 
-Parity files are not synced. A torn record fails its checksum, and is computed again.
+Parity files are not synced. A torn or damaged record fails its checksum, and is computed again. Before that, it repairs
+what it can, because every rebuilt page is proven by a checksum of its own.
 """
 
 from __future__ import annotations
@@ -195,10 +196,10 @@ class ParityFiles:
             if rebuilt:
                 self._write(self._database / name, {begin + at: page for at, page in rebuilt.items()})
                 stripe = _read(data, begin, STRIPE_BYTES)
-            if lost_pages and name not in self._beyond_repair:
+            if known.is_intact and lost_pages and name not in self._beyond_repair:
                 self._beyond_repair.add(name)
                 _log.error("a database file is damaged beyond its parity", file=name, at=begin, pages=lost_pages)
-            if lost_pages or len(stripe) <= known.length:
+            if known.is_intact and (lost_pages or len(stripe) <= known.length):
                 return len(stripe)
         if updates and stripe:
             if free_bytes(self._database) < FREE_BYTES_MIN:

@@ -14,8 +14,15 @@ from raftmq.node.storage.parity.codec import PAGE_BYTES, ROW_BYTES, STRIPE_BYTES
 LENGTHS = st.one_of(st.integers(1, 3 * ROW_BYTES), st.sampled_from([PAGE_BYTES, ROW_BYTES, STRIPE_BYTES]))
 
 
-def repaired(damaged: bytes, original: bytes) -> tuple[bytes, int]:
-    parity = codec.decode(codec.encode(original))
+def flipped(data: bytes, bits: list[int]) -> bytes:
+    result = bytearray(data)
+    for bit in bits:
+        result[bit // 8] ^= 1 << bit % 8
+    return bytes(result)
+
+
+def repaired(damaged: bytes, original: bytes, record: bytes | None = None) -> tuple[bytes, int]:
+    parity = codec.decode(record or codec.encode(original))
     rebuilt, lost_pages = codec.repair(damaged, parity)
     result = bytearray(damaged.ljust(len(original), b"\0"))
     for at, page in rebuilt.items():
@@ -44,21 +51,48 @@ def test_parity_repair_leaves_bytes_appended_after_the_parity_was_computed_uncha
 def test_parity_repair_skips_two_bad_pages_that_share_a_parity_page_and_fixes_the_rest():
     original = Random(1).randbytes(3 * ROW_BYTES)
     beyond_repair = bytearray(original)
-    beyond_repair[5] ^= 1
-    beyond_repair[ROW_BYTES + 9] ^= 1
+    beyond_repair[5] ^= 0xFF
+    beyond_repair[ROW_BYTES + 9] ^= 0xFF
     damaged = beyond_repair.copy()
     damaged[PAGE_BYTES] ^= 1
     assert repaired(bytes(damaged), original) == (beyond_repair, 2)
 
 
 @pytest.mark.parametrize("length", [1, 100, PAGE_BYTES + 1])
-def test_parity_record_with_a_flipped_bit_or_a_truncated_end_decodes_to_none(length):
+def test_parity_record_with_a_flipped_bit_or_a_truncated_end_is_never_intact(length):
     record = codec.encode(Random(1).randbytes(length))
     for at in range(len(record)):
         assert codec.decode(record[:at]) is None
-        assert codec.decode(record[:at] + bytes([record[at] ^ 1 << at % 8]) + record[at + 1 :]) is None
+        parity = codec.decode(flipped(record, [8 * at + at % 8]))
+        assert parity is None or not parity.is_intact
+
+
+@given(st.integers(1, 3 * ROW_BYTES), st.integers(1, codec.FLIPS_MAX), st.integers(0))
+def test_parity_repairs_a_few_flipped_bits_in_pages_of_one_column_and_in_their_parity_page(length, flips, seed):
+    rng = Random(seed)
+    original = rng.randbytes(length)
+    record, stripe = codec.encode(original), original
+    parity_page = 8 * (len(record) - 4 - min(length, ROW_BYTES))
+    for bit in rng.sample(range(8 * min(length, PAGE_BYTES)), flips):
+        if rng.random() < 0.3:
+            record = flipped(record, [parity_page + bit])
+        else:
+            stripe = flipped(stripe, [rng.choice(range(bit, 8 * length, 8 * ROW_BYTES))])
+    assert repaired(stripe, original, record) == (original, 0)
+
+
+@given(st.integers(1, 3 * PAGE_BYTES), st.integers(0))
+def test_corrupt_parity_record_never_rebuilds_a_wrong_page(length, seed):
+    rng = Random(seed)
+    original = rng.randbytes(length)
+    record = codec.encode(original)
+    parity = codec.decode(flipped(record, [rng.randrange(8 * rng.choice([9, len(record)])) for _ in range(2)]))
+    stripe = flipped(original, [rng.randrange(8 * length)])
+    for at, page in (codec.repair(stripe, parity).rebuilt if parity else {}).items():
+        assert page == original[at : at + len(page)]
 
 
 @given(st.binary(max_size=40))
-def test_arbitrary_bytes_do_not_decode_as_a_parity_record(data):
-    assert codec.decode(b"\1\0\0\0" + data) is None
+def test_arbitrary_bytes_do_not_decode_as_an_intact_parity_record(data):
+    parity = codec.decode(b"\1\0\0\0" + data)
+    assert parity is None or not parity.is_intact

@@ -77,6 +77,20 @@ def test_parity_lets_rocksdb_open_with_all_data_and_compact_after_a_bit_flip_in_
             store.close()
 
 
+@pytest.mark.parametrize("pattern", ["*.sst", "MANIFEST-*"])
+def test_rocksdb_opens_with_all_data_after_bit_flips_in_both_a_file_and_its_parity(stopped, tmp_path, pattern):
+    path = shutil.copytree(stopped[0], tmp_path / "data")
+    file = min((path / "db").glob(pattern), key=lambda file: file.stat().st_size)
+    for at in (3, 30, 60):
+        flip(file, at)
+    flip(path / "db" / PARITY / f"{file.name}.parity", 100)
+    store = RocksStore(path, node=NODE)
+    try:
+        assert (store.suspect_reason, content(store)) == (None, stopped[1])
+    finally:
+        store.close()
+
+
 def damaged_copy(original: Path, path: Path, pattern: str) -> Path:
     """Copy a data directory, zero the first sector of its largest matching file, and return that file."""
     file = max((shutil.copytree(original, path) / "db").glob(pattern), key=lambda file: file.stat().st_size)
