@@ -71,8 +71,9 @@ class Signals:
     def hear(self, load: asyncio.Task[Any]) -> None:
         try:
             word, content = self._connection.recv()
-        except EOFError:  # the main process is gone, and the rest is not needed
+        except (EOFError, OSError):  # the main process is gone, and the rest is not needed
             asyncio.get_running_loop().remove_reader(self._connection.fileno())
+            signal.setitimer(signal.ITIMER_REAL, _TERMINATE_SECONDS)  # ends this process even if a task does not stop
             load.cancel()
             return
         if word is _Signal.BEGIN:

@@ -6,6 +6,7 @@ import asyncio
 import math
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import AsyncMock
@@ -14,14 +15,14 @@ import pytest
 
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError, Produce, parse
 from raftmq.testing.chaos.verdict import Level
-from raftmq.testing.chaos.workload_processes import Workloads
+from raftmq.testing.chaos.workload_processes import LoadProcess, Workloads
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
 from raftmq.testing.chaos.workloads.produce_consume import ProducerLoop
 from raftmq.testing.chaos.workloads.runner import WorkloadRunner
 from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history.history import FAR
 from raftmq.testing.history.jsonl_recorder import Recorder, of
-from raftmq.testing.load.processes import LoadError
+from raftmq.testing.load.processes import LoadError, Signals
 from tests.testing.chaos import short_runs
 from tests.testing.history.events import client, final, history, poll, run, send
 
@@ -124,6 +125,27 @@ async def test_killed_chaos_load_generator_process_raises_an_error_with_its_exit
             await workloads.counts()
     finally:
         await workloads.close()
+
+
+class IgnoresCancellation:
+    async def run(self, signals: Signals) -> None:
+        with suppress(asyncio.CancelledError):
+            await signals.serve(None)
+        while True:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+
+@pytest.mark.integration
+async def test_load_generator_that_ignores_cancellation_exits_when_the_main_process_is_gone() -> None:
+    worker = LoadProcess(IgnoresCancellation())
+    try:
+        await worker.ready()
+        worker._connection.close()
+        await asyncio.to_thread(worker._process.join, 60)
+        assert worker._process.exitcode == -signal.SIGALRM
+    finally:
+        await worker.close()
 
 
 @pytest.mark.slow
