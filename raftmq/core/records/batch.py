@@ -237,7 +237,9 @@ def check_batch(
     path = f"{field}.header"
     size = kafka_batch.length(payload) if header.codec == types_pb2.CODEC_KAFKA else len(payload) + header.ByteSize()
     if size > max_batch_bytes:
-        raise MessageTooLarge(f"the batch has {size} bytes, but the limit is {max_batch_bytes}", field=field)
+        raise MessageTooLarge(
+            f"the batch has {size} bytes, but the limit is {max_batch_bytes} (the setting max_batch_bytes)", field=field
+        )
     count = header.count
     if not 1 <= count <= COUNT_MAX:
         raise _out_of_range(count, 1, COUNT_MAX, f"{path}.count")
