@@ -24,7 +24,7 @@ from raftmq.client.types import Acks
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.errors import RaftmqError, Unavailable
-from raftmq.node.io_interfaces import StorageError, StorageExhausted
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRepaired
 from raftmq.node.storage.data_directory import MARKER
 from raftmq.node.wiring import NodeCore
 from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, run
@@ -146,11 +146,12 @@ async def test_node_reports_a_port_in_use_in_one_line(single: LocalCluster, key:
     [
         (StorageExhausted("a write failed: No space left on device"), EXIT_NOT_YET),
         (StorageExhausted("a write failed: Permission denied"), EXIT_REFUSED),
+        (StorageRepaired("a write failed: Corruption"), EXIT_NOT_YET),
         (StorageError("a sync failed: Input/output error"), EXIT_STORAGE_FAILED),
         (AssertionError("a bug"), EXIT_STORAGE_FAILED),
     ],
 )
-def test_storage_error_exit_code_allows_a_restart_only_for_a_full_disk(
+def test_storage_error_exit_code_allows_a_restart_only_for_a_full_disk_or_repaired_damage(
     error: Exception, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wait_for_exit: list[int] = []

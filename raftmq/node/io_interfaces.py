@@ -40,6 +40,10 @@ class SegmentDamaged(StorageError):
         self.generation, self.number, self.next_index = generation, number, next_index
 
 
+class StorageRepaired(StorageError):
+    """The database has met damage and must be closed. The damage has been repaired, so a new process may continue."""
+
+
 class StorageExhausted(Exception):
     """The node's storage has run out of disk space, inodes, a quota, open files or memory, or lacks a permission. If a
     write or sync raises this, the process must stop, as after a StorageError. But no data is damaged, and a new process

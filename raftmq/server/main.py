@@ -51,6 +51,7 @@ from raftmq.node.io_interfaces import (
     StorageError,
     StorageExhausted,
     StorageRefused,
+    StorageRepaired,
 )
 from raftmq.node.net.grpc_poller import keep_polling
 from raftmq.node.net.interceptor import CallCounts
@@ -62,6 +63,7 @@ from raftmq.node.scheduling.memory_watch import MemoryWatch, resident_bytes, sys
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.storage.disk_store import DiskStore
+from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.parity.keeper import ParityKeeper
 from raftmq.node.storage.resource_exhaustion import free_bytes, is_denied, is_shortage
 from raftmq.node.storage.segments.sizes import SegmentSizes
@@ -92,7 +94,8 @@ EXIT_STORAGE_FAILED = 70
 read from disk again."""
 EXIT_NOT_YET = 75
 """The exit status after a temporary failure (EX_TEMPFAIL): the machine does not have the configured address yet, the
-host name does not resolve yet, a port is in use, or the disk is full. The node should be restarted."""
+host name does not resolve yet, a port is in use, the disk is full, or a damaged file has just been repaired. The node
+should be restarted."""
 EXIT_REFUSED = 78
 """The exit status if the node must not start in this state (EX_CONFIG). The message on stderr says what to do."""
 CLIENT_GRACE_S = 2.0
@@ -156,6 +159,7 @@ class Node:
             DiskStore, config.data_directory, node=config.node_id, sizes=sizes, memory_bytes=self._memory_bytes
         )
         closers.push_async_callback(asyncio.to_thread, store.close)
+        self._keep_parity(store.database.parity)
         identity = observed.identity = store.identity
         self._me = ReplicaId(config.node_id, identity.store_id)
         _log.info("disk opened", store=f"{identity.store_id:x}", boot=identity.boot_count, suspect=identity.suspect)
@@ -417,7 +421,7 @@ class Node:
         return log
 
     async def _maintain_disk(self, store: DiskStore, node_core: NodeCore, driver: Driver) -> None:
-        """Start the checkpoints, the parity, the watch on free space, and the release of an idle node's memory."""
+        """Start the checkpoints, the watch on free space, and the release of an idle node's memory."""
         limits, database, tails = self._config.cluster.limits, store.database, node_core.replicas.maintenance.tails
         loop = asyncio.get_running_loop()
 
@@ -449,10 +453,14 @@ class Node:
         idle.start()
         checkpointer.start()
         self._closers.push_async_callback(asyncio.to_thread, checkpointer.stop)
-        parity = ParityKeeper(database.parity, limits.verify_bytes_per_s, fail)
-        self._observed.parity = database.parity
-        parity.start()
-        self._closers.push_async_callback(asyncio.to_thread, parity.stop)
+
+    def _keep_parity(self, files: ParityFiles) -> None:
+        """Start the parity's thread. It runs before the node has joined, because RocksDB compacts after an open."""
+        fail = partial(asyncio.get_running_loop().call_soon_threadsafe, self._fail)
+        keeper = ParityKeeper(files, self._config.cluster.limits.verify_bytes_per_s, fail)
+        self._observed.parity = files
+        keeper.start()
+        self._closers.push_async_callback(asyncio.to_thread, keeper.stop)
 
     async def stop(self) -> None:
         """Transfer leaderships, finish the calls in flight, and close the disk, within ``shutdown_timeout_ms``."""
@@ -468,7 +476,11 @@ class Node:
         """Stop the node after a broken invariant, and log any other error that the event loop reports."""
         if (error := broken_invariant(context)) is None or self._observed.is_stopping:
             loop.default_exception_handler(context)
-        elif self._driver is None:
+        else:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        if self._driver is None:
             self._failed(error)
         else:
             self._driver.fail(error)  # which also stops all further writes and messages
@@ -637,7 +649,9 @@ def _fail_stop(error: BaseException, sink: LogSink) -> None:
 
 
 def _after(failure: BaseException) -> int:
-    """Return the exit status for a failure, which distinguishes a temporary resource shortage from any other cause."""
+    """Return the exit status for a failure, which says whether a restart can help."""
+    if isinstance(failure, StorageRepaired):
+        return EXIT_NOT_YET
     if not isinstance(failure, StorageExhausted):
         return EXIT_STORAGE_FAILED
     return EXIT_REFUSED if is_denied(failure) else EXIT_NOT_YET

@@ -12,7 +12,6 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from itertools import accumulate
 from pathlib import Path
 
 from raftmq.common.ids import BootCount, Generation, GroupId, NodeId, Term
@@ -22,6 +21,7 @@ from raftmq.node.io_interfaces import (
     StorageError,
     StorageExhausted,
     StorageRefused,
+    StorageRepaired,
     StoreIdentity,
     WriteOp,
 )
@@ -40,8 +40,6 @@ from raftmq.node.storage.write_batch import BatchBuilder, Tails
 
 SETTLE_EVERY_S = 0.05
 """How far the durable sync checkpoint may lag behind the log under load. When idle, the driver calls ``settle``."""
-CLOSING_PARITY_BYTES = 256 * 1024 * 1024
-"""A close computes the parity of at most this much, which takes about half a second."""
 _WORTH_FILES_BYTES = 2 * 1024 * 1024
 """Memtables below this size are not worth flushing. Nearly empty ones already count as one MB."""
 _REWRITTEN_FAMILIES = (Family.STATE, Family.HELD)
@@ -61,7 +59,8 @@ class RocksStore(StoredLogs):
     ) -> None:
         """Open or create the directory. `node` is this process's node id, which the directory remembers.
 
-        Raises StorageRefused, or StorageExhausted if the cause may be temporary. The message says what to do.
+        Raises StorageRefused, or StorageExhausted or StorageRepaired if another attempt may succeed. The message says
+        what to do.
         """
         self._directory = DataDirectory(Path(path))
         self.tuning = tuning or Tuning.of(capacity(self._directory.path), memory_bytes)
@@ -100,7 +99,7 @@ class RocksStore(StoredLogs):
             self._directory.release()
             if isinstance(error, OSError) and is_shortage(error):
                 raise storage_error(f"{self._directory.path} cannot be opened", error) from error
-            if isinstance(error, StorageError | OSError):
+            if isinstance(error, StorageError | OSError) and not isinstance(error, StorageRepaired):
                 raise StorageRefused(f"{self._directory.path} cannot be opened: {error}") from error
             raise
 
@@ -305,12 +304,6 @@ class RocksStore(StoredLogs):
                 "the sync checkpoint (the file that records the last synced write) cannot be written", error
             ) from error
 
-    def _protect_new_files(self) -> None:
-        self.parity.remove_unused()
-        for done in accumulate(self.parity.protect(self.parity.sizes())):
-            if done >= CLOSING_PARITY_BYTES:
-                break
-
     def close(self) -> None:
         """Flush, close, unlock. Idempotent. After a failure nothing is flushed. Raises StorageError."""
         if self._closed:
@@ -320,7 +313,7 @@ class RocksStore(StoredLogs):
             stack.callback(self._directory.release)
             stack.callback(self._marker.close)
             if self._database.usable:
-                stack.callback(self._protect_new_files)
+                stack.callback(self.parity.catch_up)
             stack.callback(self._database.close)
             if self._database.usable:
                 self.sync()

@@ -37,7 +37,7 @@ from weakref import WeakSet
 
 from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
 
-from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRepaired, StorageStalled
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.resource_exhaustion import check_room, is_shortage, storage_error
@@ -288,7 +288,8 @@ class Database:
         """Record a permanent failure of the database, and return the exception for the caller to raise."""
         if "Corruption" in str(error):
             is_repaired = self._parity is not None and self._parity.repair_after(error, math.inf)
-            self._failure = StorageError(f"{what}: {error}{_REPAIRED if is_repaired else _DAMAGED}")
+            kind, advice = (StorageRepaired, _REPAIRED) if is_repaired else (StorageError, _DAMAGED)
+            self._failure = kind(f"{what}: {error}{advice}")
         else:
             self._failure = storage_error(what, error)
         return self._failure

@@ -88,6 +88,8 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning, parity: Pa
     except BaseException:
         database.close(flush=False)
         raise
+    finally:
+        parity.catch_up()  # Even an open that fails has written table files and a manifest.
 
 
 def read_replicas(database: Database) -> list[ReplicaRow]:

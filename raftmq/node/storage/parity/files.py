@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
-from itertools import count
+from itertools import accumulate, count
 from pathlib import Path
 
 import structlog
@@ -33,12 +33,14 @@ from raftmq.node.storage.sync_checkpoint import sync_directory
 SUFFIX = ".parity"
 FREE_BYTES_MIN = 16 * ROOM_BYTES
 """With less free space than this, no parity is written."""
+CATCH_UP_BYTES = 256 * 1024 * 1024
+"""An open or a close computes the parity of at most this much, which takes about half a second."""
 QUIET_S = 10.0
 """The same files are not read again for so long after an error has led to no repair."""
 
 _RECORD_BYTES = codec.record_bytes(STRIPE_BYTES)
 _PROTECTED = re.compile(r"[0-9]+\.(?:sst|blob|log)|MANIFEST-[0-9]+")
-_NAMED_IN_ERRORS = re.compile(r"[0-9]+\.(?:sst|blob)")
+_TABLE_OR_BLOB = re.compile(r"[0-9]+\.(?:sst|blob)")
 _POINTER = "CURRENT"
 _FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -84,6 +86,14 @@ class ParityFiles:
                     yield from self._stripes(name, self._last_stripe(name), updates=True)
                     self._covered[name] = size
 
+    def catch_up(self) -> None:
+        """Give new files their parity now, smallest first, because the process may end before the keeper's turn."""
+        self.remove_unused()
+        new = {name: size for name, size in self.sizes().items() if not self._is_finished(name, size)}
+        for done in accumulate(self.protect(new)):
+            if done >= CATCH_UP_BYTES:
+                break
+
     def remove_unused(self) -> bool:
         """Remove the parity of the files that are gone, and return whether there was any."""
         has_removed = False
@@ -110,7 +120,7 @@ class ParityFiles:
         if self.remove_unused():
             with suppress(OSError):
                 sync_directory(self._directory)
-        self._repair(name for name in self.sizes() if not _NAMED_IN_ERRORS.fullmatch(name))
+        self._repair(name for name in self.sizes() if not _TABLE_OR_BLOB.fullmatch(name))
 
     def repair_all(self) -> bool:
         """Repair a database that cannot be opened, and return whether anything has changed."""
@@ -120,7 +130,7 @@ class ParityFiles:
         """Repair the files that RocksDB's `error` may be about, but stop after reading `most_bytes`. Return whether
         this process has repaired any of them, and knows of no other damage in them."""
         # Errors about table files name them, and those about blob files do not.
-        names = _NAMED_IN_ERRORS.findall(str(error)) or [name for name in self.sizes() if name.endswith(".blob")]
+        names = _TABLE_OR_BLOB.findall(str(error)) or [name for name in self.sizes() if name.endswith(".blob")]
         is_quiet = self._fruitless[0] == names and time.monotonic() < self._fruitless[1]
         if not is_quiet and not self._repair(names, most_bytes):
             self._fruitless = names, time.monotonic() + QUIET_S
@@ -235,6 +245,14 @@ class ParityFiles:
 
     def _parity_of(self, name: str) -> Path:
         return self._directory / (name + SUFFIX)
+
+    def _is_finished(self, name: str, size: int) -> bool:
+        """Return whether a file no longer grows and has all its parity, judging by their sizes."""
+        stripes, rest = divmod(size, STRIPE_BYTES)
+        with suppress(OSError):
+            expected = stripes * _RECORD_BYTES + (rest and codec.record_bytes(rest))
+            return bool(_TABLE_OR_BLOB.fullmatch(name)) and self._parity_of(name).stat().st_size == expected
+        return False
 
     def _last_stripe(self, name: str) -> int:
         try:

@@ -20,7 +20,7 @@ FIRST_PASS_TURNS, PASS_TURNS = 10, 3600
 class ParityKeeper:
     """Verifies at most `bytes_per_s` per second, or nothing if that is 0. `failed` is called after a bug."""
 
-    def __init__(self, files: ParityFiles, bytes_per_s: int, failed: Callable[[BaseException], None]) -> None:
+    def __init__(self, files: ParityFiles, bytes_per_s: int, failed: Callable[[BaseException], object]) -> None:
         self._files = files
         self._bytes_per_s = bytes_per_s
         self._failed = failed

@@ -217,6 +217,9 @@ def _rot(path: Path, turn: int, turns: int) -> bool:
     return False
 
 
+_FINAL_STATUSES = (os.EX_SOFTWARE, os.EX_CONFIG)
+
+
 class FlipBitFault(Fault[FlipBit]):
     """Flips a bit in any file of running or stopped nodes. The proof is that a file of each has changed."""
 
@@ -231,8 +234,9 @@ class FlipBitFault(Fault[FlipBit]):
         self.proof.fired = all(flipped.values())
 
     async def heal(self) -> None:
-        """Do what a service manager would. A node may also exit because of an earlier bit."""
-        hit, self.targets = self.targets, tuple(self.arena.nodes)
+        """Restart the nodes as the systemd unit would. A node may also exit because of an earlier bit."""
+        status_of = self.arena.processes.exit_status
+        hit, self.targets = self.targets, tuple(n for n in self.arena.nodes if status_of(n) not in _FINAL_STATUSES)
         try:
             await self.start_ended()
         finally:

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from raftmq.node.backup.offline_reader import opened
-from raftmq.node.io_interfaces import PutState, StateKind, StorageError
+from raftmq.node.io_interfaces import PutState, StateKind, StorageRefused, StorageRepaired
 from raftmq.node.storage.data_directory import PARITY
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.parity import keeper
@@ -142,12 +142,30 @@ def test_compaction_of_a_corrupt_sst_fails_but_repairs_it_from_parity_for_the_ne
         store.reclaim(EVERYTHING)
         store.write([put_row(GROUP, GENERATION)])
 
-    with pytest.raises(StorageError, match="has been repaired"):
+    with pytest.raises(StorageRepaired, match="has been repaired"):
         compact_and_write()
     store.close()
     store = RocksStore(path, node=NODE)
     compact_and_write()
     assert content(store) == expected
+    store.close()
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_files_that_rocksdb_writes_during_crash_recovery_get_parity_even_if_the_start_fails(tmp_path, is_refused):
+    store = RocksStore(path := tmp_path / "data", node=NODE)
+    fill(store)
+    expected = content(store)
+    abandon(store)
+    if is_refused:
+        with pytest.raises(StorageRefused, match="not of node"):
+            RocksStore(path, node=NODE + 1)
+    else:
+        abandon(RocksStore(path, node=NODE))
+    for file in (*(path / "db").glob("*.sst"), *(path / "db").glob("MANIFEST-*")):
+        flip(file, 20)
+    store = RocksStore(path, node=NODE)
+    assert (store.suspect_reason, content(store)) == (None, expected)
     store.close()
 
 
