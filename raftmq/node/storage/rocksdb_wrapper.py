@@ -29,10 +29,11 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
@@ -84,6 +85,8 @@ _DAMAGED = (
 _REPAIRED = ". The damaged file has been repaired, and the node can be started again"
 READ_REPAIR_BYTES_MAX = 256 * 1024 * 1024
 """The most that a failed read verifies, because other reads wait for it."""
+_REPAIRS_PER_READ = 8
+_AFTER_ALL_KEYS = b"\xff" * 64
 _FILES_PER_STEP = 4
 _GARBAGE_SHARE_MIN = 10
 """Live values are copied out of blob files only if at least a tenth of the data is garbage."""
@@ -106,6 +109,9 @@ class Batch:
         """Delete every key in [begin, end), which must not be empty or inverted."""
         assert begin < end, f"inverted range in {family}: {begin.hex()} .. {end.hex()}"
         self.raw.delete_range(begin, end, self._handles[family])
+
+
+T = TypeVar("T")
 
 
 class TooManySkips(StorageError):
@@ -153,14 +159,8 @@ class Cursor:
             try:
                 return self._step(self._iterator)
             except Exception as error:  # noqa: BLE001  the binding has no classes of errors
-                _raise_unless_damage(error)
-                self._repair(error)
-            try:
-                self._return_to_last(self._iterator)
-                return self._step(self._iterator)
-            except Exception as error:
-                _raise_unless_damage(error)
-                raise storage_error("a RocksDB scan failed", error) from error
+                again = partial(self._step_again, self._iterator)
+                return _repair_and_repeat(again, error, self._repair, "a RocksDB scan failed")
 
     def seek(self, key: bytes) -> None:
         """Continue with the first key at or after `key`."""
@@ -176,12 +176,14 @@ class Cursor:
         """Release the RocksDB iterator. The caller must hold the database's lock."""
         self._iterator = None
 
-    def _return_to_last(self, iterator: RdictIter) -> None:
-        """Prepare to repeat a failed step. The iterator keeps its view of the data."""
+    def _step_again(self, iterator: RdictIter) -> Row | None:
+        """Repeat a failed step. The iterator keeps its view of the data."""
+        iterator.seek(_AFTER_ALL_KEYS)  # It remembers the error of a block until it has left that block.
         if self._target is None:
             assert self._last is not None
             iterator.seek(self._last)
             iterator.status()
+        return self._step(iterator)
 
     def _step(self, iterator: RdictIter) -> Row | None:
         if self._target is not None:
@@ -209,6 +211,21 @@ class Cursor:
             )
         self._last = key
         return key, iterator.value()
+
+
+def _repair_and_repeat(read: Callable[[], T], error: Exception, repair: Callable[[Exception], object], what: str) -> T:
+    """Repeat a read that has failed with `error`. An error names only one file, and a read may meet several."""
+    for _ in range(_REPAIRS_PER_READ):
+        _raise_unless_damage(error)
+        repair(error)
+        try:
+            return read()
+        except Exception as again:  # noqa: BLE001  the binding has no classes of errors
+            is_same, error = str(again) == str(error), again
+            if is_same:
+                break
+    _raise_unless_damage(error)
+    raise storage_error(what, error) from error
 
 
 def _raise_unless_damage(error: Exception) -> None:
@@ -476,11 +493,8 @@ class Database:
         try:
             return self._tables[family].get(keys)
         except Exception as error:  # noqa: BLE001  the binding has no classes of errors
-            self._repair_for_read(error)
-        try:
-            return self._tables[family].get(keys)
-        except Exception as error:
-            raise storage_error(f"a read of column family {family} failed", error) from error
+            again = partial(self._tables[family].get, keys)
+            return _repair_and_repeat(again, error, self._repair_for_read, f"a read of column family {family} failed")
 
     def _repair_for_read(self, error: Exception) -> None:
         if self._parity is not None and not is_shortage(error):

@@ -91,6 +91,23 @@ def test_rocksdb_opens_with_all_data_after_bit_flips_in_both_a_file_and_its_pari
         store.close()
 
 
+@pytest.mark.parametrize("backwards", [False, True])
+def test_scan_that_starts_in_corrupt_blocks_of_several_files_repairs_them_and_returns_all_rows(tmp_path, backwards):
+    store = RocksStore(path := tmp_path / "data", node=NODE)
+    for key in range(3):
+        store.write([put_row(GROUP, GENERATION), PutState(GENERATION, StateKind.APPLIED, b"%d" % key, b"value")])
+        store.flush(list(Family))
+    store.close()
+    store = RocksStore(path, node=NODE)
+    try:
+        for file in (path / "db").glob("*.sst"):
+            flip(file, 20)
+        with store._database.scan(Family.STATE, b"", b"\xff" * 32, backwards=backwards) as cursor:
+            assert len(list(cursor)) == 3
+    finally:
+        store.close()
+
+
 def damaged_copy(original: Path, path: Path, pattern: str) -> Path:
     """Copy a data directory, zero the first sector of its largest matching file, and return that file."""
     file = max((shutil.copytree(original, path) / "db").glob(pattern), key=lambda file: file.stat().st_size)
