@@ -102,6 +102,11 @@ def test_election_check_counts_terms_without_a_winner() -> None:
     assert "4 elections" in run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).violations[0]
 
 
+def test_election_check_counts_the_terms_skipped_after_a_disk_rollback_as_one_election() -> None:
+    parts = (observe(1, SECOND, term=3), observe(2, 9 * SECOND, term=1_012))
+    assert "1 election" in run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).violations[0]
+
+
 @pytest.mark.parametrize(("stall", "violations"), [(50_000, 1), (600_000, 0)])
 @pytest.mark.parametrize("check", ["availability", "elections"])
 def test_availability_and_election_checks_are_inconclusive_if_the_test_machine_stalled(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import NamedTuple
 
+from raftmq.node.controller.disk_rollback_detection import TERMS_SPARE
 from raftmq.testing.history.history import NEVER, History
 from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import STALLS_COUNT, Bounds
@@ -80,7 +81,8 @@ def since_first_fault(history: History, end: int = NEVER) -> dict[str, list[Elec
         if time < begin:
             found.setdefault(partition, [])
         elif known and term > known:
-            found.setdefault(partition, []).append(Election(reported, time, term - known))
+            terms_used = term - known if term - known < TERMS_SPARE else 1  # A disk that lost its history skips terms.
+            found.setdefault(partition, []).append(Election(reported, time, terms_used))
         if term >= known:
             terms[partition, group] = term, time
     return dict(sorted(found.items()))
