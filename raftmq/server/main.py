@@ -456,8 +456,8 @@ class Node:
 
     def _keep_parity(self, files: ParityFiles) -> None:
         """Start the parity's thread. It runs before the node has joined, because RocksDB compacts after an open."""
-        fail = partial(asyncio.get_running_loop().call_soon_threadsafe, self._fail)
-        keeper = ParityKeeper(files, self._config.cluster.limits.verify_bytes_per_s, fail)
+        loop, bytes_per_s = asyncio.get_running_loop(), self._config.cluster.limits.verify_bytes_per_s
+        keeper = ParityKeeper(files, bytes_per_s, lambda error: loop.call_soon_threadsafe(self._fail, error))
         self._observed.parity = files
         keeper.start()
         self._closers.push_async_callback(asyncio.to_thread, keeper.stop)
@@ -638,6 +638,8 @@ def _fail_stop(error: BaseException, sink: LogSink) -> None:
     try:
         if isinstance(error, StorageExhausted):
             _log.critical("storage has run out: this node stops", error=str(error))
+        elif isinstance(error, StorageRepaired):
+            _log.critical("a damaged file was repaired: this node must restart", error=str(error))
         elif isinstance(error, StorageError):
             _log.critical("storage failed: this node stops", error=str(error) or repr(error))
         else:

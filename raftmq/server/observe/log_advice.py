@@ -201,6 +201,9 @@ ADVICE = {
         "The data on the disk cannot be trusted until it is checked. Look for device errors in the system log, run "
         "'raftmq verify' on the data directory, and then start the node."
     ),
+    "a damaged file was repaired: this node must restart": (
+        "Nothing was lost. The node exits with code 75, and recovers when its supervisor restarts it."
+    ),
     "storage has run out: this node stops": (
         "The data is intact, and 'error' names the resource that ran out. The node exits with code 75. If a supervisor "
         "restarts it, it recovers automatically once the resource is available."

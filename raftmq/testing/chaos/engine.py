@@ -27,9 +27,9 @@ from raftmq.testing.chaos.cluster_setup import Settings as Settings
 from raftmq.testing.chaos.cluster_setup import start_cluster
 from raftmq.testing.chaos.experiment import BURST_TOPIC, Experiment, schedule
 from raftmq.testing.chaos.fault_scheduler import FaultScheduler, described
-from raftmq.testing.chaos.fault_schema import Burst, DiskFull, PowerCut
+from raftmq.testing.chaos.fault_schema import Burst, DiskFull, FlipBit, PowerCut
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities, RunContext
-from raftmq.testing.chaos.faults import burst
+from raftmq.testing.chaos.faults import burst, disk
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.run_validity import why_pointless
 from raftmq.testing.chaos.storage_features import StorageFeatures, open_bucket
@@ -175,6 +175,8 @@ class _Run:
             self.recorder.write("unconsumed", partitions=[*map(own.partition_name, range(own.partitions))])
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
+            if any(isinstance(plan, FlipBit) for plan in experiment.faults):
+                await stack.enter_async_context(in_background([disk.restart_after_repairs(arena.processes)]))
             if experiment.application is not None:
                 arena.application = Application(
                     experiment.application, arena.topology, arena.folder, arena.admin, self.recorder

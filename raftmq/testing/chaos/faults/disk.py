@@ -22,6 +22,7 @@ from raftmq.testing.chaos import disk_mounts, shim
 from raftmq.testing.chaos.fault_schema import BitRot, Damage, DiskFull, FlipBit, PowerCut
 from raftmq.testing.chaos.faults.base import Fault, Mounted, NotAsPlanned, Shimmed, until
 from raftmq.testing.chaos.shim.power_loss import Synced
+from raftmq.testing.cluster_launcher import Processes
 
 COMES_UP_SECONDS = 20.0
 SYNCED, UNSYNCED = "chaos-synced", "chaos-unsynced"
@@ -217,7 +218,7 @@ def _rot(path: Path, turn: int, turns: int) -> bool:
     return False
 
 
-_FINAL_STATUSES = (os.EX_SOFTWARE, os.EX_CONFIG)
+RESTART_S = 0.1
 
 
 class FlipBitFault(Fault[FlipBit]):
@@ -234,13 +235,17 @@ class FlipBitFault(Fault[FlipBit]):
         self.proof.fired = all(flipped.values())
 
     async def heal(self) -> None:
-        """Restart the nodes as the systemd unit would. A node may also exit because of an earlier bit."""
-        status_of = self.arena.processes.exit_status
-        hit, self.targets = self.targets, tuple(n for n in self.arena.nodes if status_of(n) not in _FINAL_STATUSES)
-        try:
-            await self.start_ended()
-        finally:
-            self.targets = hit
+        """The nodes repair the damage themselves."""
+
+
+async def restart_after_repairs(processes: Processes) -> None:
+    """Keep restarting the nodes that ask for it with their exit code, as the systemd unit does. A node may meet a
+    flipped bit at any later time."""
+    while True:
+        for node in processes.nodes:
+            if processes.exit_status(node) == os.EX_TEMPFAIL:
+                await processes.start(node)
+        await asyncio.sleep(RESTART_S)
 
 
 def _flip_any(directory: Path, rng: Random) -> str:
