@@ -24,16 +24,19 @@ PROGRAMS = {
 }
 LOADS = {100: 300_000, 10_000: 6_000}
 """The number of records for each size of value."""
-ROUNDS = 3
+PASSES = 2
+"""Each client sends its records twice. Only the second pass counts, because Node.js compiles during the first."""
+ROUNDS = 5
 
 
 async def seconds_of_python(bootstrap: str, topic: str, count: int, size: int) -> float:
     value = bytes(size)
-    async with raftmq.connect(bootstrap) as client:
-        async with client.producer(topic) as producer:
+    async with raftmq.connect(bootstrap) as client, client.producer(topic) as producer:
+        for _ in range(PASSES):
             began = time.perf_counter()
             for number in range(count):
                 await producer.enqueue(value, key=b"key-%d" % (number % 1000))
+            await producer.flush()
         return time.perf_counter() - began
 
 
@@ -41,7 +44,7 @@ async def seconds_of_program(command: list[str], bootstrap: str, topic: str, cou
     options = f"--topic={topic}", f"--count={count}", f"--size={size}"
     environment = os.environ | {"RAFTMQ_BOOTSTRAP": bootstrap, "RAFTMQ_TLS": ""}
     process = await asyncio.create_subprocess_exec(*command, *options, env=environment, stdout=asyncio.subprocess.PIPE)
-    return float((await process.communicate())[0])
+    return float((await process.communicate())[0].split()[-1])
 
 
 async def rate(client: raftmq.Client, bootstrap: str, language: str, topic: str, size: int) -> float:
@@ -53,7 +56,7 @@ async def rate(client: raftmq.Client, bootstrap: str, language: str, topic: str,
     else:
         seconds = await seconds_of_program(PROGRAMS[language], bootstrap, topic, count, size)
     stored = sum(partition.high_watermark for partition in await client.list_offsets(topic))
-    assert stored == count, f"{language} stored {stored} of {count} records"
+    assert stored == PASSES * count, f"{language} stored {stored} of {PASSES * count} records"
     await client.admin.delete_topic(topic)
     return count / seconds
 

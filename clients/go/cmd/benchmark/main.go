@@ -1,4 +1,4 @@
-// Benchmark sends records for tools/compare_producers.py, and prints the seconds until all were acknowledged.
+// Benchmark sends records twice for tools/compare_producers.py, and prints the seconds until each pass was acknowledged.
 package main
 
 import (
@@ -31,13 +31,17 @@ func run(ctx context.Context, topic string, count int, value []byte) error {
 	if err != nil {
 		return err
 	}
-	began := time.Now()
-	for n := range count {
-		if _, err := producer.Enqueue(ctx, &raftmq.Record{Key: fmt.Appendf(nil, "key-%d", n%1000), Value: value}); err != nil {
+	for range 2 {
+		began := time.Now()
+		for n := range count {
+			if _, err := producer.Enqueue(ctx, &raftmq.Record{Key: fmt.Appendf(nil, "key-%d", n%1000), Value: value}); err != nil {
+				return err
+			}
+		}
+		if err := producer.Flush(ctx); err != nil {
 			return err
 		}
+		fmt.Println(time.Since(began).Seconds())
 	}
-	err = producer.Close(ctx)
-	fmt.Println(time.Since(began).Seconds())
-	return err
+	return producer.Close(ctx)
 }
