@@ -276,7 +276,7 @@ def test_docs_never_say_to_install_an_unpublished_package_name() -> None:
     assert [name(path) for path in texts if by_name.search(path.read_text(encoding="utf-8", errors="replace"))] == []
 
 
-def test_documents_name_files_that_exist() -> None:
+def test_every_file_path_mentioned_in_the_docs_exists() -> None:
     """By their path from the top, from the package or from the document; in a table, by the name alone."""
     paths = [name(path) for path in tracked()]
     missing = [

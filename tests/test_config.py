@@ -336,7 +336,9 @@ def test_config_rejects_a_repeated_token_issuer_with_conflicting_audience_login_
     ],
     ids=str,
 )
-def test_overlapping_user_name_prefixes_cause_a_warning(entries: list[str], positions: list[int]) -> None:
+def test_config_warns_if_the_user_name_prefixes_of_token_issuers_overlap(
+    entries: list[str], positions: list[int]
+) -> None:
     tokens = ", ".join(f"{{{entry}, audience: a{position}, keys: c}}" for position, entry in enumerate(entries))
     parsed = config.parse(NODES + f"tls: {{user_name_from: email}}\npermissions: {{tokens: [{tokens}]}}")
     paths = [warning.partition(": ")[0] for warning in pitfalls(parsed) if warning.startswith("permissions")]
@@ -354,7 +356,7 @@ def test_config_counts_as_secured_only_with_client_certificates_or_with_permissi
 
 
 @pytest.mark.parametrize("key", ["host", "bind"])
-def test_non_loopback_address_without_tls_requires_insecure(key: str) -> None:
+def test_config_with_a_non_loopback_address_and_no_tls_is_rejected_unless_insecure_is_set(key: str) -> None:
     text = changed("data: n1", f"data: n1, {key}: 10.1.2.3")
     (problem,) = problems(text)
     assert problem.startswith(f"nodes[0].{key}: 10.1.2.3 is open to the network")
@@ -362,7 +364,7 @@ def test_non_loopback_address_without_tls_requires_insecure(key: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.7", "::1"])
-def test_loopback_address_does_not_require_insecure(host: str) -> None:
+def test_config_with_a_loopback_address_and_no_tls_is_accepted_without_the_insecure_setting(host: str) -> None:
     assert config.parse(changed("data: n1", f"data: n1, host: '{host}'")).nodes[0].host == host
 
 

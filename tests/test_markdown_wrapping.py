@@ -37,7 +37,7 @@ def rendered(page: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("line", [WORDS, f"- {WORDS}", f"{'a' * 60} {'b' * (WIDTH - 60)}"])
-def test_a_long_line_of_prose_fails_the_check_until_it_is_wrapped(project: Path, line: str) -> None:
+def test_markdown_lint_fails_on_a_long_prose_line_until_the_formatter_wraps_it(project: Path, line: str) -> None:
     page = project / "page.md"
     page.write_text(f"{line}\n")
     assert (rumdl(project, "check"), page.read_text()) == (1, f"{line}\n")
@@ -63,7 +63,7 @@ def test_markdown_formatter_leaves_full_lines_tables_code_blocks_and_links_uncha
     assert (rumdl(project, "check"), rumdl(project, "fmt"), page.read_text()) == (0, 0, text)
 
 
-def test_wrapping_keeps_a_code_span_on_one_line(project: Path) -> None:
+def test_markdown_formatter_keeps_an_inline_code_span_on_one_line(project: Path) -> None:
     """Some tests take commands from the manual, line by line."""
     page, command = project / "page.md", "`raftmq cluster add-node 4`"
     page.write_text(f"{'a' * (WIDTH - 20)} {command} {WORDS}\n")
@@ -71,7 +71,7 @@ def test_wrapping_keeps_a_code_span_on_one_line(project: Path) -> None:
     assert f"\n{command}" in page.read_text()
 
 
-def test_every_page_renders_the_same_after_wrapping(project: Path) -> None:
+def test_every_markdown_page_renders_the_same_after_line_wrapping(project: Path) -> None:
     listed = subprocess.check_output(["git", "ls-files", "*.md"], cwd=ROOT, text=True)
     pages = [page for page in listed.splitlines() if (ROOT / page).is_file()]
     assert pages

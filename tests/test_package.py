@@ -74,13 +74,15 @@ def test_wheel_contains_every_package_file(sources: Path, wheels: dict[str, Path
     assert {name for name in files(wheels["raftmq"]) if ".dist-info/" not in name} == expected | experiments | protos
 
 
-def test_the_distributions_share_their_version_but_no_file(wheels: dict[str, Path]) -> None:
+def test_full_and_client_wheels_have_the_same_version_and_no_file_in_common(wheels: dict[str, Path]) -> None:
     full, client = wheels.values()
     assert version(full) == version(client)
     assert files(full) & files(client) == set()
 
 
-def test_neither_distribution_depends_on_an_unpublished_one(wheels: dict[str, Path]) -> None:
+def test_neither_the_full_nor_the_client_wheel_depends_on_an_unpublished_raftmq_package(
+    wheels: dict[str, Path],
+) -> None:
     """Anyone could publish a package under such a name."""
     for wheel in wheels.values():
         [metadata] = (name for name in files(wheel) if name.endswith(".dist-info/METADATA"))
@@ -90,7 +92,7 @@ def test_neither_distribution_depends_on_an_unpublished_one(wheels: dict[str, Pa
 
 
 @pytest.mark.parametrize(("removed", "left"), [("raftmq", "client"), ("raftmq-client", "full")])
-def test_removing_one_distribution_leaves_the_other_working(wheels, environment, removed, left) -> None:
+def test_uninstalling_the_full_or_the_client_wheel_leaves_the_other_working(wheels, environment, removed, left) -> None:
     pip(environment, *INSTALL, *wheels.values())
     assert describe(environment) == ["full", version(wheels["raftmq"])]
     pip(environment, "uninstall", "--yes", removed)

@@ -208,7 +208,7 @@ async def test_a_failed_write_ends_the_process_and_nothing_acknowledged_is_lost(
     ("error", "said"),
     [(ValueError("a bug"), "a bug"), (asyncio.CancelledError(), "a background task of this node ended unexpectedly")],
 )
-async def test_node_fails_if_its_upkeep_task_ends(
+async def test_node_fails_if_its_background_maintenance_task_raises(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, said: str
 ) -> None:
     async def upkeep(_: NodeCore) -> None:
@@ -314,7 +314,7 @@ async def test_wiped_node_waits_for_repair_while_the_others_keep_serving(three: 
         assert load.errors == []
 
 
-async def test_node_that_lost_its_sync_checkpoint_catches_up_before_it_votes(three: LocalCluster) -> None:
+async def test_node_that_lost_its_wal_sync_position_file_catches_up_before_it_votes(three: LocalCluster) -> None:
     async with Workload(three) as load:
         await load.more()
         await three.stop(NodeId(3))
@@ -338,7 +338,9 @@ async def test_node_that_lost_its_sync_checkpoint_catches_up_before_it_votes(thr
         await load.check()
 
 
-async def test_new_topic_can_live_solely_on_a_node_that_lost_its_sync_checkpoint(three: LocalCluster) -> None:
+async def test_node_that_lost_its_wal_sync_position_file_can_lead_a_new_single_replica_partition(
+    three: LocalCluster,
+) -> None:
     """A lost sync checkpoint makes the existing replicas suspect, but none that is created later."""
     await three.stop(NodeId(3))
     (three.config.node(3).data_directory / MARKER).unlink()

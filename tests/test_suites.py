@@ -23,7 +23,7 @@ def test_files_pinned_to_the_quick_test_suite_exist_and_are_not_listed_as_extend
     assert sorted(path for path in PINNED if not path.is_file() or path in LISTED) == []
 
 
-def test_every_quick_suite_test_in_an_extended_suite_file_is_needed_to_kill_a_mutant() -> None:
+def test_tests_of_slow_files_stay_in_the_quick_suite_only_if_mutation_testing_needs_them() -> None:
     assert sorted(KEPT - named_by_mutants()) == [], "correct tests/extended.txt"
 
 
@@ -33,7 +33,7 @@ def collected(suite: str, file: Path) -> set[str]:
     return {line.partition("[")[0].rpartition("::")[2] for line in lines if "::" in line}
 
 
-def test_quick_suite_collects_only_the_exempted_tests_of_an_extended_suite_file() -> None:
+def test_quick_suite_collects_only_the_listed_exceptions_from_a_file_in_the_extended_suite() -> None:
     file, _ = min(KEPT)
     kept = {name for path, name in KEPT if path == file}
     assert collected("quick", file) == kept
@@ -47,12 +47,12 @@ def test_quick_suite_keeps_each_packages_fastest_file_and_the_cheapest_tests() -
     assert choose(durations, 0, set(), ()) == ({TESTS / "cli/few", TESTS / "cli/many", TESTS / "fuzz/slow"}, set())
 
 
-def test_suite_split_keeps_a_pinned_file_quick_over_the_time_budget_and_drops_others() -> None:
+def test_file_pinned_to_the_quick_suite_stays_in_it_even_if_it_exceeds_the_time_budget() -> None:
     safety, cheap = TESTS / "fuzz/safety", TESTS / "fuzz/cheap"
     assert choose({safety: {"test": [9.0]}, cheap: {"test": [1.0]}}, 5, {safety}, ()) == ({cheap}, set())
 
 
-def test_suite_split_gives_the_time_budget_to_mutant_killing_tests_before_faster_files() -> None:
+def test_quick_suite_selection_prefers_tests_that_kill_mutants_over_faster_files() -> None:
     guard, cheap = TESTS / "fuzz/guard", TESTS / "fuzz/cheap"
     durations = {guard: {"named": [2.0, 2.0], "other": [9.0]}, cheap: {"test": [2.0]}}
     named = {(guard, "named")}

@@ -135,7 +135,9 @@ async def test_bench_consumer_reads_the_backlog_and_measures_latency(cluster: Cl
     assert min(sample.latency for sample in consumed.samples) < consumed.samples[-1].at - produced.began
 
 
-async def test_bench_consumer_stops_at_the_end_offsets_it_is_sent(cluster: Cluster) -> None:
+async def test_benchmark_consumer_stops_when_it_reaches_the_end_offsets_given_by_the_benchmark_runner(
+    cluster: Cluster,
+) -> None:
     cluster.create("orders", partitions=2)
     await load(cluster).run(InProcessSignals())
     signals = InProcessSignals()
@@ -203,7 +205,9 @@ async def test_consume_benchmark_shares_the_backlog_between_consumers(stage: Ben
     assert result.checks == (("all read", True, "95 there, 95 read"),)
 
 
-async def test_latency_benchmark_is_compared_with_the_rpc_and_fsync_baseline(stage: BenchCluster) -> None:
+async def test_latency_benchmark_result_includes_the_machines_baseline_latency_for_comparison(
+    stage: BenchCluster,
+) -> None:
     result = await latency.measure(stage, FLOORS, 10, Acks.ALL, 0.2)
     assert result.passed
     assert result.latencies[0].floor is not None
@@ -310,7 +314,7 @@ def test_bench_cluster_takes_its_limits_from_cluster_yml(tmp_path: Path) -> None
     assert (config.cluster, len(config.nodes), config.limits.tail_cache_bytes) == ("bench", 3, 7)
 
 
-async def test_typical_app_benchmark_acknowledged_and_read_counts_equal_the_stored_records(
+async def test_typical_application_benchmark_counts_as_many_acked_and_read_records_as_are_stored(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work(*_: object) -> int:

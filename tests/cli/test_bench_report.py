@@ -45,7 +45,7 @@ def rendered(found: Result) -> str:
     return console.export_text()
 
 
-def test_bench_ratios_are_relative_to_the_machine_baseline() -> None:
+def test_benchmark_throughput_and_latency_are_reported_as_ratios_to_the_machines_baseline() -> None:
     figure, latency = result().figures[0], result().latencies[0]
     assert (figure.ratio, latency.ratio) == (0.5, 2.0)
     assert figure.against == "0.50 of bare calls (3,000 records/s)"
@@ -111,7 +111,7 @@ def test_empty_bench_chart_says_nothing_was_measured() -> None:
 @pytest.mark.parametrize(
     ("value", "top"), [(0, 1), (0.3, 0.5), (1, 1), (1.1, 2), (230, 250), (251, 500), (9000, 10000)]
 )
-def test_chart_axes_end_at_round_numbers(value: float, top: float) -> None:
+def test_benchmark_chart_axis_maximum_is_rounded_up_to_a_round_number(value: float, top: float) -> None:
     assert charts.ceiling(value) == pytest.approx(top)
 
 
@@ -190,7 +190,7 @@ def test_bench_resource_samples_are_summarized_as_cpu_share_memory_and_bytes_wri
     assert resource_usage.summarise("x", readings[:1]).cpu_share == 0
 
 
-def test_memory_growth_excludes_the_warm_up() -> None:
+def test_benchmark_memory_growth_rate_ignores_samples_from_the_warm_up_period() -> None:
     sizes = [100, 200, 300, 310, 320, 330]
     readings = [Reading(10.0 + at, at, size, 0) for at, size in enumerate(sizes)]
     found = resource_usage.summarise("node 1", readings, warm_up=2.0)

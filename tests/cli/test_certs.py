@@ -71,7 +71,7 @@ def test_old_and_new_certificates_trust_each_other_at_every_step_of_a_ca_rotatio
     assert not any(is_signed_by(one, roots) for one in first[0] for roots in state()[1])
 
 
-def test_certs_renew_skips_a_client_whose_ca_was_dropped() -> None:
+def test_certs_renew_leaves_a_client_certificate_unchanged_if_its_ca_is_no_longer_trusted() -> None:
     revoked = Path("certs/billing.pem").rename("revoked")
     assert [certs(command) for command in ("authority", "renew", "authority --drop-old")] == [0, 0, 0]
     before = revoked.rename("certs/billing.pem").read_bytes()

@@ -190,7 +190,9 @@ async def test_key_separator_splits_lines_into_key_and_value(client_command: Com
     assert text.out == "k=v:w\nplain\n=x\n"
 
 
-async def test_lines_without_keys_are_spread_over_the_partitions(client_command: Command, cluster: Cluster) -> None:
+async def test_produce_command_spreads_lines_without_a_key_over_all_partitions(
+    client_command: Command, cluster: Cluster
+) -> None:
     partitions = cluster.create("orders", 3)
     await client_command("produce", "orders", stdin=b"".join(b"%d\n" % number for number in range(1000)))
     assert sum(len(partition.values()) for partition in partitions) == 1000
@@ -442,7 +444,9 @@ async def test_consume_can_start_at_a_timestamp(
     assert (consumed.code, consumed.out) == (OK, out)
 
 
-async def test_offset_beyond_the_end_of_every_partition_is_rejected(client_command: Command, cluster: Cluster) -> None:
+async def test_cli_rejects_a_start_reset_or_seek_offset_beyond_the_end_of_every_partition(
+    client_command: Command, cluster: Cluster
+) -> None:
     cluster.create("orders", partitions=2)
     await client_command("produce", "orders", "-p", "1", stdin=b"0\n1\n")
     for_all = await client_command("consume", "orders", "--from", "2")

@@ -80,7 +80,7 @@ def test_csv_delimiter_is_detected_despite_other_delimiters_in_fields(text: str,
         assert table(text, key) == [dict(zip(names, values, strict=True))]
 
 
-def test_csv_key_column_that_exists_only_with_a_wrong_delimiter_is_reported_as_missing() -> None:
+def test_csv_key_column_is_reported_missing_if_it_is_only_the_part_of_a_header_before_a_comma() -> None:
     with pytest.raises(RowError, match=message("no-column-among", key="City", names="'City, State', Population")):
         table("City, State\tPopulation\nAustin, TX\t961855\n", "City")
 

@@ -127,7 +127,7 @@ def test_demo_rejects_a_missing_file_or_unknown_extension(tmp_path: Path) -> Non
         dataset.from_file(write(tmp_path / "a.parquet", ""), None)
 
 
-async def test_demo_loads_the_flights_dataset_from_the_cache(tmp_path: Path) -> None:
+async def test_demo_reads_its_sample_flights_dataset_from_a_cached_zip_file(tmp_path: Path) -> None:
     file = tmp_path / dataset.FLIGHTS_FILE
     file.parent.mkdir(parents=True)
     with zipfile.ZipFile(file, "w") as archive:

@@ -39,7 +39,7 @@ def failed(
     return {check.name: check.evidence for check in found if not check.passed}
 
 
-def test_demo_checks_pass_for_a_correct_run() -> None:
+def test_demo_delivery_verification_passes_if_every_sent_record_is_read_back_unchanged() -> None:
     assert failed() == {}
     assert failed(read=list(reversed(READ))) == {}, "the order in which partitions were read does not matter"
 
@@ -72,13 +72,13 @@ def test_demo_detects_a_record_that_was_never_sent() -> None:
     assert "1 offset 2" in failed(read=[*READ, ReadRecord(1, 2, -1, None, b"d9")])["nothing foreign"]
 
 
-def test_demo_detects_a_key_out_of_order() -> None:
+def test_demo_verification_fails_if_records_with_the_same_key_are_out_of_order() -> None:
     sent = [SentRecord(0, b"N1", b"d0", 0, 1), *SENT[1:3], SentRecord(3, b"N1", b"d3", 0, 0)]
     read = [READ[0]._replace(offset=1), READ[1]._replace(offset=0), *READ[2:]]
     assert [*failed(sent, read)] == ["each key in row order"]
 
 
-def test_demo_detects_a_key_in_two_partitions() -> None:
+def test_demo_verification_fails_if_records_with_the_same_key_are_in_two_partitions() -> None:
     sent, read = (
         [*SENT[:3], SentRecord(3, b"N1", b"d3", 1, 2)],
         [READ[0], *READ[2:], READ[1]._replace(partition=1, offset=2)],

@@ -95,7 +95,9 @@ def test_init_template_quotes_unusual_data_directories(text: str) -> None:
 # -- without a cluster.yml ---------------------------------------------------------------------------------------
 
 
-async def test_commands_without_cluster_yml_suggest_init_or_bootstrap(raftmq_command: Command, tmp_path: Path) -> None:
+async def test_commands_without_a_cluster_yml_fail_and_suggest_raftmq_init_or_the_bootstrap_option(
+    raftmq_command: Command, tmp_path: Path
+) -> None:
     for arguments, code in ((("up",), 2), (("up", "--detach"), 2), (("down",), 2), (("serve", "--node", "1"), 78)):
         ended = await raftmq_command(*arguments)
         assert (ended.code, "raftmq init" in ended.err) == (code, True), ended.err

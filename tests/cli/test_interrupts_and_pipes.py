@@ -175,7 +175,9 @@ async def test_cancelled_produce_does_not_wait_for_the_delivery_timeout(
 # -- questions without an answer -----------------------------------------------------------------------------------
 
 
-async def test_cli_admin_call_that_times_out_raises_no_leader_not_the_later_connection_errors(cluster: Cluster) -> None:
+async def test_cli_admin_call_timeout_reports_the_first_no_leader_error_not_later_connection_errors(
+    cluster: Cluster,
+) -> None:
     """The timeout is simulated. The error that was being retried is raised, whatever has failed since."""
     down = Unavailable("cannot connect")
     cluster.script("ListTopics", *[Fault(refuse=error) for error in (NoLeader("no quorum"), down, down, down)])

@@ -46,7 +46,9 @@ def test_byte_order_marks_and_crlf_are_stripped_from_input_lines(reading: ReadOp
 @example(b"\xff\xfe\x00\n", 1)
 @example(b"\xff\xfea\0\n\0\x00\xd8", 3)
 @example(b"\xff\xfehello\nworld\n", 6)
-def test_line_reader_returns_random_bytes_split_at_newlines_unchanged_or_warns(data: bytes, size: int) -> None:
+def test_line_reader_splits_random_bytes_at_newlines_and_never_alters_them_without_a_warning(
+    data: bytes, size: int
+) -> None:
     expected = data.split(b"\n")
     if not expected[-1]:
         expected.pop()
@@ -114,7 +116,7 @@ def test_undecodable_line_is_reported_after_the_valid_lines_before_it() -> None:
     assert fault.value.line == 3
 
 
-def test_invalid_utf8_error_shows_the_text_as_cp1252() -> None:
+def test_error_for_invalid_utf8_input_gives_the_line_number_and_the_text_decoded_as_cp1252() -> None:
     with pytest.raises(RowError, match=message("not-valid-utf-8", shown="'Köln'")) as fault:
         check_utf8([b"a", "Köln".encode("cp1252")], 10)
     assert fault.value.line == 12

@@ -12,7 +12,7 @@ from raftmq.cli.main import VERBS, build
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_every_commands_help_contains_its_summary_from_the_overview(verb: str) -> None:
+def test_help_of_each_cli_command_contains_its_one_line_summary_from_the_top_level_help(verb: str) -> None:
     alone = CliRunner().invoke(build([verb]), [verb, "--help"])
     assert alone.exit_code == 0, alone.output
     assert " ".join(VERBS[verb].split()) in " ".join(alone.output.split())

@@ -66,7 +66,9 @@ def test_all_commands_spell_their_options_consistently(commands: dict[str, Any])
         ("chaos run", "kill-all --duration 120", "kill-all --duration 2m"),
     ],
 )
-def test_old_option_spellings_still_work(commands: dict[str, Any], path: str, old: str, new: str) -> None:
+def test_old_cli_option_names_parse_to_the_same_values_as_the_new_names(
+    commands: dict[str, Any], path: str, old: str, new: str
+) -> None:
     assert parsed(commands, path, old) == parsed(commands, path, new)
 
 
@@ -90,7 +92,7 @@ def test_an_invalid_duration_is_rejected(commands: dict[str, Any], arguments: st
         parsed(commands, "queue receive", f"t g {arguments}")
 
 
-def test_help_is_grouped_and_shows_neither_flag_types_nor_old_names() -> None:
+def test_cli_help_groups_commands_into_sections_and_hides_bool_types_and_old_option_names() -> None:
     overview = CliRunner().invoke(command_line_for(""), ["--help"]).output
     assert all(f" {title} " in overview for title in SECTIONS)
     receive = CliRunner().invoke(build(["help"]), ["help", "queue", "receive"]).output

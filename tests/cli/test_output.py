@@ -65,7 +65,7 @@ def test_piped_table_has_one_line_per_row_and_untruncated_names(capsys: pytest.C
     ]  # fmt: skip
 
 
-def test_long_name_in_a_terminal_table_affects_only_its_own_row() -> None:
+def test_terminal_table_prints_a_row_with_an_overlong_name_as_a_block_and_other_rows_normally() -> None:
     file = io.StringIO()
     Console(file=file, width=80).print(topics("audit", LONG, "orders"))
     lines = [line.split() for line in file.getvalue().splitlines()]

@@ -37,7 +37,7 @@ async def test_logs_command_merges_node_logs_by_time(raftmq_command: Command, tm
     assert [line.split()[-1] for line in ended.out.splitlines()] == ["b", "c", "traceback", "d"]
 
 
-def test_log_follow_waits_for_whole_lines_and_survives_truncation(tmp_path: Path) -> None:
+def test_following_a_node_log_file_yields_only_complete_lines_and_restarts_after_truncation(tmp_path: Path) -> None:
     file = LogFile(tmp_path / "n1.log")
     for content, expected in ((b"one\ntw", b"one\n"), (b"one\ntwo\n", b"two\n"), (b"new\n", b"new\n")):
         file.path.write_bytes(content)

@@ -52,12 +52,12 @@ def test_webhook_id_is_stable_across_releases() -> None:
 
 
 @pytest.mark.parametrize("value", [b"a/b\r\nHost: other", b"a/b; c\n", b"", b"json", b"a/\xff", b"a/" + b"b" * 3_000])
-def test_push_replaces_an_invalid_content_type(value: bytes) -> None:
+def test_webhook_push_replaces_an_invalid_content_type_header_with_the_default(value: bytes) -> None:
     headers = headers_of(message(headers=[("content-type", value)]), [], 0, "text/plain")
     assert headers["content-type"] == "text/plain"
 
 
-def test_push_omits_an_oversized_key_header() -> None:
+def test_webhook_push_omits_the_message_key_http_header_if_the_key_is_too_large() -> None:
     assert "raftmq-key" not in headers_of(message(key=b"\xff" * 1_000), [], 0, "text/plain")
 
 
@@ -110,7 +110,7 @@ def test_webhook_url_is_displayed_without_its_credentials_path_and_query() -> No
         "http://a\n",
     ],
 )
-def test_invalid_push_urls_are_rejected(url: str) -> None:
+def test_webhook_push_rejects_an_invalid_endpoint_url(url: str) -> None:
     with pytest.raises(ValueError):
         origin_of(url)
 
@@ -146,14 +146,14 @@ async def post(url: str, timeout_ms: int = 60_000) -> Result:
 
 
 @pytest.mark.parametrize("how", [{"is_endless": True}, {"closes": True}, {}], ids=["endless", "truncated", "stalled"])
-async def test_push_uses_the_status_code_despite_a_broken_response_body(how: dict[str, bool]) -> None:
+async def test_webhook_push_accepts_a_200_response_even_if_its_body_is_malformed(how: dict[str, bool]) -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: 1000000000000\r\n\r\nnot gzip"
     async with replying(head, **how) as url:
         assert (await post(url)).status == 200
 
 
 @pytest.mark.parametrize("data", [b"", b"private\r\n\r\n", b"HTTP/1.1 2000 private", b"HTTP/1.1 100 Continue\r\n\r\n"])
-async def test_push_fails_on_an_invalid_http_response_without_quoting_it(data: bytes) -> None:
+async def test_webhook_push_fails_on_an_invalid_http_response_and_omits_its_content_from_the_error(data: bytes) -> None:
     async with replying(data, closes=True) as url:
         result = await post(url)
     assert (result.status, "private" in result.description) == (0, False)
@@ -169,13 +169,17 @@ async def test_push_fails_on_an_invalid_http_response_without_quoting_it(data: b
     ids=["truncated", "long", "many", "malformed", "ambiguous", "chunks", "second status"],
 )  # fmt: skip
 @pytest.mark.parametrize("status", [200, 500])
-async def test_push_uses_the_status_code_despite_broken_response_headers(status: int, rest: bytes) -> None:
+async def test_webhook_push_uses_the_http_status_code_even_if_the_response_headers_are_malformed(
+    status: int, rest: bytes
+) -> None:
     head = b"HTTP/1.1 103 Early Hints\r\nLink: </>\r\n\r\nHTTP/1.1 %d Text\r\n" % status
     async with replying(head + rest, closes=True) as url:
         assert (await post(url)).status == status
 
 
-async def test_push_does_not_mistake_a_proxy_connect_200_for_a_delivery(closed_address: str) -> None:
+async def test_webhook_push_fails_if_the_proxy_answers_connect_with_200_and_then_drops_the_tunnel(
+    closed_address: str,
+) -> None:
     async def open_and_drop_the_tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         requests.append(await reader.readuntil(b"\r\n\r\n"))
         writer.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
@@ -190,7 +194,7 @@ async def test_push_does_not_mistake_a_proxy_connect_200_for_a_delivery(closed_a
     assert (requests[0].split()[:2], b"private" in requests[0]) == ([b"CONNECT", closed_address.encode()], False)
 
 
-async def test_push_presents_a_renewed_client_certificate_once_it_is_valid(
+async def test_webhook_push_presents_a_renewed_tls_client_certificate_once_its_file_is_valid(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     trusted = Authority.create("trusted")
@@ -211,14 +215,16 @@ async def test_push_presents_a_renewed_client_certificate_once_it_is_valid(
     assert caplog.text.count("the previous certificate stays in use") == 1
 
 
-def test_proxy_variables_select_the_push_proxy_by_scheme_and_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_webhook_push_selects_its_proxy_from_environment_variables_by_url_scheme_and_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     for name, value in {"http_proxy": "plain:1", "https_proxy": "https://secure:2", "no_proxy": ".internal"}.items():
         monkeypatch.setenv(name, value)
     urls = "http://a.example/", "https://user:password@a.example/", "https://a.internal:8443/"
     assert list(map(proxy_for, urls)) == ["http://plain:1", "https://secure:2", ""]
 
 
-def test_push_forwards_only_valid_encoding_trace_and_routing_key_headers() -> None:
+def test_webhook_push_forwards_encoding_trace_and_routing_key_headers_without_header_injection() -> None:
     valid = {"content-encoding": "gzip", "traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "a=b"}
     own = [*((name.title(), value.encode()) for name, value in valid.items()), ("raftmq-routing-key", b"a.b\n")]
     assert headers_of(message(headers=own), [], 0, "").items() >= {*valid.items(), ("raftmq-routing-key", "a.b%0A")}
@@ -267,16 +273,18 @@ async def test_webhook_push_slows_to_a_rate_limited_endpoint_and_fails_no_messag
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])
-async def test_push_backs_off_during_an_outage_and_recovers_after_it(status: int) -> None:
+async def test_webhook_push_backs_off_during_an_endpoint_outage_and_recovers_after_it(status: int) -> None:
     times, failed = await push(1_000, lambda seconds, _: Result(status if seconds < 300 else 200, ""))
     assert (failed, sum(seconds < 300 for seconds in times) < 40, times[-1] < 600) == ([], True, True)
 
 
-async def test_a_message_that_always_causes_a_gateway_error_uses_up_its_attempts() -> None:
+async def test_webhook_push_gives_up_only_on_the_message_that_always_gets_http_504() -> None:
     assert (await push(50, lambda _, body: Result(504 if body == b"7" else 200, "")))[1] == [b"7"]
 
 
-async def test_push_distinguishes_a_timeout_from_a_refused_connection(closed_address: str) -> None:
+async def test_webhook_push_error_says_whether_the_request_timed_out_or_the_connection_was_refused(
+    closed_address: str,
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as never_accepts:
         silent = await post(f"http://127.0.0.1:{never_accepts.getsockname()[1]}", timeout_ms=200)
     refused = await post(f"http://{closed_address}/?token=private")
@@ -284,7 +292,7 @@ async def test_push_distinguishes_a_timeout_from_a_refused_connection(closed_add
     assert (refused.status, "refused" in refused.description, "private" in refused.description) == (0, True, False)
 
 
-def test_push_warnings_are_rate_limited_per_minute(capsys: pytest.CaptureFixture[str]) -> None:
+def test_webhook_push_logs_a_limited_number_of_warnings_per_minute(capsys: pytest.CaptureFixture[str]) -> None:
     times = iter([0.0] * 500 + [59.0, 60.0])
     log = RateLimitedLog(lambda: next(times))
     for number in range(502):
@@ -307,7 +315,7 @@ def test_push_warnings_are_rate_limited_per_minute(capsys: pytest.CaptureFixture
         ("http", "--proxy=socks5://user:private@127.0.0.1", "--proxy"),
     ],
 )
-async def test_invalid_push_options_are_rejected_before_connecting(
+async def test_invalid_webhook_push_options_are_rejected_before_connecting(
     raftmq_command: Command, tmp_path: Path, closed_address: str, scheme: str, option: str, named: str
 ) -> None:
     (tmp_path / "secrets").write_text(OLD)

@@ -51,7 +51,7 @@ def cells(ended: CommandResult) -> list[list[str]]:
 
 
 @pytest.mark.integration
-async def test_cli_suggests_queue_list_for_a_share_group_and_consume_for_an_amqp_stream(
+async def test_cli_points_to_the_right_command_if_a_share_group_or_amqp_stream_gets_the_wrong_one(
     command: Command, nodes: LocalCluster
 ) -> None:
     async with raftmq.connect(nodes.bootstrap) as client:
@@ -79,7 +79,7 @@ async def test_a_queue_is_created_paused_and_resumed(command: Command) -> None:
 
 
 @pytest.mark.integration
-async def test_queue_commands_cover_a_queue_from_creation_to_deletion(command: Command) -> None:
+async def test_cli_queue_commands_create_alter_list_receive_from_and_delete_a_queue(command: Command) -> None:
     none = await command("queue", "list")
     assert (none.code, none.out, none.err) == (OK, "", "no queue groups\n")
     wanted = ("queue", "set", "jobs", "mail", "attempts_max=2", "at_end=park", "lease_ms=60000")
@@ -398,7 +398,9 @@ async def test_static_member_rejoins_its_partitions_without_a_rebalance(command:
 
 
 @pytest.mark.integration
-async def test_consume_with_a_rack_is_assigned_a_partition_in_that_rack(command: Command, nodes: LocalCluster) -> None:
+async def test_consume_command_with_a_rack_is_assigned_a_partition_whose_replica_is_in_that_rack(
+    command: Command, nodes: LocalCluster
+) -> None:
     """Without a rack it would get the last partition: the other member keeps the first ones."""
     async with raftmq.connect(nodes.bootstrap) as client:
         topic = await client.admin.create_topic("near", partitions=3, replication_factor=1, min_in_sync_replicas=1)
@@ -424,7 +426,7 @@ def positions(consumed: CommandResult) -> list[tuple[int, int]]:
 
 
 @pytest.mark.integration
-async def test_consume_commit_before_commits_printed_records_and_commit_manual_commits_none(command: Command) -> None:
+async def test_consume_command_commits_only_printed_records_and_none_in_manual_commit_mode(command: Command) -> None:
     assert (await command("topic", "create", "errands", "--partitions", "1")).code == OK
     one_batch = ("--message-id", "errands")
     assert (await command("produce", "errands", *one_batch, stdin=b"a\nb\nc\n")).code == OK

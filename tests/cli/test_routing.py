@@ -48,7 +48,9 @@ async def test_published_records_reach_the_topics_bound_to_the_exchange(command:
     assert (gone.code, "UNKNOWN_EXCHANGE" in gone.err) == (REFUSED, True)
 
 
-async def test_queue_pipe_with_reply_answers_a_request(command: Command) -> None:
+async def test_queue_pipe_command_with_reply_sends_the_subprocess_output_back_to_the_requester(
+    command: Command,
+) -> None:
     for topic in ("quotes", "replies"):
         assert (await command("topic", "create", topic, "--partitions", "1")).code == OK
     asked, sold = await asyncio.gather(
@@ -79,7 +81,7 @@ async def test_queue_pipe_with_reply_answers_a_request(command: Command) -> None
     assert await read(command, "replies", 1) == ["An", "Apple"]
 
 
-async def test_quota_commands_work_against_real_nodes(command: Command) -> None:
+async def test_quota_commands_set_list_and_delete_quotas_on_a_running_cluster(command: Command) -> None:
     assert (await command("quota", "set", "reports", "--requests", "1")).code == OK
     assert (await command("quota", "set", "--produce-bytes", "1000000")).code == OK
     listed = await command("quota", "list", "--json")

@@ -87,7 +87,7 @@ def test_cluster_status_is_degraded_and_quotes_the_reason_that_an_unready_node_r
     assert str(status_formatting.health(said)) == "degraded: node 3: cluster: this node is refused: upgrade it"
 
 
-def test_cluster_status_infers_from_the_boot_count_that_an_old_node_was_not_admitted() -> None:
+def test_cluster_status_says_a_restarted_node_that_gives_no_unready_reason_was_not_admitted() -> None:
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status_formatting.unready(node(3), process) == ()
     (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
@@ -215,7 +215,7 @@ def test_cluster_status_reports_a_broken_link_between_nodes_without_calling_one_
     assert "away" not in reason
 
 
-def test_cluster_status_names_a_lagging_group_that_throttles_producers_and_node_versions() -> None:
+def test_cluster_status_names_the_lagging_consumer_group_for_which_producers_are_throttled() -> None:
     told = surveyed(1, 2, 3, restraints=(Restraint("orders", (0,), "consumer group audit is behind", "audit"),))
     assert (
         str(status_formatting.health(told))
@@ -275,7 +275,7 @@ def test_cluster_status_lists_an_expiring_client_certificate_unless_it_was_renew
 
 
 @pytest.mark.parametrize(("factor", "is_chosen", "is_named"), [(1, False, True), (2, False, True), (1, True, False)])
-def test_status_warns_about_a_low_replication_factor_unless_it_was_chosen(
+def test_cluster_status_warns_about_a_low_replication_factor_unless_it_was_set_explicitly(
     factor: int, is_chosen: bool, is_named: bool
 ) -> None:
     topic = replace(TOPIC, replication_factor=factor, has_chosen_replicas=is_chosen)
@@ -285,7 +285,7 @@ def test_status_warns_about_a_low_replication_factor_unless_it_was_chosen(
     assert any(TOPIC.name in line for line in warnings(snapshot)) == is_named
 
 
-def test_replication_factor_that_is_being_changed_is_displayed_as_1_to_3_replicas() -> None:
+def test_topic_whose_replication_factor_is_changing_is_displayed_with_both_replica_counts() -> None:
     assert count_replicas(replace(TOPIC, replication_factor=1)) == "1 to 3 replicas"
 
 
@@ -362,7 +362,9 @@ BACK = "until it is enabled, nodes can be rolled back to their previous release"
          "cluster version 2; the next version would wait for node 3 (not registered yet)"),
     ],
 )  # fmt: skip
-def test_status_says_what_holds_back_the_cluster_version(version: ClusterVersion, line: str) -> None:
+def test_cluster_status_names_the_nodes_that_keep_the_cluster_version_from_being_raised(
+    version: ClusterVersion, line: str
+) -> None:
     nodes = tuple(replace(node, max_cluster_version=2) for node in CLUSTER.nodes)
     assert status_formatting.version_line(version, nodes) == line
     shown = replace(GOOD, cluster=replace(CLUSTER, nodes=nodes, version=version))

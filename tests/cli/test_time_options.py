@@ -46,7 +46,7 @@ def test_epoch_milliseconds_are_not_parsed_as_a_compact_date() -> None:
 
 
 @pytest.mark.parametrize("text", ["2026-12-20 08.30", "2026-12-20 08-05", "2026-12-20T08:30.15"])
-def test_time_with_a_dot_or_dash_separator_is_rejected(text: str) -> None:
+def test_cli_time_option_rejects_a_time_of_day_written_with_a_dot_or_dash_instead_of_a_colon(text: str) -> None:
     with pytest.raises(ValueError, match=text):
         time_of(text, datetime.now(UTC), ahead=False)
 
@@ -75,12 +75,16 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("9999-12-31", "23:00:00"),
     ],
 )
-def test_local_time_skipped_by_daylight_saving_maps_to_the_transition(local: str, utc: str) -> None:
+def test_cli_time_in_the_hour_skipped_by_daylight_saving_maps_to_the_moment_of_the_clock_change(
+    local: str, utc: str
+) -> None:
     """Otherwise a scheduled message would come up to an hour early. Of a time that occurs twice, the first counts."""
     assert time_of(local, datetime.now(UTC), ahead=True).strftime("%H:%M:%S") == utc
 
 
-async def test_relative_times_use_the_clusters_clock(client_command: Command, cluster: Cluster) -> None:
+async def test_relative_cli_time_options_are_resolved_against_the_cluster_clock_not_the_local_one(
+    client_command: Command, cluster: Cluster
+) -> None:
     """If the sender's clock is an hour behind, a message for half an hour from now must not come at once."""
     hour_ms, timeout_ms = 3_600_000, 60_000
     cluster.set_time(1_700_000_000_000 + hour_ms)

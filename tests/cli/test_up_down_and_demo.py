@@ -89,7 +89,9 @@ async def test_up_command_leaves_nodes_running_if_stdout_is_closed_or_one_node_n
     assert (down.code, down.err) == (0, "stopped nodes 1, 2, 3\n")
 
 
-async def test_demo_passes_on_a_custom_input_file(raftmq_command: Command, cluster_file: Path, tmp_path: Path) -> None:
+async def test_demo_command_passes_all_its_delivery_checks_with_a_user_supplied_csv_file(
+    raftmq_command: Command, cluster_file: Path, tmp_path: Path
+) -> None:
     rows = tmp_path / "rows.csv"
     rows.write_text("key,text\n" + "".join(f"{'' if i % 9 == 0 else f'k{i % 40}'},row {i}\n" for i in range(4000)))
     ended = await raftmq_command("demo", "--input", "rows.csv", "--key", "key", "--json")
@@ -99,7 +101,7 @@ async def test_demo_passes_on_a_custom_input_file(raftmq_command: Command, clust
     assert not (tmp_path / "data/demo").exists()
 
 
-async def test_a_demo_that_cannot_download_the_flights_leaves_no_node_running(
+async def test_demo_command_leaves_no_node_running_if_its_sample_dataset_cannot_be_downloaded(
     raftmq_command: Command, cluster_file: Path, tmp_path: Path
 ) -> None:
     ended = await raftmq_command("demo", PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path))

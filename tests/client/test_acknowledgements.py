@@ -48,7 +48,7 @@ async def ack(*answers: Any, timeout_ms: int = 60_000) -> object:
     return await settler.settle(b"token", SettleKind.ACK, None, "", "", b"")
 
 
-async def test_message_extend_without_a_duration_sets_the_remaining_lease_from_the_response() -> None:
+async def test_extending_a_message_lease_without_a_duration_uses_the_duration_the_broker_returns() -> None:
     """`extend` without a duration must not keep reporting the remainder of the old lease."""
     response = queue_pb2.ExtendResponse()
     response.lease.FromMilliseconds(40_000)
@@ -60,7 +60,7 @@ async def test_message_extend_without_a_duration_sets_the_remaining_lease_from_t
     assert 0 < message.lease_left_ms <= 40_000
 
 
-async def test_ack_after_lease_expiry_is_not_applied() -> None:
+async def test_ack_after_lease_expiry_raises_lease_expired_with_outcome_not_applied() -> None:
     with pytest.raises(LeaseExpired) as caught:
         await ack(NoLeader("nobody leads"), rejection())
     assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -284,7 +284,9 @@ async def test_closing_queue_worker_sends_a_leave_request_only_in_single_active_
     assert router.left == ["w"] * is_single
 
 
-async def test_queue_worker_stops_auto_renewing_a_lease_that_was_extended_with_alone_true(clock: LoopClock) -> None:
+async def test_queue_worker_stops_auto_renewing_a_message_whose_lease_was_extended_individually(
+    clock: LoopClock,
+) -> None:
     """The message also frees its prefetch slot when that lease expires."""
     router, asked = SlowRouter(leased(7, lease_ms=3_000), leased(8, lease_ms=600_000)), list[Any]()
     router.way_back_s, others = 0, router.to_partition

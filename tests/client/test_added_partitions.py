@@ -58,7 +58,7 @@ async def test_consumer_reads_added_partitions_from_their_first_record(
         assert consumer.partitions == (0, 1)
 
 
-async def test_consumer_from_latest_skips_old_records_of_a_partition_added_before_it_opened(
+async def test_consumer_from_latest_skips_existing_records_of_a_partition_missing_from_cached_metadata(
     cluster: Cluster, client: Client
 ) -> None:
     """The client's metadata dates from when the topic had one partition."""
@@ -71,7 +71,7 @@ async def test_consumer_from_latest_skips_old_records_of_a_partition_added_befor
         assert await take(consumer, 3) == first.values()
 
 
-async def test_consumer_with_fixed_partitions_or_an_end_ignores_added_partitions(
+async def test_consumer_with_explicit_partitions_or_a_stop_position_ignores_partitions_added_later(
     cluster: Cluster, client: Client
 ) -> None:
     [first] = cluster.create("t", partitions=1)

@@ -267,7 +267,7 @@ async def test_waiting_for_an_operation_survives_a_controller_outage(
         await client.cluster.wait(99, timeout_ms=600_000)
 
 
-async def test_cluster_operation_wait_timeout_raises_deadline_exceeded_with_outcome_applied(
+async def test_timeout_waiting_for_a_cluster_operation_raises_an_error_that_says_it_was_started(
     cluster: Cluster, client: Client
 ) -> None:
     await client.cluster.add_node(*cluster.start_machine())

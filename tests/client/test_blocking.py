@@ -90,7 +90,9 @@ async def test_failed_blocking_connect_leaves_no_thread_running(cluster: Cluster
     assert not [thread for thread in threading.enumerate() if thread.name == "raftmq-client"]
 
 
-async def test_post_does_not_block_and_calls_on_delivery_for_each_record(cluster: Cluster) -> None:
+async def test_blocking_producer_post_returns_at_once_and_calls_the_delivery_callback_for_each_record(
+    cluster: Cluster,
+) -> None:
     """The node responds only after all records have been posted."""
     (partition,) = cluster.create("t")
     gate = asyncio.Event()
@@ -120,7 +122,7 @@ async def test_post_does_not_block_and_calls_on_delivery_for_each_record(cluster
     ]
 
 
-async def test_post_raises_overloaded_when_its_buffer_is_full(
+async def test_blocking_producer_post_raises_overloaded_when_the_send_buffer_is_full(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.create("t")
@@ -197,7 +199,7 @@ async def test_blocking_producer_post_raises_on_invalid_records_and_logs_deliver
     assert partition.values() == [b"b"]
 
 
-async def test_delivery_callback_may_be_async(cluster: Cluster) -> None:
+async def test_blocking_producer_awaits_an_async_delivery_callback(cluster: Cluster) -> None:
     cluster.create("t")
     ends: list[End] = []
 
@@ -277,7 +279,9 @@ def test_blocking_queue_message_has_the_public_attributes_of_the_async_one() -> 
     assert known <= {*message.__annotations__, *vars(message)}
 
 
-async def test_blocking_client_calls_async_admin_methods_via_client_sync_or_client_run(cluster: Cluster) -> None:
+async def test_blocking_client_runs_async_admin_methods_through_its_sync_proxy_or_its_run_method(
+    cluster: Cluster,
+) -> None:
     def work(client: BlockingClient) -> None:
         assert client.sync.admin.create_topic("t", partitions=1).name == "t"
         assert client.run(client.admin.describe_topic("t")).name == "t"
@@ -289,7 +293,9 @@ async def test_blocking_client_calls_async_admin_methods_via_client_sync_or_clie
     await program(cluster, work)
 
 
-async def test_unawaited_admin_call_warns_how_to_run_it(cluster: Cluster) -> None:
+async def test_unawaited_admin_call_on_the_blocking_client_warns_and_shows_the_synchronous_call(
+    cluster: Cluster,
+) -> None:
     def work(client: BlockingClient) -> None:
         with pytest.warns(RuntimeWarning, match=r"call client.sync.admin.list_topics\(...\), or client.run\("):
             client.admin.list_topics()
@@ -297,7 +303,7 @@ async def test_unawaited_admin_call_warns_how_to_run_it(cluster: Cluster) -> Non
     await program(cluster, work)
 
 
-async def test_blocking_consumer_with_a_group_is_a_group_consumer(cluster: Cluster) -> None:
+async def test_blocking_client_returns_a_group_consumer_if_the_consumer_is_given_a_group_name(cluster: Cluster) -> None:
     def work(client: BlockingClient) -> None:
         member = client.consumer(["t", "u"], group="g", commit="manual")
         assert isinstance(member, blocking.BlockingGroupConsumer)

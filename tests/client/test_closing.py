@@ -21,7 +21,7 @@ async def opened(cluster: Cluster) -> Client:
 
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize(("stream", "method"), [(False, "Produce"), (True, "streamed")])
-async def test_closing_the_client_fails_pending_sends_with_their_outcome(
+async def test_closing_the_client_fails_an_in_flight_send_with_an_unknown_outcome(
     cluster: Cluster, opened: Client, stream: bool, method: str
 ) -> None:
     cluster.create("t")

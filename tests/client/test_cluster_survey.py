@@ -45,7 +45,7 @@ def view(
     )  # fmt: skip
 
 
-def test_merged_node_views_list_a_broken_link_in_both_directions_and_keep_the_leaders() -> None:
+def test_cluster_status_merged_from_all_nodes_lists_a_broken_link_both_ways_and_keeps_leaders() -> None:
     survey = Survey({1: view(1, None, 0, cut=[2], leader=None), 2: view(2, 2, cut=[1]), 3: view(3, 2)}, {})
     assert survey.lost == ((1, 2), (2, 1))
     assert (survey.cluster.controller, survey.cluster.controller_epoch) == (2, 4)
@@ -55,7 +55,7 @@ def test_merged_node_views_list_a_broken_link_in_both_directions_and_keep_the_le
     assert [node.software_version for node in survey.cluster.nodes] == ["0.1", "0.2", "0.3"]
 
 
-def test_merged_node_views_show_no_leader_if_the_reported_one_is_dead_or_stepped_down() -> None:
+def test_cluster_status_merged_from_all_nodes_shows_no_leader_if_it_died_or_stepped_down() -> None:
     """Two of three nodes died and the last one stepped down, but a fourth node does not know that yet."""
     left, believer = view(1, None, 0, cut=[2, 3], leader=None), view(4, 1, 7, cut=[2, 3], leader=2, index=3)
     survey = Survey({1: left, 4: believer}, {2: "", 3: ""})
@@ -64,13 +64,13 @@ def test_merged_node_views_show_no_leader_if_the_reported_one_is_dead_or_stepped
     assert survey.lost == (), "nothing is cut between nodes that run"
 
 
-def test_merged_node_views_keep_a_controller_that_other_nodes_reach_but_the_client_cannot() -> None:
+def test_cluster_status_merged_from_all_nodes_shows_a_controller_only_the_client_cannot_reach() -> None:
     survey = Survey({1: view(1, 2), 3: view(3, 2)}, {2: "no answer"})
     assert survey.cluster.controller == 2
     assert survey.heard == {2}
 
 
-def test_merged_node_views_use_the_newest_metadata_when_there_is_no_controller() -> None:
+def test_cluster_status_merged_from_all_nodes_uses_the_newest_metadata_if_there_is_no_controller() -> None:
     old, new = view(1, None, index=3), view(2, None, index=8)
     assert joined({1: old, 2: new}).nodes[1].software_version == "0.2"
     empty = ClusterDescription("c", "local", (), None, 0, (), view=NodeView(4, "0.4"))
@@ -89,7 +89,7 @@ async def test_describing_all_nodes_lists_a_node_that_no_other_node_reaches_as_u
     assert cluster.count("DescribeCluster") == 3
 
 
-async def test_describing_all_nodes_raises_their_error_if_every_node_rejects_the_request(cluster: Cluster) -> None:
+async def test_describing_all_cluster_nodes_raises_not_ready_if_every_node_answers_not_ready(cluster: Cluster) -> None:
     refused = Fault(refuse=errors.NotReady("still starting"))
     cluster.script("DescribeCluster", *[refused] * 10)
     async with raftmq.connect(cluster.addresses) as client:

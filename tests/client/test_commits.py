@@ -96,7 +96,7 @@ async def test_commit_is_sent_only_if_its_offset_or_metadata_is_new() -> None:
     assert sent(calls) == [[(0, 7, "of both"), (1, 3, "of both")], [(1, 3, "of one")], [(0, 8, "")]]
 
 
-async def test_offset_commit_below_the_stored_offset_is_a_no_op_unless_only_advances_is_false() -> None:
+async def test_offset_commit_below_the_committed_offset_is_ignored_by_default_and_raises_on_request() -> None:
     further = PreconditionFailed("offset 9 is committed", metadata={"committed_offset": "9"})
     offsets = [groups_pb2.CommittedOffset(topic="orders", partition=0, offset=9)]
     calls = ScriptedCalls(further, groups_pb2.FetchOffsetsResponse(offsets=offsets), further)

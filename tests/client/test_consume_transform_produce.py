@@ -67,7 +67,7 @@ class TestConsumer:
             assert (await anext(orders)).offset == 10
         assert bills.values() == [b"%d" % number for number in range(10)]
 
-    async def test_record_is_not_redelivered_after_a_cancelled_commit_that_succeeded(
+    async def test_record_is_not_redelivered_if_its_transaction_committed_but_the_caller_was_cancelled(
         self, cluster: Cluster, client: Client, ledger: TransactionalCoordinator
     ) -> None:
         cluster.create("bills")

@@ -169,7 +169,7 @@ async def test_consumer_long_poll_returns_a_newly_appended_record(cluster: Clust
         assert (await waiting).offset == 0
 
 
-async def test_only_one_of_the_idle_consumers_of_a_node_fetches_with_a_short_max_wait(
+async def test_only_one_idle_consumer_per_node_uses_a_shorter_long_poll_timeout_than_the_others(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (partition,) = cluster.create("t")

@@ -84,7 +84,9 @@ async def test_publish_returns_a_receipt_for_each_routed_topic(cluster: Cluster,
     assert stored.header.message_id == published.message_id != ""
 
 
-async def test_consumers_see_the_routing_key_of_batches_and_requests(cluster: Cluster, client: Client) -> None:
+async def test_records_published_through_an_exchange_carry_their_routing_key_in_a_header(
+    cluster: Cluster, client: Client
+) -> None:
     await declare_events_exchange(cluster, client)
     cluster.create("replies")
     await client.publish_batch("events", [NewRecord(b"1"), NewRecord(b"2", headers=[("h", b"x")])], routing_key="x.1")

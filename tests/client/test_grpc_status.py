@@ -51,7 +51,7 @@ def test_grpc_error_text_trailers_carry_retriable_retry_after_and_short_ascii_me
     assert "raftmq-retry-after-ms" not in told
 
 
-def test_status_message_includes_the_field_name() -> None:
+def test_grpc_status_message_of_an_invalid_argument_error_names_the_field_exactly_once() -> None:
     """Most clients show their users nothing else."""
     sent: RaftmqError = errors.InvalidArgument("is required", field="subscription.group")
     for _ in range(2):  # a node that forwarded the call tells it once more

@@ -150,7 +150,9 @@ async def test_sync_handler_does_not_block_the_event_loop() -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_handler_that_dead_letters_a_message_without_await_still_dead_letters_it(is_async: bool) -> None:
+async def test_queue_handler_that_forgets_to_await_its_dead_letter_call_still_dead_letters_the_message(
+    is_async: bool,
+) -> None:
     """A handler ported from the blocking client calls `message.park(...)` without await. The message must not be
     acknowledged."""
 
@@ -197,7 +199,9 @@ async def test_handler_exception_is_logged_with_its_traceback(caplog: pytest.Log
     assert "it is now a dead letter (raftmq queue peek orders billing)" in caplog.text
 
 
-async def test_handler_fails_if_a_future_that_it_awaits_is_cancelled(caplog: pytest.LogCaptureFixture) -> None:
+async def test_queue_message_is_retried_as_a_failure_if_its_handler_awaits_a_cancelled_future(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Otherwise the message would be redelivered immediately and endlessly, with no error reported."""
     partition, prices = FailureRecordingPartition(1), asyncio.get_running_loop().create_future()
     prices.cancel()
@@ -228,7 +232,7 @@ async def test_retry_policy_awaits_an_async_on_wait_callback_between_attempts() 
 
 
 @pytest.mark.parametrize(("attempt", "fails"), [(3, False), (12, True)])
-async def test_cancelled_handler_releases_its_message_but_fails_it_after_many_deliveries(
+async def test_cancelled_queue_handler_releases_its_message_but_counts_a_failure_after_many_deliveries(
     attempt: int, fails: bool
 ) -> None:
     """This happens with ``asyncio.timeout`` around a message's block. The message must not be redelivered forever."""

@@ -59,7 +59,7 @@ async def test_worker_piggybacks_acks_on_its_next_receive() -> None:
     assert sorted(partition.acked) == sorted(b"%d" % offset for offset in range(40))
 
 
-async def test_worker_sends_acks_separately_to_an_older_node() -> None:
+async def test_queue_worker_sends_separate_ack_calls_to_a_node_too_old_for_piggybacked_acks() -> None:
     partition = PiggybackPartition(40, is_earlier=True)
     assert await handled(partition, 40, concurrency=10, prefetch=10) == [*range(40)]
     assert [call for call in partition.calls if call.startswith("Receive")].count("Receive 10") == 1, "tried once"
@@ -86,7 +86,7 @@ class SlowToSettle(Partition):
         return await super().to_partition(topic, partition, method, request, **more)
 
 
-async def test_next_handler_starts_before_the_previous_ack_completes() -> None:
+async def test_queue_worker_handles_the_next_message_without_waiting_for_the_previous_ack() -> None:
     partition, got, stop = SlowToSettle(3), [], asyncio.Event()
 
     async def handle(message: QueueMessage) -> None:
@@ -164,7 +164,7 @@ async def test_worker_limits_concurrency_and_starts_no_handler_after_stop() -> N
         assert (most, len(partition.acked)) == (3, 3)
 
 
-async def test_receive_error_is_raised_from_worker_run() -> None:
+async def test_queue_worker_run_raises_the_error_of_a_failed_receive_request() -> None:
     partition = Partition(0)
 
     async def refuse(*_: object, **__: object) -> queue_pb2.ReceiveResponse:
@@ -194,7 +194,7 @@ class HighLatencyPartition(PiggybackPartition):
             self.polls_in_flight -= is_poll
 
 
-async def test_worker_with_a_large_prefetch_requests_half_of_it_at_a_time_while_handlers_run(
+async def test_queue_worker_with_a_large_prefetch_refills_half_of_it_at_a_time_while_handlers_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(acknowledgements, "POLL_WAIT_S", 3_600)
@@ -213,7 +213,7 @@ async def test_worker_with_a_large_prefetch_requests_half_of_it_at_a_time_while_
     assert partition.acked[:1_500] == [b"%d" % offset for offset in range(1_500)]
 
 
-async def test_acknowledgements_do_not_wait_for_a_poll_that_hangs() -> None:
+async def test_queue_worker_sends_acks_without_waiting_for_a_pending_long_poll() -> None:
     partition, stop, respond = PiggybackPartition(300), asyncio.Event(), asyncio.Event()
 
     async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:
@@ -233,7 +233,7 @@ async def test_acknowledgements_do_not_wait_for_a_poll_that_hangs() -> None:
         await running
 
 
-async def test_only_the_rejected_acks_of_a_batch_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_queue_worker_logs_only_the_rejected_acks_of_a_batch(caplog: pytest.LogCaptureFixture) -> None:
     partition = Partition(6)
 
     async def to_partition(topic: str, _: int, method: Any, request: Any, **more: object) -> Any:

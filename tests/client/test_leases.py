@@ -37,7 +37,9 @@ async def test_one_call_extends_the_leases_of_active_and_prefetched_messages(clo
     assert partition.acked == [b"0", b"1", b"2"]
 
 
-async def test_worker_with_explicit_lease_ms_lets_a_hung_handlers_lease_expire_and_continues(clock: LoopClock) -> None:
+async def test_queue_worker_with_a_fixed_lease_lets_a_hung_handlers_lease_expire_and_keeps_receiving(
+    clock: LoopClock,
+) -> None:
     """The worker then receives the next message, even with a prefetch of one."""
     partition = Partition(2)
     async with partition.worker(prefetch=1, lease_ms=LEASE_MS) as worker:
@@ -49,7 +51,7 @@ async def test_worker_with_explicit_lease_ms_lets_a_hung_handlers_lease_expire_a
         hanging.settled()
 
 
-async def test_unsettled_messages_are_released_and_do_not_stall_the_worker(
+async def test_queue_worker_keeps_receiving_and_releases_messages_that_the_application_never_settles(
     clock: LoopClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The worker must keep receiving beyond its prefetch limit, and log one warning."""
@@ -79,7 +81,7 @@ async def test_queue_message_garbage_collected_in_another_thread_frees_its_prefe
         assert (await anext(worker)).offset == 1
 
 
-async def test_messages_prefetched_behind_a_slow_handler_are_released(clock: LoopClock) -> None:
+async def test_queue_worker_releases_prefetched_messages_that_wait_behind_a_slow_handler(clock: LoopClock) -> None:
     """One worker must not hold prefetched messages while others are idle."""
     partition = Partition(40)
     async with partition.worker() as worker:

@@ -192,7 +192,7 @@ async def test_at_most_once_group_consumer_commits_only_the_record_or_batch_that
     assert ledger.commits == [(2, "")]
 
 
-async def test_pausing_all_partitions_also_pauses_later_assignments() -> None:
+async def test_group_consumer_that_paused_all_partitions_also_pauses_partitions_assigned_later() -> None:
     member = consumer(RecordingCoordinator(), PartitionListener())
     member.pause()
     async with member:
@@ -202,7 +202,7 @@ async def test_pausing_all_partitions_also_pauses_later_assignments() -> None:
         assert (await first).offset == 0
 
 
-async def test_resume_after_a_full_pause_resumes_only_the_named_partitions() -> None:
+async def test_group_consumer_that_paused_all_partitions_resumes_only_the_partitions_it_is_told_to() -> None:
     async with consumer(RecordingCoordinator(), PartitionListener()) as member:
         assert (await anext(member)).offset == 0
         member.pause()

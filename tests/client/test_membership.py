@@ -80,7 +80,7 @@ class StallingCoordinator(CoordinatorCalls):
         return groups_pb2.HeartbeatResponse(member_epoch=1, assigned=assigned)
 
 
-async def test_static_member_heartbeats_with_its_old_epoch_after_a_session_timeout_not_rejoining() -> None:
+async def test_static_group_member_heartbeats_with_its_old_epoch_instead_of_rejoining_after_a_timeout() -> None:
     """A needless rejoin leaves a stale member that holds partitions, or displaces the member's successor."""
     for is_fenced in (False, True):
         clock, coordinator, owner = LoopClock(), StallingCoordinator(is_fenced), Owner()

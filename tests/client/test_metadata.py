@@ -37,7 +37,7 @@ def answer(
     )
 
 
-def test_stale_metadata_updates_only_leaders_with_a_newer_epoch() -> None:
+def test_client_cache_takes_only_leaders_with_a_newer_epoch_from_an_outdated_metadata_response() -> None:
     image = ClusterImage()
     image.merge(answer(5, leader=1, epoch=3))
     image.merge(answer(4, leader=2, epoch=2))
@@ -59,7 +59,7 @@ def test_client_metadata_cache_ignores_a_no_leader_update_with_the_same_leader_e
     assert image.leader("t", 0) == Leader(None, 4)
 
 
-def test_recreated_topic_restarts_its_leader_epochs() -> None:
+def test_client_metadata_cache_accepts_a_lower_leader_epoch_for_a_recreated_topic() -> None:
     image = ClusterImage()
     image.merge(answer(1, leader=1, epoch=9))
     image.merge(answer(2, leader=2, epoch=1, topic_id=2))

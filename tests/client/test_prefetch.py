@@ -31,7 +31,7 @@ def test_new_worker_requests_one_message_at_first() -> None:
     assert demand.wanted(unstarted=0) == 0
 
 
-def test_adaptive_prefetch_is_zero_when_idle_and_returns_to_the_maximum_with_fast_handlers() -> None:
+def test_adaptive_prefetch_drops_to_zero_when_idle_and_grows_to_its_maximum_with_fast_handlers() -> None:
     demand = demand_after_work(0.001)
     demand.be_idle()
     assert (demand.wanted(unstarted=0), demand.wanted(unstarted=3)) == (0, -3)
@@ -52,7 +52,7 @@ def test_explicit_prefetch_is_kept_however_slow_the_handler_is() -> None:
     assert demand.idle_at(lease_s=30) == 200 + 30
 
 
-def test_adaptive_prefetch_rises_from_zero_to_one_after_the_application_abandons_a_receive() -> None:
+def test_adaptive_prefetch_rises_from_zero_to_one_after_the_application_stops_waiting_early() -> None:
     """Otherwise an application that polls occasionally, and waits for less than a round trip, would never get a
     message."""
     demand = demand_after_work(2.0)

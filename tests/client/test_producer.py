@@ -37,7 +37,9 @@ def expected(count: int, size: int = 3) -> list[bytes]:
     return [f"{number}.{place}".encode() for number in range(count) for place in range(size)]
 
 
-async def test_receipt_has_the_partition_offset_epoch_and_replicas(cluster: Cluster, client: Client) -> None:
+async def test_produce_receipt_reports_the_partition_offset_leader_epoch_and_replicas(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t") as producer:
         first = await producer.send(b"a", key=b"k", headers=[("h", b"1")], timestamp_ms=5)
@@ -321,7 +323,7 @@ async def test_producer_keeps_order_without_duplicates_under_random_faults(
 
 
 @pytest.mark.parametrize("seed", range(25))
-async def test_reported_outcomes_match_the_log_when_deliveries_time_out(
+async def test_timed_out_sends_are_stored_never_if_reported_not_applied_and_at_most_once_if_unknown(
     cluster: Cluster, client: Client, clock: LoopClock, seed: int
 ) -> None:
     """Some batches fail permanently, and some attempts are applied long after the client has given up on them.
@@ -406,7 +408,9 @@ async def test_non_idempotent_producer_raises_after_a_lost_response(cluster: Clu
     assert cluster.count("InitProducer") == 0
 
 
-async def test_pipelined_non_idempotent_producer_does_not_resend_a_lost_batch(cluster: Cluster, client: Client) -> None:
+async def test_pipelined_non_idempotent_producer_raises_instead_of_resending_after_a_lost_response(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     async with client.producer("t", idempotent=False, max_in_flight=2) as producer:
         await producer.send(b"a")
@@ -467,7 +471,7 @@ async def test_producer_bumps_its_epoch_after_a_batch_with_an_unknown_outcome(
     assert cluster.count("InitProducer") == 2
 
 
-async def test_batches_in_flight_behind_a_timed_out_batch_fail_as_unknown(
+async def test_produce_batches_in_flight_behind_a_timed_out_batch_fail_with_an_unknown_outcome(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     (partition,) = cluster.create("t")

@@ -37,13 +37,13 @@ class ConcurrentlyAlteredQueues(Queues):
         return self.group
 
 
-async def test_alter_group_keeps_settings_that_were_changed_concurrently() -> None:
+async def test_altering_a_queue_group_keeps_settings_that_another_client_changed_concurrently() -> None:
     queues = ConcurrentlyAlteredQueues()
     altered = await queues.alter_group("orders", "packing", paused=True)
     assert altered.settings == QueueSettings(attempts_max=3, at_end="drop", paused=True)
 
 
-async def test_alter_group_rejects_an_unknown_group_or_setting() -> None:
+async def test_altering_a_queue_group_rejects_an_unknown_group_or_setting_name() -> None:
     queues = ConcurrentlyAlteredQueues()
     with pytest.raises(UnknownQueueGroup):
         await queues.alter_group("orders", "packers", paused=True)

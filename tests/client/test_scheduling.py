@@ -46,7 +46,7 @@ async def test_invalid_delivery_delay_is_rejected(
     assert refused.value.field == "deliver_after_ms"
 
 
-def test_cluster_clock_falls_back_to_local_time() -> None:
+def test_client_uses_its_local_clock_if_the_cluster_reports_no_time() -> None:
     clock = ClusterClock()
     clock.synchronize(0, elapsed_ms())
     assert abs(clock.time_ms() - time.time() * 1000) < TIMEOUT_MS

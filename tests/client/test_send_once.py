@@ -15,7 +15,9 @@ from tests.support.client.cluster import Cluster, Fault
 RECORDS = [raftmq.NewRecord(b"a"), raftmq.NewRecord(b"b")]
 
 
-async def test_send_once_retries_a_lost_response_without_duplicates(cluster: Cluster, client: Client) -> None:
+async def test_send_with_a_message_id_is_retried_after_a_lost_response_and_stored_once(
+    cluster: Cluster, client: Client
+) -> None:
     cluster.create("t", 1)
     faults = (Fault(lose_answer=True), Fault(refuse=errors.NoLeader("none")), Fault(bare=grpc.StatusCode.UNAVAILABLE))
     cluster.script("Produce", *faults)
@@ -26,7 +28,9 @@ async def test_send_once_retries_a_lost_response_without_duplicates(cluster: Clu
     assert cluster.topics["t"][0].values() == [b"a", b"b"]
 
 
-async def test_send_once_raises_a_permanent_error_without_retrying(cluster: Cluster, client: Client) -> None:
+async def test_send_with_a_message_id_raises_a_permanent_error_without_retrying(
+    cluster: Cluster, client: Client
+) -> None:
     cluster.create("t", 1)
     cluster.script("Produce", Fault(refuse=errors.InvalidArgument("another batch", field="message_id")))
     with pytest.raises(errors.InvalidArgument) as refused:
@@ -38,7 +42,7 @@ async def test_send_once_raises_a_permanent_error_without_retrying(cluster: Clus
     assert cluster.count("Produce") == 1
 
 
-async def test_send_once_rejected_after_a_lost_response_has_an_unknown_outcome(
+async def test_send_with_a_message_id_rejected_after_a_lost_response_has_an_unknown_outcome(
     cluster: Cluster, client: Client
 ) -> None:
     """The second attempt was rejected, but the first may have been stored."""
@@ -49,7 +53,9 @@ async def test_send_once_rejected_after_a_lost_response_has_an_unknown_outcome(
     assert refused.value.outcome is Outcome.UNKNOWN
 
 
-async def test_batch_and_single_sends_store_the_same_schedule_and_priority(cluster: Cluster, client: Client) -> None:
+async def test_batch_and_single_record_sends_store_the_same_delivery_time_expiry_and_priority(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     later = raftmq.NewRecord(b"later", deliver_at_ms=5, expires_at_ms=7, priority=9)
     await client.send_once("t", [later], message_id="id", partition=0)

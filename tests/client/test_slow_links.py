@@ -53,7 +53,7 @@ async def channel(relay: Relay, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 # -- dead or busy ------------------------------------------------------------------------------------------------------
 
 
-async def test_calls_to_a_silent_node_fail_long_before_their_timeout(
+async def test_rpcs_to_a_node_that_stops_answering_liveness_probes_fail_before_their_own_timeout(
     relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)
@@ -87,7 +87,9 @@ async def test_slow_rpc_is_not_aborted_while_the_node_answers_liveness_probes(
     await call
 
 
-async def test_large_call_gets_extra_time_for_its_transfer(cluster: Cluster, channel: NodeChannel) -> None:
+async def test_rpc_timeout_is_extended_for_a_call_that_transfers_many_bytes(
+    cluster: Cluster, channel: NodeChannel
+) -> None:
     await channel.call(rpc_methods.GET_METADATA, ASKED, timeout_ms=60_000)  # connected
     gate = asyncio.Event()
     cluster.script("GetMetadata", *[Fault(gate=gate)] * 3)
@@ -104,7 +106,7 @@ async def test_large_call_gets_extra_time_for_its_transfer(cluster: Cluster, cha
     await large
 
 
-async def test_very_many_calls_are_spread_over_several_connections(
+async def test_client_opens_more_connections_to_a_node_when_concurrent_rpcs_exceed_the_limit(
     cluster: Cluster, relay: Relay, channel: NodeChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALLS_MAX", 10)
@@ -123,7 +125,9 @@ async def test_very_many_calls_are_spread_over_several_connections(
 
 
 @given(per_s=st.integers(1_000, 10**9), sizes=st.lists(st.integers(SMALL_BYTES, 8 * MIB), min_size=1, max_size=8))
-def test_extra_rpc_timeout_covers_the_bytes_in_flight_at_the_measured_throughput(per_s: int, sizes: list[int]) -> None:
+def test_rpc_timeout_grows_by_the_time_to_transfer_in_flight_bytes_at_the_measured_throughput(
+    per_s: int, sizes: list[int]
+) -> None:
     pace = ThroughputEstimator()
     for _ in range(100):
         pace.carried(SMALL_BYTES, SMALL_BYTES / per_s)

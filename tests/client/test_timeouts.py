@@ -32,7 +32,7 @@ def fail_on_wait(error: RaftmqError, _: int) -> None:
     raise AssertionError(f"the next attempt after {error!r} would come too late")
 
 
-async def test_retry_after_beyond_the_deadline_fails_without_waiting(cluster: Cluster) -> None:
+async def test_client_fails_at_once_if_the_brokers_retry_after_delay_is_beyond_the_deadline(cluster: Cluster) -> None:
     cluster.create("t")
     cluster.script("Produce", Fault(refuse=errors.QueueFull("full", retry_after_ms=60_001)))
     policy = RetryPolicy(on_wait=fail_on_wait)
@@ -51,7 +51,7 @@ async def test_retry_after_beyond_the_deadline_fails_without_waiting(cluster: Cl
 
 
 @pytest.mark.parametrize("idempotent", [True, False])
-async def test_delivery_timeout_keeps_the_reason_of_an_earlier_rejection(
+async def test_producer_delivery_timeout_error_includes_the_reason_of_the_brokers_last_rejection(
     cluster: Cluster, client: Client, clock: LoopClock, idempotent: bool
 ) -> None:
     cluster.create("t")
@@ -69,7 +69,7 @@ async def test_delivery_timeout_keeps_the_reason_of_an_earlier_rejection(
 
 
 @pytest.mark.parametrize(("judge", "asked_ms"), [(may_retry_read, 20_000), (may_retry_write, 60_000)])
-async def test_read_attempts_get_a_third_of_the_client_timeout_and_write_attempts_all_of_it(
+async def test_each_read_rpc_attempt_gets_a_third_of_the_timeout_and_a_write_attempt_all_of_it(
     clock: LoopClock, judge: RetryCheck, asked_ms: int
 ) -> None:
     asked: list[int] = []
@@ -90,7 +90,7 @@ async def test_read_attempts_get_a_third_of_the_client_timeout_and_write_attempt
 @pytest.mark.parametrize(
     ("last", "raised"), [(errors.Outcome.NOT_APPLIED, errors.NoLeader), (errors.Outcome.UNKNOWN, errors.Unavailable)]
 )
-async def test_error_from_a_node_is_preferred_over_connection_failures(
+async def test_client_raises_a_nodes_error_rather_than_the_connection_failures_of_later_retries(
     clock: LoopClock, last: errors.Outcome, raised: type[RaftmqError]
 ) -> None:
     """The exception is a call that may have been applied, whose error must be the one raised."""
@@ -163,7 +163,7 @@ def silent() -> Iterator[Address]:
         yield Address(*listener.getsockname())
 
 
-async def test_call_timeout_includes_connecting(silent: Address) -> None:
+async def test_rpc_timeout_includes_the_time_spent_connecting(silent: Address) -> None:
     channel = NodeChannel(silent)
     with pytest.raises(errors.Unavailable, match=message("no-connection-to-within-ms", limit_ms=1)):
         await channel.call(rpc_methods.GET_METADATA, broker_pb2.GetMetadataRequest(), timeout_ms=1)

@@ -122,7 +122,7 @@ async def test_trace_header_is_omitted_if_the_record_would_be_too_large(
     assert spans.named("send orders")[1].attributes["error.type"] == "MESSAGE_TOO_LARGE"  # type: ignore[index]
 
 
-async def test_send_once_adds_no_trace_header_so_that_retries_deduplicate(
+async def test_send_with_a_message_id_adds_no_trace_header_so_that_retries_are_deduplicated(
     cluster: Cluster, client: Client, spans: Spans
 ) -> None:
     cluster.create("orders")
@@ -162,7 +162,9 @@ async def test_a_request_and_its_reply_belong_to_one_trace(cluster: Cluster, cli
     assert parent(reply.headers)[:32] == name(asking)[:32]
 
 
-async def test_posted_records_carry_the_trace_context_of_their_thread(cluster: Cluster, spans: Spans) -> None:
+async def test_records_posted_by_the_blocking_producer_carry_the_calling_threads_trace_context(
+    cluster: Cluster, spans: Spans
+) -> None:
     cluster.create("orders")
 
     def work(client: BlockingClient) -> list[tuple[str, str]]:

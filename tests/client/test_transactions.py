@@ -41,7 +41,9 @@ async def test_records_of_a_transaction_share_one_produce_request(cluster: Clust
     assert (cluster.count("Produce"), cluster.count("EndTransaction")) == (2, 2)
 
 
-async def test_exception_in_the_block_aborts_the_transaction(cluster: Cluster, client: Client) -> None:
+async def test_exception_inside_a_transaction_context_manager_aborts_the_transaction(
+    cluster: Cluster, client: Client
+) -> None:
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -72,7 +74,9 @@ async def test_empty_transaction_sends_no_end_request(cluster: Cluster, client: 
     assert bills.values() == [b"a"]
 
 
-async def test_cancelling_the_block_aborts_the_transaction(cluster: Cluster, client: Client) -> None:
+async def test_cancelling_a_task_inside_a_transaction_context_manager_aborts_the_transaction(
+    cluster: Cluster, client: Client
+) -> None:
     (bills,) = cluster.create("bills")
 
     async def work() -> None:
@@ -243,7 +247,9 @@ async def test_send_outside_the_transaction_block_raises(cluster: Cluster, clien
     assert bills.values() == [b"a"]
 
 
-async def test_transaction_applies_and_validates_its_options(cluster: Cluster, client: Client) -> None:
+async def test_transaction_uses_its_timeout_and_compression_options_and_rejects_invalid_ones(
+    cluster: Cluster, client: Client
+) -> None:
     (bills,) = cluster.create("bills")
     for timeout_ms, compression in ((1_000, "none"), (1_000, "lz4"), (2_000, "lz4")):
         async with client.transaction("billing", timeout_ms=timeout_ms, compression=compression) as transaction:  # type: ignore[arg-type]

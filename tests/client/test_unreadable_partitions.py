@@ -80,7 +80,7 @@ async def test_unavailable_partition_is_logged_while_other_partitions_are_read(
 
 
 @pytest.mark.parametrize(("error", "others_answer"), [(NoLeader("no quorum"), False), (CorruptBatch("rotten"), True)])
-async def test_group_consumer_raises_errors_that_waiting_cannot_fix(
+async def test_group_consumer_raises_on_a_corrupt_batch_or_when_no_partition_is_readable(
     both: GroupConsumer, monkeypatch: pytest.MonkeyPatch, error: RaftmqError, others_answer: bool
 ) -> None:
     monkeypatch.setattr(FailingFetcher, "error", error)
@@ -106,7 +106,7 @@ class TrimmedFetcher(Fetcher):
         return None
 
 
-def test_group_position_advances_past_a_trimmed_range() -> None:
+def test_group_consumer_position_skips_offsets_that_were_deleted_by_retention() -> None:
     """The gap must not be reported again, even if no later record has advanced the position."""
     owned = Owned(SILENT, cast(Any, TrimmedFetcher("orders", 1, start=2, on_change=lambda: None)), done=2)
     assert not owned.fill()

@@ -33,7 +33,7 @@ def test_every_rpc_declares_permissions_and_only_login_is_anonymous() -> None:
     assert [method for method in DECLARED if method.anonymous] == [rpc_methods.LOGIN]
 
 
-def test_only_produce_ack_commit_offsets_enlist_and_end_rpcs_are_declared_transactional() -> None:
+def test_only_produce_ack_commit_offsets_and_transaction_enlist_and_end_rpcs_are_transactional() -> None:
     checked = {method.path.rpartition("/")[2] for method in DECLARED if method.is_transactional}
     assert checked == {"Produce", "Ack", "CommitOffsets", "EndTransaction", "Enlist"}
 

@@ -19,7 +19,7 @@ COMMON = [
 
 
 @pytest.mark.parametrize("text", COMMON)
-def test_common_policy_regexes_match_the_same_names_as_python_re_search(text):
+def test_common_queue_policy_regexes_match_the_same_names_as_python_re_search(text):
     pattern = SearchPattern(text)
     assert [name for name in NAMES if pattern.search(name)] == [name for name in NAMES if re.search(text, name)]
 
@@ -40,7 +40,7 @@ def expression(rng: Random, depth: int, *, looks: bool = True) -> str:
     return f"(?{rng.choice('=!')}{expression(rng, depth - 1, looks=False)}){left}"
 
 
-def test_random_policy_regexes_match_the_same_names_as_python_re_search():
+def test_random_queue_policy_regexes_match_the_same_names_as_python_re_search():
     rng = Random(1)
     for _ in range(600):
         text = expression(rng, 4)

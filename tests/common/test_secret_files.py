@@ -29,7 +29,9 @@ READERS: dict[str, tuple[str, Callable[[Path], object]]] = {
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("reader", READERS)
-def test_a_secret_is_the_same_with_a_byte_order_mark_and_crlf(tmp_path: Path, reader: str, encoding: str) -> None:
+def test_secret_file_with_a_byte_order_mark_and_crlf_is_read_the_same_as_a_plain_one(
+    tmp_path: Path, reader: str, encoding: str
+) -> None:
     (text, read), plain, saved = READERS[reader], tmp_path / "plain", tmp_path / "saved"
     plain.write_text(f"{text}\n", "utf-8")
     saved.write_text(f"{text}\n", encoding, newline="\r\n")

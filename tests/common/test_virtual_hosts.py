@@ -26,7 +26,7 @@ def test_amqp_names_map_to_escaped_broker_names_per_virtual_host(vhost: str, nam
     assert VirtualHost(vhost).broker_name(name) == expected
 
 
-def test_no_amqp_name_escapes_its_virtual_host() -> None:
+def test_random_amqp_names_always_map_to_broker_names_inside_their_own_virtual_host() -> None:
     rng = random.Random(1)
 
     def text() -> str:

@@ -64,6 +64,8 @@ def test_each_node_advertises_its_own_listener_address() -> None:
         ("{kafka_port: 9}", "{out: {kafka_port: 9, advertised_host: 127.0.0.1}}", "advertise the same address"),
     ],
 )
-def test_likely_listener_mistakes_cause_a_warning(listener: str, second: str, warning: str) -> None:
+def test_config_warns_of_plaintext_passwords_missing_ports_or_duplicate_addresses_in_listeners(
+    listener: str, second: str, warning: str
+) -> None:
     (found,) = (line for line in pitfalls(with_listener(listener, SECURED, second)) if ".listeners." in line)
     assert warning in found

@@ -48,7 +48,7 @@ def loaded(*options: str, text: str | None = FILE, **variables: str) -> ClusterC
         return load(DEFAULT_CONFIG, options)
 
 
-def test_per_node_config_overrides_beat_general_ones_and_set_options_beat_env_variables() -> None:
+def test_set_option_overrides_env_variables_and_per_node_config_values_override_general_ones() -> None:
     config = loaded(
         "limits.max_topics=7",
         "nodes.kafka_port=9092",
@@ -65,12 +65,12 @@ def test_string_override_is_not_parsed_as_yaml() -> None:
     assert (config.cluster, config.nodes[0].bind, config.nodes[0].rack) == ("010", "::", "no")
 
 
-def test_override_of_a_yaml_alias_changes_only_one_node() -> None:
+def test_config_override_for_one_node_does_not_affect_nodes_that_share_its_yaml_alias() -> None:
     config = loaded("nodes.1.peer_overrides.3=b:2")
     assert [str(node.peer_overrides[3]) for node in config.nodes[:2]] == ["b:2", "a:1"]
 
 
-def test_kubernetes_and_client_variables_do_not_override_the_config() -> None:
+def test_environment_variables_of_kubernetes_and_clients_are_not_read_as_config_overrides() -> None:
     assert loaded(**OF_KUBERNETES_AND_CLIENTS) == parse(FILE)
     forgotten = {"RAFTMQ_LIMITS_MAX_TOPICS": "5"}
     assert list(variables_without_prefix(OF_KUBERNETES_AND_CLIENTS | forgotten)) == [
@@ -98,13 +98,15 @@ def test_no_two_config_keys_share_an_environment_variable() -> None:
         ("NODES_BIND", "0.0.0.0", "is open to the network"),
     ],
 )
-def test_invalid_config_variable_gets_an_explanation(name: str, value: str, message: str) -> None:
+def test_invalid_config_environment_variable_raises_a_config_error_with_the_reason(
+    name: str, value: str, message: str
+) -> None:
     with pytest.raises(ConfigError) as raised:
         loaded(**{f"RAFTMQ_CFG_{name}": value})
     assert message in str(raised.value)
 
 
-def test_random_set_options_give_a_config_or_a_config_error() -> None:
+def test_random_command_line_config_overrides_give_a_valid_config_or_a_config_error() -> None:
     rng = random.Random(1)
     keys = ["nodes", "nodes.1", "nodes.1.id", "nodes.id", "nodes.7.host", "nodes.peer_overrides.2", "tls", "tls.ca", ""]
     values = ["", "1", "[]", "[1]", "{}", "[{}]", "[{id: []}]", "{id: 2}", "null", "*a", "2026-13-01", "{1: 2}"]
@@ -118,7 +120,9 @@ def test_random_set_options_give_a_config_or_a_config_error() -> None:
     assert outcomes == {ClusterConfig, ConfigError}
 
 
-def test_overrides_that_list_the_nodes_need_no_config_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_file_is_optional_if_environment_variables_define_the_nodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in {"CLUSTER": "shop", "TLS": "", "NODES_2_HOST": "mq2.shop", "NODES_1_HOST": "mq1.shop"}.items():
         monkeypatch.setenv(f"RAFTMQ_CFG_{name}", value)
     config = load(DEFAULT_CONFIG)
@@ -133,7 +137,7 @@ def test_overrides_that_list_the_nodes_need_no_config_file(tmp_path: Path, monke
         load("named.yml")
 
 
-def test_overrides_without_nodes_still_need_the_config_file() -> None:
+def test_config_file_is_required_if_the_config_overrides_define_no_nodes() -> None:
     with pytest.raises(ConfigError, match="No such file"):
         loaded("cluster=shop", "nodes.kafka_port=9092", text=None)
 

@@ -54,7 +54,7 @@ def mutated(draw: st.DrawFn, name: str) -> bytes:
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_decoders_accept_valid_input(name: str) -> None:
+def test_every_fuzzed_decoder_accepts_its_valid_sample_inputs(name: str) -> None:
     for data in DECODERS[name].valid:
         DECODERS[name].read(data)
 

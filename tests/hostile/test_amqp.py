@@ -100,14 +100,16 @@ async def test_wrong_protocol_header_is_answered_with_the_amqp_header(node: Loca
         assert await client.reader.read() == methods.PROTOCOL
 
 
-async def test_an_unauthenticated_client_gets_no_large_frames_and_no_channel(node: LocalCluster) -> None:
+async def test_unauthenticated_amqp_client_is_rejected_if_it_sends_a_large_frame_or_opens_a_channel(
+    node: LocalCluster,
+) -> None:
     for data, code in ((b"\1\0\0\0\1\0\0", 501), (method("channel.open"), 505), (method("connection.open", 0), 503)):
         async with dialled(node.config.nodes[0].amqp_port) as client:
             client.writer.write(methods.PROTOCOL + data)
             assert (await rejection(client.delivery())).code == code
 
 
-async def test_the_socket_stays_open_after_close_ok_until_the_client_closes_it(node: LocalCluster) -> None:
+async def test_amqp_socket_stays_open_after_close_ok_until_the_client_closes_it(node: LocalCluster) -> None:
     async with dialled(node.config.nodes[0].amqp_port) as client:
         await client.open("guest", "guest")
         await client.close()
@@ -163,7 +165,7 @@ async def test_publishers_are_blocked_while_transient_queues_are_at_their_memory
         await publisher.until_confirmed()
 
 
-async def test_a_consumer_that_does_not_read_is_sent_no_more_than_its_socket_holds(node: LocalCluster) -> None:
+async def test_amqp_deliveries_pause_while_the_consumer_does_not_read_from_its_socket(node: LocalCluster) -> None:
     async with connected(node) as publisher, connected(node) as deaf:
         await publisher.declare("deep")
         await deaf.consume("deep")

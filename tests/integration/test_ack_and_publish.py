@@ -146,7 +146,9 @@ async def test_ack_and_publish_rejects_an_expired_lease_and_deduplicates_retries
     assert (work.partition, work.offset) == (0, 0)
 
 
-async def test_ack_and_publish_works_in_the_blocking_client(client: Client, cluster: LocalCluster) -> None:
+async def test_blocking_client_ack_and_publish_appends_the_results_to_the_topic(
+    client: Client, cluster: LocalCluster
+) -> None:
     await fill(client, 2)
 
     def work() -> None:
@@ -162,7 +164,9 @@ async def test_ack_and_publish_works_in_the_blocking_client(client: Client, clus
     assert [record.value for record in await log(client)] == [b"0", b"1", b"one", b"two"]
 
 
-async def test_accounts_example_rebuilds_its_balances_after_the_leader_is_killed(cluster: LocalCluster) -> None:
+async def test_event_sourcing_example_rebuilds_account_balances_from_the_log_after_a_leader_kill(
+    cluster: LocalCluster,
+) -> None:
     """A second process rebuilds the balances from the start of the log, after the partition's leader is killed."""
     accounts = example("accounts")
     expected = {"ann": 70, "bob": 80}

@@ -223,7 +223,7 @@ async def test_a_quota_slows_a_publisher_down(cluster: LocalCluster, whose: str)
         await rabbit.until_confirmed()
 
 
-async def test_a_consumer_without_a_prefetch_limit_gets_no_more_than_its_quota_at_once(cluster: LocalCluster) -> None:
+async def test_amqp_consumer_without_a_prefetch_limit_is_throttled_by_its_fetch_quota(cluster: LocalCluster) -> None:
     async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await client.admin.set_quota("", fetch_bytes_per_s=3)
         await rabbit.declare("metered")
@@ -237,7 +237,7 @@ async def test_a_consumer_without_a_prefetch_limit_gets_no_more_than_its_quota_a
 
 
 @pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
-async def test_a_burst_does_not_overflow_a_short_queue_whose_consumer_has_credit(
+async def test_amqp_publish_burst_does_not_overflow_max_length_if_a_consumer_can_take_the_messages(
     cluster: LocalCluster,
     overflow: str,
 ) -> None:

@@ -90,7 +90,7 @@ async def test_messages_buffered_for_an_amqp_consumer_but_never_sent_are_not_mar
         assert (got.body, got.method.redelivered) == (b"1200", False)
 
 
-async def test_properties_and_a_large_body_are_delivered_byte_for_byte(place: QueueLocation) -> None:
+async def test_amqp_message_properties_and_a_large_body_are_delivered_byte_for_byte(place: QueueLocation) -> None:
     client, queue, content = place.client, await place.queue(), secrets.token_bytes(3_000_000)
     properties = {"headers": {"n": 7, "deep": {"list": [1.5, None]}}, "content_type": "a/b", "message_id": "m"}
     await client.publish(queue, content, b"", **properties)
@@ -123,7 +123,7 @@ async def test_newer_message_with_a_higher_priority_is_delivered_first(place: Qu
     assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
 
 
-async def test_amqp_max_length_bytes_ignores_headers_and_priorities_above_100_keep_their_order(
+async def test_amqp_max_length_bytes_ignores_headers_and_priorities_over_100_are_delivered_high_first(
     place: QueueLocation,
 ) -> None:
     client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)
@@ -132,7 +132,9 @@ async def test_amqp_max_length_bytes_ignores_headers_and_priorities_above_100_ke
     assert await client.drain(queue) == [b"102", b"101", b"100"]
 
 
-async def test_a_queue_of_length_zero_delivers_only_to_a_waiting_consumer(place: QueueLocation) -> None:
+async def test_amqp_queue_with_max_length_zero_drops_a_message_unless_a_consumer_is_waiting(
+    place: QueueLocation,
+) -> None:
     client, queue = place.client, await place.queue(x_max_length=0)
     await client.publish(queue, b"lost")
     assert await client.count(queue) == 0
@@ -358,7 +360,9 @@ async def test_tx_commit_delivers_to_a_queue_that_was_deleted_and_redeclared(pla
     assert await place.client.drain(queue) == [b"order"]
 
 
-async def test_a_byte_limit_rejects_only_the_messages_that_do_not_fit(place: QueueLocation) -> None:
+async def test_amqp_max_length_bytes_rejects_and_dead_letters_only_the_messages_that_do_not_fit(
+    place: QueueLocation,
+) -> None:
     client, (queue, graves) = (
         place.client,
         await place.with_graves(x_max_length_bytes=1_000, x_overflow="reject-publish-dlx"),
@@ -375,7 +379,7 @@ async def test_queue_with_max_length_zero_dead_letters_with_reason_maxlen(place:
     assert (await client.delivery()).properties.headers["x-first-death-reason"] == "maxlen"
 
 
-async def test_consumers_on_different_nodes_get_equal_shares(place: QueueLocation) -> None:
+async def test_amqp_queue_distributes_messages_evenly_per_consumer_not_per_node(place: QueueLocation) -> None:
     client, queue = place.client, await place.queue()
     async with connected(place.cluster, 3) as other:
         await client.consume(queue, no_ack=True)

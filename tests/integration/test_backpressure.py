@@ -43,7 +43,9 @@ async def _send_to_known_readers(
             await asyncio.sleep(refused.retry_after_ms / 1000)
 
 
-async def test_partition_at_its_depth_limit_applies_the_overflow_policy(cluster: LocalCluster) -> None:
+async def test_partition_at_its_backlog_limit_rejects_or_drops_records_as_its_overflow_policy_says(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         topic = await client.admin.create_topic(TOPIC, partitions=1, replication_factor=3, max_depth_records=20)
         assert (topic.max_depth_records, topic.overflow) == (20, "reject")

@@ -31,7 +31,7 @@ TOPIC = "live~orders"
 
 
 @pytest.mark.parametrize("kind", ["directory", "s3"])
-async def test_a_point_in_time_is_restored_and_exported_from_the_bucket_alone(
+async def test_point_in_time_restore_and_parquet_export_need_only_the_backup_bucket(
     raftmq_command: Command, tmp_path: Path, request: pytest.FixtureRequest, kind: str
 ) -> None:
     """The original host runs two processes, and its topic is in a virtual host."""

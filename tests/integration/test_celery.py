@@ -28,7 +28,9 @@ async def test_celery_returns_results_of_tasks_retries_and_groups(cluster: Local
 
 
 @pytest.mark.slow
-async def test_celery_countdown_revoke_and_events_work(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_celery_delays_a_countdown_task_revokes_a_task_and_emits_events(
+    cluster: LocalCluster, tmp_path: Path
+) -> None:
     said = await run_scenario(cluster, tmp_path, "control")
     assert said["waited_s"] >= 2
     assert said["revoked"] == "REVOKED"

@@ -234,7 +234,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         process.wait(60)  # they have ended with their hosts
 
 
-def test_documented_growth_cert_rotation_repair_and_upgrade_lose_no_message(site: Site) -> None:
+def test_no_message_is_lost_in_documented_scale_out_cert_rotation_host_replacement_and_upgrade(site: Site) -> None:
     for step in (start_with_one_node, grow_to_three_nodes, renew_certificates, rotate_the_ca, replace_a_host, upgrade):
         step(site)
         site.settle()

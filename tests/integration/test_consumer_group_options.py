@@ -26,7 +26,9 @@ from tests.integration.workload import until
 pytestmark = pytest.mark.integration
 
 
-async def test_consumer_groups_support_static_members_assignors_pausing_and_commit_modes(cluster: LocalCluster) -> None:
+async def test_consumer_group_static_membership_assignors_pause_and_commit_modes_take_effect(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as asked:
         asked.create_task(check_static_member_takes_over_its_partitions(client))
         asked.create_task(check_rack_aware_assignment(client))

@@ -29,7 +29,9 @@ async def test_create_topics_returns_a_result_or_an_error_for_each_topic(cluster
     assert fields == ["", "", "queue_groups[0].settings.dead_letter_topic", "name"]
 
 
-async def test_exchange_and_binding_labels_are_stored_and_unbind_needs_no_label(cluster: LocalCluster) -> None:
+async def test_exchange_and_binding_keep_their_label_and_unbind_matches_without_the_label(
+    cluster: LocalCluster,
+) -> None:
     address = str(cluster.config.node(NodeId(1)).client_address)
     async with raftmq.connect(cluster.bootstrap) as client, aio.insecure_channel(address) as channel:
         await client.admin.create_topic("bound", partitions=1)
@@ -49,7 +51,9 @@ async def test_exchange_and_binding_labels_are_stored_and_unbind_needs_no_label(
         assert (await client.exchanges.unbind("all", topic="bound")).bindings == ()
 
 
-async def test_queue_can_be_recreated_and_expires_when_unused(cluster: LocalCluster) -> None:
+async def test_recreated_queue_topic_starts_at_offset_zero_and_is_deleted_after_its_unused_timeout(
+    cluster: LocalCluster,
+) -> None:
     groups = {"work": raftmq.QueueSettings(start="latest")}
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topics(raftmq.NewTopic(name, 1, queue_groups=groups) for name in ("kept", "again"))

@@ -16,7 +16,7 @@ from tests.integration.workload import Workload
 pytestmark = pytest.mark.integration
 
 
-async def test_healing_a_timed_out_chaos_node_drain_leaves_the_node_in_the_cluster(tmp_path):
+async def test_undoing_a_chaos_drain_fault_that_timed_out_leaves_the_node_a_cluster_member(tmp_path):
     nodes = LocalCluster(configuration(tmp_path, count=4))
     try:
         await nodes.start_all()

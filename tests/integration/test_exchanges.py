@@ -20,7 +20,9 @@ from tests.support.integration.exchanges import example
 pytestmark = pytest.mark.integration
 
 
-async def test_notifications_and_request_reply_examples_give_the_expected_results(cluster: LocalCluster) -> None:
+async def test_notifications_example_routes_without_duplicates_and_request_reply_example_gets_replies(
+    cluster: LocalCluster,
+) -> None:
     notifications = example("notifications")
     expected = {
         "mails": [b"orders.eu.created", b"orders.us.created"],
@@ -48,7 +50,9 @@ async def _publish(cluster: LocalCluster, node: NodeId, **values: Any) -> exchan
         return await stub.Publish(request, timeout=60)
 
 
-async def test_publish_reports_a_result_per_topic_and_bindings_survive_a_restart(cluster: LocalCluster) -> None:
+async def test_exchange_publish_returns_a_result_per_bound_topic_and_bindings_survive_a_restart(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         # One replica: nobody takes over when its node dies.
         alone = await client.admin.create_topic("alone", partitions=1, replication_factor=1)

@@ -78,7 +78,7 @@ async def test_long_poll_fetch_returns_a_record_produced_through_another_node(
     assert await reading == [b"news"]
 
 
-async def test_a_retry_through_another_node_gets_the_original_offset(
+async def test_idempotent_produce_retried_through_another_node_gets_the_original_offset(
     brokers: dict[NodeId, broker_pb2_grpc.BrokerAsyncStub],
 ) -> None:
     producer = await brokers[NodeId(3)].InitProducer(broker_pb2.InitProducerRequest())
@@ -187,7 +187,7 @@ async def test_fetch_with_min_offset_reads_own_writes_through_another_node(
         assert decode_records(batch.header, batch.records)[0].value == b"%d" % node
 
 
-async def test_consumer_starts_at_a_timestamp(
+async def test_consumer_started_at_a_timestamp_reads_only_records_appended_at_or_after_it(
     cluster: LocalCluster, brokers: dict[NodeId, broker_pb2_grpc.BrokerAsyncStub]
 ) -> None:
     stamps = []

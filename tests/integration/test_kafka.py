@@ -185,7 +185,9 @@ def _grow(admin: AdminClient) -> None:
         assert refused.value.args[0].code() == KafkaError.INVALID_PARTITIONS
 
 
-async def test_kafka_offsets_for_times_and_delete_records_work(cluster: LocalCluster) -> None:
+async def test_kafka_delete_records_moves_the_log_start_and_offsets_for_times_skips_deleted_records(
+    cluster: LocalCluster,
+) -> None:
     def change() -> tuple[list[int], int, int]:
         producer, part = Producer(settings(cluster)), partial(TopicPartition, "dated", 0)
         for number in range(10):

@@ -93,7 +93,7 @@ async def nodes(cluster: LocalCluster) -> AsyncIterator[Nodes]:
         yield Nodes({at: await stack.enter_async_context(connect(f"127.0.0.1:{port}")) for at, port in ports.items()})
 
 
-async def test_unknown_idempotent_producer_resumes_in_order_and_its_sequence_wraps_around(nodes: Nodes) -> None:
+async def test_unknown_kafka_producer_retrying_in_order_is_accepted_across_a_sequence_wraparound(nodes: Nodes) -> None:
     await nodes.create()
     producer = Producer((await nodes.call(ApiKey.INIT_PRODUCER_ID)).producer_id, 0)
 
@@ -151,7 +151,7 @@ async def test_produce_response_has_the_log_append_time(nodes: Nodes) -> None:
     assert visible_time((await nodes.produce(plain(RECORD))).log_append_time_ms) == NOW
 
 
-async def test_offset_commit_can_rewind_and_minus_one_deletes_the_offset(nodes: Nodes) -> None:
+async def test_kafka_offset_commit_can_rewind_and_committing_minus_one_deletes_the_offset(nodes: Nodes) -> None:
     await nodes.create([1], [1])
     node = await nodes.coordinator()
 
@@ -184,7 +184,7 @@ async def test_offset_commit_can_rewind_and_minus_one_deletes_the_offset(nodes: 
     await nodes.call(ApiKey.LEAVE_GROUP, node, group_id=GROUP, members=[member])
 
 
-async def test_a_member_subscribes_to_more_than_a_hundred_topics(nodes: Nodes) -> None:
+async def test_kafka_consumer_heartbeat_accepts_a_subscription_to_more_than_100_topics(nodes: Nodes) -> None:
     node, member = await nodes.coordinator(), {"group_id": GROUP, "member_id": "sink"}
     names = [f"table-{number}" for number in range(101)]
     joined = await nodes.call(ApiKey.CONSUMER_GROUP_HEARTBEAT, node, **member, subscribed_topic_names=names)
@@ -192,7 +192,9 @@ async def test_a_member_subscribes_to_more_than_a_hundred_topics(nodes: Nodes) -
     await nodes.call(ApiKey.CONSUMER_GROUP_HEARTBEAT, node, **member, member_epoch=-1)
 
 
-async def test_topics_are_placed_as_assigned_and_deleted_by_id(nodes: Nodes, cluster: LocalCluster) -> None:
+async def test_kafka_create_topics_honours_manual_replica_assignments_and_delete_topics_accepts_ids(
+    nodes: Nodes, cluster: LocalCluster
+) -> None:
     for invalid in ([[1, 1]], [[1], [1, 2]], [[9]], [[-1]], [[]]):
         assert error_of(await nodes.create(*invalid)) == "INVALID_REPLICA_ASSIGNMENT"
     created = await nodes.create([3, 1], [2, 3], min_insync_replicas="1")

@@ -66,7 +66,9 @@ async def until_true(condition) -> None:
     await until(holds)
 
 
-async def test_a_group_switches_to_kip_848_and_back(cluster: LocalCluster) -> None:
+async def test_kafka_consumer_group_switches_from_the_classic_protocol_to_kip_848_and_back(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("switched", partitions=2)
     async with AsyncExitStack() as first, AsyncExitStack() as second, AsyncExitStack() as third:
@@ -85,7 +87,9 @@ async def test_a_group_switches_to_kip_848_and_back(cluster: LocalCluster) -> No
     assert [(sorted(member.values), member.errors) for member in members] == [([*range(20)], [])] * 3
 
 
-async def test_the_range_assignor_keeps_equal_partition_numbers_together(cluster: LocalCluster) -> None:
+async def test_kafka_range_assignor_gives_a_member_the_same_partition_numbers_of_both_topics(
+    cluster: LocalCluster,
+) -> None:
     topics, options = ["left", "right"], {"group_protocol": "consumer", "group_remote_assignor": "range"}
     await until_newest_version(cluster)
     async with raftmq.connect(cluster.bootstrap) as client:

@@ -59,7 +59,7 @@ async def test_share_consumer_accepts_releases_and_rejects_committed_records(clu
             assert (await anext(consumer)).value == b"poison"
 
 
-async def test_compaction_waits_for_an_existing_share_group_and_a_new_one_skips_compacted_offsets(
+async def test_compaction_waits_for_a_kafka_share_group_to_read_and_a_later_group_skips_the_gaps(
     cluster: LocalCluster,
 ) -> None:
     def offsets(group: str, count: int) -> list[int]:

@@ -210,7 +210,7 @@ async def test_management_api_requires_login_and_definitions_cannot_create_an_ad
     assert (await node.request("health/checks/alarms", ""))[0] == 401
 
 
-async def test_the_exported_definitions_equal_the_loaded_ones_without_users(node: Node) -> None:
+async def test_management_api_exports_the_imported_rabbitmq_definitions_except_for_users(node: Node) -> None:
     exported = await node.get("definitions")
     assert (exported["users"], "password" in json.dumps(exported)) == ([], False)
     for vhost in ("/", "live"):

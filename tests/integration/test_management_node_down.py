@@ -14,7 +14,7 @@ from tests.protocols.amqp.client import until
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
-async def test_an_autoscaler_never_reads_a_queue_without_a_leader_as_empty(cluster: LocalCluster) -> None:
+async def test_management_api_reports_a_leaderless_queue_as_down_instead_of_empty(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         for name, replicas in (("replicated", 3), ("single", 1)):
             topic = await client.admin.create_topic(

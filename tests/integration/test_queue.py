@@ -50,7 +50,7 @@ async def fill(client: Client, count: int) -> set[bytes]:
     return values
 
 
-async def test_workers_share_all_partitions_and_each_message_is_delivered_once(client: Client) -> None:
+async def test_queue_workers_share_all_partitions_and_each_message_is_delivered_once(client: Client) -> None:
     values = await fill(client, 60)
     taken: list[bytes | None] = []
 
@@ -131,7 +131,7 @@ async def test_message_is_redelivered_after_lease_expiry_and_the_late_ack_fails(
             await message.ack()
 
 
-async def test_workers_that_close_leave_nothing_leased(client: Client) -> None:
+async def test_closed_queue_worker_leaves_no_message_leased(client: Client) -> None:
     """A response in flight to a closing worker must not keep its messages leased until the lease expires."""
     await client.admin.create_topic("tail", partitions=1, replication_factor=3)
 
@@ -247,7 +247,9 @@ async def test_message_over_max_attempts_is_dead_lettered_and_can_be_peeked_and_
     assert sorted(handled, key=str) == [b"0", b"1", b"2"]
 
 
-async def test_queue_honours_priority_expiry_scheduling_and_seek(client: Client) -> None:
+async def test_queue_delivers_by_priority_and_due_time_skips_expired_messages_and_redelivers_on_seek(
+    client: Client,
+) -> None:
     soon = 1_500
     async with client.producer(TOPIC) as producer:
         now = round(time.time() * 1000)
@@ -355,7 +357,7 @@ async def _same(asked: Awaitable[object], expected: object) -> bool:
     return await asked == expected
 
 
-async def test_order_queue_and_slow_api_examples_give_the_expected_results(cluster: LocalCluster) -> None:
+async def test_order_queue_and_slow_api_example_programs_process_their_messages(cluster: LocalCluster) -> None:
     first, later = await example("order_queue").main(cluster.bootstrap)
     assert (first, later) == ([b"order 1", b"order 3"], [b"order 2"])
     assert await example("slow_api").main(cluster.bootstrap) > 2

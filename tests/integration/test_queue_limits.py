@@ -145,7 +145,9 @@ async def test_grpc_queue_stream_respects_credit_and_accepts_extend_release_dead
             stream.cancel()
 
 
-async def test_dead_letter_returns_through_a_ttl_queue_that_has_no_workers(cluster: LocalCluster) -> None:
+async def test_dead_letters_return_to_their_queue_after_expiring_in_a_ttl_delay_queue_without_consumers(
+    cluster: LocalCluster,
+) -> None:
     values = [b"%d" % number for number in range(200)]
     async with raftmq.connect(cluster.bootstrap) as client:
         back = {"dead_letter_exchange": "again", "dead_letter_remove": True}

@@ -202,7 +202,7 @@ async def test_push_worker_paused_by_http_429_stops_on_sigterm_without_using_an_
     assert [(message.attempts, message.failures) for message in await queue.peek("ready")] == [(0, 0)] * 5
 
 
-async def test_push_worker_creates_its_group_only_at_startup_and_not_with_no_create(
+async def test_webhook_worker_creates_its_queue_group_only_at_startup_and_never_with_the_no_create_flag(
     queue: Queue, receiver: Receiver
 ) -> None:
     queue.partitions = 3

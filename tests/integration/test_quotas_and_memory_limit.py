@@ -32,7 +32,9 @@ MEMORY_BYTES = 32 * MIB
 """Less than the interpreter and its libraries take."""
 
 
-async def test_headers_exchange_routes_and_fetch_and_request_quotas_are_enforced(cluster: LocalCluster) -> None:
+async def test_headers_exchange_routes_by_header_and_quotas_throttle_fetches_and_requests(
+    cluster: LocalCluster,
+) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic(TOPIC, partitions=1, replication_factor=3)
         await check_headers_exchange(client)

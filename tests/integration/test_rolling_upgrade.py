@@ -84,7 +84,7 @@ async def read(client: raftmq.Client, topic: str) -> list[raftmq.ConsumedRecord]
         return [record async for record in consumer]
 
 
-async def test_an_upgrade_and_a_downgrade_lose_nothing(tmp_path, release, released_python, request):
+async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(tmp_path, release, released_python, request):
     cluster = LocalCluster(configuration(tmp_path / "cluster"), python=released_python)
     # An earlier release rejects keys that were added since, so the file names only those that differ from the default.
     cluster.config_file.write_text(yaml.safe_dump(cluster.config.model_dump(exclude_defaults=True)))

@@ -169,7 +169,7 @@ async def test_fifo_queue_orders_message_groups_and_deduplicates(sqs: SqsJsonCli
     assert await refused(sqs.delete(queue, last)) == "InvalidParameterValue"
 
 
-async def test_reused_receive_attempt_id_gets_new_messages_if_none_are_in_flight(
+async def test_sqs_receive_reusing_an_attempt_id_gets_new_messages_once_the_earlier_ones_are_deleted(
     sqs: SqsJsonClient, other: SqsJsonClient
 ) -> None:
     """Some clients change the attempt id only after they receive something, or never."""
@@ -328,7 +328,7 @@ async def test_sqs_grpc_and_amqp_clients_share_one_queue(
     assert "amqp" not in text["MessageAttributes"]
 
 
-async def test_grpc_record_in_a_fifo_queue_gets_a_message_group_id_and_body_encoding(
+async def test_record_sent_over_grpc_to_an_sqs_fifo_queue_gets_a_group_id_and_a_body_encoding_attribute(
     sqs: SqsJsonClient, client: raftmq.Client
 ) -> None:
     queue = await sqs.create("steps.fifo")
@@ -500,7 +500,7 @@ async def test_sqs_message_keeps_its_id_when_dead_lettered_and_moved_back(
     assert ((await sqs.task(dead))["ApproximateNumberOfMessagesMoved"], await sqs.counts(dead)) == (1, (0, 0, 0))
 
 
-async def test_sqs_move_task_can_be_cancelled_on_another_node_and_fails_on_unknown_sources(
+async def test_sqs_move_task_can_be_cancelled_via_any_node_and_fails_on_a_message_of_unknown_origin(
     sqs: SqsJsonClient, other: SqsJsonClient, client: raftmq.Client
 ) -> None:
     await dead_letters(sqs, client, 300)
@@ -520,7 +520,7 @@ async def test_sqs_move_task_can_be_cancelled_on_another_node_and_fails_on_unkno
     assert await sqs.counts("work") == (300, 0, 0)
 
 
-async def test_sqs_move_task_survives_a_node_kill_and_skips_later_messages(
+async def test_sqs_move_task_survives_a_node_kill_and_leaves_messages_sent_after_it_started(
     cluster: LocalCluster, sqs: SqsJsonClient, other: SqsJsonClient, client: raftmq.Client
 ) -> None:
     texts = await dead_letters(sqs, client, 30)

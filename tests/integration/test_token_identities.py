@@ -196,7 +196,9 @@ async def test_a_token_file_may_begin_with_a_byte_order_mark(home: Home, listene
     assert "corp:ada@example.com" in await asyncio.to_thread(home.done, "whoami", RAFTMQ_TOKEN_FILE="token")
 
 
-async def test_console_login_warns_about_a_group_overage_claim(home: Home, listeners: Listeners) -> None:
+async def test_console_login_warns_if_the_jwt_has_an_overage_claim_instead_of_the_users_groups(
+    home: Home, listeners: Listeners
+) -> None:
     answer = await listeners.log_in({"email": "many@example.com", "_claim_names": {"groups": "src1"}})
     assert says(answer["warning"], "group-overage-marker", marker="_claim_names")
     assert (answer["account"]["startPage"], answer["account"]["contact"]) == ("/account", "admin")

@@ -127,7 +127,9 @@ async def test_mirror_copies_from_a_source_with_tls_and_a_password(clusters: Clu
 
 
 @pytest.mark.parametrize("kind", ["kafka", "raftmq"])
-async def test_a_wrong_password_is_reported_as_a_failed_login_at_the_source(clusters: Clusters, kind: str) -> None:
+async def test_mirror_command_reports_a_wrong_source_password_as_a_failed_login_without_printing_it(
+    clusters: Clusters, kind: str
+) -> None:
     code, out = await clusters.mirror("run", kind, *clusters.source_options(kind, "a wrong password"))
     assert code
     assert "cannot log in to the source" in out
@@ -160,7 +162,9 @@ class SourceWithInvalidGroup(RenamingSource):
         return [SourceGroup("valid only in Kafka: *", False, {(topic, 0): Commit(0, "") for topic in topics})]
 
 
-async def test_a_promotion_is_refused_if_the_offsets_of_a_group_were_not_copied(clusters: Clusters) -> None:
+async def test_mirror_promotion_is_refused_without_force_if_a_groups_offsets_were_not_copied(
+    clusters: Clusters,
+) -> None:
     client, copy = clusters.client, PREFIX + "orders"
     await client.admin.create_topic("orders", partitions=1)
     mirror = Mirror(SourceWithInvalidGroup(client), client, MirrorOptions([copy], interval_s=0.1), lambda _: None)

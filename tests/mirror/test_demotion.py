@@ -69,7 +69,7 @@ def test_topic_demoted_to_a_mirror_rejects_produce_even_if_the_metadata_check_is
     simulate(scenario)
 
 
-def test_topic_demotion_is_not_ready_while_a_transaction_is_open() -> None:
+def test_turning_a_topic_into_a_mirror_fails_as_not_ready_while_a_transaction_is_open() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         async with client.transaction("till") as transaction:
@@ -132,7 +132,7 @@ def test_mirrored_topic_does_not_expire_when_unused() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_append_follows_a_demotion_despite_a_stale_leader_and_restarts(seed: int) -> None:
+def test_topic_demoted_to_a_mirror_accepts_no_produce_despite_a_stale_leader_and_restarts(seed: int) -> None:
     with Cluster(nodes=3, seed=seed) as cluster:
 
         async def connected(work: Callable[[Client], Awaitable[T]]) -> T:

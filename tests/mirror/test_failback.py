@@ -120,7 +120,9 @@ async def test_repeated_mirror_failbacks_keep_all_records_without_recreating_the
     assert [(await client.admin.describe_topic(TOPIC)).topic_id for client in (pair.east, pair.west)] == ids
 
 
-async def test_failback_rewinds_offsets_and_acks_that_are_ahead_in_the_old_cluster(pair: Pair, tmp_path: Path) -> None:
+async def test_mirror_failback_rewinds_offsets_and_acks_that_are_ahead_in_the_former_primary(
+    pair: Pair, tmp_path: Path
+) -> None:
     await finish_messages(pair.east, 3)
     await pair.east.groups.commit_offsets("billing", {(TOPIC, 0): 3})
     assert await fail_back(pair.west, pair.east, tmp_path) == ("", {})
@@ -129,7 +131,7 @@ async def test_failback_rewinds_offsets_and_acks_that_are_ahead_in_the_old_clust
     assert sum(one.backlog for one in (await pair.east.queues.describe_group(TOPIC, "work"))[1]) == 3
 
 
-async def test_failback_recopies_the_topic_if_the_old_cluster_deleted_messages_still_unacked(
+async def test_mirror_failback_recopies_a_topic_if_the_former_primary_deleted_messages_still_needed(
     pair: Pair, tmp_path: Path
 ) -> None:
     await finish_messages(pair.east, 3)
@@ -141,7 +143,7 @@ async def test_failback_recopies_the_topic_if_the_old_cluster_deleted_messages_s
 
 
 @pytest.mark.parametrize("own", [(), (b"same",)])
-async def test_failback_exports_the_old_clusters_records_that_the_new_cluster_has_deleted(
+async def test_mirror_failback_saves_to_a_file_the_records_that_only_the_former_primary_still_has(
     pair: Pair, tmp_path: Path, own: tuple[bytes, ...]
 ) -> None:
     await finish_messages(pair.west, 3)
@@ -154,14 +156,16 @@ async def test_failback_exports_the_old_clusters_records_that_the_new_cluster_ha
     assert [one["offset"] for one in saved.get(DIVERGED, ())] == [3] * len(own)
 
 
-async def test_failback_rejects_a_topic_that_is_not_the_original_source(pair: Pair) -> None:
+async def test_mirror_failback_rejects_a_topic_that_was_recreated_in_the_former_primary(pair: Pair) -> None:
     await pair.east.admin.delete_topic(TOPIC)
     await pair.east.admin.create_topic(TOPIC, partitions=2)
     await write(pair.east, b"a", b"b", b"c")
     assert says(await rejection(pair.west, pair.east), "not-promoted-copy")
 
 
-async def test_failback_deletes_nothing_if_records_cannot_be_saved(pair: Pair, tmp_path: Path) -> None:
+async def test_mirror_failback_deletes_nothing_if_diverged_records_cannot_be_saved_to_a_file(
+    pair: Pair, tmp_path: Path
+) -> None:
     await write(pair.east, b"own")
     with pytest.raises(FileNotFoundError):
         await fail_back(pair.west, pair.east, tmp_path / "missing")

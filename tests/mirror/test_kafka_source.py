@@ -95,7 +95,7 @@ def resolved(result: object) -> Future[object]:
     return future
 
 
-async def test_kafka_source_reads_all_group_types_and_isolates_a_forbidden_one() -> None:
+async def test_mirror_reads_a_kafka_streams_groups_offsets_although_another_group_is_forbidden() -> None:
     def offsets(request: list[Any], **_: object) -> dict[str, Future[object]]:
         if request[0].group_id == "foreign":
             return {"foreign": resolved(KafkaException(KafkaError(KafkaError.GROUP_AUTHORIZATION_FAILED)))}

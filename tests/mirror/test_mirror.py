@@ -37,7 +37,7 @@ from tests.support.mirrored_copies import COPY, catch_up, differences, mirror, m
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
 
-def test_offset_gaps_do_not_shorten_mirrored_batches() -> None:
+def test_mirror_fills_batches_to_their_maximum_record_count_despite_offset_gaps() -> None:
     appends = list(pack(records_at(*range(0, 4 * BATCH_RECORDS, 2), end=4 * BATCH_RECORDS), 0))
     assert [append.batch and append.batch.header.count for append in appends] == [BATCH_RECORDS, BATCH_RECORDS, None]
     assert all(one.end_offset == following.base_offset for one, following in pairwise(appends))
@@ -74,7 +74,7 @@ def test_consumers_and_queue_groups_skip_huge_offset_gaps_in_a_mirror() -> None:
     simulate(scenario)
 
 
-def test_only_the_mirror_may_write_before_promotion_and_never_after() -> None:
+def test_mirror_topic_accepts_writes_only_from_the_mirror_until_promoted_then_only_from_clients() -> None:
     async def scenario(client: Client) -> None:
         topic, destination = await mirrored_topic(client, records_at(1, end=3)), Destination(client)
         with pytest.raises(UnexpectedOffset):
@@ -177,7 +177,7 @@ def test_mirror_copies_or_reports_changed_offset_metadata(before: str, expected:
     simulate(scenario)
 
 
-def test_group_offset_ahead_in_the_standby_is_reported_as_a_difference() -> None:
+def test_mirror_reports_a_consumer_offset_that_is_further_ahead_in_the_standby_than_in_the_source() -> None:
     async def scenario(client: Client) -> None:
         await mirrored_group(client, 1)
         await client.groups.commit_offsets(PREFIX + "billing", {(COPY, 0): 3})
@@ -283,7 +283,7 @@ def test_mirror_creates_no_topic_in_a_cluster_that_predates_mirrors(monkeypatch:
     simulate(scenario)
 
 
-def test_records_that_were_deleted_before_they_were_copied_stop_the_mirror() -> None:
+def test_mirror_stops_with_an_error_if_source_records_were_deleted_before_they_were_copied() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         await write(client, b"a")
@@ -310,7 +310,7 @@ def test_running_mirror_recreates_a_deleted_destination_topic() -> None:
     simulate(scenario)
 
 
-def test_a_recreated_source_stops_a_running_mirror() -> None:
+def test_running_mirror_stops_with_an_error_when_its_source_topic_is_recreated() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         running = asyncio.create_task(mirror(client).run())
@@ -328,7 +328,7 @@ def test_a_recreated_source_stops_a_running_mirror() -> None:
 @pytest.mark.parametrize(
     ("written", "finding"), [(1, message("ends-at-offset", end=1)), (4, message("no-longer-has-record"))]
 )
-def test_mirror_detects_a_truncated_source_even_after_it_has_grown(written: int, finding) -> None:
+def test_mirror_detects_a_truncated_source_log_even_after_new_records_refilled_it(written: int, finding) -> None:
     async def scenario(client: Client) -> None:
         topic, source = await mirrored_topic(client, records_at(0, 1, end=3)), RaftmqSource(client)
         await client.admin.create_topic(TOPIC, partitions=1)
@@ -358,7 +358,7 @@ def test_mirror_retries_an_append_rejected_by_stale_metadata(monkeypatch: pytest
     simulate(scenario)
 
 
-def test_a_mirror_ends_after_the_promotion_and_does_not_start_again() -> None:
+def test_mirror_process_exits_once_its_topic_is_promoted_and_refuses_to_start_again() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         running = asyncio.create_task(mirror(client).run())
@@ -373,7 +373,7 @@ def test_a_mirror_ends_after_the_promotion_and_does_not_start_again() -> None:
     simulate(scenario)
 
 
-def test_a_failed_topic_is_quarantined_and_retried_while_the_others_are_copied() -> None:
+def test_mirror_reports_and_retries_a_failing_topic_while_it_keeps_copying_the_others() -> None:
     async def scenario(client: Client) -> None:
         for topic in (TOPIC, "other"):
             await client.admin.create_topic(topic, partitions=1)
@@ -396,7 +396,7 @@ def test_a_failed_topic_is_quarantined_and_retried_while_the_others_are_copied()
     simulate(scenario)
 
 
-def test_a_topic_whose_copier_fails_stays_quarantined_through_its_retries() -> None:
+def test_mirror_keeps_reporting_a_topic_whose_copy_fails_on_every_retry() -> None:
     async def scenario(client: Client) -> None:
         for topic in (TOPIC, "other"):
             await client.admin.create_topic(topic, partitions=1)
@@ -428,7 +428,7 @@ def test_mirror_reports_skipped_and_deleted_topics_but_not_promoted_ones() -> No
     simulate(scenario)
 
 
-def test_mirror_reports_offsets_that_an_active_group_rejects() -> None:
+def test_mirror_reports_offsets_it_cannot_copy_while_the_standbys_consumer_group_has_members() -> None:
     async def scenario(client: Client) -> None:
         for topic in (TOPIC, "moved"):
             await client.admin.create_topic(topic, partitions=1)
@@ -452,12 +452,14 @@ def test_oversized_mirror_difference_report_ends_with_a_count_of_the_omitted_ite
 
 
 @pytest.mark.parametrize("findings", [[{"kind": "a\nb"}], [{"kind": "a", "text": "x" * 601}], [{"kind": "a"}] * 201])
-def test_mirror_report_with_invalid_findings_is_rejected(findings: list[dict[str, str]]) -> None:
+def test_mirror_difference_report_with_malformed_oversized_or_too_many_items_is_rejected(
+    findings: list[dict[str, str]],
+) -> None:
     with pytest.raises(InvalidArgument):
         check_comparison(mirrors_pb2.Comparison(findings=findings))
 
 
-def test_mirror_findings_hide_names_that_the_caller_may_not_describe() -> None:
+def test_mirror_difference_report_hides_resource_names_that_the_caller_may_not_describe() -> None:
     own = Finding(Kind.SETTINGS, "about mine", "mine")
     secrets = [
         Finding(Kind.TOPICS, "about secret", "secret"),
@@ -485,7 +487,7 @@ def test_mirrored_queue_delivers_messages_only_after_promotion() -> None:
     simulate(scenario)
 
 
-def test_table_view_of_a_mirrored_topic_has_the_newest_value_of_a_key_in_two_partitions() -> None:
+def test_key_value_view_of_a_mirrored_topic_picks_the_newer_value_if_a_key_is_in_two_partitions() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=2)
         async with client.producer(TOPIC) as producer:
@@ -509,7 +511,7 @@ def test_waiting_for_a_mirror_to_catch_up_ignores_a_status_report_sent_before_th
     simulate(scenario)
 
 
-def test_mirror_copies_the_flag_of_partitions_added_after_creation_or_reports_a_mismatch() -> None:
+def test_mirror_preserves_which_partitions_were_added_after_topic_creation_or_reports_a_mismatch() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1, cleanup_policy="compact")
         await client.admin.alter_topic(TOPIC, partitions=3)
@@ -526,7 +528,7 @@ def test_mirror_copies_the_flag_of_partitions_added_after_creation_or_reports_a_
     simulate(scenario)
 
 
-def test_seek_by_time_gives_the_same_offset_in_source_and_promoted_copy() -> None:
+def test_seek_by_time_gives_the_same_offset_in_a_promoted_mirror_as_in_its_source() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         for _ in range(7):

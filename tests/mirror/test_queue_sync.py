@@ -150,7 +150,7 @@ def test_mirrored_queue_matches_its_source_after_random_acks_seeks_redrives_and_
     simulate(scenario)
 
 
-def test_mirror_transfers_only_changed_queue_state_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_copies_only_the_parts_of_a_queues_ack_state_that_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_export, "LISTED_MAX", 1)
     kept = {0: "park", 3 * WIDTH + 5: None}
 
@@ -170,7 +170,7 @@ def test_mirror_transfers_only_changed_queue_state_pages(monkeypatch: pytest.Mon
     simulate(scenario)
 
 
-def test_mirror_paused_across_a_seek_applies_no_stale_acks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_discards_acks_that_it_read_before_the_source_queue_was_rewound(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(client: Client) -> None:
         async def seek_and_compare(_: int) -> None:
             await client.queues.seek(TOPIC, GROUP, "earliest")
@@ -215,7 +215,7 @@ def test_acks_from_a_recreated_source_topic_are_not_mirrored() -> None:
     simulate(scenario)
 
 
-def test_acks_from_a_source_shorter_than_the_copy_are_not_mirrored() -> None:
+def test_mirror_copies_no_acks_if_the_source_log_is_shorter_than_the_mirrored_log() -> None:
     async def scenario(client: Client) -> None:
         await create_queue(client, 2)
         await mirrored_topic(client, records_at(0, 1, 2))
@@ -227,7 +227,7 @@ def test_acks_from_a_source_shorter_than_the_copy_are_not_mirrored() -> None:
     simulate(scenario)
 
 
-def test_promotion_in_the_middle_of_mirroring_acks_fences_the_mirror_and_skips_the_rest(
+def test_mirror_promoted_while_acks_are_being_copied_accepts_no_more_and_redelivers_the_rest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(client: Client) -> None:
@@ -248,7 +248,9 @@ def test_promotion_in_the_middle_of_mirroring_acks_fences_the_mirror_and_skips_t
     simulate(scenario)
 
 
-def test_queue_sync_continues_after_a_leader_change(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_resumes_copying_queue_acks_and_dead_letters_after_a_leader_change(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def scenario(client: Client) -> None:
         async def transfer(number: int) -> None:
             if number == 2:
@@ -367,7 +369,7 @@ def test_mirrored_acks_are_discarded_after_a_seek_in_a_source_that_runs_an_older
 
 
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_transaction_markers_in_a_backlog_are_not_a_mirror_difference(
+def test_mirror_does_not_report_transaction_markers_between_acked_messages_as_a_difference(
     is_earlier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_earlier:

@@ -76,7 +76,9 @@ async def sign(client: Client, record: types_pb2.Record) -> bytes:
     return (await Connection(client).read(rpc_methods.SIGN_RECORDS, request)).seals[0].value
 
 
-async def test_mirror_signs_records_with_valid_header_signatures_again_but_not_forged_ones(sides: list[Side]) -> None:
+async def test_mirror_re_signs_validly_signed_records_with_the_standbys_key_but_not_forged_ones(
+    sides: list[Side],
+) -> None:
     east, west = (side.admin for side in sides)
     record = types_pb2.Record(value=b"signed")
     await east.admin.create_topic("sealed", partitions=1)
@@ -115,7 +117,9 @@ async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Sid
         assert await Connection(shop).user() == "shop"
 
 
-async def test_bindings_that_the_mirror_may_not_see_are_kept_and_reported(sides: list[Side]) -> None:
+async def test_mirror_keeps_and_reports_standby_bindings_that_it_lacks_permission_to_see_in_the_source(
+    sides: list[Side],
+) -> None:
     east, west = (side.admin for side in sides)
     await east.admin.create_topic("queue", partitions=1, amqp_settings="{}")
     await east.exchanges.declare("shop", "fanout")
@@ -127,7 +131,7 @@ async def test_bindings_that_the_mirror_may_not_see_are_kept_and_reported(sides:
     assert (await west.exchanges.trace("shop")).topics == ("queue",)
 
 
-async def test_mirror_reports_copied_access_keys_as_different_until_the_standby_has_the_seed_file(
+async def test_mirror_reports_copied_sqs_access_keys_until_the_standby_has_the_seed_of_their_secrets(
     sides: list[Side],
 ) -> None:
     east, west = (side.admin for side in sides)

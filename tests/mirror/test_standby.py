@@ -75,7 +75,7 @@ async def exported(client: Client, include: Sequence[str] = ()) -> dict[str, Any
     return {one.kind: await one.export(Connection(client)) for one in state_catalog.copied_definitions(include)}
 
 
-async def test_publishes_reach_their_queue_after_a_failover_and_a_failback(pair: Pair) -> None:
+async def test_exchange_routes_publishes_to_its_queue_after_a_mirror_failover_and_after_a_failback(pair: Pair) -> None:
     east, west = pair.east, pair.west
     await east.exchanges.declare("live~z-unrouted", "headers")
     await east.exchanges.declare("live~a-front", "direct", alternate="live~z-unrouted")
@@ -98,7 +98,7 @@ async def test_publishes_reach_their_queue_after_a_failover_and_a_failback(pair:
         await source.admin.delete_topic(ORDERS)
 
 
-async def test_mirror_follows_changed_and_deleted_definitions(pair: Pair) -> None:
+async def test_mirror_copies_changes_and_deletions_of_exchanges_bindings_and_policies(pair: Pair) -> None:
     east = pair.east
     await east.exchanges.declare("live~old", "fanout")
     await east.exchanges.bind("live~old", topic=ORDERS)

@@ -26,12 +26,12 @@ def test_every_replicated_field_is_listed_once_as_mirrored_or_cluster_local() ->
     assert Counter(declared) == Counter(stored), "declare it in raftmq/mirror/state_catalog.py"
 
 
-def test_every_kind_of_mirror_difference_has_one_entry_in_the_mirrored_state_catalog() -> None:
+def test_every_kind_of_difference_that_a_mirror_reports_is_declared_exactly_once() -> None:
     assert sorted(state.kind for state in (*STATES, *KAFKA_STATES)) == sorted(Kind)
 
 
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.kind.value)
-def test_every_mirror_state_catalog_entry_has_a_comparison_or_a_documented_limitation(state: State) -> None:
+def test_every_kind_of_mirrored_state_is_compared_with_the_source_or_has_a_documented_limitation(state: State) -> None:
     assert state.definition or state.compared_by or state.limit
     assert state.limit or not state.option
     assert state.compared_by or not state.copied_by

@@ -32,11 +32,11 @@ def events_of(seeds: range, directory: Path) -> set[str]:
     return set(sum((run_seed(seed, directory) for seed in seeds), Counter()))
 
 
-def test_standby_equals_its_source_or_the_promotion_reports_the_difference(tmp_path: Path) -> None:
+def test_after_random_operations_a_mirror_equals_its_source_or_promotion_reports_the_difference(tmp_path: Path) -> None:
     assert events_of(QUICK_SEEDS, tmp_path) >= EXPECTED_EVENTS
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(100, 200, 20))
-def test_standby_matches_its_source_over_many_seeds(first: int, tmp_path: Path) -> None:
+def test_mirror_equals_its_source_or_reports_the_difference_over_many_random_seeds(first: int, tmp_path: Path) -> None:
     assert events_of(range(first, first + 20), tmp_path) >= EXPECTED_EVENTS

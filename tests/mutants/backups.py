@@ -28,7 +28,7 @@ def backup_without_consistent_cut(patch: Patch) -> None:
     patch.setattr(ConsistentCut, "_last_earlier_step", lambda self, tail: tail.cut)
 
 
-@mutant(AREA, TRANSACTIONS, "test_backup_with_a_transaction_also_has_the_earlier_one_that_produced_its_input")
+@mutant(AREA, TRANSACTIONS, "test_backup_that_includes_a_transaction_also_includes_the_one_that_produced_its_input")
 def backup_lacks_consumed_records(patch: Patch) -> None:
     """A backup has a transaction, but not the one whose records it consumed."""
     patch.setattr(ConsistentCut, "_last_required_offset", lambda self, tail: tail.cut)

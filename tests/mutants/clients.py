@@ -30,7 +30,11 @@ def new_number_for_a_retry(patch: Patch) -> None:
     patch.setattr(PartitionSender, "_number", number)
 
 
-@mutant(AREA, "tests/client/test_producer.py", "test_pipelined_non_idempotent_producer_does_not_resend_a_lost_batch")
+@mutant(
+    AREA,
+    "tests/client/test_producer.py",
+    "test_pipelined_non_idempotent_producer_raises_instead_of_resending_after_a_lost_response",
+)
 def repeat_what_is_unknown(patch: Patch) -> None:
     """A producer without idempotence sends again what may have been stored."""
     patch.setattr(ProducerBatch, "note", lambda self, outcome: None)
@@ -54,7 +58,11 @@ def window_taken_back_in_reverse(patch: Patch) -> None:
     patch.setattr(PartitionSender, "_take_back", take_back)
 
 
-@mutant(AREA, "tests/client/test_producer.py", "test_batches_in_flight_behind_a_timed_out_batch_fail_as_unknown")
+@mutant(
+    AREA,
+    "tests/client/test_producer.py",
+    "test_produce_batches_in_flight_behind_a_timed_out_batch_fail_with_an_unknown_outcome",
+)
 def doubtful_batch_renumbered(patch: Patch) -> None:
     """After a failure a batch that may have been stored goes on under another epoch."""
 

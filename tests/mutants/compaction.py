@@ -58,7 +58,7 @@ def tombstones_of_moved_keys_expire(patch: Patch) -> None:
         return found and replace(found, has_moved_keys=False)
 
 
-@mutant(AREA, READING, "test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires")
+@mutant(AREA, READING, "test_tombstone_at_the_end_of_an_idle_compacted_log_removes_the_value_and_then_expires")
 def newest_batch_never_compacted(patch: Patch) -> None:
     """The newest batch is never compacted, so that the last tombstone of a quiet partition removes nothing"""
     patch.setattr(reconciler, "COMPACTED_END", 1 << 30)
@@ -74,7 +74,7 @@ def aborted_records_count_as_depth(patch: Patch) -> None:
     patch.setattr(HiddenOffsets, "add", lambda self, entry: None)
 
 
-@mutant(AREA, TIMERS, "test_partition_without_timers_writes_no_clock_checkpoints")
+@mutant(AREA, TIMERS, "test_partition_without_leases_or_timers_writes_no_raft_entries_to_checkpoint_its_clock")
 def timers_restart_with_each_leader(patch: Patch) -> None:
     """A new leader continues the log tick from the last entry, so that idle time is lost"""
 
@@ -83,7 +83,7 @@ def timers_restart_with_each_leader(patch: Patch) -> None:
         original(self, now, wall_ms)
 
 
-@mutant(AREA, TIMERS, "test_log_tick_does_not_advance_without_a_leader")
+@mutant(AREA, TIMERS, "test_replicated_logical_clock_of_a_partition_does_not_advance_without_a_leader")
 def timers_run_without_a_leader(patch: Patch) -> None:
     """A new leader counts the time during which the partition had no leader"""
 

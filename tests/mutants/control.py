@@ -22,7 +22,11 @@ DECISIONS_IN_ORDER = "tests/node/controller/test_controller_decisions.py"
 LEADING = "tests/node/replica/test_leader_table.py"
 
 
-@mutant(AREA, DECISIONS_IN_ORDER, "test_cancelled_controller_decision_commits_and_does_not_block_the_next")
+@mutant(
+    AREA,
+    DECISIONS_IN_ORDER,
+    "test_metadata_change_still_commits_if_its_caller_is_cancelled_and_does_not_block_the_next",
+)
 def decide_on_an_old_image(patch: Patch) -> None:
     """The controller decides before everything in its log is applied."""
     patch.setattr(Decisions, "_is_caught_up", staticmethod(lambda group: True))
@@ -66,7 +70,7 @@ def two_leaders_told(patch: Patch) -> None:
         return leader_of(self, group_id)
 
 
-@mutant(AREA, LEADING, "test_leader_table_keeps_its_in_sync_set_on_an_older_term_or_empty_announcement")
+@mutant(AREA, LEADING, "test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_announcement")
 def old_notice_wins(patch: Patch) -> None:
     """Whatever is heard last of who leads is believed, however old it is."""
 

@@ -8,7 +8,7 @@ from tests.mutants.table import Patch, instead, mutant
 AREA = "mirrors"
 SWITCH = (
     "tests/mirror/test_switchover_model.py",
-    "test_standby_equals_its_source_or_the_promotion_reports_the_difference",
+    "test_after_random_operations_a_mirror_equals_its_source_or_promotion_reports_the_difference",
 )
 
 

@@ -97,7 +97,7 @@ def no_sync(patch: Patch) -> None:
     patch.setattr(Driver, "_write_and_sync", write_only)
 
 
-@mutant(AREA, MEMORY_STORE, "test_memory_store_detects_a_lost_last_sync_only_once_its_sync_checkpoint_is_durable")
+@mutant(AREA, MEMORY_STORE, "test_in_memory_store_detects_a_lost_last_sync_only_if_its_sync_position_was_persisted")
 def marker_before_the_sync(patch: Patch) -> None:
     """The sync checkpoint promises what is not synced yet."""
 
@@ -108,7 +108,9 @@ def marker_before_the_sync(patch: Patch) -> None:
         sync(self)
 
 
-@mutant(AREA, SUSPICION, "test_sync_checkpoint_records_a_new_term_or_group_before_the_wal_sync")
+@mutant(
+    AREA, SUSPICION, "test_new_raft_term_or_group_is_recorded_in_the_wal_sync_position_file_before_the_wal_is_synced"
+)
 def marker_not_settled(patch: Patch) -> None:
     """The sync checkpoint is written, and never made durable."""
     patch.setattr(Marker, "settle", lambda self: None)
@@ -133,7 +135,7 @@ def effects_without_the_applied_index(patch: Patch) -> None:
         return [row for row in take(self) if first or row[0] is not StateKind.APPLIED]
 
 
-@mutant(AREA, REPLICATION, "test_derived_state_is_never_written_before_its_log_entries")
+@mutant(AREA, REPLICATION, "test_follower_never_persists_applied_state_ahead_of_the_log_entries_it_came_from")
 def effects_ahead_of_the_log(patch: Patch) -> None:
     """Derived state is written a round before the entries that it comes from."""
 

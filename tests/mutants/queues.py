@@ -66,7 +66,7 @@ def ack_of_expired_lease_accepted(patch: Patch) -> None:
     patch.setattr(Queues, "_pass_time", lambda self, now: None)
 
 
-@mutant(AREA, LEASES, "test_a_lease_lasts_until_its_deadline")
+@mutant(AREA, LEASES, "test_leased_record_is_not_redelivered_and_can_be_acked_until_the_lease_deadline")
 def lease_expires_early(patch: Patch) -> None:
     """A lease ends a millisecond before its deadline."""
     expire = Leases.expire
@@ -78,7 +78,7 @@ def lease_expires_early(patch: Patch) -> None:
         return None if deadline is None else deadline - 1
 
 
-@mutant(AREA, LEASES, "test_ack_with_a_wrong_secret_lease_or_offset_is_rejected")
+@mutant(AREA, LEASES, "test_queue_ack_with_a_wrong_lease_secret_lease_id_or_offset_is_rejected")
 def secret_not_compared(patch: Patch) -> None:
     """Whoever guesses the number of a lease may settle it."""
 
@@ -128,13 +128,13 @@ def parked_lost_at_restart(patch: Patch) -> None:
     patch.setattr(Parked, "encode", lambda self, offset: None)
 
 
-@mutant(AREA, KEEPING, "test_log_trim_stops_at_leased_delayed_or_dead_lettered_records_until_they_are_copied")
+@mutant(AREA, KEEPING, "test_retention_keeps_leased_delayed_or_dead_lettered_records_until_copied_out_of_the_log")
 def trim_takes_leased_records(patch: Patch) -> None:
     """A trim takes records that a worker has, or that were kept aside."""
     patch.setattr(Queues, "bound", lambda self, wanted: wanted)
 
 
-@mutant(AREA, KEEPING, "test_log_trim_waits_for_records_not_yet_enqueued_and_keeps_the_scheduled_one")
+@mutant(AREA, KEEPING, "test_retention_keeps_records_a_queue_has_not_indexed_yet_and_those_scheduled_for_later")
 def trim_takes_what_nobody_asked_for(patch: Patch) -> None:
     """A trim takes what a group has not been told of, whenever that is to be delivered."""
     patch.setattr(Queues, "known_below", lambda self: Offset(1 << 62))
@@ -172,7 +172,7 @@ def another_verdict_is_a_duplicate(patch: Patch) -> None:
     patch.setattr(Lease, "is_settled", lambda self, position, kind: True)
 
 
-@mutant(AREA, TOGETHER, "test_ack_and_publish_with_a_processed_key_does_not_publish_again")
+@mutant(AREA, TOGETHER, "test_ack_and_publish_with_an_already_used_idempotency_key_does_not_publish_again")
 def known_work_published_again(patch: Patch) -> None:
     """A batch with verdicts does not ask whether its work was done before."""
     patch.setattr(SettledBatches, "_remembers", lambda self, group, key: False)
@@ -313,7 +313,7 @@ def letters_taken_for_sent(patch: Patch) -> None:
         await send(self, *letter)
 
 
-@mutant(AREA, LETTERS, "test_dead_letter_copy_keeps_its_message_id_on_retry_but_not_if_dead_lettered_again")
+@mutant(AREA, LETTERS, "test_forwarded_dead_letter_keeps_its_dedup_id_on_retry_and_gets_a_new_one_if_it_fails_again")
 def letters_sent_under_new_ids(patch: Patch) -> None:
     """A dead letter that is copied again is another message each time."""
     attempts = count()
@@ -353,13 +353,13 @@ def letter_of_another(patch: Patch) -> None:
 # -- what ends without a worker, and whose turn it is ------------------------------------------------------------------
 
 
-@mutant(AREA, ON_TIME, "test_message_ttl_applies_only_once_its_lease_ends_and_never_after_a_redrive")
+@mutant(AREA, ON_TIME, "test_message_ttl_does_not_expire_a_leased_message_or_a_redriven_dead_letter")
 def expired_not_parked(patch: Patch) -> None:
     """What expires is gone, though its group parks it."""
     patch.setattr(QueueGroup, "lose", QueueGroup.close)
 
 
-@mutant(AREA, ON_TIME, "test_retried_message_trimmed_from_the_log_still_expires_by_its_own_age")
+@mutant(AREA, ON_TIME, "test_message_awaiting_a_retry_expires_by_its_ttl_even_after_the_log_was_trimmed_past_it")
 def expired_too_young(patch: Patch) -> None:
     """When the oldest message of a group expires, the others do, too."""
 
@@ -375,7 +375,7 @@ def ttl_runs_during_the_delay(patch: Patch) -> None:
     patch.setattr(QueueGroup, "scheduled_ms", lambda self, offset: 0)
 
 
-@mutant(AREA, TIMING, "test_a_groups_delay_applies_unless_a_message_has_its_own_time")
+@mutant(AREA, TIMING, "test_queue_delivery_delay_applies_unless_a_message_has_its_own_delivery_time")
 def group_delay_ignored(patch: Patch) -> None:
     """A message is ready at once, although its group has a delay."""
     patch.setattr(Lookahead, "delay_at", lambda self, offset: 0)
@@ -398,7 +398,7 @@ def releases_without_limit(patch: Patch) -> None:
     patch.setattr(command_handlers, "_come_back", coming_back)
 
 
-@mutant(AREA, ON_TIME, "test_messages_cut_by_max_bytes_do_not_count_as_delivered")
+@mutant(AREA, ON_TIME, "test_messages_left_out_of_a_receive_by_max_bytes_do_not_use_up_a_delivery_attempt")
 def unseen_delivery_counted(patch: Patch) -> None:
     """A message that nobody has seen counts as delivered."""
 
@@ -447,7 +447,7 @@ def own_lease_ends_with_the_others(patch: Patch) -> None:
         return part(self, min(deadline, self.deadline), *rest)
 
 
-@mutant(AREA, OWN, "test_late_ack_succeeds_if_enabled_and_the_message_is_not_redelivered")
+@mutant(AREA, OWN, "test_ack_after_lease_expiry_succeeds_only_if_enabled_and_the_message_was_not_redelivered")
 def late_ack_of_what_another_has(patch: Patch) -> None:
     """A late acknowledgement takes its message from the worker that has it now."""
 
@@ -498,13 +498,13 @@ def key_run_acknowledged_side_by_side(patch: Patch) -> None:
         self.go_on()
 
 
-@mutant(AREA, IDS, "test_duplicate_record_id_returns_the_first_records_offset")
+@mutant(AREA, IDS, "test_record_with_a_repeated_deduplication_id_gets_the_offset_of_the_first_record")
 def record_ids_forgotten(patch: Patch) -> None:
     """Replicas do not remember the ids of records."""
     patch.setattr(MessageIdTable, "remember_records", lambda *_: [])
 
 
-@mutant(AREA, IDS, "test_record_ids_are_deduplicated_across_concurrent_calls")
+@mutant(AREA, IDS, "test_records_with_equal_deduplication_ids_are_deduplicated_across_concurrent_produces")
 def record_ids_in_flight_unknown(patch: Patch) -> None:
     """A leader knows the id of a record only once it is committed."""
     patch.setattr(MessageIdOverlay, "note_records", lambda *_: None)
@@ -525,13 +525,15 @@ def uncommitted_records_stay_cached(patch: Patch) -> None:
     patch.setattr(Records, "clear", lambda self: None)
 
 
-@mutant(AREA, ONE_COMMIT, "test_ack_sent_with_a_waiting_receive_commits_with_the_next_record_and_its_lease")
+@mutant(AREA, ONE_COMMIT, "test_ack_piggybacked_on_a_long_poll_commits_together_with_the_next_record_and_its_lease")
 def lease_waits_for_the_commit(patch: Patch) -> None:
     """The lease of a new record is proposed only after the record's commit."""
     patch.setattr(QueueDriver, "_on_appended", lambda self: None)
 
 
-@mutant(AREA, ONE_COMMIT, "test_ack_sent_with_a_receive_commits_at_once_under_a_short_lease_or_a_queue_limit")
+@mutant(
+    AREA, ONE_COMMIT, "test_piggybacked_ack_commits_at_once_if_the_lease_is_short_or_other_messages_may_wait_for_it"
+)
 def every_acknowledgement_lingers(patch: Patch) -> None:
     """An acknowledgement waits for another entry although its lease is about to end, or a message waits for it."""
     patch.setattr(GroupLeader, "linger_until", lambda self, call, acks: self.partition.tick() + 100)
@@ -583,7 +585,7 @@ def lease_origin_not_stored(patch: Patch) -> None:
         return encode(stored)
 
 
-@mutant(AREA, LEASES, "test_queue_with_late_acks_accepts_an_expired_lease_only_for_delivered_records")
+@mutant(AREA, LEASES, "test_queue_that_allows_late_acks_accepts_them_after_lease_expiry_only_for_delivered_records")
 def late_ack_of_undelivered_record(patch: Patch) -> None:
     """A late acknowledgement removes a message that was never delivered."""
 

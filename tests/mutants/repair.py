@@ -39,19 +39,19 @@ def rebuild_costs_the_quorum(patch: Patch) -> None:
     rewrite(patch, ReplicaRebuilder, "consent", "leadership.in_sync.members(now)", "replica.voters()")
 
 
-@mutant(AREA, REBUILDS, "test_leader_consents_to_rebuilding_only_one_of_three_replicas")
+@mutant(AREA, REBUILDS, "test_leader_allows_only_one_of_three_replicas_at_a_time_to_discard_its_data_and_rebuild")
 def two_replicas_rebuilt_at_once(patch: Patch) -> None:
     """A leader lets a second replica start again empty before the first has done so."""
     rewrite(patch, ReplicaRebuilder, "consent", " - leadership.rebuilding", "")
 
 
-@mutant(AREA, REBUILDS, "test_rebuild_consent_from_an_earlier_term_is_rejected")
+@mutant(AREA, REBUILDS, "test_replica_does_not_rebuild_with_a_leaders_permission_from_an_earlier_term")
 def outdated_consent_used(patch: Patch) -> None:
     """A replica starts again empty on the word of a deposed leader, although the new one counts on it."""
     rewrite(patch, ReplicaRebuilder, "start_over", " or replica.newest_term > consent.term", "")
 
 
-@mutant(AREA, REBUILDS, "test_damaged_leader_does_not_consent_to_a_rebuild")
+@mutant(AREA, REBUILDS, "test_leader_with_a_damaged_log_refuses_a_followers_request_to_rebuild")
 def damaged_leader_consents(patch: Patch) -> None:
     """A replica starts again empty although its leader cannot read everything that it has to send."""
     rewrite(patch, ReplicaRebuilder, "consent", "replica in self._host.damage.replicas()", "False")
@@ -81,7 +81,7 @@ def recovery_plan_hides_damaged_copies(patch: Patch) -> None:
     rewrite(patch, planning, "_lost", " or state.damaged_end_offset", "")
 
 
-@mutant(AREA, REPAIRS, "test_recovery_marks_halted_replicas_suspect_and_then_rebuilds_them")
+@mutant(AREA, REPAIRS, "test_quorum_recovery_makes_halted_replicas_non_voting_and_then_rebuilds_them")
 def halted_replica_keeps_its_vote_in_a_recovery(patch: Patch) -> None:
     """Halted replicas can still form the old majority if they are repaired after a recovery."""
     rewrite(patch, RecoveryParticipant, "stand_back", "self._owner.write([PutReplica(replica.row)])", "pass")
@@ -153,7 +153,7 @@ def giving_up_waits_for_lost_disks(patch: Patch) -> None:
     patch.setattr(cluster_operations, "taken", tuple)
 
 
-@mutant(AREA, REPAIRS, "test_accepting_data_loss_succeeds_if_only_a_replica_after_the_first_times_out")
+@mutant(AREA, REPAIRS, "test_accept_data_loss_command_succeeds_if_the_first_replica_applies_it_and_another_times_out")
 def giving_up_fails_after_its_effect(patch: Patch) -> None:
     """The operator gets an error although another replica has given the records up."""
     rewrite(patch, Repairer, "give_up", "if not given_up:", "if True:")
@@ -165,7 +165,7 @@ def giving_up_denies_a_partial_effect(patch: Patch) -> None:
     rewrite(patch, Repairer, "_give_up", "obstacle and not given_up", "obstacle")
 
 
-@mutant(AREA, REPAIRS, "test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_operator_consent")
+@mutant(AREA, REPAIRS, "test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_an_operator_accepting_it")
 def checker_accepts_any_placeholder(patch: Patch) -> None:
     """The simulator overlooks a replica that has replaced readable records with a placeholder."""
     rewrite(patch, History, "original", "start >= end or", "True or")
@@ -204,7 +204,7 @@ def terms_of_a_lost_file_guessed(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/node/replica/test_lost_markers.py",
-    "test_placeholder_batch_for_lost_records_is_split_to_restore_their_abort_markers",
+    "test_placeholder_for_lost_records_is_split_at_the_offsets_of_transaction_abort_markers",
 )
 def lost_abort_marker_not_recreated(patch: Patch) -> None:
     """After an abort marker is given up, Kafka consumers skip the committed records of its producer."""

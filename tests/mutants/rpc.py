@@ -29,7 +29,7 @@ def no_connection_credit(patch: Patch) -> None:
     patch.setattr(Connection, "_count_received", lambda self, _size: None)
 
 
-@mutant(AREA, WIRE, "test_large_http2_frame_earns_window_credit_before_it_is_complete")
+@mutant(AREA, WIRE, "test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arriving")
 def credit_for_whole_frames_only(patch: Patch) -> None:
     """A receiver gives no credit until a frame is complete, so a slow link looks dead."""
 
@@ -51,7 +51,7 @@ def slow_request_times_out(patch: Patch) -> None:
     patch.setattr(InboundCall, "_check_arrival", lambda self, _received: self.on_silence())
 
 
-@mutant(AREA, PROGRESS, "test_stalled_replication_window_is_probed_with_an_empty_append")
+@mutant(AREA, PROGRESS, "test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswered")
 def resend_what_is_in_flight(patch: Patch) -> None:
     """A leader sends its whole window again when no reply comes within half an election timeout."""
 
@@ -63,7 +63,7 @@ def resend_what_is_in_flight(patch: Patch) -> None:
         return found
 
 
-@mutant(AREA, PROGRESS, "test_stalled_replication_window_is_probed_with_an_empty_append")
+@mutant(AREA, PROGRESS, "test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswered")
 def never_check_for_loss(patch: Patch) -> None:
     """A leader whose window is full waits forever for replies to appends that were lost."""
 

@@ -43,7 +43,7 @@ def _row(patch: Patch, other: Any) -> None:
     patch.setattr(IncomingSnapshot, "row", lambda self, old: other(make(self, old), old))
 
 
-@mutant(AREA, TESTS, "test_snapshot_install_keeps_the_term_vote_and_suspect_flag")
+@mutant(AREA, TESTS, "test_snapshot_install_keeps_the_raft_term_the_vote_and_the_possible_data_loss_flag")
 def vote_lost_by_an_install(patch: Patch) -> None:
     """Whoever installs a snapshot forgets for whom it voted in this term."""
     _row(patch, lambda row, old: replace(row, hard_state=HardState(row.hard_state.term)))
@@ -66,13 +66,13 @@ def snapshot_goes_back(patch: Patch) -> None:
 LARGE_STATE = "tests/node/replica/test_paged_state.py"
 
 
-@mutant(AREA, LARGE_STATE, "test_backup_includes_unflushed_state_and_held_records_on_disk")
+@mutant(AREA, LARGE_STATE, "test_backup_includes_unflushed_state_and_dead_letters_kept_past_log_retention")
 def queued_rows_missing_from_the_snapshot(patch: Patch) -> None:
     """A snapshot has the state that is on disk, without the rows that are still queued."""
     patch.setattr(ReplicaManager, "queued_ops", lambda self: [])
 
 
-@mutant(AREA, LARGE_STATE, "test_replica_state_switches_to_the_paged_format_only_after_the_cluster_upgrade")
+@mutant(AREA, LARGE_STATE, "test_replica_pages_its_state_to_disk_only_after_the_cluster_version_is_raised")
 def state_paged_before_the_upgrade(patch: Patch) -> None:
     """A leader moves state into pages while nodes of the previous release may still have to read it."""
     patch.setattr(state_upkeep, "PAGED_STATE", 0)

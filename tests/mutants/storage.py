@@ -87,7 +87,7 @@ def read_misses_moved_entries(patch: Patch) -> None:
     patch.setattr(SegmentedLogs, "_consistently", lambda self, generation, read: read(self.catalog.get(generation)))
 
 
-@mutant(AREA, SUMMARIES, "test_log_summary_matches_a_full_log_scan")
+@mutant(AREA, SUMMARIES, "test_stored_log_summary_gives_the_same_sizes_and_offsets_as_a_full_log_scan")
 def summary_forgets_open_transactions(patch: Patch) -> None:
     """A log's summary lacks its open transactions, so their records stay visible to depth limits after an abort."""
     rewrite(patch, HiddenOffsets, "store", "self._open.items()", "()")

@@ -19,7 +19,7 @@ def upload_is_not_read_back(patch: Patch) -> None:
     rewrite(patch, Bucket, "put", "await self._store.get(key, 0, len(content))", "content")
 
 
-@mutant(AREA, DELETION, "test_sweeper_keeps_an_upload_that_is_not_in_the_manifest_yet")
+@mutant(AREA, DELETION, "test_tiered_storage_cleanup_keeps_an_upload_that_is_not_in_the_manifest_yet")
 def sweep_deletes_pending_uploads(patch: Patch) -> None:
     """A sweep deletes every unlisted object, even one that the manifest is about to list."""
     rewrite(patch, Manifest, "is_garbage", "first_index < self.end(raft_start) and ", "")

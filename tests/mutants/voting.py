@@ -114,7 +114,11 @@ def suspect_votes(patch: Patch) -> None:
         begin(self, config, me, replace(restored, suspect=False), *rest)
 
 
-@mutant(AREA, "tests/node/storage/test_memory_store.py", "test_losing_synced_batches_makes_the_disk_suspect")
+@mutant(
+    AREA,
+    "tests/node/storage/test_memory_store.py",
+    "test_in_memory_store_that_loses_synced_writes_flags_its_replicas_and_raises_their_term",
+)
 def loss_not_noticed(patch: Patch) -> None:
     """The sync checkpoint is not compared with what the disk holds."""
     patch.setattr(memory_store, "loss", lambda mark, boot_count, sequence: None)

@@ -120,7 +120,7 @@ def test_imported_permission_prefix_ending_in_an_underscore_covers_new_queues() 
     assert access.permissions.may_describe(ANN, Resource.TOPIC, "app_x40_host")
 
 
-def test_second_rabbitmq_import_withholds_acls_that_would_let_a_user_purge_more_queues() -> None:
+def test_second_rabbitmq_import_skips_acls_that_with_the_first_would_allow_purging_more_queues() -> None:
     def after(first: Any, second: Any) -> AccessPlan:
         plan = planned(permissions=[second])
         limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())

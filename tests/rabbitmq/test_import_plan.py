@@ -99,7 +99,7 @@ def test_import_plan_reports_every_skipped_definition() -> None:
     assert ([*plan.queues], [*plan.exchanges], plan.bindings) == (["odd", "a_x20_b"], ["in"], {})
 
 
-def test_import_reports_unused_keys_without_their_values() -> None:
+def test_rabbitmq_import_reports_ignored_definition_keys_without_showing_their_values() -> None:
     new = {"new": "secret", "empty": [], "unset": "undefined"}
     cap = {"component": "operator_policy", "name": "cap", "value": {"pattern": "", "definition": {}, **new}}
     export = {

@@ -27,7 +27,7 @@ def test_throughput_is_records_divided_by_the_time_until_the_last_response() -> 
     assert statistics.rate([], began=10) == 0
 
 
-def test_throughput_series_includes_empty_seconds_and_drops_the_last() -> None:
+def test_throughput_series_includes_empty_seconds_and_omits_the_last_partial_second() -> None:
     samples = [sample(10.5, records=3), sample(10.9, records=4), sample(12.1, records=5), sample(13.2, records=1)]
     assert statistics.throughput(samples, began=10) == [(0, 7), (1, 0), (2, 5)]
 
@@ -53,7 +53,9 @@ def test_latency_over_time_is_in_milliseconds_and_skips_empty_seconds() -> None:
         (7.0, 9.0, 0.0),  # nothing came afterwards that could end one
     ],
 )
-def test_longest_pause_includes_pauses_that_overlap_the_interval(since: float, until: float, pause: float) -> None:
+def test_longest_gap_between_responses_includes_gaps_that_only_partly_overlap_the_interval(
+    since: float, until: float, pause: float
+) -> None:
     assert statistics.longest_pause([sample(at) for at in (5.5, 0, 1, 5, 6)], since, until) == pause
 
 

@@ -73,7 +73,7 @@ def test_access_key_secret_derivation_is_stable_across_releases() -> None:
     )
 
 
-async def test_access_key_authenticates_until_it_is_withdrawn(keyed: NodeWithKeys) -> None:
+async def test_access_key_authenticates_its_user_until_the_key_is_revoked(keyed: NodeWithKeys) -> None:
     old, new = await keyed.add(), await keyed.add()
     assert re.fullmatch(r"[A-Z2-7]{20} [A-Z2-7]{40}", " ".join(old))
     assert (await keyed.user(*old), await keyed.user(*new)) == ("billing", "billing")
@@ -102,7 +102,9 @@ async def test_access_keys_survive_a_password_change_but_not_user_deletion(keyed
     assert not keyed.image.users.keys
 
 
-async def test_access_key_secrets_are_not_in_the_metadata_and_need_the_seed(keyed: NodeWithKeys) -> None:
+async def test_access_key_secret_is_not_stored_in_metadata_and_cannot_be_verified_without_the_seed_file(
+    keyed: NodeWithKeys,
+) -> None:
     key = await keyed.add()
     stored, (seed,) = events.encode(keyed.log), seeds_in(keyed.file.read_bytes()).values()
     assert not any(secret in stored for secret in (key[1].encode(), seed, seed.hex().encode()))
@@ -112,7 +114,9 @@ async def test_access_key_secrets_are_not_in_the_metadata_and_need_the_seed(keye
         await keyed.user(*key)
 
 
-async def test_access_keys_of_both_seeds_work_during_a_seed_rotation(keyed: NodeWithKeys) -> None:
+async def test_access_keys_derived_from_the_old_and_new_master_seed_both_work_during_rotation(
+    keyed: NodeWithKeys,
+) -> None:
     old, first, second = await keyed.add(), keyed.file.read_bytes(), new_seed()
     keyed.write(second + first)
     new = await keyed.add()
@@ -123,7 +127,9 @@ async def test_access_keys_of_both_seeds_work_during_a_seed_rotation(keyed: Node
         await keyed.user(*old)
 
 
-async def test_access_key_creation_fails_without_a_seed_or_beyond_the_limit(keyed: NodeWithKeys) -> None:
+async def test_access_key_creation_fails_without_a_master_seed_file_or_beyond_the_per_user_limit(
+    keyed: NodeWithKeys,
+) -> None:
     with pytest.raises(InvalidArgument):
         await keyed.add("*")
     for _ in range(KEYS_OF_USER_MAX):

@@ -56,11 +56,13 @@ def image_of(*rules: Rule) -> MetadataImage:
         ((Rule("billing", TOPIC, "*", READ), Rule("billing", TOPIC, "orders", deny=DESCRIBE)), READ),
     ],
 )
-def test_acl_rights_combine_prefixes_wildcards_and_denials(rules: tuple[Rule, ...], allowed: int) -> None:
+def test_effective_acl_permissions_combine_prefix_wildcard_and_deny_rules(
+    rules: tuple[Rule, ...], allowed: int
+) -> None:
     assert rights(rules_of(*rules), "billing", TOPIC, "orders") == allowed
 
 
-def test_acl_rules_are_merged_and_removed_per_operation() -> None:
+def test_acl_rules_for_one_resource_are_merged_and_their_operations_can_be_removed_one_by_one() -> None:
     image = image_of(Rule("billing", TOPIC, "orders", READ))
     for event in add_rules(image, [Rule("billing", TOPIC, "orders", WRITE), Rule("billing", TOPIC, "orders", CREATE)]):
         image = image.replay(event)
@@ -137,7 +139,7 @@ def test_acl_rights_match_a_naive_model() -> None:
     assert all_rules(rules) == sorted((rule for rule in model.values() if rule.allow | rule.deny), key=lambda r: r.key)
 
 
-def test_acl_check_looks_up_few_of_many_rules() -> None:
+def test_acl_check_needs_only_two_lookups_among_10000_prefix_rules() -> None:
     rules = rules_of(*(Rule("billing", TOPIC, f"topic-{number:05}*", READ) for number in range(10_000)))
     looked_at = 0
 

@@ -122,7 +122,9 @@ async def test_login_immediately_after_logout_gets_a_valid_session(cluster: Clus
         cluster.apply(end_session(cluster.image, known.name, known.expires_s, int(cluster.now)))
 
 
-async def test_basic_auth_and_a_recent_scram_login_count_as_reauthentication_but_a_cookie_not(cluster: Cluster) -> None:
+async def test_basic_auth_and_recent_scram_login_count_as_reauthentication_but_a_cookie_does_not(
+    cluster: Cluster,
+) -> None:
     node = cluster.node()
 
     async def proven_s(authorization: str) -> float:
@@ -227,7 +229,9 @@ async def test_malformed_authorization_header_is_unauthenticated(cluster: Cluste
         await name(cluster.node(), authorization)
 
 
-async def test_failed_scram_basic_and_password_logins_call_the_hook_with_user_and_address(cluster: Cluster) -> None:
+async def test_failed_scram_basic_and_password_logins_report_user_and_address_to_the_failure_callback(
+    cluster: Cluster,
+) -> None:
     node, noted = cluster.node(), []
     node.note_failure = lambda *failure: noted.append(failure)
     with pytest.raises(Unauthenticated):

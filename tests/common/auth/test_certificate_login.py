@@ -20,7 +20,7 @@ AUTHORITY = Authority.create("demo")
 PEMS = AUTHORITY.issue("billing", (), Use.CLIENT)
 
 
-def test_certificate_login_names_the_user_and_checks_ca_and_challenge() -> None:
+def test_certificate_login_returns_the_user_name_and_rejects_a_wrong_ca_or_challenge() -> None:
     made = make_assertion(PEMS, "challenge")
     other = Authority.create("other").certificate
     name, expires_s = check_assertion(made, other + AUTHORITY.certificate, "challenge")

@@ -13,11 +13,13 @@ NAMES = (("DNS", "admin"), ("DNS", "second"), ("URI", "spiffe://shop/billing"), 
 @pytest.mark.parametrize(
     ("kind", "user"), [("dns", "dns:admin"), ("uri", "uri:spiffe://shop/billing"), ("email", "email:ann@shop.example")]
 )
-def test_user_name_from_a_san_is_prefixed_with_its_kind(kind: AlternativeNameKind, user: str) -> None:
+def test_user_name_from_a_certificate_san_is_prefixed_with_dns_uri_or_email(
+    kind: AlternativeNameKind, user: str
+) -> None:
     assert by_certificate({"subjectAltName": NAMES}, kind) == Caller.user(user)
 
 
-def test_subject_alternative_names_are_ignored_by_default() -> None:
+def test_certificate_subject_alternative_names_are_not_used_as_user_names_by_default() -> None:
     assert by_certificate({"subjectAltName": NAMES}) is UNNAMED
 
 
@@ -29,5 +31,7 @@ def test_certificate_common_name_takes_precedence_over_sans_even_if_invalid(comm
 
 
 @pytest.mark.parametrize("kind", ["dns", "uri"])
-def test_a_node_certificate_does_not_become_a_user(kind: AlternativeNameKind) -> None:
+def test_broker_node_certificate_is_not_mapped_to_a_user_by_its_subject_alternative_names(
+    kind: AlternativeNameKind,
+) -> None:
     assert by_certificate({"subjectAltName": (*NAMES, ("DNS", node_name(1, "shop").upper()))}, kind) is UNNAMED

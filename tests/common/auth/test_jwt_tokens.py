@@ -65,7 +65,7 @@ async def test_valid_jwt_yields_its_user_and_expiry(verifier: TokenVerifier) -> 
     assert (await verifier.verify(token(ED, "EdDSA", aud=["other", AUDIENCE]))).name == "billing"
 
 
-async def test_each_jwt_issuer_entry_has_its_own_audience_keys_and_prefix(tmp_path: Path) -> None:
+async def test_jwt_is_verified_with_the_keys_and_user_prefix_configured_for_its_audience(tmp_path: Path) -> None:
     (tmp_path / "shop").write_bytes(pem(EC))
     (tmp_path / "billing").write_bytes(pem(ED))
     verifier = TokenVerifier(Issuer(ISSUER, name, tmp_path / name, prefix=f"{name}:") for name in ("shop", "billing"))
@@ -135,7 +135,7 @@ async def test_malformed_jwt_is_rejected(verifier: TokenVerifier, text: str) -> 
         await verifier.verify(text)
 
 
-def test_weak_private_or_symmetric_issuer_keys_are_rejected(tmp_path: Path) -> None:
+def test_jwt_issuer_key_file_with_a_weak_private_or_symmetric_key_is_rejected(tmp_path: Path) -> None:
     weak = rsa.generate_private_key(65537, 1024)
     private = EC.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -148,7 +148,9 @@ def test_weak_private_or_symmetric_issuer_keys_are_rejected(tmp_path: Path) -> N
             read_keys(file)
 
 
-async def test_issuer_keys_are_reloaded_and_the_last_good_ones_kept(tmp_path: Path) -> None:
+async def test_jwt_issuer_keys_are_reloaded_and_the_last_good_keys_are_kept_if_the_file_is_missing(
+    tmp_path: Path,
+) -> None:
     now, file = [0.0], tmp_path / "keys.json"
     verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, file)], lambda: now[0])
     with pytest.raises(Unavailable, match=r"keys\.json"):
@@ -200,7 +202,7 @@ def issuer(tmp_path: Path) -> Iterator[HTTPServer]:
         serving.join()
 
 
-async def test_issuer_keys_are_fetched_over_https_without_redirects(issuer: HTTPServer) -> None:
+async def test_jwt_issuer_keys_are_fetched_over_https_without_following_redirects(issuer: HTTPServer) -> None:
     address = f"https://localhost:{issuer.server_port}"
     verifier = TokenVerifier([Issuer(ISSUER, AUDIENCE, f"{address}/keys")])
     assert (await verifier.verify(token(kid="a"))).name == "billing"

@@ -33,7 +33,7 @@ def test_failed_logins_from_one_address_do_not_throttle_other_addresses() -> Non
     assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 2
 
 
-def test_distributed_guessing_is_throttled_except_for_known_addresses() -> None:
+def test_password_guessing_from_many_addresses_throttles_all_but_the_users_known_addresses() -> None:
     guesses = Guesses()
     guesses.limits.succeeded("billing", "10.9.9.9")
     assert sum(guesses.fail("billing", f"10.0.{n // 250}.{n % 250}") for n in range(1000)) == 50
@@ -45,7 +45,7 @@ def test_distributed_guessing_is_throttled_except_for_known_addresses() -> None:
     guesses.limits.check("billing", "10.8.8.8")
 
 
-def test_address_with_an_earlier_login_is_still_throttled() -> None:
+def test_failed_logins_are_throttled_even_from_an_address_with_an_earlier_successful_login() -> None:
     guesses = Guesses()
     guesses.limits.succeeded("billing", "10.0.0.1")
     assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 10

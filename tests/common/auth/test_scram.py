@@ -66,7 +66,7 @@ def test_scram_verifiers_have_distinct_salts_and_hide_secrets_in_repr() -> None:
     assert repr(made[0]) == f"Verifier(mechanism='SCRAM-SHA-256', iterations={ITERATIONS})"
 
 
-def test_scram_decoy_for_an_unknown_user_looks_like_a_real_verifier() -> None:
+def test_fake_scram_credentials_for_an_unknown_user_have_a_stable_salt_and_look_like_real_ones() -> None:
     first, second = (decoy("SCRAM-SHA-512", "nobody", b"of the cluster") for _ in range(2))
     known = make_verifier("SCRAM-SHA-512", "secret")
     assert first.salt == second.salt != decoy("SCRAM-SHA-512", "nobody2", b"of the cluster").salt

@@ -57,7 +57,7 @@ def member(*names: str) -> Caller:
         ("https://example.com/groups", {"https://example.com/groups": ["shop"]}, ["shop"]),
     ],
 )
-def test_token_groups_are_read_from_the_configured_claim(claim: str, claims: dict[str, Any], names: list[str]) -> None:
+def test_jwt_groups_are_read_from_the_configured_claim(claim: str, claims: dict[str, Any], names: list[str]) -> None:
     issuer = Issuer("issuer", "raftmq", "", groups_claim=claim, groups=GROUPS)
     assert identity_of(claims | {"sub": "ada", "exp": 1}, issuer).caller == member(*names)
 
@@ -68,7 +68,9 @@ def caller_without_name_claim(fallback_claim: str, **claims: str) -> Caller:
 
 
 @pytest.mark.parametrize("client", [{}, {"client_id": "app"}, {"cid": "app"}, {"azp": "app"}])
-def test_user_token_without_the_name_claim_does_not_fall_back_to_sub(client: dict[str, str]) -> None:
+def test_end_user_jwt_without_the_user_name_claim_is_rejected_instead_of_falling_back_to_sub(
+    client: dict[str, str],
+) -> None:
     with pytest.raises(Unauthenticated):
         caller_without_name_claim("sub", sub="u-1", **client)
 
@@ -111,7 +113,7 @@ async def test_jwt_that_says_its_groups_claim_was_omitted_authenticates_and_logs
     assert [(line["user"], marker in line["reason"]) for line in logs] == ([("ada", True)] if marker else [])
 
 
-def test_token_roles_add_to_acl_rules_and_yield_to_denials() -> None:
+def test_roles_from_jwt_groups_add_to_a_users_acl_permissions_but_deny_rules_override_them() -> None:
     own = [Rule("ada", Resource.TOPIC, "orders.secret", deny=63), Rule("ada", Resource.TOPIC, "*", Operation.CREATE)]
     rules = with_rules({}, own)
     permissions, always = Permissions((), lambda: rules), Operation.CREATE | Operation.DESCRIBE
@@ -168,7 +170,9 @@ async def caller(node: Authenticator, token: str) -> Caller:
     return await node.identify(f"Bearer {token}", "", is_encrypted=True)
 
 
-async def test_same_named_groups_of_different_issuers_are_distinct(nodes: Nodes) -> None:
+async def test_jwt_groups_with_the_same_name_from_different_issuers_are_treated_as_different_groups(
+    nodes: Nodes,
+) -> None:
     other = token_groups("other", [("platform", rules_of(Role.MONITORING, EVERYONE))])
     node = nodes.accepting(issuer=GROUPS, other=other)
     assert await caller(node, id_token(aud="raftmq")) == member("platform")
@@ -194,7 +198,9 @@ async def test_id_token_with_a_wrong_nonce_audience_issuer_or_expiry_is_rejected
         )
 
 
-async def test_openid_session_gets_its_roles_from_each_nodes_configuration(nodes: Nodes) -> None:
+async def test_openid_session_groups_are_resolved_with_the_config_of_the_node_that_gets_the_request(
+    nodes: Nodes,
+) -> None:
     first, second = nodes.accepting(issuer=GROUPS), nodes.accepting(issuer=GROUPS)
     entry = nodes.entry("issuer", GROUPS)
     user = identity_of(await first.verify_id_token(id_token(), entry, "console", "n"), entry).caller

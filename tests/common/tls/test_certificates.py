@@ -42,7 +42,9 @@ def test_parsed_certificate_has_its_subject_usage_and_validity(authority: Author
     assert says(found.problem(found.not_before - dt.timedelta(minutes=1)), "not-valid-before")
 
 
-def test_ca_is_picked_from_a_bundle_by_its_private_key(authority: Authority, tmp_path: Path) -> None:
+def test_loading_a_ca_bundle_selects_the_certificate_that_matches_the_ca_private_key(
+    authority: Authority, tmp_path: Path
+) -> None:
     other = Authority.create("other")
     (tmp_path / "ca.pem").write_bytes(other.certificate + authority.certificate)
     (tmp_path / "ca.key").write_bytes(authority.key)
@@ -148,7 +150,7 @@ def test_client_tls_chain_includes_its_own_intermediate_ca_and_no_unrelated_ca(
     assert Credentials(tmp_path / "alice.pem").pems == Pems(others, own.certificate + signed.certificate, own.key)
 
 
-def test_expiry_monitor_keeps_each_clients_latest_certificate_and_ignores_short_lived_ones(
+def test_certificate_expiry_monitor_tracks_each_clients_latest_expiry_and_skips_short_lived_ones(
     authority: Authority,
 ) -> None:
     watch = CertificateWatch()

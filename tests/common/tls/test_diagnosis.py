@@ -91,7 +91,7 @@ async def test_port_that_closes_silently_is_not_diagnosed_as_the_wrong_port() ->
     ],
     ids=["plain text", "expired", "another name"],
 )
-async def test_tls_failure_names_plaintext_expiry_or_a_hostname_mismatch(
+async def test_tls_error_says_whether_the_server_is_plaintext_expired_or_has_the_wrong_hostname(
     tmp_path: Path, credentials: grpc.ServerCredentials | None, reason
 ) -> None:
     server = aio.server()

@@ -137,7 +137,7 @@ def test_only_the_rack_aware_assignor_moves_partitions_for_rack_locality() -> No
 
 
 @pytest.mark.parametrize("assignor", [Assignor.STICKY, Assignor.RACK_AWARE])
-def test_leftover_partition_goes_to_the_member_in_its_rack(assignor: Assignor) -> None:
+def test_assignor_gives_a_single_partition_to_the_member_in_the_same_rack_as_its_replica(assignor: Assignor) -> None:
     topics = [TopicMetadata("apples", 1, 1, (frozenset("b"),))]
     assert assign(assignor, [member("x", rack="a"), member("y", rack="b")], topics, {}) == {TopicPartition(1, 0): "y"}
 

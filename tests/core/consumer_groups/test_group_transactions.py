@@ -123,7 +123,7 @@ def test_transactional_offsets_need_membership_when_sent_but_apply_after_the_mem
     assert committed(log) == {0: 9}
 
 
-def test_transactional_offsets_cannot_decrease_without_rewind() -> None:
+def test_transactional_offset_commit_cannot_lower_an_offset_unless_the_rewind_flag_is_set() -> None:
     log = Log()
     log.do(commit(0, 0, (0, 5)))
     for offset, is_fine in ((4, False), (8, True), (7, False), (8, True)):
@@ -179,7 +179,7 @@ def test_deleting_a_topic_drops_its_pending_transactional_offsets() -> None:
     assert GROUP not in log.machine.groups
 
 
-def test_transactional_offset_replaces_the_initial_offset_of_a_new_partition() -> None:
+def test_pending_transactional_offset_becomes_the_committed_offset_of_a_newly_added_partition() -> None:
     log = Log()
     log.do(joining("a"))
     grown = TopicMetadata(ORDERS.name, ORDERS.topic_id, 5)
@@ -191,7 +191,7 @@ def test_transactional_offset_replaces_the_initial_offset_of_a_new_partition() -
     assert committed(log) == {3: 9, 4: 2}
 
 
-def test_pending_transactional_offsets_hold_back_retention() -> None:
+def test_retention_treats_a_pending_transactional_offset_as_the_groups_position_if_it_is_lowest() -> None:
     log = Log()
     groups = log.machine.groups.values
     log.do(commit(1, 3, (0, 9)))
@@ -213,7 +213,7 @@ def test_group_offset_limit_includes_pending_transactional_offsets(monkeypatch: 
         assert log.do(commit(producer, 3, (1, 4))) == [None]
 
 
-def test_idle_producer_expires_unless_it_has_pending_offsets() -> None:
+def test_group_coordinator_expires_an_idle_producer_unless_it_has_pending_transactional_offsets() -> None:
     log = Log()
     log.do(commit(1, 3, (0, 9)))
     log.do(end(2, 4))
@@ -229,7 +229,7 @@ def test_idle_producer_expires_unless_it_has_pending_offsets() -> None:
     assert not [row for row in log.machine.all_rows() if row[0] is StateKind.PENDING_OFFSETS]
 
 
-def test_only_transactional_group_commands_need_the_newer_version() -> None:
+def test_consumer_group_raft_commands_use_a_newer_format_version_only_if_transactional() -> None:
     assert version_of(Changes((("g", commit(0, 0, (0, 1))),))) == 1
     assert version_of(Changes((("g", commit(0, 0, (0, 1))), ("h", commit(1, 0, (0, 1)))))) == 6
     assert version_of(Changes((("g", end(1, 1)),))) == 6
@@ -312,7 +312,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_transactional_offsets_match_a_model_despite_late_duplicates(seed: int) -> None:
+def test_transactional_offset_commits_match_a_reference_model_despite_delayed_duplicate_requests(seed: int) -> None:
     model = Model(Random(seed))
     for _ in range(60):
         model.step()

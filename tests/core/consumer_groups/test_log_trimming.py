@@ -13,7 +13,7 @@ from tests.core.consumer_groups.build import GROUP, key
 from tests.node.coordinator.fakes import entry
 
 
-def test_groups_log_stays_bounded_under_continuous_offset_commits() -> None:
+def test_consumer_group_raft_log_size_stays_bounded_under_continuous_offset_commits() -> None:
     machine, extents = GroupsMachine(), Extents()
     largest = 0
     for number in range(3_000):

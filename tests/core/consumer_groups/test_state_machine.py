@@ -30,7 +30,7 @@ from tests.support.consumer_groups.groups_machine import commit
 from tests.support.messages import message
 
 
-def test_member_can_commit_a_lower_offset_only_with_rewind() -> None:
+def test_group_member_can_commit_a_lower_offset_only_if_the_rewind_flag_is_set() -> None:
     log = Log()
     log.do(joining("a"))
     log.do(commit("a", 1, 0, 9))
@@ -99,7 +99,7 @@ def test_only_the_current_owner_of_a_partition_can_commit() -> None:
     assert isinstance(log.refused(commit("b", 3, 2, 12)), StaleMember), "no epoch of the group yet"
 
 
-def test_commit_is_validated_per_partition_and_offsets_cannot_decrease() -> None:
+def test_offset_commit_succeeds_or_fails_per_partition_and_rejects_a_lower_offset() -> None:
     log = Log()
     log.do(joining("a"))
     log.do(joining("b"))
@@ -193,7 +193,7 @@ def test_topic_can_be_deleted_while_its_partitions_are_being_revoked() -> None:
     assert log.assigned("a") == {0, 1, 2, 3}
 
 
-def test_new_partitions_first_seen_in_a_retried_join_are_assigned() -> None:
+def test_consumer_group_assigns_partitions_added_between_a_members_join_and_its_retry() -> None:
     """The first join got no response, and the topic has grown since."""
     log = Log()
     log.do(joining("a"))

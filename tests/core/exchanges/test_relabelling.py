@@ -49,7 +49,7 @@ def test_replacing_a_binding_is_idempotent_and_fails_if_it_was_replaced_by_anoth
         rebind(image, "e", OLD, THIRD)
 
 
-def test_sns_metadata_on_an_exchange_may_exceed_the_size_limit_and_needs_cluster_version_12() -> None:
+def test_sns_metadata_on_an_exchange_is_exempt_from_the_size_limit_and_needs_cluster_version_12() -> None:
     long = "x" * (LABEL_BYTES_MAX + 1)
     with pytest.raises(InvalidArgument):
         relabel_exchange(IMAGE, "e", "old", long)

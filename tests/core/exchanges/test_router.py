@@ -138,7 +138,7 @@ def test_router_agrees_with_a_naive_graph_traversal(
     assert len(set(routed.topics)) == len(routed.topics)
 
 
-def test_native_publish_that_routes_to_a_binding_with_sns_settings_is_rejected() -> None:
+def test_non_sns_publish_is_rejected_if_it_routes_to_a_binding_that_is_an_sns_subscription() -> None:
     routing = router(
         exchange("in", to_topic("x"), to_exchange("sns", "orders"), kind=DIRECT),
         exchange("sns", to_topic("y"), Binding(topic="z", label=f"{SNS}{{}}")),

@@ -56,7 +56,7 @@ def leaders(image: MetadataImage) -> Counter[int]:
     return Counter(int(partition.replicas[0].node) for _, partition in image.partitions())
 
 
-def test_balance_moves_replicas_only_to_the_new_node() -> None:
+def test_replica_rebalance_after_adding_a_node_moves_replicas_only_to_that_node() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3), (2, 3, 1), (3, 1, 2), (1, 2, 3)] * 2)
     planned = plan(image)
     assert {move.target.node for move in planned.moves} == {4}
@@ -69,7 +69,7 @@ def test_balance_moves_replicas_only_to_the_new_node() -> None:
 @pytest.mark.parametrize("busy_size", [0, 1 << 20])
 @pytest.mark.parametrize("others", [{"offsets": 16}, {f"queue-{number}": 1 for number in range(30)}])
 @pytest.mark.parametrize("others_size", [0, 1 << 10])
-def test_balance_gives_a_new_node_a_share_of_every_topic(busy_size, others, others_size) -> None:
+def test_replica_rebalance_gives_a_new_node_a_share_of_every_topic(busy_size, others, others_size) -> None:
     image = topic(cluster("", ""), "orders", *[(1,)] * 6)
     busy = {partition.group for _, partition in image.partitions()}
     for name, partitions in others.items():
@@ -91,7 +91,7 @@ def test_replica_rebalance_plan_moves_nothing_to_an_offline_or_decommissioning_n
     assert not plan(image.replay(NodeFenced(NodeId(1)))).moves, "each of the partitions has a replica there"
 
 
-def test_balance_moves_a_replica_only_if_the_others_are_in_sync() -> None:
+def test_replica_rebalance_moves_a_replica_only_if_the_partitions_other_replicas_are_in_sync() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
     late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
     assert {int(move.source.node) for move in plan(image, in_sync=late_on_3).moves} == {3}
@@ -99,7 +99,7 @@ def test_balance_moves_a_replica_only_if_the_others_are_in_sync() -> None:
     assert not plan(image, in_sync={}).moves
 
 
-def test_balance_evens_out_both_disk_usage_and_replica_counts() -> None:
+def test_replica_rebalance_evens_out_both_disk_usage_and_replica_counts() -> None:
     image = topic(cluster("", "", ""), "orders", *[(1,)] * 4, *[(2,)] * 4, *[(3,)] * 4)
     sizes = {group: 100 * GIB if group <= 4 else 0 for group in map(GroupId, range(1, 13))}
     free = {NodeId(1): 100 * GIB, NodeId(2): 500 * GIB, NodeId(3): 500 * GIB}
@@ -109,7 +109,7 @@ def test_balance_evens_out_both_disk_usage_and_replica_counts() -> None:
     assert counts(apply_plan(image, planned)) == {1: 4, 2: 4, 3: 4}
 
 
-def test_balance_moves_replicas_off_a_full_disk_and_none_onto_it() -> None:
+def test_replica_rebalance_moves_replicas_off_a_full_disk_and_none_onto_it() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 8)
     late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
     planned = plan(image, Measurements({}, {}, {}, short=[NodeId(3)]), late_on_3)
@@ -118,7 +118,7 @@ def test_balance_moves_replicas_off_a_full_disk_and_none_onto_it() -> None:
     assert not plan(image, Measurements({}, {}, {}, short=[NodeId(4)])).moves
 
 
-def test_balance_spreads_leaders_of_busy_partitions_across_nodes() -> None:
+def test_replica_rebalance_spreads_leaders_of_busy_partitions_across_nodes() -> None:
     image = topic(cluster("", "", ""), "busy", *[(1, 2, 3)] * 3)
     image = topic(image, "quiet", *[(2, 3, 1)] * 3, *[(3, 1, 2)] * 3)
     assert plan(image) == BALANCED, "by number they are even"
@@ -186,7 +186,7 @@ def test_replica_rebalance_plan_for_a_random_cluster_leaves_nothing_for_a_second
 
 @settings(max_examples=100, deadline=None)
 @given(clusters())
-def test_balance_equalizes_replica_counts_without_sizes_or_racks(
+def test_replica_rebalance_equalizes_replica_counts_if_partition_sizes_and_racks_are_unknown(
     given_cluster: tuple[MetadataImage, Measurements],
 ) -> None:
     image, _ = given_cluster

@@ -51,7 +51,7 @@ def test_deleting_a_queue_via_one_protocol_keeps_the_topic_if_another_protocol_c
         assert cross_protocol_queues.delete_topic(image, "orders", protocol) == [], "a retry changes nothing"
 
 
-def test_deleting_an_sqs_queue_keeps_its_topic_if_retention_is_set_to_all_groups() -> None:
+def test_deleting_an_sqs_queue_keeps_its_topic_if_its_retention_waits_for_all_consumer_groups() -> None:
     assert "orders" in deleted(with_topic(OF_SQS, sqs=QueueSettings(retention="all_groups")), "sqs").topics
 
 

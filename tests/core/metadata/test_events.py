@@ -147,7 +147,7 @@ def test_metadata_events_round_trip(happened: list[Event]) -> None:
     assert decode(encode(happened), VERSION) == happened
 
 
-def test_balance_operation_is_encoded_so_that_older_releases_can_read_it() -> None:
+def test_replica_rebalance_operation_is_encoded_as_add_node_so_that_older_releases_can_read_it() -> None:
     no_node, no_group = NodeId(0), GroupId(0)
     started = OperationStarted(7, OperationKind.BALANCE, no_node, None, no_group, no_node, "", 0, 12, 1)
     body = encode([started])

@@ -245,7 +245,7 @@ def test_metadata_digest_covers_exchanges_and_bindings() -> None:
 # -- labels, and many ------------------------------------------------------------------------------------------------
 
 
-def test_bindings_that_differ_only_in_label_coexist_and_unbind_without_a_label_removes_all() -> None:
+def test_bindings_differing_only_in_metadata_coexist_and_unbind_without_metadata_removes_all() -> None:
     plain, one, two = (Binding(topic="orders", routing_key="a", label=label) for label in ("", "1", "2"))
     other = Binding(topic="orders", routing_key="b", label="1")
     image = bound(bound(IMAGE, "direct", one), "topic", one, plain, two, other, one)
@@ -257,13 +257,13 @@ def test_bindings_that_differ_only_in_label_coexist_and_unbind_without_a_label_r
     assert unbind(image, "topic", plain) == [BindingRemoved("topic", one), BindingRemoved("topic", two)]
 
 
-def test_redeclaring_an_exchange_keeps_its_first_label() -> None:
+def test_redeclaring_an_exchange_with_different_metadata_keeps_the_original_metadata() -> None:
     image = after(IMAGE, declare_exchange(IMAGE, ExchangeDeclared("new", FANOUT, label="first")))
     assert declare_exchange(image, ExchangeDeclared("new", FANOUT, label="second")) == []
     assert image.exchanges["new"].label == "first"
 
 
-def test_exchange_and_binding_labels_need_the_amqp_cluster_version() -> None:
+def test_metadata_on_exchanges_and_bindings_requires_the_cluster_version_that_added_amqp() -> None:
     labelled = ExchangeDeclared("new", FANOUT, label="x"), BindingAdded("spare", Binding(topic="orders", label="x"))
     assert [feature_gates.needed_for(event) for event in labelled] == [feature_gates.AMQP] * 2
 

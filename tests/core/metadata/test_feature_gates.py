@@ -97,7 +97,7 @@ def test_version_gated_feature_raises_not_ready_until_every_member_node_has_regi
     assert not feature_gates.common(nodes(2), MEMBERS)
 
 
-def test_cluster_version_rises_to_the_common_version_and_never_falls() -> None:
+def test_cluster_version_rises_to_the_highest_that_all_nodes_support_and_never_falls() -> None:
     assert not feature_gates.common(MetadataImage(), [])
     assert not feature_gates.common(nodes(2, 1), MEMBERS)
     assert feature_gates.common(nodes(2, 2), MEMBERS) == 2
@@ -112,7 +112,7 @@ WEEK, DAY = 7 * 86_400_000, 86_400_000
 WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
 
 
-def test_new_cluster_uses_its_highest_common_version_immediately() -> None:
+def test_new_cluster_enables_the_highest_version_all_nodes_support_without_a_downgrade_window() -> None:
     image = nodes(6, 6)
     assert feature_gates.hold(image, MEMBERS, WINDOWS, 0) is None
     assert feature_gates.allowed(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
@@ -136,7 +136,7 @@ def test_cluster_version_is_not_auto_raised_while_a_node_opts_out_or_is_offline(
     assert feature_gates.hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
 
 
-def test_new_feature_is_rejected_during_the_downgrade_window() -> None:
+def test_feature_of_a_newer_cluster_version_is_rejected_while_a_downgrade_is_still_allowed() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(4))
     limited = QueueGroupSet(1, 1, "workers", QueueSettings(max_depth_records=1))
     with pytest.raises(ClusterTooOld, match=message("stays-at-for-now-raftmq-cluster", cluster_version=4)):
@@ -172,14 +172,14 @@ def test_removed_node_does_not_limit_the_cluster_version() -> None:
     assert feature_gates.standing(removed, members) == VersionStatus(1, 3, (), ())
 
 
-def test_node_reusing_a_removed_id_limits_the_cluster_version() -> None:
+def test_new_node_that_reuses_a_removed_nodes_id_caps_the_cluster_version_at_what_it_supports() -> None:
     removed = nodes(3, 3, 1).replay(started(OperationKind.REMOVE_NODE, 3))
     again = removed.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
     assert feature_gates.common(again, [*MEMBERS, NEW_DISK]) == 2
     assert feature_gates.standing(again, [*MEMBERS, NEW_DISK]) == VersionStatus(1, 3, (NodeId(3),), ())
 
 
-def test_cluster_version_waits_for_a_repaired_node_to_register_again() -> None:
+def test_cluster_version_is_not_raised_until_a_node_with_a_replaced_disk_registers_again() -> None:
     """The node's earlier version says nothing about the process that runs there now."""
     image = nodes(3, 3, 3).replay(started(OperationKind.REPAIR_NODE, 3, NEW_DISK))
     assert not feature_gates.common(image, MEMBERS)

@@ -181,7 +181,7 @@ def test_partition_recreated_after_data_loss_uses_distinct_hosts() -> None:
     expect_apart(replayed(image, events))
 
 
-def test_extra_broker_process_keeps_its_parent_node_after_its_disk_is_declared_lost() -> None:
+def test_extra_broker_process_stays_linked_to_its_hosts_main_node_after_its_disk_is_declared_lost() -> None:
     image = cluster(2, 2, 2)
     assert replayed(image, cluster_operations.give_up(image, [replica(1001)], {}, 0)).nodes[NodeId(1001)].parent == 1
 

@@ -40,7 +40,7 @@ def test_node_registration_event_adds_the_nodes_addresses_and_rack_to_the_cluste
     }
 
 
-def test_a_node_that_registers_again_stays_fenced() -> None:
+def test_fenced_node_stays_fenced_in_the_cluster_metadata_when_it_registers_again() -> None:
     image = image_of(registered(4), NodeFenced(NodeId(4)), registered(4, boot=2, host="elsewhere"))
     node = image.nodes[NodeId(4)]
     assert (node.fenced, node.boot_count, node.host) == (True, 2, "elsewhere")

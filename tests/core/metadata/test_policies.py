@@ -122,7 +122,7 @@ def test_policy_dead_letter_exchange_amq_default_becomes_the_empty_exchange_name
     assert effective_arguments({}, given)["x-dead-letter-exchange"] == ""
 
 
-def test_expires_policy_does_not_apply_to_a_queue_whose_retention_is_all_groups() -> None:
+def test_queue_expiry_policy_is_ignored_if_the_queues_retention_waits_for_all_consumer_groups() -> None:
     image = queue_under(policy("idle", "", {"expires": 5}))
     assert image.topics["q"].unused_ms == 5
     image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
@@ -153,7 +153,7 @@ def test_policy_pattern_matches_the_topic_name_not_the_queue_name_in_its_amqp_se
     assert image.topics["q"].policy is None
 
 
-def test_adopting_a_policys_ttl_or_switching_to_an_expiring_queue_type_counts_as_deletion() -> None:
+def test_making_a_policy_ttl_permanent_or_moving_a_queue_under_an_expiry_policy_is_destructive() -> None:
     image = queue_under(
         policy("ttl", "", {"message-ttl": 5}), policy("quorum", "", {"expires": 1}, apply_to="quorum_queues")
     )
@@ -182,7 +182,7 @@ def test_invalid_policy_definitions_are_rejected(definition: dict[str, Any], cau
 
 
 @pytest.mark.parametrize("limit, value", [("VHOST_POLICIES_MAX", 1), ("STEPS_TOTAL_MAX", 400)])
-def test_policy_limits_reject_a_new_policy_but_not_a_replacement(
+def test_at_the_queue_policy_limit_a_new_policy_is_rejected_but_replacing_one_is_allowed(
     monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(policies, limit, value)
@@ -192,14 +192,16 @@ def test_policy_limits_reject_a_new_policy_but_not_a_replacement(
         set_policy(image, policy("two", r"^jobs\.", {}))
 
 
-def test_policy_events_need_their_cluster_version() -> None:
+def test_queue_policy_metadata_events_require_the_cluster_version_that_added_policies() -> None:
     given = policy("ttl", "", {"message-ttl": 5})
     events = [given, *updates(queue_under().replay(given), ["q"]), PolicyDeleted("/", "ttl")]
     assert [feature_gates.needed_for(event) for event in events] == [feature_gates.POLICIES] * 4
 
 
 @pytest.mark.parametrize(("own_ms", "expected_ms"), [(QueueSettings().alert_after_ms, 900_000), (0, 0), (5_000, 5_000)])
-def test_a_policy_sets_the_alert_threshold_of_queues_that_keep_the_default(own_ms: int, expected_ms: int) -> None:
+def test_policy_sets_a_queues_alert_threshold_only_if_the_queue_has_not_set_its_own(
+    own_ms: int, expected_ms: int
+) -> None:
     settings = effective_settings("work", QueueSettings(alert_after_ms=own_ms), {"alert-after": 900_000}, None)
     assert settings.alert_after_ms == expected_ms
 

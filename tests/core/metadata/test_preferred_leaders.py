@@ -71,7 +71,7 @@ def test_leadership_is_not_transferred_to_a_fenced_node() -> None:
     assert plan_transfers(fenced, SKEWED, IN_SYNC, OLD_ENOUGH, limit=10) == [TO_3]
 
 
-def test_leader_balancing_skips_groups_in_cooldown_or_without_a_leader() -> None:
+def test_leader_balancing_skips_raft_groups_that_are_in_cooldown_or_have_no_leader() -> None:
     assert plan_transfers(IMAGE, SKEWED, IN_SYNC, OLD_ENOUGH, limit=10, resting={G2}) == [TO_3]
     assert plan_transfers(IMAGE, {G3: N1}, IN_SYNC, OLD_ENOUGH, limit=10) == [TO_3]
 

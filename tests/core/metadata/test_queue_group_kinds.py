@@ -95,7 +95,7 @@ def may_hold_back_producers(group: QueueSettings) -> bool:
         may_hold_back_producers,
     ],
 )  # fmt: skip
-def test_queue_group_affects_its_topics_policy_deletion_and_retention_but_share_group_not(
+def test_queue_group_affects_topic_policies_deletion_and_retention_but_a_share_group_does_not(
     power: Callable[[QueueSettings], bool],
 ) -> None:
     assert (power(QueueSettings(kind="queue")), power(QueueSettings(kind="share"))) == (True, False)
@@ -113,7 +113,7 @@ OF_SHARE_GROUP = QueueSettings(attempts_max=0, deliveries_max=5, at_end="drop")
         (replace(OF_SHARE_GROUP, retention="delete_on_ack"), ("orders",), "queue"),
     ],
 )
-def test_cluster_version_upgrade_marks_each_existing_queue_group_as_queue_or_share_kind(
+def test_cluster_version_upgrade_classifies_each_existing_group_as_a_queue_or_a_share_group(
     settings: QueueSettings, topics: tuple[str, ...], kind: str
 ) -> None:
     image = replace(with_topic(TopicSettings(), billing=settings), cluster_version=GROUP_KINDS - 1)

@@ -134,7 +134,7 @@ def records_in(value: Any) -> Iterator[Any]:
             yield from records_in(item)
 
 
-def test_metadata_snapshot_test_events_cover_every_event_type_and_every_metadata_field() -> None:
+def test_metadata_snapshot_test_fixture_covers_every_event_type_and_every_metadata_field() -> None:
     """A new field fails here until `HISTORY` sets it, and then fails the test above until the rows store it. Settings
     are stored as in events, which ``tests/test_settings.py`` checks for each setting."""
     assert {type(event) for event in (*HISTORY, *LATER_EVENTS)} == set(events._CLASSES.values())
@@ -168,7 +168,7 @@ def test_metadata_snapshot_encoding_matches_golden_checksums() -> None:
         assert digest.hexdigest() == expected
 
 
-def test_restored_acl_rules_match_by_prefix() -> None:
+def test_prefix_acl_rules_still_match_after_a_restore_from_the_metadata_snapshot() -> None:
     node = after(HISTORY)
     node.restart()
     assert rights(node.machine.image.rules, "ada", Resource.TOPIC, "orders") & 3 == 3
@@ -199,7 +199,7 @@ def test_deleted_topic_leaves_no_keys_in_the_stored_metadata_snapshot() -> None:
     assert set(node.disk) == keys
 
 
-def test_metadata_snapshots_and_truncation_need_their_cluster_version() -> None:
+def test_metadata_log_is_neither_snapshotted_nor_truncated_until_the_cluster_version_allows_it() -> None:
     node = after([events.ClusterVersionRaised(METADATA_SNAPSHOTS - 1), registered(1), created(1, "orders", 1)])
     assert node.disk == {}
     with pytest.raises(PoisonEntry, match=message("truncates-metadata-log-which-cluster-version", cluster_version=12)):

@@ -96,7 +96,9 @@ class TestCreateTopic:
             (1, 0, 0, 1),
         ],
     )
-    def test_min_in_sync_defaults_to_the_majority(self, factor: int, wanted: int, default: int, result: int) -> None:
+    def test_default_min_in_sync_replicas_is_a_majority_of_the_replication_factor(
+        self, factor: int, wanted: int, default: int, result: int
+    ) -> None:
         policy = TopicPolicy(replication_factor=5, min_in_sync_replicas=default)
         wish = CreateTopic("t", replication_factor=factor, settings=TopicSettings(wanted))
         (event,) = topics.create_topic(cluster(5), wish, policy)

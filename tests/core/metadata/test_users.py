@@ -45,7 +45,7 @@ def test_cluster_secret_is_set_with_the_first_user_and_never_changes(image: Meta
     assert changed.users.verifier("nobody", "SCRAM-SHA-512") is None
 
 
-def test_user_versions_are_never_reused(image: MetadataImage) -> None:
+def test_users_credential_version_keeps_rising_even_if_the_user_is_deleted_and_recreated(image: MetadataImage) -> None:
     assert image.users.version("billing") == 1
     changed = after(image, *set_user(image, "billing", SECOND, b"", is_known=True))
     assert changed.users.version("billing") == 2
@@ -78,7 +78,7 @@ def test_metadata_remembers_a_logged_out_login_session_until_it_expires(image: M
     assert ended.digest() != image.digest()
 
 
-def test_logged_out_sessions_per_user_are_bounded(image: MetadataImage) -> None:
+def test_metadata_stores_a_bounded_number_of_logged_out_sessions_per_user(image: MetadataImage) -> None:
     """At the limit, the user's oldest sessions end, although some of them may be in use."""
     for expires_s in range(50_000, 50_000 + 2 * ENDED_MAX, 2):
         assert not image.users.has_ended("billing", expires_s)

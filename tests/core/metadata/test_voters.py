@@ -36,7 +36,7 @@ def step(image: MetadataImage, now: Membership, *caught_up: int) -> Membership |
     return plan.waits if plan.target is None else plan.target
 
 
-def test_unregistered_initial_voters_keep_their_vote() -> None:
+def test_initial_controller_voters_stay_in_the_quorum_even_if_they_have_not_registered() -> None:
     assert step(image_of(1), Membership(replicas_of(1, 2, 3))) == ""
     assert step(image_of(1, 2, 3), Membership(replicas_of(1, 2, 3))) == ""
 

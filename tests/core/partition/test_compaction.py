@@ -36,7 +36,7 @@ def apply_command(log: Partition | QueuePartition, command: commands.PartitionCo
     return log.machine.compaction_target
 
 
-def test_compact_command_round_trips_and_needs_its_own_version() -> None:
+def test_log_compaction_command_round_trips_and_fails_to_decode_with_an_older_format_version() -> None:
     asked = CompactCommand(
         Offset(300), LogIndex(7), Offset(2), (CompactionPoint(Offset(5), 1_000), CompactionPoint(Offset(300), 2_000))
     )
@@ -78,7 +78,7 @@ def test_log_compaction_offset_never_decreases_or_passes_the_last_stable_offset(
     assert apply_command(log, target(6, 11, 1)) == target(6, 11, 2)
 
 
-def test_compaction_target_survives_a_restart() -> None:
+def test_log_compaction_target_offset_is_restored_after_a_restart() -> None:
     log = Partition()
     log.plain()
     asked = following(None, Offset(1), LogIndex(2), Offset(0), log.wall)
@@ -89,7 +89,7 @@ def test_compaction_target_survives_a_restart() -> None:
     assert state_of(again) == state_of(log.machine)
 
 
-def test_aborted_transaction_stays_indexed_until_its_marker_leaves_the_log() -> None:
+def test_aborted_transaction_stays_in_the_abort_index_until_its_control_record_is_deleted() -> None:
     """This also holds below the compaction target, because a replica that has not compacted yet must leave them out."""
     log = Partition()
     log.put(record_of(SHOP, 0))
@@ -143,7 +143,7 @@ def test_compaction_time_checkpoints_stay_bounded_and_never_expire_tombstones_ea
         assert old_deletions(present, wall_ms + retention_ms, retention_ms) == before
 
 
-def test_tombstone_retention_restarts_after_a_restore() -> None:
+def test_tombstone_retention_period_starts_over_after_a_restore_from_backup() -> None:
     present = following(None, Offset(5), LogIndex(6), Offset(0), 1_000)
     assert old_deletions(present, 3_000, 1_000) == 5
     assert old_deletions(present, 3_000, 1_000, restored_ms=2_500) == 0

@@ -34,7 +34,7 @@ def table_of(*ids: str, window: Window = DEFAULT_WINDOW) -> MessageIdTable:
     return table
 
 
-def test_duplicate_message_id_finds_the_original_batch() -> None:
+def test_deduplication_lookup_of_a_repeated_message_id_returns_the_original_batchs_offset() -> None:
     table = table_of("a", "b")
     original = table.find(Batch("a"), 2)
     assert original is not None
@@ -64,7 +64,7 @@ def test_message_ids_expire_exactly_at_the_window_age() -> None:
     assert [batch.message_id for batch in table.forget(101)] == ["a"]
 
 
-def test_message_id_row_round_trips() -> None:
+def test_stored_deduplication_entry_with_a_non_ascii_message_id_round_trips() -> None:
     [batch] = table_of("über")
     assert NamedBatch.decode(batch.number, batch.encode()) == batch
 
@@ -84,7 +84,7 @@ def test_uncommitted_message_id_evicts_the_oldest_id_from_a_full_deduplication_w
     assert overlay.find(Batch("b"), 3) is not None
 
 
-def test_uncommitted_deduplication_window_resize_evicts_ids_and_never_restores_them() -> None:
+def test_uncommitted_shrink_of_the_deduplication_window_evicts_ids_that_regrowing_cannot_restore() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", "c"))
     overlay.note_window(Window(count=1, age_ms=100), LogIndex(4), 3)
     assert overlay.window == Window(1, 100)

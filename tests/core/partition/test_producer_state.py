@@ -106,7 +106,7 @@ def test_retried_batch_is_a_duplicate_with_its_original_offset(position: int, ba
     assert (original.term, original.wall_ms) == (3, index * 1000)
 
 
-def test_retried_batch_older_than_the_window_is_still_a_duplicate() -> None:
+def test_retried_batch_older_than_the_producers_remembered_batches_is_still_a_duplicate() -> None:
     state = state_of(*(Batch(sequence) for sequence in range(WINDOW + 5)))
     assert len(state.batches) == WINDOW
     assert decide(state, Batch(4)) == Duplicate(state.batches[0], is_forgotten=True)
@@ -167,7 +167,7 @@ batches_strategy = st.builds(
 
 
 @given(st.lists(batches_strategy, min_size=1, max_size=5), st.integers(0, 2**63))
-def test_producer_row_matches_protobuf_and_round_trips(batches: list[Batch], log_tick: int) -> None:
+def test_stored_producer_state_encodes_like_protobuf_and_round_trips(batches: list[Batch], log_tick: int) -> None:
     state = state_of(*batches, log_tick=log_tick)
     assert ProducerState.decode(state.encode()) == state
     message = storage_pb2.ProducerRow(
@@ -189,13 +189,13 @@ def test_producer_row_matches_protobuf_and_round_trips(batches: list[Batch], log
     assert state.encode() == message.SerializeToString()
 
 
-def test_producer_row_encoding_is_unchanged() -> None:
+def test_stored_producer_state_encoding_matches_golden_bytes() -> None:
     state = state_of(Batch(300, 2, crc=0x01020304, producer_epoch=9), log_tick=1000)
     assert state.encode().hex() == "080910e8071a1308ac0210021d040302012064280130e8073803"
 
 
 class TestTable:
-    def test_producer_is_known_until_it_expires(self) -> None:
+    def test_idempotent_producers_next_sequence_is_accepted_until_its_state_expires(self) -> None:
         table = ProducerTable(expiry_ms=1000)
         table.put(PRODUCER, state_of(Batch(0, 10), log_tick=500))
         assert table.decide(Batch(10), 1499) == APPEND
@@ -203,7 +203,7 @@ class TestTable:
             table.decide(Batch(10), 1500)
         assert table.decide(Batch(0, 10), 1500) == APPEND
 
-    def test_expiry_removes_exactly_the_expired_producers(self) -> None:
+    def test_producer_state_expiry_removes_only_producers_idle_for_the_whole_expiry_time(self) -> None:
         table = ProducerTable(expiry_ms=1000)
         for producer, log_tick in ((3, 10), (1, 20), (2, 20)):
             table.put(ProducerId(producer), state_of(Batch(0), log_tick=log_tick))
@@ -226,7 +226,9 @@ class TestTable:
 
 
 @given(st.lists(st.tuples(st.integers(0, 12), st.integers(1, 3), st.integers(0, 2)), max_size=40))
-def test_accepted_sequences_have_no_gap_and_no_repetition(attempts: list[tuple[int, int, int]]) -> None:
+def test_random_producer_batches_are_appended_with_consecutive_sequence_numbers_in_each_epoch(
+    attempts: list[tuple[int, int, int]],
+) -> None:
     """Whatever a client sends, what is appended in one epoch is 0, 1, 2 ... once each."""
     state: ProducerState | None = None
     appended: dict[int, list[int]] = {}

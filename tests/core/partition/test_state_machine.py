@@ -66,7 +66,7 @@ def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
     assert machine.next_offset == 10
 
 
-def test_trim_command_only_raises_the_first_raft_index_and_never_past_its_own_entry() -> None:
+def test_trim_command_never_lowers_the_raft_log_start_or_raises_it_past_its_own_entry() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(10))
     assert machine.raft_start == 1
@@ -107,7 +107,7 @@ def test_expired_producer_can_restart_at_sequence_zero() -> None:
     assert kinds == [(StateKind.APPLIED, False), (StateKind.PRODUCER, False)]
 
 
-def test_partition_returns_each_state_change_for_storage_once_sorted_by_key() -> None:
+def test_partition_state_changes_are_handed_to_storage_only_once_and_sorted_by_key() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     for producer in (300, 2, 1):
         machine.apply(log.data(1, producer=(producer, 0, 0)))
@@ -339,7 +339,7 @@ def test_applying_a_log_entry_with_a_duplicate_message_id_raises_unless_the_id_e
     assert (batch.number, batch.base_offset) == (1, 1)
 
 
-def test_partition_restore_rejects_invalid_rows() -> None:
+def test_restoring_a_partition_from_incomplete_or_malformed_stored_state_raises_corrupt_state() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
     (_, key, applied), (_, producer_key, producer) = machine.take_rows()

@@ -48,7 +48,7 @@ def test_batch_arriving_after_its_transaction_ended_is_fenced() -> None:
     assert log.machine.producers.decide(numbered(SHOP, 1, 0), log.tick)
 
 
-def test_sequences_continue_after_a_commit_that_keeps_the_epoch() -> None:
+def test_producer_sequence_numbers_continue_after_a_transaction_commit_without_an_epoch_bump() -> None:
     log = Partition()
     log.put(numbered(SHOP, 0, 0))
     log.end(SHOP, 0, commit=True)
@@ -57,7 +57,7 @@ def test_sequences_continue_after_a_commit_that_keeps_the_epoch() -> None:
     assert log.machine.last_stable_offset == 2
 
 
-def test_an_open_transaction_refuses_other_batches_of_its_producer() -> None:
+def test_open_transaction_rejects_its_producers_non_transactional_or_next_epoch_batches() -> None:
     log = Partition()
     log.put(numbered(SHOP, 0, 0))
     outside = check_batch(
@@ -97,7 +97,7 @@ def test_open_transaction_does_not_expire_with_its_producer() -> None:
     assert log.seen() == [0]
 
 
-def test_trim_stops_at_an_open_transaction_and_forgets_aborted_ones() -> None:
+def test_log_trim_stops_at_an_open_transaction_and_removes_aborted_ones_from_the_abort_index() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=False)
@@ -130,7 +130,7 @@ def test_transaction_marker_not_yet_committed_by_raft_already_fences_late_batche
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_transactions_read_correctly_across_restarts(seed: int) -> None:
+def test_readers_see_only_committed_records_in_order_under_random_transactions_and_restarts(seed: int) -> None:
     """Three producers write transactions between plain records. A machine that is restored from its rows at any point
     behaves like one that never stopped, and readers see the committed records in order."""
     rng, log = Random(seed), Partition()
@@ -172,7 +172,7 @@ def test_batch_is_rejected_if_its_transactional_flag_or_producer_id_mismatches_t
         check_batch(plain, max_batch_bytes=2**20, transaction=other)
 
 
-def test_producer_row_with_an_open_transaction_round_trips() -> None:
+def test_stored_producer_state_with_an_open_transaction_round_trips() -> None:
     log = Partition()
     log.put(record_of(SHOP, 0))
     state = log.machine.producers.get(SHOP, 0)

@@ -55,7 +55,7 @@ def test_follower_persists_entries_before_acknowledging_them() -> None:
     assert ready.send_after_persist == (append_reply(1, 2, 1, match=1),)
 
 
-def test_acknowledgement_of_overwritten_entries_is_not_sent() -> None:
+def test_follower_does_not_ack_entries_that_a_new_leader_overwrote_before_they_were_persisted() -> None:
     """Checklist item 2. The entry is acknowledged and overwritten within one Ready, so the old leader gets no reply."""
     solo = Solo(term=1)
     for source, term in ((2, 1), (3, 2)):
@@ -282,7 +282,7 @@ def test_only_current_term_entries_commit_by_counting_replicas() -> None:
 
 
 @pytest.mark.parametrize("terms", [[], [1], [1, 1], [1, 1, 2]])
-def test_short_or_late_append_does_not_truncate_the_log(terms: list[int]) -> None:
+def test_delayed_append_entries_with_a_prefix_of_the_followers_log_does_not_truncate_it(terms: list[int]) -> None:
     """Checklist item 18. Such an append says nothing about the entries after its last one."""
     solo = Solo([1, 1, 2, 2], term=2)
     assert solo.append(2, 2, (0, 0), terms) == [append_reply(1, 2, 2, match=len(terms))]

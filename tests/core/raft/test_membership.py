@@ -61,7 +61,9 @@ def test_quorum_match_index_is_the_highest_that_a_quorum_of_voters_has_reached(
 
 @settings(max_examples=150, deadline=None)
 @given(configurations(), st.dictionaries(NUMBERS, st.booleans()))
-def test_election_is_decided_as_soon_as_its_outcome_is_certain(membership: Membership, votes: dict[int, bool]) -> None:
+def test_raft_vote_tally_is_won_on_a_quorum_lost_once_none_is_possible_and_otherwise_pending(
+    membership: Membership, votes: dict[int, bool]
+) -> None:
     cast = {replica(number): granted for number, granted in votes.items()}
     now = frozenset(member for member, granted in cast.items() if granted)
     best = now | frozenset(member for member in membership.all_voters if member not in cast)

@@ -63,7 +63,7 @@ def test_probes_of_a_silent_follower_back_off_exponentially() -> None:
     assert progress.retry_at(COMMIT) == now + 100
 
 
-def test_accepted_probe_opens_the_replication_window() -> None:
+def test_follower_accepting_an_append_probe_lets_the_leader_pipeline_up_to_the_in_flight_limit() -> None:
     progress = replicating()
     assert (progress.match_index, progress.next_index) == (10, 11)
     for last in (11, 12, 13):
@@ -94,7 +94,7 @@ def stalled() -> Progress:
     return progress
 
 
-def test_stalled_replication_window_is_probed_with_an_empty_append() -> None:
+def test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswered() -> None:
     progress, checks = stalled(), []
     for _ in range(3):
         at = progress.retry_at(COMMIT)
@@ -110,7 +110,7 @@ def test_stalled_replication_window_is_probed_with_an_empty_append() -> None:
     assert (progress.next_index, progress.wants_entries, progress.retry_at(COMMIT)) == (14, True, 3100)
 
 
-def test_entries_are_resent_when_the_empty_append_is_rejected() -> None:
+def test_raft_leader_resends_in_flight_entries_if_the_follower_rejects_its_empty_append_probe() -> None:
     progress = stalled()
     progress.retry(COMMIT, Tick(500))
     progress.sent(LogIndex(13), 0, COMMIT, Tick(500))
@@ -130,7 +130,7 @@ def test_appends_pause_until_the_follower_installs_its_snapshot() -> None:
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 13)
 
 
-def test_follower_restart_keeps_the_match_index_and_probe_position() -> None:
+def test_raft_leader_keeps_a_restarted_followers_match_index_and_goes_back_to_probing_it() -> None:
     progress = replicating()
     progress.sent(LogIndex(15), 1, COMMIT, Tick(0))
     progress.restart()

@@ -19,7 +19,7 @@ def test_simultaneous_candidates_elect_a_leader_in_the_first_term(size):
     assert (cluster.leader, {node.term for node in cluster}) == (1, {1})
 
 
-def test_leader_is_elected_after_the_preferred_pre_candidate_is_partitioned():
+def test_another_leader_is_elected_if_the_winner_of_a_pre_vote_tie_is_partitioned_away():
     cluster = Cluster(3)
     for number in (1, 2, 3):
         cluster[number].campaign(cluster.now)

@@ -45,7 +45,7 @@ def test_follower_knows_the_terms_of_log_entries_installed_together_with_a_snaps
     assert (solo.node.term_at(LogIndex(6)), solo.node.term_at(LogIndex(7))) == (None, 2)
 
 
-def test_leader_resumes_appends_once_the_follower_reaches_its_log_start() -> None:
+def test_leader_stops_sending_snapshots_once_the_follower_has_caught_up_to_the_leaders_log_start() -> None:
     """Checklist item 33. The reply that reports an installed snapshot may be lost. The reply to the next
     ``InstallSnapshot`` repeats it."""
     solo = Solo([1, 1, 1, 1], term=1, commit=4)

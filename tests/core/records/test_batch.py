@@ -61,7 +61,7 @@ def test_built_batch_passes_validation_and_round_trips(records: list[types_pb2.R
     assert decode_records(header_of(checked.header_bytes), checked.payload) == records
 
 
-def test_make_batch_fills_in_the_header() -> None:
+def test_building_a_batch_sets_count_size_crc_producer_and_timestamps_in_its_header() -> None:
     batch = three_records()
     assert batch.header == types_pb2.BatchHeader(
         count=3,
@@ -182,7 +182,7 @@ def test_invalid_batch_is_rejected_naming_the_field(edit: Edit, error: type[Raft
     assert caught.value.field == f"requests[2].batch.{field}"
 
 
-def test_highest_producer_sequence_is_accepted() -> None:
+def test_batch_validation_accepts_a_producer_sequence_just_below_the_int64_maximum() -> None:
     batch = three_records()
     batch.header.first_sequence = 2**63 - 4
     assert check_batch(batch, max_batch_bytes=MIB).first_sequence == 2**63 - 4

@@ -186,7 +186,9 @@ def test_the_broker_refuses_frames_that_need_a_dictionary() -> None:
 
 
 @CODECS
-def test_record_count_too_large_for_the_raw_size_is_rejected(codec: types_pb2.Codec.ValueType) -> None:
+def test_compressed_batch_claiming_more_records_than_fit_its_uncompressed_size_is_rejected(
+    codec: types_pb2.Codec.ValueType,
+) -> None:
     batch = make_batch([types_pb2.Record()] * 500, codec=codec)
     assert batch.header.codec == codec
     assert check_batch(batch, max_batch_bytes=MIB).count == 500

@@ -59,6 +59,6 @@ def test_too_many_records_or_headers_are_rejected_before_parsing(
         [Record(offset_delta=10, expires_at_ms=26)] * MOST,
     ],
 )
-def test_value_bytes_that_resemble_protobuf_tags_are_not_counted_as_elements(records: list[Record]) -> None:
+def test_batch_decoder_does_not_count_value_bytes_that_resemble_protobuf_tags_as_records(records: list[Record]) -> None:
     raw = types_pb2.RecordSet(records=records).SerializeToString()
     assert read(raw, len(records)) == records

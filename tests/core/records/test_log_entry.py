@@ -115,7 +115,7 @@ def test_log_entry_of_an_unknown_format_is_rejected_with_the_reason(position: in
         decode(resealed(position, value), None)
 
 
-def test_chain_hash_covers_all_earlier_entries() -> None:
+def test_log_entry_hash_chain_detects_a_change_in_the_preceding_entry() -> None:
     first = sealed()
     assert chain_follows(CHAIN_START, first)
     second = sealed(first.chain)

@@ -24,16 +24,16 @@ CASES = [(run, named) for run in RUNS for named in (NOTHING, range(100, 104), ra
 REPLACED = [(run, named) for run, named in CASES if permission_to_replace(run, named)]
 
 
-def test_lost_log_entry_test_cases_cover_every_recovery_outlook_and_replacement_reason():
+def test_lost_log_entry_test_inputs_cover_every_repair_status_and_every_reason_for_a_placeholder():
     assert set(map(prospect_of, RUNS)) == set(Prospect)
     assert {permission_to_replace(*case) for case in REPLACED} == set(Permission)
 
 
-def test_lost_log_entries_get_placeholders_only_after_all_of_them_were_applied():
+def test_unrecoverable_log_entries_are_replaced_by_placeholders_only_if_all_were_applied():
     assert {run.applied_index for run, _ in REPLACED} == {11}
 
 
-def test_lost_records_get_placeholders_only_if_all_offsets_are_given_up_and_no_copy_exists():
+def test_lost_records_become_placeholders_only_if_their_loss_is_confirmed_and_no_copy_exists():
     first = [(run, named) for run, named in REPLACED if run.readable and run.placeholders_elsewhere != set(INDEXES)]
     found = {
         (named, run.has_unreached_sources, run.has_unproved_copies, run.is_trimmed_elsewhere) for run, named in first

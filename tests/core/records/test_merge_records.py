@@ -30,7 +30,7 @@ RECORDS = st.lists(
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=5))
-def test_merged_produce_requests_equal_a_single_batch_of_the_same_records(
+def test_merging_produce_requests_gives_the_same_batch_as_building_one_from_all_their_records(
     requests: list[list[types_pb2.Record]],
 ) -> None:
     batch = merge_records([plain_records(records) for records in requests])

@@ -9,12 +9,12 @@ from tests.support.messages import message
 FIELD_99 = b"\x9a\x06\x01x"  # tag 99, length-delimited, one byte
 
 
-def test_strict_parser_accepts_a_known_message() -> None:
+def test_strict_protobuf_parser_accepts_a_message_with_only_known_fields() -> None:
     message = storage_pb2.PartitionCommand(trim=storage_pb2.TrimCommand(log_start_offset=7))
     assert parse_strictly(storage_pb2.PartitionCommand, message.SerializeToString()) == message
 
 
-def test_strict_parser_rejects_and_names_an_unknown_field() -> None:
+def test_strict_protobuf_parser_rejects_and_names_an_unknown_field() -> None:
     with pytest.raises(ValueError, match=message("not-known", body="field 99 of PartitionCommand")):
         parse_strictly(storage_pb2.PartitionCommand, FIELD_99)
 
@@ -28,6 +28,6 @@ def test_unknown_protobuf_field_is_found_in_nested_messages() -> None:
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"\x12\x7fx", b"\x0b"])
-def test_strict_parser_rejects_malformed_bytes(body: bytes) -> None:
+def test_strict_protobuf_parser_rejects_malformed_bytes(body: bytes) -> None:
     with pytest.raises(ValueError, match=message("are-not-valid", name="PartitionCommand")):
         parse_strictly(storage_pb2.PartitionCommand, body)

@@ -79,7 +79,7 @@ def test_end_txn_retry_is_fenced_after_another_producer_takes_over_the_transacti
         log.end(former, commit=commit)
 
 
-def test_epoch_bump_is_idempotent_until_another_producer_takes_over() -> None:
+def test_retried_producer_epoch_bump_is_idempotent_until_another_producer_takes_over_the_id() -> None:
     log = Log()
     first = log.begin()
     go_on = commands.TakeOver(60_000, ProducerId(0), first.producer_id, first.epoch)
@@ -107,7 +107,7 @@ def test_producer_that_missed_its_end_txn_response_can_bump_its_epoch_without_be
         log.end(first, commit=not commit)
 
 
-def test_next_transaction_waits_until_all_participants_have_the_outcome() -> None:
+def test_next_transaction_cannot_start_until_all_partitions_have_the_previous_ones_outcome() -> None:
     log = Log()
     first = log.enlist(log.begin())
     ended = log.end(first, commit=True)
@@ -203,7 +203,7 @@ def test_applying_a_transaction_coordinator_command_with_a_wrong_version_raises_
         Log().put(("billing", change), version=version)
 
 
-def test_only_an_idle_transactional_id_is_forgotten() -> None:
+def test_transactional_id_expires_only_if_it_has_no_open_transaction_and_was_not_used_since() -> None:
     log = Log()
     log.enlist(log.begin())
     log.put(("billing", commands.Forget(log.tick)))

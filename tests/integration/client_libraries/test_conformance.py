@@ -60,7 +60,7 @@ def test_each_client_library_passes_each_conformance_scenario(
 
 
 @pytest.mark.parametrize(("examples", "file"), [("go_examples", "orders"), ("typescript_examples", "orders.js")])
-def test_order_example_of_each_client_passes_a_leader_kill_chaos_run_on_a_secured_cluster(
+def test_each_client_librarys_example_app_passes_a_leader_kill_chaos_run_on_a_secured_cluster(
     examples: str, file: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     application = str(request.getfixturevalue(examples) / file)

@@ -68,12 +68,16 @@ async def check_examples(secured: Secured, producer: list[str], worker: list[str
     assert (sum(partition.committed or 0 for partition in group.partitions), len(group.members)) == (1, 0)
 
 
-async def test_the_go_examples_send_pack_and_bill_an_order(go_examples: Path, secured: Secured) -> None:
+async def test_go_client_example_programs_produce_and_process_an_order_on_a_secured_cluster(
+    go_examples: Path, secured: Secured
+) -> None:
     await check_examples(secured, *([str(go_examples / name)] for name in ("producer", "worker", "member")))
     assert await output_of(go_examples / "examples", env=secured.environment) == "packed a book\n"
 
 
-async def test_the_node_examples_send_pack_and_bill_an_order(node_examples: Path, secured: Secured) -> None:
+async def test_nodejs_client_example_programs_produce_and_process_an_order(
+    node_examples: Path, secured: Secured
+) -> None:
     node = tool("node")
     await check_examples(
         secured, *([node, str(node_examples / f"{name}.js")] for name in ("producer", "queue", "group"))

@@ -47,7 +47,7 @@ def test_helm_upgrade_with_an_invalid_value_fails_without_changing_pods(release:
     assert (release.plane.get("configmap", "raftmq")["data"], release.pod_ids()) == before
 
 
-def test_scaling_moves_partitions_and_restarts_no_node(release: Release) -> None:
+def test_helm_scaling_up_and_down_moves_replicas_without_restarting_existing_pods(release: Release) -> None:
     before = release.pod_ids()
 
     def scale_down() -> None:
@@ -83,7 +83,7 @@ def test_helm_refuses_to_scale_down_while_the_nodes_are_stopped(plane: ControlPl
     assert len(stopped.claims()) == 4
 
 
-def test_volumes_grow_without_a_restart(release: Release) -> None:
+def test_helm_upgrade_enlarges_persistent_volumes_without_restarting_pods(release: Release) -> None:
     before = release.pod_ids()
     release.upgrade("persistence.size=200Gi")
     assert list(release.claims().values()) == ["200Gi"] * 3

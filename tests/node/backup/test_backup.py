@@ -69,7 +69,7 @@ async def test_backup_omits_records_produced_while_it_runs_and_still_passes_veri
     assert [partition.next_offset for partition in verdict.partitions] == [1]
 
 
-async def test_a_log_that_is_trimmed_during_the_backup_is_copied_again(tmp_path: Path) -> None:
+async def test_backup_copies_a_partition_again_if_retention_trims_its_log_mid_backup(tmp_path: Path) -> None:
     source = running()
     for _ in range(30):
         produce(source, bytes(1_000))
@@ -139,7 +139,7 @@ class Moving(Running):
         return super().read_state(group_id, min_index, node_id)
 
 
-async def test_a_backup_follows_a_partition_whose_replicas_have_all_moved(tmp_path: Path, monkeypatch) -> None:
+async def test_backup_reads_a_partition_from_its_new_replicas_if_all_of_them_moved(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("raftmq.node.backup.job.STATE_PAUSE_S", 0)
     source = Moving(running())
     produce(source, b"moved")

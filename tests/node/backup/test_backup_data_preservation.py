@@ -52,7 +52,7 @@ async def test_backup_expiry_keeps_a_damaged_old_backup_if_the_newer_one_lacks_r
     ("first", "last", "holds"),
     [(1, 9, False), (1, 10, True), (20, 39, False), (20, 40, True), (19, 39, True), (50, 60, True), (51, 60, False)],
 )
-def test_restore_point_can_supply_a_lost_log_range_only_if_it_has_no_gap_there(
+def test_backup_can_repair_a_lost_log_range_only_if_it_holds_at_least_one_of_its_entries(
     first: int, last: int, holds: bool
 ) -> None:
     chain = Chain(Mock(), groups={1: StoredGroup(first_index=10, last_index=50)}, lost={1: (gap(20, 29), gap(30, 39))})
@@ -60,7 +60,7 @@ def test_restore_point_can_supply_a_lost_log_range_only_if_it_has_no_gap_there(
 
 
 @pytest.mark.parametrize("source", ["directory", "bucket"])
-async def test_restore_of_one_topic_commits_a_transaction_whose_marker_is_in_an_excluded_topic(
+async def test_restore_of_one_topic_commits_a_transaction_whose_commit_marker_is_only_in_another_topic(
     bucket: Bucket, monkeypatch, source: str
 ) -> None:
     monkeypatch.setattr("raftmq.node.backup.job._has_all_coordinators", lambda _: False)

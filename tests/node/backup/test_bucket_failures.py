@@ -61,7 +61,9 @@ async def test_diverged_clusters_sharing_a_bucket_do_not_expire_each_others_back
         assert (await bucket.payloads(point)).count(value) == 3
 
 
-async def test_backup_expiry_keeps_the_backup_before_a_damaged_one_until_a_new_full_backup(bucket: Bucket) -> None:
+async def test_backup_retention_keeps_the_last_intact_backup_until_a_damaged_newer_one_is_replaced(
+    bucket: Bucket,
+) -> None:
     source, objects = running(), bucket.store.objects
     produce(source, Random(1).randbytes(2_000))
     old = await bucket.take(bucket.process(source))
@@ -137,7 +139,7 @@ async def test_incremental_backup_lists_a_bounded_number_of_objects_however_many
     assert len(listed) < 15 * 100
 
 
-async def test_removing_one_row_of_replica_state_adds_at_most_one_block_to_the_next_backup(bucket: Bucket) -> None:
+async def test_next_incremental_backup_uploads_at_most_one_block_after_one_state_row_is_removed(bucket: Bucket) -> None:
     rows = [(StateKind.QUEUE_HELD, number.to_bytes(8), Random(number).randbytes(1_000)) for number in range(1_000)]
     writer, frames = PointWriter(Chain(ChainObjects(bucket.store, "chain", None)), "point"), []
     for kept in (rows, rows[1:]):

@@ -22,9 +22,7 @@ KEY = Key(bytes(32))
 
 
 @given(st.sampled_from(KEYS), st.integers(0, 100), st.text("0123456789./TZ-a\n", max_size=3))
-def test_mutated_restore_point_object_name_is_ignored_or_parses_back_to_the_same_name(
-    valid: str, at: int, text: str
-) -> None:
+def test_fuzzed_backup_object_key_is_ignored_or_round_trips_through_the_parser(valid: str, at: int, text: str) -> None:
     key = valid[:at] + text + valid[at + len(text) :]
     for point in layout.points_in([key]):
         assert point.key == key

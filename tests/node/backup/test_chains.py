@@ -231,7 +231,7 @@ def point(minute: int, chain_minute: int = 0, cluster: str = "a", *, minutes: in
     return Point(f"chains/{cluster}/{chain}", name, minutes * MINUTE_MS, complete)
 
 
-def test_backup_chain_expires_only_once_a_later_complete_point_is_old_enough() -> None:
+def test_backup_chain_is_deleted_only_once_a_newer_chains_complete_restore_point_is_old_enough() -> None:
     points = [point(0), point(1), point(2, 2, complete=False), point(3, 2, minutes=1)]
     keys = [one.key for one in points]
     assert [len(expired_chains(keys, NOW_MS + minute * MINUTE_MS)) for minute in range(6)] == [0, 0, 0, 0, 1, 1]
@@ -247,7 +247,7 @@ def test_restore_by_time_picks_the_newest_point_that_ended_by_then() -> None:
 
 
 @pytest.mark.parametrize("newest", [point(1, complete=False), point(1, 1, "b")], ids=["incomplete", "other cluster"])
-def test_restore_needs_a_point_id_if_the_newest_is_incomplete_or_from_another_cluster(newest: Point) -> None:
+def test_restore_needs_an_explicit_restore_point_if_the_newest_is_incomplete_or_another_clusters(newest: Point) -> None:
     with pytest.raises(AmbiguousPoint) as caught:
         choose([point(0), newest])
     assert caught.value.choices == (point(0), newest)

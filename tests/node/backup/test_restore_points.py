@@ -53,7 +53,7 @@ async def test_incremental_backup_does_not_read_an_unchanged_partition(bucket: B
 
 
 @pytest.mark.parametrize("later", [[], [b"second"], [b"second", b"third"]], ids=["shorter", "as long", "longer"])
-async def test_incremental_backup_of_a_log_that_diverged_has_the_new_records_and_not_the_lost(
+async def test_backup_after_a_log_diverged_has_the_new_records_and_not_the_discarded_ones(
     bucket: Bucket, later: list[bytes]
 ) -> None:
     """After a recovery from a lost quorum, the cluster has the same id but other entries."""
@@ -118,7 +118,7 @@ async def test_deleted_topic_is_only_in_earlier_restore_points(bucket: Bucket) -
     assert b"old" in await bucket.payloads(before)
 
 
-async def test_unreadable_partition_makes_a_restore_point_incomplete_until_the_next(
+async def test_backup_is_marked_incomplete_while_a_partition_is_unreadable_and_the_next_one_catches_up(
     bucket: Bucket, monkeypatch
 ) -> None:
     disable_backup_retries(monkeypatch)

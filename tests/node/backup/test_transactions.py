@@ -115,7 +115,7 @@ async def test_restore_commits_a_decided_transaction_that_has_no_markers_yet(tmp
     assert f'"format": {CUT_FORMAT}' in (tmp_path / MANIFEST).read_text()
 
 
-async def test_backup_with_a_transaction_also_has_the_earlier_one_that_produced_its_input(tmp_path: Path) -> None:
+async def test_backup_that_includes_a_transaction_also_includes_the_one_that_produced_its_input(tmp_path: Path) -> None:
     cluster = Interrupted()
     first, second = cluster.take_over("b"), cluster.take_over("a")
 
@@ -134,7 +134,7 @@ async def test_backup_with_a_transaction_also_has_the_earlier_one_that_produced_
     assert RestoredCluster(tmp_path, cluster).effects == {"input", "output", "offset of readers"}
 
 
-async def test_backup_has_the_copy_of_a_dead_letter_that_was_routed_while_it_ran(tmp_path: Path) -> None:
+async def test_backup_includes_a_message_that_is_moved_to_a_dead_letter_topic_mid_backup(tmp_path: Path) -> None:
     cluster = Interrupted()
     cluster.metadata.add(QueueGroupSet(QUEUE, 2, "work", QueueSettings(dead_letter_topic="ledger")))
     row = cluster.take_over("a")
@@ -170,7 +170,9 @@ async def test_backup_includes_a_topic_created_and_written_by_a_concurrent_trans
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
-async def test_restore_fences_a_transactional_producer_that_keeps_its_epoch(tmp_path: Path, is_finished: bool) -> None:
+async def test_restore_fences_a_transactional_producer_that_uses_one_epoch_for_all_its_transactions(
+    tmp_path: Path, is_finished: bool
+) -> None:
     cluster = TransactingCluster()
     old = cluster.take_over("a")
     write_everywhere(cluster, "a", old)
@@ -185,7 +187,7 @@ async def test_restore_fences_a_transactional_producer_that_keeps_its_epoch(tmp_
     assert not new.transactions["a"].is_of(old.producer_id, old.epoch)
 
 
-async def test_backup_check_detects_a_damaged_tail_file(tmp_path: Path) -> None:
+async def test_backup_verification_detects_a_truncated_log_tail_file(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     cluster.clients = [cluster.client("a", keeps_epoch=False)]
     tail, *_ = (await back_up(cluster, tmp_path)).tails
@@ -230,7 +232,7 @@ async def test_offline_backup_of_an_in_sync_disk_has_all_committed_transactions(
 
 
 @pytest.mark.usefixtures("without_cut")
-async def test_restore_finds_a_commit_after_the_producers_next_transaction_aborted(tmp_path: Path) -> None:
+async def test_restore_keeps_a_committed_transaction_though_the_producers_next_one_was_aborted(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
     write_everywhere(cluster, "a", row)

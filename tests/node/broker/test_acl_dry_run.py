@@ -56,7 +56,7 @@ def test_acl_dry_run_ignores_administrators_and_public_calls() -> None:
     assert dry_run.missing == [Rule("billing", Resource.CLUSTER, "*", ALTER)]
 
 
-def test_acl_dry_run_findings_are_bounded_and_expire() -> None:
+def test_acl_dry_run_remembers_a_bounded_number_of_would_be_denials_and_expires_them() -> None:
     dry_run = DryRunRecorder()
     for number in range(2 * MISSING_MAX):
         dry_run.look("Admin.DescribeTopic", admin_pb2.DescribeTopicRequest(name=f"t{number}"))

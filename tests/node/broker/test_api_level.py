@@ -42,7 +42,7 @@ LEVELS = {
 """What each level brought. Rows of levels that were released stay as they are."""
 
 
-def test_every_grpc_method_belongs_to_exactly_one_api_level() -> None:
+def test_every_grpc_method_is_listed_under_exactly_one_api_version() -> None:
     brought = [
         f"{service}.{method}"
         for row in LEVELS.values()
@@ -53,7 +53,7 @@ def test_every_grpc_method_belongs_to_exactly_one_api_level() -> None:
     assert set(brought) == {f"{service.name}.{method.name}" for service in services() for method in service.methods}
 
 
-def test_grpc_api_level_constant_is_the_highest_level_and_the_readme_lists_every_level() -> None:
+def test_grpc_api_version_constant_is_the_latest_version_and_the_readme_lists_every_version() -> None:
     assert max(LEVELS) == API_LEVEL
     listed = re.findall(r"^\| (\d+) \|", (ROOT / "proto/README.md").read_text(), re.MULTILINE)
     assert [int(level) for level in listed] == sorted(LEVELS)

@@ -269,7 +269,7 @@ async def tls_listener_without_client_certificates(authority: Authority) -> Asyn
             await server.stop(0)
 
 
-async def test_certificate_login_works_without_a_tls_client_certificate_request(
+async def test_client_logs_in_with_its_certificate_even_if_the_tls_handshake_does_not_request_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority = Authority.create("test")

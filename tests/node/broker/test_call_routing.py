@@ -26,7 +26,9 @@ def test_call_is_routed_to_the_leader_on_another_node() -> None:
 
 
 @pytest.mark.parametrize(("no_forward", "forwarded"), [(True, False), (False, True), (True, True)])
-def test_forwarded_or_no_forward_call_fails_with_not_leader(no_forward: bool, forwarded: bool) -> None:
+def test_non_leader_fails_a_call_with_not_leader_if_it_was_already_forwarded_or_forbids_forwarding(
+    no_forward: bool, forwarded: bool
+) -> None:
     with pytest.raises(NotLeader) as refused:
         route(ME, leader=(OTHER, Term(3)), no_forward=no_forward, forwarded=forwarded)
     assert refused.value.outcome is Outcome.NOT_APPLIED
@@ -59,6 +61,8 @@ def test_routing_fails_with_no_leader_if_no_other_node_leads(
         (DeadlineExceeded("x"), False, False),
     ],
 )
-def test_call_is_rerouted_only_if_it_cannot_be_applied_twice(error: RaftmqError, write: bool, read: bool) -> None:
+def test_failed_call_is_resent_to_another_leader_only_if_it_cannot_be_applied_twice(
+    error: RaftmqError, write: bool, read: bool
+) -> None:
     assert may_route_again(error, reads=False) is write
     assert may_route_again(error, reads=True) is read

@@ -109,7 +109,7 @@ async def test_leader_reports_its_replica_state_and_follower_lag(world: World) -
     )
 
 
-async def test_follower_reports_the_leaders_chain_hash_and_no_peer_lag(world: World) -> None:
+async def test_follower_reports_the_same_log_hash_as_its_leader_and_no_lag_of_other_replicas(world: World) -> None:
     [leader], [follower] = await states(world, 1), await states(world, 2)
     assert (follower.chain_hash, follower.chain_index) == (leader.chain_hash, leader.chain_index)
     assert (follower.role, follower.leader_node_id, list(follower.in_sync), dict(follower.lag)) == (
@@ -117,7 +117,7 @@ async def test_follower_reports_the_leaders_chain_hash_and_no_peer_lag(world: Wo
     )  # fmt: skip
 
 
-async def test_chain_hash_at_an_index_is_the_same_from_memory_and_disk(world: World) -> None:
+async def test_cumulative_log_hash_at_an_index_is_the_same_from_memory_and_from_disk(world: World) -> None:
     group = world.group(1)
     last = group.node.last_index
     held = [(await states(world, 1, at=index))[0] for index in range(1, last + 1)]
@@ -135,7 +135,7 @@ async def test_replica_state_query_past_the_log_end_returns_the_log_hash_at_the_
     assert state.chain_hash == world.group(2).end_chain
 
 
-async def test_empty_log_has_a_zero_chain_hash() -> None:
+async def test_replica_with_an_empty_log_reports_a_log_hash_of_zero() -> None:
     world = World().create_group()
     [state] = await states(world, 3)
     assert (state.chain_index, state.chain_hash) == (0, bytes(8))
@@ -258,7 +258,9 @@ async def test_cluster_version_lists_the_nodes_that_block_an_upgrade(node: Node)
     assert protobuf_conversion.cluster(answer).version is None
 
 
-async def test_describe_cluster_shows_a_deferred_version_upgrade_and_raising_it_ends_the_hold(node: Node) -> None:
+async def test_describe_cluster_shows_a_postponed_cluster_version_upgrade_until_an_operator_raises_it(
+    node: Node,
+) -> None:
     node.cluster.upgrade.held = Hold(7, 90_000)
     answer = await node.operators.DescribeCluster(cluster_pb2.DescribeClusterRequest())
     version = protobuf_conversion.cluster(answer).version

@@ -65,7 +65,9 @@ async def test_one_keyless_record_fails_the_whole_produce_to_a_compacted_topic(n
 
 
 @pytest.mark.parametrize("policy", ["delete", "compact_delete"])
-async def test_delete_and_compact_delete_topics_accept_keyless_records(node: Node, policy: CleanupPolicy) -> None:
+async def test_topics_with_the_delete_or_compact_delete_cleanup_policy_accept_keyless_records(
+    node: Node, policy: CleanupPolicy
+) -> None:
     set_cleanup_policy(node, policy)
     assert (await node.broker.Produce(produce([KEYLESS], None))).receipt.count == 1
 

@@ -122,7 +122,7 @@ async def test_dead_letter_copy_has_origin_and_reason_headers() -> None:
     assert [(list(op.offsets), op.remove) for op in node.ops] == [([0], True)]
 
 
-async def test_dead_letter_copy_is_signed_by_the_broker_and_replaces_a_forged_path_header() -> None:
+async def test_broker_signs_a_forwarded_dead_letter_and_overwrites_a_forged_dead_letter_path_header() -> None:
     forged = types_pb2.Record(headers=[{"name": "raftmq-dead-letter-path", "value": b"letters"}])
     node = Node([letter(0, record=forged, reason="EXPIRED", append_time_ms=5)])
     node.image.users = Users(secret=b"secret", seals_since_ms=5)
@@ -174,7 +174,7 @@ async def test_dead_letters_reach_their_topic_in_key_order_if_the_queue_is_order
     assert [request.records[0].value for request in node.requests] == arrived
 
 
-async def test_dead_letter_copy_keeps_its_message_id_on_retry_but_not_if_dead_lettered_again() -> None:
+async def test_forwarded_dead_letter_keeps_its_dedup_id_on_retry_and_gets_a_new_one_if_it_fails_again() -> None:
     node = Node([letter(0)])
     for again in ([letter(0)], [letter(0, parked_tick=78)], []):
         await node.look()
@@ -183,7 +183,7 @@ async def test_dead_letter_copy_keeps_its_message_id_on_retry_but_not_if_dead_le
     assert first == repeated != parked_again
 
 
-async def test_dead_letter_copy_confirmation_omits_timestamps_at_an_older_cluster_version() -> None:
+async def test_marking_dead_letters_as_forwarded_omits_their_timestamps_at_an_older_cluster_version() -> None:
     node = Node([letter(0), letter(1, parked_tick=78)])
     await node.look()
     node.image.cluster_version = PARKINGS_NAMED - 1
@@ -193,7 +193,7 @@ async def test_dead_letter_copy_confirmation_omits_timestamps_at_an_older_cluste
     assert told == [([0, 1], [77, 78]), ([2], [])]
 
 
-async def test_dead_letter_copy_is_clamped_to_the_record_limits() -> None:
+async def test_forwarded_dead_letter_has_its_timestamps_priority_and_headers_clamped_to_valid_ranges() -> None:
     wild = types_pb2.Record(timestamp_ms=-1, priority=300, deliver_at_ms=-1, expires_at_ms=-1)
     wild.headers.add(value=b"without a name")
     wild.headers.add(name="large", value=bytes(1 << 17))
@@ -282,7 +282,7 @@ async def test_large_dead_letter_is_compressed_and_partitioned_by_key() -> None:
     assert (len(copy.value), len(copy.headers)) == (100_000, 8)
 
 
-async def test_enabling_dead_letter_removal_deletes_already_copied_ones_without_a_new_copy() -> None:
+async def test_enabling_remove_after_forwarding_deletes_forwarded_dead_letters_without_resending_them() -> None:
     node = Node([], remove=True)
     node.copied_before = [letter(3, parked_tick=7), letter(4, parked_tick=8)]
     node.image.cluster_version = PARKINGS_NAMED - 1
@@ -366,7 +366,7 @@ async def test_dead_letter_cycle_is_broken_unless_a_worker_rejected_the_message(
     assert [one.offset for one in node.parked] == [0, 1]
 
 
-async def test_expired_messages_are_copied_to_the_dead_letter_topic_in_the_same_batches_on_retry() -> None:
+async def test_retried_dead_letter_forwarding_resends_identical_batches_of_expired_messages() -> None:
     parked = [letter(offset, reason="EXPIRED", parked_tick=offset // 6) for offset in range(8)]
     node = Node(parked)
     add_dead_letter_topic(node, 10_000, partitions=8)
@@ -380,7 +380,7 @@ async def test_expired_messages_are_copied_to_the_dead_letter_topic_in_the_same_
     assert node.requests == first[1:]
 
 
-async def test_dead_letter_callback_replaces_the_exchange_and_only_accepted_ones_are_removed() -> None:
+async def test_custom_dead_letter_handler_overrides_the_exchange_and_messages_it_refuses_stay_queued() -> None:
     node = Node([letter(0), letter(1), letter(2)], remove=True, dead_letter_exchange="dead")
     offered: list[DeadLetter] = []
 

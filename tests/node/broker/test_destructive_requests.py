@@ -91,7 +91,7 @@ def is_allowed(authorizer: Authorizer, method: str, request: Any) -> bool:
         ("nothing", "retention=1s", True),  # the method says that there is no such topic
     ],
 )
-def test_operator_cannot_alter_a_topic_to_retain_fewer_records(
+def test_operator_role_is_denied_topic_settings_that_would_retain_fewer_records(
     authorizer: Authorizer, topic: str, words: str, allowed: bool
 ) -> None:
     request = admin_pb2.AlterTopicRequest(name=topic)

@@ -218,7 +218,7 @@ async def test_unroutable_publish_fails_only_if_mandatory(node: Node, mandatory:
     assert node.host.produced == []
 
 
-async def test_trace_route_lists_every_step_and_appends_nothing(node: Node) -> None:
+async def test_exchange_route_trace_lists_each_exchange_and_binding_passed_and_publishes_nothing(node: Node) -> None:
     set_up_exchanges(node)
     await declare(node, "in", exchanges_pb2.EXCHANGE_KIND_DIRECT, alternate_exchange="events")
     answer = await node.exchanges.TraceRoute(exchanges_pb2.TraceRouteRequest(exchange="in", routing_key="a.b"))

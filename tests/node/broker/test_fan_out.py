@@ -31,7 +31,7 @@ def answers(given: Answers[int, int]) -> Answers[int, int]:
     return given
 
 
-async def test_fan_out_returns_responses_in_request_order() -> None:
+async def test_scatter_gather_returns_responses_in_request_order() -> None:
     assert await fan_out([3, 1, 2], double, complete) == [6, 2, 4]
     assert await fan_out([], double, complete) == []
     [(request, error), other] = await fan_out([-2, 1], double, partial)
@@ -53,13 +53,15 @@ async def test_scatter_gather_cancels_pending_requests_once_a_response_meets_its
 @pytest.mark.parametrize(
     ("requests", "outcome"), [([-2, -3], Outcome.NOT_APPLIED), ([-1, -1], Outcome.UNKNOWN), ([-2, -1], Outcome.UNKNOWN)]
 )
-async def test_failed_fan_out_has_an_unknown_outcome_if_any_request_has(requests: list[int], outcome: Outcome) -> None:
+async def test_failed_scatter_gather_has_an_unknown_outcome_if_any_of_its_requests_has_one(
+    requests: list[int], outcome: Outcome
+) -> None:
     with pytest.raises(Unavailable) as caught:
         await fan_out(requests, double, partial)
     assert caught.value.outcome is outcome
 
 
-async def test_rejection_in_the_dispatcher_applies_to_unary_forwarded_and_streaming_calls(
+async def test_request_check_in_the_rpc_dispatcher_rejects_unary_forwarded_and_streaming_calls_alike(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A rejection there applies to unary, forwarded, streamed and internal requests alike."""

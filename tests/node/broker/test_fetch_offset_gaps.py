@@ -71,7 +71,9 @@ async def test_fetch_for_kafka_fills_offset_gaps_with_control_batches(node: Node
 
 
 @pytest.mark.parametrize("more", [{}, {"kafka_batches": True, "with_aborted": True}])
-async def test_other_fetches_return_no_filler_batches_for_offset_gaps(node: Node, more: dict[str, bool]) -> None:
+async def test_non_kafka_fetch_or_fetch_with_aborted_records_gets_no_filler_batches_for_offset_gaps(
+    node: Node, more: dict[str, bool]
+) -> None:
     stub_fetch(node, ROWS, 20)
     answer = await node.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=0, offset=2, **more))
     assert [stored.base_offset for stored in answer.batches] == [2, 13, 16]

@@ -172,7 +172,7 @@ async def test_forwarded_fetch_is_retried_after_an_unknown_outcome(pair: Pair) -
     assert len(first.hops) == 2
 
 
-async def test_failed_fetch_always_has_the_outcome_not_applied(pair: Pair) -> None:
+async def test_failed_forwarded_fetch_is_reported_as_not_applied_even_after_a_timeout(pair: Pair) -> None:
     first, second = pair
     second.host.errors = [DeadlineExceeded("late", outcome=Outcome.UNKNOWN)]
     error = await rejection(first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0)))
@@ -266,7 +266,7 @@ async def forwarding_error(error: BaseException) -> RaftmqError:
     return caught.value
 
 
-async def test_refused_connection_gives_the_outcome_not_applied() -> None:
+async def test_forwarded_call_whose_connection_is_refused_fails_as_unavailable_and_not_applied() -> None:
     error = await forwarding_error(ConnectionRefusedError("refused"))
     assert (type(error), error.outcome) == (Unavailable, Outcome.NOT_APPLIED)
 

@@ -125,7 +125,9 @@ async def test_forwarded_internal_error_reveals_only_its_error_id(node: Node) ->
     assert "inside" not in caught.value.message
 
 
-async def test_hanging_leader_times_out_before_the_forwarding_node_does(node: Node, clock: LoopClock) -> None:
+async def test_call_forwarded_to_a_hung_leader_times_out_on_the_leader_before_the_forwarding_node(
+    node: Node, clock: LoopClock
+) -> None:
     node.host.on_stuck = partial(clock.advance, 60)
     node.host.stuck = True
     counts = CallCounts()
@@ -136,7 +138,9 @@ async def test_hanging_leader_times_out_before_the_forwarding_node_does(node: No
     assert counts.snapshot()[FORWARD, "DEADLINE_EXCEEDED"] == 1
 
 
-async def test_forwarding_to_a_node_without_an_address_is_not_applied(node: Node) -> None:
+async def test_call_forwarded_to_a_node_without_a_known_address_fails_as_unavailable_and_not_applied(
+    node: Node,
+) -> None:
     async with forwarder_to(node.calls, CallCounts()) as forwarder:
         with pytest.raises(Unavailable) as caught:
             await forwarder(NodeId(3), PRODUCE, produce(), 1_000, ANONYMOUS)

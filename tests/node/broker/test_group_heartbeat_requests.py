@@ -25,7 +25,7 @@ def test_consumer_heartbeat_resolves_owned_partitions_by_topic_id_or_else_by_top
     expect_known(request, IDS)
 
 
-def test_heartbeat_ignores_owned_partitions_of_a_deleted_topic() -> None:
+def test_consumer_heartbeat_ignores_owned_partitions_of_a_deleted_topic() -> None:
     request = heartbeat(groups_pb2.TopicPartitions(topic="gone", partitions=[0]))
     assert beat_of(request, IDS).owned == frozenset()
 

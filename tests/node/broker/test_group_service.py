@@ -39,7 +39,7 @@ async def test_first_member_of_a_new_consumer_group_gets_all_partitions_and_the_
     assert [(group.group, group.members, list(group.topics)) for group in listed.groups] == [("g", 1, ["orders"])]
 
 
-async def test_offset_commit_is_validated_per_partition_and_per_member(node: Node) -> None:
+async def test_offset_commit_rejects_unknown_partitions_individually_and_non_members_entirely(node: Node) -> None:
     lead(node)
     await join(node)
     answer = await node.groups.CommitOffsets(
@@ -97,7 +97,9 @@ async def test_offsets_can_be_deleted_only_for_a_topic_that_no_member_reads(node
     assert await committed(node) == {(SINGLE.name, 0): 7}
 
 
-async def test_offset_reset_stores_its_metadata_with_each_offset(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consumer_group_offset_reset_stores_the_given_metadata_string_with_the_offset(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lead(node)
     topic = groups_pb2.TopicPartitions(topic="orders", partitions=[0])
     reset = groups_pb2.ResetOffsetsRequest(group="g", topic=topic, earliest=True, metadata="by ann")

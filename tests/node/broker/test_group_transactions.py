@@ -64,7 +64,7 @@ async def test_transactional_offsets_take_effect_when_the_transaction_commits(
     assert await committed(node) == {("orders", 0): 5}
 
 
-async def test_offset_fetch_waits_only_for_partitions_with_pending_offsets(
+async def test_offset_fetch_waits_only_for_partitions_with_offsets_in_an_open_transaction(
     node: Node, transactions: FakeTransactions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await join(node)
@@ -105,7 +105,7 @@ async def test_offset_commit_that_races_with_the_transaction_end_is_fenced(
     assert not (await fetched(node)).offsets
 
 
-async def test_transactional_offset_commit_adds_the_group_to_the_transaction_again_on_a_new_term(
+async def test_transactional_offset_commit_is_retried_in_full_if_the_coordinators_raft_term_changes(
     node: Node, transactions: FakeTransactions
 ) -> None:
     await join(node)
@@ -121,7 +121,9 @@ async def test_transactional_offset_commit_adds_the_group_to_the_transaction_aga
     assert len(transactions.enlisted) == 2, "the call was repeated as a whole"
 
 
-async def test_invalid_offset_commit_does_not_enlist_the_group(node: Node, transactions: FakeTransactions) -> None:
+async def test_invalid_transactional_offset_commit_does_not_add_the_group_to_the_transaction(
+    node: Node, transactions: FakeTransactions
+) -> None:
     await join(node)
     outsider = commit(("orders", 0, 5), member_id="b", member_epoch=1, transaction=transaction())
     assert isinstance(await rejection(node.groups.CommitOffsets(outsider)), UnknownMember)
@@ -132,7 +134,7 @@ async def test_invalid_offset_commit_does_not_enlist_the_group(node: Node, trans
     assert not transactions.enlisted
 
 
-async def test_poll_skips_a_partition_until_its_pending_offsets_are_resolved(
+async def test_consumer_poll_skips_a_partition_while_its_offset_commit_is_in_an_open_transaction(
     node: Node, transactions: FakeTransactions
 ) -> None:
     """Otherwise the previous member's work would be repeated. The other partitions do not wait."""

@@ -228,7 +228,7 @@ async def test_rejected_request_is_freed_without_garbage_collection(node: Node) 
         gc.enable()
 
 
-def test_reported_error_keeps_no_reference_to_its_request() -> None:
+def test_error_sent_to_a_grpc_client_does_not_keep_its_request_in_memory() -> None:
     """This holds even if the frame that caught the error is part of its traceback."""
 
     class Request:

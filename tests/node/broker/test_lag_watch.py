@@ -31,7 +31,7 @@ async def test_lag_metrics_skip_a_leaderless_partition_without_waiting(
     assert [(group, partition) for group, _, partition, _ in watch.known] == [("a", 1), ("a", 2), ("b", 1), ("b", 2)]
 
 
-async def test_idle_consumer_groups_need_no_extra_calls_for_lag_metrics(
+async def test_lag_metrics_look_up_record_timestamps_only_once_for_idle_consumer_groups(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lead(node)

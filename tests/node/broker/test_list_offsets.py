@@ -103,7 +103,7 @@ def at(seconds: int, nanos: int = 0) -> broker_pb2.ListOffsetsRequest:
     return request
 
 
-async def test_offsets_by_time_come_from_every_leader(pair: Pair) -> None:
+async def test_list_offsets_by_timestamp_combines_the_results_of_all_partition_leaders(pair: Pair) -> None:
     """The fakes append every record at 1,700,000,000,000 ms."""
     first, second = pair
     for partition in (0, 1):

@@ -42,7 +42,7 @@ def test_lease_of_a_single_message_can_be_extended_or_shortened(queues: Queues) 
     assert queues.counts().done == 1
 
 
-def test_message_whose_lease_was_extended_alone_is_acked_only_with_its_original_token(queues: Queues) -> None:
+def test_extending_the_lease_of_a_single_message_does_not_create_a_second_valid_ack_token(queues: Queues) -> None:
     """With two, batches that acknowledge it could be in flight side by side, and the second would halt the replicas."""
     queues.declare()
     queues.send(0, 1)
@@ -56,7 +56,9 @@ def test_message_whose_lease_was_extended_alone_is_acked_only_with_its_original_
 
 
 @pytest.mark.parametrize("late_acks", [False, True])
-def test_late_ack_succeeds_if_enabled_and_the_message_is_not_redelivered(queues: Queues, late_acks: bool) -> None:
+def test_ack_after_lease_expiry_succeeds_only_if_enabled_and_the_message_was_not_redelivered(
+    queues: Queues, late_acks: bool
+) -> None:
     queues.declare(late_acks=late_acks, lease_ms=1_000)
     queues.send(0, 1)
     tokens = [message.token for message in queues.take()]
@@ -82,7 +84,7 @@ def test_key_ordered_queue_delivers_no_more_of_a_key_while_any_of_its_messages_i
     assert values(queues.take(key_run_max=10)) == [1, 2, 3, 4]
 
 
-def test_receive_with_the_fill_option_combines_messages_of_all_partitions_the_node_leads(queues: Queues) -> None:
+def test_queue_receive_can_fill_its_batch_from_all_partitions_that_the_node_leads(queues: Queues) -> None:
     topic = queues.create_topic("wide", partitions=9)
     queues.declare("wide")
     here = [one.partition for one in topic.partitions if queues.leader(one.group) == queues.lead]

@@ -15,7 +15,7 @@ from tests.node.broker.cluster import FACTS, LEADER_WAIT_S, ORDERS, SINGLE, Node
 from tests.node.broker.fakes import CLUSTER_ID, image_of, topic_record
 
 
-async def test_metadata_names_nodes_topics_and_leaders(node: Node) -> None:
+async def test_get_metadata_lists_nodes_topics_and_partition_leaders(node: Node) -> None:
     answer = await node.broker.GetMetadata(broker_pb2.GetMetadataRequest())
     assert answer.header.cluster_id == CLUSTER_ID
     assert (answer.controller_node_id, answer.metadata_version) == (1, 41)
@@ -43,7 +43,7 @@ async def test_metadata_request_omits_unknown_topics(node: Node, asked: list[str
     assert [topic.name for topic in answer.topics] == told
 
 
-async def test_topics_are_listed_and_described(node: Node) -> None:
+async def test_list_topics_returns_all_topics_and_describe_topic_returns_the_same_details(node: Node) -> None:
     listed = await node.admin.ListTopics(admin_pb2.ListTopicsRequest())
     described = await node.admin.DescribeTopic(admin_pb2.DescribeTopicRequest(name="single"))
     assert [topic.name for topic in listed.topics] == ["orders", "single"]

@@ -15,7 +15,9 @@ from tests.node.broker.cluster import Node, rejection
 
 @pytest.mark.parametrize("method", [rpc_methods.FETCH, rpc_methods.SUBSCRIBE], ids=repr)
 @pytest.mark.parametrize("count", [0, 2])
-async def test_method_table_rejects_a_missing_or_duplicate_handler(node: Node, method: AnyRpc, count: int) -> None:
+async def test_grpc_dispatch_table_rejects_a_missing_or_duplicate_handler(
+    node: Node, method: AnyRpc, count: int
+) -> None:
     entries = {**node.calls.methods, **node.calls.streams}
     assert build_table(entries.values()) == (node.calls.methods, node.calls.streams)
     entry = entries.pop(method.path)

@@ -29,7 +29,7 @@ def queues() -> Iterator[Queues]:
         yield cluster
 
 
-def test_move_back_returns_dead_letters_to_their_source_queue_and_skips_other_messages(queues: Queues) -> None:
+def test_moving_dead_letters_back_returns_them_to_their_source_queue_and_skips_other_messages(queues: Queues) -> None:
     queues.send(8, topic="dead")
     queues.send(9, topic="dead", headers=[types_pb2.Header(name="x-last-death-queue", value=b"orders")])
     assert queues.ask("MoveBack", "dead", max_messages=1).moved == 1
@@ -41,7 +41,7 @@ def test_move_back_returns_dead_letters_to_their_source_queue_and_skips_other_me
     assert (values(left), [one.attempt for one in left]) == ([8, 9], [1, 1])
 
 
-def test_move_back_retried_after_a_lost_ack_makes_no_duplicates(
+def test_moving_dead_letters_back_makes_no_duplicates_when_retried_after_a_failed_ack(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dispatcher = queues.node_core(queues.lead).dispatcher
@@ -60,7 +60,7 @@ def test_move_back_retried_after_a_lost_ack_makes_no_duplicates(
     assert (values(queues.take()), values(queues.take(topic="dead"))) == ([0, 1, 2], [])
 
 
-def test_move_back_keeps_dead_letters_if_the_source_queue_is_full(queues: Queues) -> None:
+def test_moving_dead_letters_back_to_a_full_queue_fails_and_keeps_them_in_the_dead_letter_queue(queues: Queues) -> None:
     queues.declare(dead_letter_topic="dead", dead_letter_remove=True, max_depth_records=1)
     queues.send(5)
     queues.pass_time(1)
@@ -69,7 +69,7 @@ def test_move_back_keeps_dead_letters_if_the_source_queue_is_full(queues: Queues
     assert values(queues.take(topic="dead")) == [0, 1, 2]
 
 
-def test_dead_letter_move_back_to_a_topic_with_other_groups_needs_allow_duplicates(queues: Queues) -> None:
+def test_moving_dead_letters_back_to_a_topic_with_other_queue_groups_requires_allow_duplicates(queues: Queues) -> None:
     def plan(*, allow: bool) -> plans_pb2.Plan:
         move = queue_pb2.MoveBackRequest(topic="dead", group="workers", allow_duplicates=allow)
         return queues.call("Plans/MakePlan", plans_pb2.MakePlanRequest(move_back=move)).plan
@@ -89,7 +89,9 @@ def test_dead_letter_move_back_to_a_topic_with_other_groups_needs_allow_duplicat
     assert apply(warned) == "Moved 3 messages back."
 
 
-def test_dead_letter_move_back_rejects_an_ordinary_queue_or_one_that_holds_only_copies(queues: Queues) -> None:
+def test_moving_dead_letters_back_fails_for_an_ordinary_queue_or_if_the_source_kept_the_originals(
+    queues: Queues,
+) -> None:
     with pytest.raises(PreconditionFailed, match=message("not-dead-letter-queue")):
         queues.ask("MoveBack")
     queues.declare(dead_letter_topic="dead")

@@ -58,7 +58,7 @@ async def test_previewed_admin_change_can_be_applied_only_by_its_creator_while_s
     assert says((await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message, "may-not", caller="billing")
 
 
-async def test_too_many_previewed_admin_changes_evict_only_the_same_users_oldest_preview(guarded: Node) -> None:
+async def test_user_over_the_limit_of_pending_admin_change_previews_evicts_only_their_own_oldest(guarded: Node) -> None:
     allow(guarded, Rule("billing", EXCHANGE, "events", int(Operation.ALTER)))
     others, first = await make_plan(guarded, ADMIN), await make_plan(guarded, BILLING)
     for _ in range(PLANS_MAX):

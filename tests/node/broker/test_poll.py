@@ -177,7 +177,9 @@ async def test_first_poll_of_a_new_consumer_group_commits_the_start_offset_given
     assert (await poll(node)).records[0].offset == 1
 
 
-async def test_poll_counts_records_deleted_before_they_were_read(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consumer_poll_reports_how_many_records_were_deleted_before_they_were_read(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lead(node)
     await join(node)
     await produce(node, 0, *[b"gone"] * 4, b"left")
@@ -199,7 +201,7 @@ async def test_poll_rejects_unknown_and_stale_members(node: Node) -> None:
     assert not (await poll(node, member="b", epoch=late.member_epoch)).records
 
 
-async def test_poll_reads_new_partitions_only_after_the_next_heartbeat(node: Node) -> None:
+async def test_consumer_poll_reads_newly_assigned_partitions_only_after_the_next_heartbeat(node: Node) -> None:
     """Before that heartbeat, the member could not commit their offsets."""
     lead(node)
     await produce(node, 0, b"a")

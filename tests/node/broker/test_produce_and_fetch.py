@@ -124,7 +124,7 @@ async def test_produce_of_individual_records_appends_them_as_one_batch(node: Nod
     assert [record.value for record in decode_records(header, produced.batch.payload)] == [b"a", b"b", b"c"]
 
 
-async def test_produce_sends_keyless_records_to_the_partition_of_the_requests_keyed_records() -> None:
+async def test_keyless_records_in_a_produce_go_to_the_same_partition_as_its_keyed_records() -> None:
     async with running(1, leaders=dict.fromkeys(LEADERS, 1)) as [node]:
         for partition in range(3):
             first, second = keys_of(partition, 2)
@@ -159,7 +159,7 @@ async def test_produce_splits_keyed_records_into_a_batch_per_partition(pair: tup
             assert result.high_watermark >= result.receipt.base_offset + result.receipt.count
 
 
-async def test_message_id_is_stored_and_partitions_keyless_records(node: Node) -> None:
+async def test_produce_stores_the_message_id_and_hashes_it_to_pick_the_partition_of_keyless_records(node: Node) -> None:
     asked = [
         Produce(topic="orders", records=records(b"v"), message_id="m"),
         Produce(topic="orders", records=records(b"w"), message_id="m"),
@@ -179,7 +179,9 @@ async def test_every_batch_of_a_split_produce_carries_the_message_id() -> None:
         assert [one.batch.message_id for one in node.host.produced] == ["m"] * 3
 
 
-async def test_in_sync_follower_serves_a_fetch_with_any_replica(pair: tuple[Node, Node]) -> None:
+async def test_in_sync_follower_serves_a_fetch_only_if_the_request_allows_follower_reads(
+    pair: tuple[Node, Node],
+) -> None:
     """Node 2 leads partition 1. Node 1 serves it only if the request allows that, and it is in sync and not behind."""
     first, second = pair
     asked = Fetch(topic="orders", partition=1, offset=0, min_offset=0, any_replica=True)
@@ -264,7 +266,7 @@ async def test_keyless_records_are_spread_over_partitions_with_a_leader() -> Non
     assert set(took) == {0, 2}
 
 
-async def test_keyless_records_move_to_another_partition_after_a_stale_leader(
+async def test_keyless_produce_is_retried_on_another_partition_if_the_first_ones_leader_stepped_down(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Node 2 led partition 1, and node 1 has not learned that it stepped down. The partition may have no quorum."""
@@ -279,7 +281,7 @@ async def test_keyless_records_move_to_another_partition_after_a_stale_leader(
     assert first.hops
 
 
-async def test_batch_for_a_single_partition_topic_needs_no_partition(node: Node) -> None:
+async def test_produce_to_a_single_partition_topic_may_omit_the_partition_number(node: Node) -> None:
     answer = await node.broker.Produce(Produce(topic="single", batch=make_batch(records(b"v"))))
     assert (answer.receipt.topic, answer.receipt.partition) == ("single", 0)
 

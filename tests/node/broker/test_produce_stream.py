@@ -144,7 +144,7 @@ async def test_unknown_topic_on_a_produce_stream_fails_only_that_batch(node: Nod
     assert found[101].response.receipt.count == 1
 
 
-async def test_batches_waiting_for_topic_metadata_keep_order_and_block_no_others(
+async def test_produce_stream_batches_waiting_for_topic_metadata_keep_order_and_block_no_other_topic(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(dispatcher, "UNKNOWN_NAME_WAIT_MS", LEADER_WAIT_MS)
@@ -401,7 +401,7 @@ async def wait_until_appends_started(node: Node, count: int) -> None:
 
 
 @pytest.mark.parametrize("joins", [False, True])
-async def test_produce_stream_appends_unbatched_records_without_a_task_and_can_merge_responses(
+async def test_produce_stream_appends_plain_records_without_an_asyncio_task_and_can_batch_its_responses(
     node: Node, joins: bool
 ) -> None:
     node.host.begins = True
@@ -421,7 +421,7 @@ async def test_produce_stream_appends_unbatched_records_without_a_task_and_can_m
     assert await call.read() is cast(Any, aio).EOF
 
 
-async def test_produce_stream_appends_unbatched_records_after_an_earlier_pending_batch(node: Node) -> None:
+async def test_produce_stream_does_not_let_plain_records_overtake_an_earlier_pending_batch(node: Node) -> None:
     original = node.host.append
     entered = asyncio.Semaphore(0)
     held = asyncio.Event()
@@ -455,7 +455,7 @@ async def test_cancelled_produce_stream_leaves_no_tasks(node: Node) -> None:
     assert (METHOD, "OK") not in node.server.counts.snapshot()
 
 
-def test_error_in_a_response_decodes_like_the_same_grpc_status() -> None:
+def test_error_embedded_in_a_stream_response_decodes_to_the_same_exception_as_its_grpc_status() -> None:
     for error in [
         UnknownPartition("no", field="partition"),
         NotEnoughReplicas("é" * 400, retry_after_ms=1500, metadata={"in_sync": "1"}),

@@ -144,7 +144,9 @@ def test_describe_producers_page_merged_from_several_leaders_equals_that_of_one_
     ]
 
 
-async def test_describe_producers_retries_a_leader_and_rejects_a_bad_cursor(pair: Pair) -> None:
+async def test_describe_producers_retries_after_a_no_leader_error_and_rejects_an_invalid_page_cursor(
+    pair: Pair,
+) -> None:
     set_producers(pair, (1,), (2,), (3,))
     pair[1].host.errors = [NoLeader("elected a moment ago")]
     assert [number for number, _ in ids(await pair[0].broker.DescribeProducers(describe_request()))] == [0, 1, 2]

@@ -78,7 +78,7 @@ def test_isolated_leader_does_not_report_an_empty_queue(queues: Queues, method: 
 # -- one active worker -------------------------------------------------------------------------------------------------
 
 
-def test_single_active_worker_gets_all_messages_and_successors_follow_in_order(queues: Queues) -> None:
+def test_single_active_consumer_gets_all_messages_and_standbys_take_over_in_arrival_order(queues: Queues) -> None:
     queues.declare(single_active_worker=True)
     first, second, third = (queues.wait(1, worker=name) for name in "abc")
     queues.send(0, 1, 2)
@@ -94,7 +94,7 @@ def test_single_active_worker_gets_all_messages_and_successors_follow_in_order(q
     assert (list(third.result().messages), queues.take(worker="a"), values(queues.take(worker="d"))) == ([], [], [3])
 
 
-def test_single_active_worker_stays_active_until_a_grace_period_after_its_lease(queues: Queues) -> None:
+def test_silent_single_active_consumer_is_replaced_only_after_its_lease_plus_a_grace_period(queues: Queues) -> None:
     queues.declare(single_active_worker=True)
     queues.send(0, 1)
     queues.take(1, worker="a", lease=milliseconds(20_000))
@@ -115,7 +115,7 @@ def test_single_active_worker_stays_active_after_a_leader_change(queues: Queues)
     assert (queues.take(worker="b"), values(queues.take(worker="a"))) == ([], [1])
 
 
-def test_receive_with_the_leave_flag_empties_the_workers_long_poll_and_creates_no_group(queues: Queues) -> None:
+def test_worker_leaving_a_queue_ends_its_long_poll_empty_and_does_not_create_the_queue_group(queues: Queues) -> None:
     assert queues.take(worker="a", leave=True) == []
     assert not queues.image(queues.leader()).queue_groups
     queues.declare()
@@ -156,7 +156,7 @@ def test_a_waiting_worker_with_a_higher_priority_is_served_first(queues: Queues)
     assert (values(high.result().messages), values(low.result().messages)) == ([0, 1, 2], [3])
 
 
-def test_higher_priority_worker_becomes_active_after_the_active_one_acks(queues: Queues) -> None:
+def test_higher_priority_consumer_becomes_the_single_active_one_once_the_current_one_acks(queues: Queues) -> None:
     queues.declare(single_active_worker=True)
     queues.send(0, 1, 2)
     (held,) = queues.take(1, worker="a")

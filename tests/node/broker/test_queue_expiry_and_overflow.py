@@ -66,7 +66,7 @@ def test_new_leader_dead_letters_an_expired_message_on_time_after_a_failover(que
     assert 0 <= queues.wall_ms - ends <= 1000 * ON_TIME_S
 
 
-def test_message_ttl_applies_only_once_its_lease_ends_and_never_after_a_redrive(queues: Queues) -> None:
+def test_message_ttl_does_not_expire_a_leased_message_or_a_redriven_dead_letter(queues: Queues) -> None:
     queues.declare(at_expiry="park", message_ttl_ms=200)
     queues.send(0, 1, 2)
     released, done = queues.take(2)
@@ -104,7 +104,7 @@ def test_messages_past_their_own_expiry_are_not_counted_as_ready(queues: Queues)
     assert (counts.ready, counts.unseen, counts.expired) == (1, 0, 2)
 
 
-def test_large_backlog_expires_in_few_log_entries(queues: Queues) -> None:
+def test_expiring_a_large_queue_backlog_writes_only_a_few_raft_entries(queues: Queues) -> None:
     queues.declare()
     for _ in range(3):
         queues.send(*range(5_000))
@@ -125,7 +125,7 @@ def test_waiting_worker_receives_a_message_with_a_1_ms_ttl(queues: Queues) -> No
     assert values(waiting.result().messages) == [0]
 
 
-def test_retried_message_trimmed_from_the_log_still_expires_by_its_own_age(queues: Queues) -> None:
+def test_message_awaiting_a_retry_expires_by_its_ttl_even_after_the_log_was_trimmed_past_it(queues: Queues) -> None:
     """The start of the log says nothing about a message that the log no longer contains."""
     queues.declare(message_ttl_ms=12_000, at_expiry="park", retention="delete_on_ack")
     for value in range(2):
@@ -164,7 +164,7 @@ def test_messages_over_the_depth_limit_are_dead_lettered_after_a_produce_or_a_re
     assert queues.parked() == {0: "OVERFLOWED", 1: "OVERFLOWED"}
 
 
-def test_waiting_worker_receives_a_burst_before_the_depth_limit_applies(queues: Queues) -> None:
+def test_waiting_worker_gets_the_first_messages_of_a_burst_before_drop_oldest_trims_the_queue(queues: Queues) -> None:
     queues.declare(**EXACT)
     waiting = queues.wait(4)
     queues.send(*range(7))
@@ -193,14 +193,14 @@ def test_drop_oldest_enforces_a_queue_depth_limit_larger_than_the_read_ahead_buf
     assert values(queues.take(1)) == [1_000]
 
 
-def test_byte_depth_limit_drops_messages_immediately(queues: Queues) -> None:
+def test_queue_over_its_byte_limit_drops_its_oldest_messages_before_the_next_delivery(queues: Queues) -> None:
     queues.declare(**EXACT | {"max_depth_records": 0, "max_depth_bytes": 25_000})
     for value in range(5):
         queues.send(value, key=bytes(10_000))
     assert values(queues.take()) == [3, 4]
 
 
-def test_full_queue_accepts_messages_again_once_leased_ones_are_excluded_from_its_depth(queues: Queues) -> None:
+def test_full_queue_that_limits_only_ready_messages_accepts_more_once_they_are_leased(queues: Queues) -> None:
     queues.declare(**EXACT | {"overflow": "reject"})
     queues.pass_time(ON_TIME_S)
     queues.send(0, 1)
@@ -233,7 +233,7 @@ def test_released_message_counts_toward_the_delivery_limit_unless_flagged_as_und
     assert queues.parked() == {0: "TOO_MANY_DELIVERIES"}
 
 
-def test_messages_cut_by_max_bytes_do_not_count_as_delivered(queues: Queues) -> None:
+def test_messages_left_out_of_a_receive_by_max_bytes_do_not_use_up_a_delivery_attempt(queues: Queues) -> None:
     queues.declare(deliveries_max=1)
     queues.send(0, key=bytes(10_000))
     queues.send(*range(1, 100))

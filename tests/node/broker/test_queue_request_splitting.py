@@ -46,11 +46,13 @@ ONE_MS = Duration(nanos=1_000_000)
         ),
     ],
 )
-def test_splitting_a_retry_or_extend_request_by_token_keeps_all_its_other_fields(whole: Request, part: Request) -> None:
+def test_queue_retry_or_extend_request_split_by_message_keeps_all_its_other_fields(
+    whole: Request, part: Request
+) -> None:
     assert _part(whole, [0, 2]) == part
 
 
-def test_deduplication_key_lookup_with_too_many_keys_for_the_partition_count_is_rejected() -> None:
+def test_idempotency_key_lookup_is_rejected_if_sending_its_keys_to_every_partition_is_too_large() -> None:
     """Each partition receives a request with all the keys."""
     partitions = [SimpleNamespace(partition=number, group=number + 1) for number in range(1_000)]
     topic = SimpleNamespace(partitions=partitions)

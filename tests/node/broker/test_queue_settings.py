@@ -20,7 +20,7 @@ def test_unset_queue_settings_have_their_defaults() -> None:
     assert settings_of(queue_pb2.QueueGroupSettings()) == QueueSettings()
 
 
-def test_attempts_max_of_zero_survives_protobuf_conversion() -> None:
+def test_queue_max_attempts_of_zero_meaning_unlimited_survives_protobuf_conversion() -> None:
     """Zero means no limit. If it became the default, an outage of a few seconds would drop messages."""
     wanted = queue_admin.settings_to_proto(queue_admin.QueueSettings(attempts_max=0))
     found = settings_of(queue_pb2.QueueGroupSettings.FromString(wanted.SerializeToString()))

@@ -46,7 +46,7 @@ def test_the_ttl_of_a_delayed_message_runs_from_its_due_time(queues: Queues, at_
     assert queues.counts().expired == 3
 
 
-def test_a_new_ttl_applies_to_delayed_messages_too(queues: Queues) -> None:
+def test_raising_a_queues_ttl_also_extends_the_life_of_already_delayed_messages(queues: Queues) -> None:
     queues.declare(message_ttl_ms=200)
     queues.send(0, deliver_at_ms=queues.wall_ms + 1_000)
     queues.pass_time(0.5)
@@ -57,7 +57,7 @@ def test_a_new_ttl_applies_to_delayed_messages_too(queues: Queues) -> None:
     assert queues.take() == []
 
 
-def test_a_groups_delay_applies_unless_a_message_has_its_own_time(queues: Queues) -> None:
+def test_queue_delivery_delay_applies_unless_a_message_has_its_own_delivery_time(queues: Queues) -> None:
     queues.declare()
     queues.send(0)
     queues.declare(delay_ms=1_000)
@@ -73,7 +73,7 @@ def test_a_groups_delay_applies_unless_a_message_has_its_own_time(queues: Queues
         queues.pass_time(1)
 
 
-def test_a_scheduled_message_is_cancelled_after_it_has_left_the_log(queues: Queues) -> None:
+def test_scheduled_message_can_be_cancelled_after_the_log_was_trimmed_past_it(queues: Queues) -> None:
     queues.declare(retention="delete_on_ack")
     queues.send(0, deliver_at_ms=queues.wall_ms + 60_000)
     assert queues.take() == []
@@ -108,7 +108,7 @@ def test_log_is_trimmed_past_acked_messages_if_only_a_few_older_ones_are_unacked
         assert values(slow) == [value]
 
 
-def test_value_byte_limit_drops_exactly_the_excess_messages(queues: Queues) -> None:
+def test_queue_limit_on_message_body_bytes_ignores_headers_and_drops_only_the_excess_messages(queues: Queues) -> None:
     queues.declare(**VALUES_ONLY, overflow="drop_oldest")
     queues.send(1_000_000, 1, 2, 3, headers=PADDING)
     assert queues.counts().ready == 4
@@ -119,7 +119,7 @@ def test_value_byte_limit_drops_exactly_the_excess_messages(queues: Queues) -> N
     assert values(queues.take()) == [5, 6, 7, 8, 9, 12_345]
 
 
-def test_value_byte_limit_rejects_exactly_the_excess_messages(queues: Queues) -> None:
+def test_queue_limit_on_message_body_bytes_ignores_headers_and_rejects_only_the_excess_messages(queues: Queues) -> None:
     queues.declare(**VALUES_ONLY)
     queues.pass_time(0.1)
     for value in (1_000_000, 1, 2):
@@ -141,7 +141,7 @@ def test_queue_distinguishes_priorities_from_0_to_255(queues: Queues) -> None:
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_early_key_retries_redeliver_a_keys_first_message_while_a_later_one_is_leased(
+def test_key_ordered_queue_retries_a_message_while_a_later_one_is_leased_only_if_configured_to(
     queues: Queues, is_early: bool
 ) -> None:
     queues.declare(ordered_by_key=True, early_key_retries=is_early)
@@ -151,7 +151,7 @@ def test_early_key_retries_redeliver_a_keys_first_message_while_a_later_one_is_l
     assert values(queues.take(key_run_max=10)) == [0] * is_early, "nothing overtakes the one that is still leased"
 
 
-def test_late_ack_succeeds_until_a_receive_dead_letters_the_message(queues: Queues) -> None:
+def test_ack_after_lease_expiry_succeeds_until_the_next_receive_dead_letters_the_message(queues: Queues) -> None:
     queues.declare(deliveries_max=1, dead_letter_on_receive=True, late_acks=True, lease_ms=100)
     queues.send(0, 1, 2)
     late, _ = queues.take(2)
@@ -162,7 +162,7 @@ def test_late_ack_succeeds_until_a_receive_dead_letters_the_message(queues: Queu
     assert queues.parked() == {1: "TOO_MANY_DELIVERIES"}
 
 
-def test_cluster_version_12_caps_priority_at_9_and_expires_delayed_messages_before_due(
+def test_older_cluster_version_caps_priority_at_9_and_counts_a_delayed_messages_ttl_from_its_send(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (admin, settings):

@@ -225,7 +225,9 @@ async def test_produce_stream_rejects_requests_over_the_quota(node: Node) -> Non
     assert len(node.host.produced) == 1
 
 
-async def test_stream_response_is_charged_before_it_is_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streamed_response_counts_against_the_fetch_quota_before_it_is_sent(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise a client that cancels each call after its first response could read without limit."""
     allowances = []
 
@@ -241,7 +243,7 @@ async def test_stream_response_is_charged_before_it_is_written(node: Node, monke
     assert allowances == [0]
 
 
-async def test_work_stream_is_delayed_when_over_the_quota() -> None:
+async def test_queue_consumer_stream_is_delayed_while_its_client_is_over_the_request_quota() -> None:
     setting = QuotaFixture(ClientQuotaSet("app", requests_per_s=3))
 
     async def messages() -> AsyncIterator[bytes]:
@@ -272,7 +274,7 @@ async def test_fetch_quota_delays_deliveries_but_not_a_workers_acks() -> None:
     await waiting
 
 
-async def test_worker_publishes_count_against_the_produce_quota() -> None:
+async def test_publishes_on_a_queue_consumer_stream_count_against_the_produce_quota() -> None:
     setting = QuotaFixture(ClientQuotaSet("app", produce_bytes_per_s=300))
     setting.quotas.admit("app", WORK, 1_000)
     with pytest.raises(QuotaExceeded) as refused:

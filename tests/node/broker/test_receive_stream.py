@@ -215,7 +215,7 @@ async def test_receive_stream_is_closed_when_the_credentials_change(worker: Work
     await open_streams(worker.node, 0)
 
 
-async def test_receive_stream_rejects_a_credit_message(worker: Worker) -> None:
+async def test_grpc_stream_opened_for_single_receives_rejects_a_flow_control_credit_message(worker: Worker) -> None:
     call = cast(Any, worker.node.queue.Work)()
     request = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0)
     await call.write(queue_pb2.WorkRequest(subscription=request, receive_timeout_ms=TIMEOUT_MS))

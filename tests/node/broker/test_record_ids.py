@@ -35,7 +35,7 @@ def places(response: broker_pb2.ProduceResponse) -> list[tuple[int, bool]]:
     return [(place.offset, place.duplicate) for place in response.receipt.places]
 
 
-def test_duplicate_record_id_returns_the_first_records_offset(queues: Queues) -> None:
+def test_record_with_a_repeated_deduplication_id_gets_the_offset_of_the_first_record(queues: Queues) -> None:
     first = queues.call("Broker/Produce", request_with_ids("aba"))
     assert places(first) == [(0, False), (1, False), (0, True)]
     queues.stop(queues.lead)
@@ -48,7 +48,7 @@ def test_duplicate_record_id_returns_the_first_records_offset(queues: Queues) ->
     assert values(queues.take()) == [0, 1, 10, 12]
 
 
-def test_record_ids_are_deduplicated_across_concurrent_calls(queues: Queues) -> None:
+def test_records_with_equal_deduplication_ids_are_deduplicated_across_concurrent_produces(queues: Queues) -> None:
     async def both() -> Any:
         return await asyncio.gather(
             *(queues.calling("Broker/Produce", request_with_ids(ids)) for ids in ("ab", "bc", "ca"))
@@ -58,7 +58,7 @@ def test_record_ids_are_deduplicated_across_concurrent_calls(queues: Queues) -> 
     assert list(map(places, answers)) == [[(0, False), (1, False)], [(1, True), (2, False)], [(2, True), (0, True)]]
 
 
-def test_record_ids_expire_by_count_and_by_age(queues: Queues) -> None:
+def test_per_record_deduplication_ids_expire_by_count_and_by_age(queues: Queues) -> None:
     window = admin_pb2.AlterTopicRequest(
         name="orders", message_id_window=milliseconds(5_000), message_id_window_count=2
     )
@@ -70,7 +70,7 @@ def test_record_ids_expire_by_count_and_by_age(queues: Queues) -> None:
     assert places(queues.call("Broker/Produce", request_with_ids("ca"))) == [(4, False), (5, False)]
 
 
-def test_per_record_dedup_id_is_hidden_from_fetch_and_conflicts_with_an_equal_message_id(queues: Queues) -> None:
+def test_per_record_dedup_id_is_not_fetched_and_reusing_it_as_a_batch_message_id_is_rejected(queues: Queues) -> None:
     queues.call("Broker/Produce", request_with_ids("a"))
     (batch,) = queues.call("Broker/Fetch", broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)).batches
     size = batch.header.ByteSize()
@@ -80,13 +80,15 @@ def test_per_record_dedup_id_is_hidden_from_fetch_and_conflicts_with_an_equal_me
         queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
 
 
-def test_record_ids_need_a_new_cluster_version(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_per_record_deduplication_ids_are_rejected_at_an_older_cluster_version(
+    queues: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(produce, "RECORD_IDS", CLUSTER_VERSION + 1)
     with pytest.raises(ClusterTooOld):
         queues.call("Broker/Produce", request_with_ids("a"))
 
 
-def test_queue_seek_can_reset_deduplication_by_record_id_but_not_by_batch_message_id(queues: Queues) -> None:
+def test_queue_seek_can_forget_per_record_dedup_ids_but_keeps_those_of_whole_batches(queues: Queues) -> None:
     batch = broker_pb2.ProduceRequest(topic="orders", records=[types_pb2.Record(value=b"7")], message_id="m")
     queues.call("Broker/Produce", batch)
     queues.call("Broker/Produce", request_with_ids("ab"))
@@ -102,7 +104,9 @@ def test_queue_seek_can_reset_deduplication_by_record_id_but_not_by_batch_messag
     assert places(queues.call("Broker/Produce", request_with_ids("a"))) == [(3, True)]
 
 
-def test_produce_deduplicates_by_a_records_former_id_but_remembers_only_its_new_id(queues: Queues) -> None:
+def test_record_with_an_old_and_a_new_dedup_id_is_checked_against_the_old_but_stored_under_the_new(
+    queues: Queues,
+) -> None:
     queues.call("Broker/Produce", request_with_ids("a"))
     request = request_with_ids("xy")
     request.former_record_ids.extend("ab")

@@ -184,7 +184,9 @@ async def test_subscription_sends_nothing_without_credit(node: Node) -> None:
 
 
 @pytest.mark.parametrize("credit", [{"records": 4}, {"bytes": 30}])
-async def test_subscription_works_with_only_record_or_only_byte_credit(node: Node, credit: dict[str, Any]) -> None:
+async def test_subscription_given_only_record_credit_or_only_byte_credit_delivers_up_to_that_credit(
+    node: Node, credit: dict[str, Any]
+) -> None:
     await fill(node, 10)
     call = await subscribed(node, subscription(), **credit)
     assert offsets(await take(call, 2)) == [0, 3]

@@ -61,7 +61,9 @@ def enlisted(node: Node) -> list[list[TopicPartition]]:
     return [partitions for _, partitions, _ in node.view.transactions.enlisted]
 
 
-async def test_transactional_ack_enlists_each_partition_through_its_leader(nodes: list[Node], queues: Queues) -> None:
+async def test_transactional_ack_adds_each_partition_to_the_transaction_through_that_partitions_leader(
+    nodes: list[Node], queues: Queues
+) -> None:
     answer = await nodes[0].queue.Ack(ack((0, 7), (1, 8), (2, 9), (0, 10)))
     assert [(failure.position, failure.error.reason) for failure in answer.failures] == [(2, "LEASE_EXPIRED")]
     assert [enlisted(node) for node in nodes] == [
@@ -72,7 +74,9 @@ async def test_transactional_ack_enlists_each_partition_through_its_leader(nodes
     assert all(request.enlistment is not None and request.producer_id == PRODUCER for request in queues.reserved)
 
 
-async def test_transactional_ack_does_not_enlist_a_partition_twice(nodes: list[Node], queues: Queues) -> None:
+async def test_transactional_ack_does_not_add_a_partition_to_the_transaction_twice(
+    nodes: list[Node], queues: Queues
+) -> None:
     nodes[0].host.open.add((GroupId(1), PRODUCER, 3))
     assert not (await nodes[0].queue.Ack(ack((0, 7)))).failures
     assert enlisted(nodes[0]) == []
@@ -89,7 +93,7 @@ async def test_transactional_ack_after_the_transaction_ended_is_fenced_and_locks
 
 
 @pytest.mark.usefixtures("queues")
-async def test_work_stream_carries_transactional_acks(nodes: list[Node]) -> None:
+async def test_queue_consumer_stream_accepts_transactional_acks_and_reports_each_failed_one(nodes: list[Node]) -> None:
     call = await opened(nodes[0])
     await call.write(Request(correlation_id=5, ack=ack((0, 7), (0, 9))))
     told = await result(call)

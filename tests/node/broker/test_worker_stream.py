@@ -107,7 +107,7 @@ async def test_ack_and_publish_works_through_any_node(nodes: list[Node], queues:
     assert await call.read() is EOF
 
 
-async def test_work_stream_continues_after_a_rejected_publish(nodes: list[Node], queues: Queues) -> None:
+async def test_queue_consumer_stream_stays_open_after_a_rejected_publish(nodes: list[Node], queues: Queues) -> None:
     queues.let_go.set()
     call = await opened(nodes[0])
     for error in (LeaseExpired("it is over"), QueueFull("no room"), ValueError("a bug")):
@@ -153,7 +153,9 @@ async def test_invalid_ack_and_publish_is_rejected_with_its_field(
     call.cancel()
 
 
-async def test_blocked_publishes_do_not_block_later_acks_on_a_work_stream(nodes: list[Node], queues: Queues) -> None:
+async def test_blocked_publishes_do_not_block_later_acks_on_a_queue_consumer_stream(
+    nodes: list[Node], queues: Queues
+) -> None:
     """Those acknowledgements may be what frees space in the queue."""
     call = await opened(nodes[0])
     for number in range(worker_stream.PUBLISHED_MAX + 1):
@@ -171,7 +173,7 @@ async def test_blocked_publishes_do_not_block_later_acks_on_a_work_stream(nodes:
     call.cancel()
 
 
-async def test_work_stream_limits_the_bytes_of_pending_publishes(
+async def test_queue_consumer_stream_limits_the_bytes_of_pending_publishes(
     nodes: list[Node], queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker_stream, "PUBLISHED_BYTES_MAX", 1_000)
@@ -210,7 +212,7 @@ async def test_shutdown_returns_pending_publish_results_before_ending_the_stream
     assert isinstance(await rejection(call.read()), ShuttingDown)
 
 
-async def test_second_subscription_on_a_work_stream_is_rejected(nodes: list[Node]) -> None:
+async def test_second_subscription_on_a_queue_consumer_stream_is_rejected(nodes: list[Node]) -> None:
     call = await opened(nodes[0])
     await call.write(Request(subscription=queue_pb2.ReceiveRequest(topic="orders", group="billing")))
     refused = await rejection(call.read())

@@ -74,7 +74,7 @@ def test_bootstrap_waits_for_a_silent_or_misconfigured_voter(
     assert said in reason(decided(replica(1), answers))
 
 
-def test_bootstrapping_node_joins_a_cluster_that_lists_its_disk_though_a_voter_is_silent() -> None:
+def test_starting_node_joins_an_existing_cluster_that_lists_its_disk_id_even_if_a_voter_is_down() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     assert decided(replica(3), {1: None, 2: cluster.answer(replica(2))}) == cluster
 
@@ -86,7 +86,7 @@ def test_node_with_a_replaced_disk_waits_and_suggests_repair_node() -> None:
     assert "repair-node 3" in reason(waits)
 
 
-def test_node_with_a_replaced_disk_suggests_recovery_only_without_a_controller() -> None:
+def test_node_with_a_replaced_disk_suggests_cluster_recover_only_if_there_is_no_controller() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     led = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), has_controller=True)}))
     assert "cluster recover" not in led

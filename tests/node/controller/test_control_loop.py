@@ -119,7 +119,7 @@ def test_control_loop_survives_an_unexpected_exception(cluster: Nodes, monkeypat
     assert times > 1
 
 
-def test_bad_disk_check_does_not_raise_for_a_partition_whose_leadership_was_just_lost(cluster: Nodes) -> None:
+def test_moving_leaders_off_a_slow_disk_does_not_raise_if_a_leadership_was_just_lost(cluster: Nodes) -> None:
     """This happens on a node that resumes after a pause: its replica has seen a newer leader, but no round has run
     since."""
     orders = cluster.create_topic("orders").partitions[0].group
@@ -167,7 +167,7 @@ def test_voter_with_a_replaced_disk_waits_while_the_cluster_keeps_working(cluste
     assert cluster.create_topic("orders", replicas=2).topic_id == 1
 
 
-def test_heartbeats_from_a_replaced_disk_do_not_prevent_fencing() -> None:
+def test_node_with_a_replaced_disk_is_fenced_by_the_controller_despite_its_heartbeats() -> None:
     """A non-voter rejoins with an empty disk, which does not have the replicas that were placed on the old one."""
     with running(nodes=6) as cluster:
         down = 6

@@ -89,7 +89,7 @@ def test_controller_does_not_reuse_producer_ids_of_a_timed_out_proposal_that_com
     assert cluster.image(leader).next_producer_id == before + 2 * nodes.PRODUCER_ID_BLOCK
 
 
-def test_cancelled_controller_decision_commits_and_does_not_block_the_next(cluster: Nodes) -> None:
+def test_metadata_change_still_commits_if_its_caller_is_cancelled_and_does_not_block_the_next(cluster: Nodes) -> None:
     leader = cluster.leader()
 
     async def go_away() -> None:
@@ -104,7 +104,7 @@ def test_cancelled_controller_decision_commits_and_does_not_block_the_next(clust
     assert given == before + nodes.PRODUCER_ID_BLOCK, "what was proposed is decided, whoever waits for it"
 
 
-def test_isolated_controllers_uncommitted_decision_is_discarded(cluster: Nodes) -> None:
+def test_uncommitted_metadata_change_of_an_isolated_controller_is_discarded(cluster: Nodes) -> None:
     old = cluster.leader()
     before = cluster.image(old).next_producer_id
     cluster.cut_off(old)
@@ -122,7 +122,7 @@ def test_isolated_controllers_uncommitted_decision_is_discarded(cluster: Nodes) 
     assert cluster.image(old).next_producer_id == before + nodes.PRODUCER_ID_BLOCK
 
 
-def test_queued_controller_decision_fails_when_leadership_is_lost(cluster: Nodes) -> None:
+def test_queued_metadata_change_fails_with_not_leader_when_the_controller_loses_leadership(cluster: Nodes) -> None:
     """The second caller waits for the first one's entry, and learns immediately that this node no longer leads."""
     old = cluster.leader()
     cluster.cut_off(old)
@@ -137,7 +137,7 @@ def test_queued_controller_decision_fails_when_leadership_is_lost(cluster: Nodes
     assert second.outcome is Outcome.NOT_APPLIED
 
 
-def test_rejected_controller_decision_appends_nothing_and_does_not_block(cluster: Nodes) -> None:
+def test_rejected_metadata_change_appends_no_raft_entry_and_does_not_block_the_next(cluster: Nodes) -> None:
     leader = cluster.leader()
     last = cluster.group(leader).node.last_index
     with pytest.raises(UnknownTopic):

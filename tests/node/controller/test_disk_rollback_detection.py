@@ -47,7 +47,7 @@ def test_rolled_back_node_does_not_help_elect_a_leader_missing_committed_data() 
         assert {"before", "forgotten"} <= cluster.image(3).topics.keys()
 
 
-def test_node_with_a_disk_rolled_back_within_one_boot_detects_it_and_catches_up(
+def test_node_whose_disk_is_restored_to_a_copy_from_the_same_run_detects_it_and_catches_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(disk_rollback_detection, "RENEW_S", 5.0)
@@ -114,7 +114,7 @@ def test_cluster_recovery_excludes_two_nodes_whose_disks_were_rolled_back_to_old
         (1, None, -1, False),
     ],
 )
-def test_peer_detects_a_disk_rollback_if_the_reported_disk_epoch_contradicts_its_stored_one(
+def test_disk_rollback_is_detected_if_a_nodes_disk_epoch_contradicts_the_one_its_peer_stored(
     held: int, confirmed: int | None, shown: int, is_known: bool
 ) -> None:
     def epoch(number: int) -> Epoch:
@@ -123,7 +123,7 @@ def test_peer_detects_a_disk_rollback_if_the_reported_disk_epoch_contradicts_its
     assert _knows(epoch(held), None if confirmed is None else epoch(confirmed), epoch(shown)) is is_known
 
 
-def test_disk_rollback_marker_advances_on_restart_only_after_it_was_confirmed() -> None:
+def test_disk_epoch_for_rollback_detection_advances_on_restart_only_after_a_peer_confirmed_it() -> None:
     pending = ShownEpochs().next(BOOT, lambda count: b"\1" * count)
     assert pending.next(BootCount(2), lambda count: b"\2" * count) == pending
     after = ShownEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)

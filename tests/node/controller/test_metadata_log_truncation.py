@@ -93,7 +93,7 @@ def test_truncated_metadata_survives_a_power_failure_of_all_nodes(cluster: Nodes
 
 
 @pytest.mark.parametrize("absence", ["down", "partitioned"])
-def test_node_that_missed_truncated_metadata_reconciles_from_the_snapshot(absence: str) -> None:
+def test_node_behind_the_truncated_metadata_log_installs_a_snapshot_and_updates_its_replicas(absence: str) -> None:
     """A partitioned node keeps running, so everything that follows its image sees the image jump."""
     with formed(truncating(4)) as cluster:
         moved = cluster.create_topic("moved")
@@ -172,7 +172,7 @@ def test_cluster_recovers_from_one_disk_with_a_truncated_metadata_log(cluster: N
     assert values(cluster) == list(range(5))
 
 
-def test_node_that_lost_its_metadata_rows_fetches_the_metadata_again(cluster: Nodes) -> None:
+def test_node_whose_stored_metadata_was_deleted_rebuilds_it_from_its_peers(cluster: Nodes) -> None:
     truncate(cluster)
     damaged = cluster.others(cluster.leader())[0]
     catch_up(cluster, damaged)

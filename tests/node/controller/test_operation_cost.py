@@ -52,6 +52,6 @@ def test_node_repair_work_per_partition_does_not_grow_with_the_partition_count(c
     assert (many - few).total() < 0.02 * few.total(), (many - few).most_common(5)
 
 
-def test_small_replicas_are_repaired_many_at_a_time(costs: tuple[Cost, Cost]) -> None:
+def test_node_repair_rebuilds_many_small_replicas_in_parallel(costs: tuple[Cost, Cost]) -> None:
     few, many = costs
     assert many.seconds - few.seconds < 0.02 * (MANY - FEW)

@@ -59,7 +59,7 @@ def test_replica_move_adds_the_target_and_deletes_the_source(cluster: Nodes, whi
     )
 
 
-def test_replica_moved_back_to_a_former_node_keeps_its_term_and_is_suspect_until_in_sync(cluster: Nodes) -> None:
+def test_replica_moved_back_to_a_former_node_keeps_its_term_and_does_not_vote_until_caught_up(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
     down, back = topic.partitions[0].replicas[1].node, spare(cluster, topic)

@@ -133,7 +133,7 @@ def test_newly_reported_peer_address_is_dialled_only_while_that_peer_is_disconne
     assert peers.places(TWO) == (("b", 2),)
 
 
-def test_peer_with_a_new_disk_is_dialled_at_its_new_address_while_connected() -> None:
+def test_peer_that_registers_a_new_disk_is_dialled_at_its_new_address_despite_an_open_connection() -> None:
     peers = PeerAddresses(config())
     peers.follow(registered("old"), {TWO})
     peers.follow(registered("new", store=8), ())

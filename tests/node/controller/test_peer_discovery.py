@@ -24,7 +24,7 @@ def test_node_discovers_a_controller_that_joined_while_it_was_isolated() -> None
         assert cluster.leader(topic.partitions[0].group) in cluster.nodes
 
 
-def test_unadded_node_reports_the_add_node_command() -> None:
+def test_node_not_yet_added_to_the_cluster_suggests_the_add_node_command() -> None:
     with running() as cluster:
         cluster.add().boot()
         cluster.run(5 * SECOND)

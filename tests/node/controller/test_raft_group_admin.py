@@ -34,7 +34,7 @@ def ask(*, own: tuple[NodeId, Term] | None, told: int | None, error: type[Unavai
     return asked
 
 
-def test_membership_query_goes_to_the_leader_known_by_the_local_replica() -> None:
+def test_raft_membership_query_prefers_the_leader_known_to_the_local_replica_to_an_announced_one() -> None:
     assert ask(own=(NodeId(3), Term(2)), told=4) == [3]
 
 

@@ -185,7 +185,7 @@ def test_returning_node_creates_the_replicas_assigned_while_it_was_offline(clust
         )  # type: ignore[misc]
 
 
-def test_reconciler_keeps_a_replica_whose_group_id_was_never_assigned(cluster: Nodes) -> None:
+def test_node_does_not_delete_a_replica_whose_raft_group_id_the_controller_never_assigned(cluster: Nodes) -> None:
     """The group belongs to a different history than this node's metadata, so its content is unknown."""
     replicas = cluster.node_core(1).replicas
     strange = cluster.process(1)
@@ -210,7 +210,7 @@ def lose_and_return(cluster: Nodes, number: int) -> None:
     cluster.until(lambda: not any(group.node.suspect for group in cluster.node_core(number).replicas.groups.values()))
 
 
-def test_replica_lost_with_synced_writes_is_recreated_and_catches_up(
+def test_replica_lost_because_the_disk_dropped_fsynced_writes_is_recreated_and_catches_up(
     cluster: Nodes, log: list[tuple[str, int, GroupId]]
 ) -> None:
     cluster.create_topic("orders")
@@ -225,7 +225,7 @@ def test_replica_lost_with_synced_writes_is_recreated_and_catches_up(
     cluster.until(lambda: not cluster.group(3, 1).node.suspect)
 
 
-def test_node_that_once_lost_disk_writes_creates_replicas_of_later_topics_normally(
+def test_node_that_once_lost_disk_writes_does_not_treat_replicas_of_newer_topics_as_damaged(
     cluster: Nodes, log: list[tuple[str, int, GroupId]]
 ) -> None:
     """The loss is remembered permanently and may cover every group id, so a single replica would stay

@@ -69,7 +69,7 @@ def test_recovery_plan_requires_a_quorum_in_both_halves_of_a_joint_config() -> N
     assert lost.gone == (disk(4), disk(5))
 
 
-def test_recovery_plan_keeps_suspect_replicas_but_does_not_count_their_votes() -> None:
+def test_recovery_plan_uses_the_logs_of_non_voting_replicas_but_does_not_count_them_for_a_quorum() -> None:
     group = members(1, 2, 3)
     made = plan(
         [1, 2, 3], [survivor(1, group), survivor(2, group, votes=False), survivor(3, group, (1, 11), votes=False)]

@@ -76,7 +76,7 @@ def test_a_node_that_missed_its_removal_learns_of_it_from_the_other_nodes(absenc
         assert not any(cluster.node_core(node).is_removed for node in cluster.others(gone))
 
 
-def test_node_that_missed_the_readding_of_a_removed_peer_catches_up_with_it_as_leader() -> None:
+def test_node_that_missed_a_removed_peer_being_added_again_accepts_it_as_leader_and_catches_up() -> None:
     with running(nodes=4) as cluster:
         first = cluster.others(cluster.leader())[0]
         remove(cluster, first)

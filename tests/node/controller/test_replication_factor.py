@@ -61,7 +61,7 @@ def test_min_in_sync_stays_a_majority_when_the_replication_factor_changes(cluste
         check_groups(cluster, topic, factor)
 
 
-def test_stricter_min_in_sync_is_kept_up_to_the_new_replication_factor(cluster: Nodes) -> None:
+def test_custom_min_in_sync_replicas_is_kept_but_capped_when_the_replication_factor_changes(cluster: Nodes) -> None:
     cluster.create_topic("orders", replicas=4)
     leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).alter_topic(AlterTopic("orders", {"min_in_sync_replicas": 4}), TIMEOUT_MS))
@@ -87,7 +87,9 @@ def test_replication_factor_change_spreads_the_preferred_leaders_evenly_over_the
             check_groups(cluster, topic, factor)
 
 
-def test_half_applied_replication_factor_change_does_not_count_as_chosen_by_the_user(cluster: Nodes) -> None:
+def test_topic_with_uneven_replica_counts_after_a_cancelled_change_is_not_deemed_user_configured(
+    cluster: Nodes,
+) -> None:
     before = cluster.create_topic("orders", partitions=2)
     lowered = change(cluster, 1)
     cancelled = replace(lowered, partitions=(lowered.partitions[0], before.partitions[1]))

@@ -37,7 +37,7 @@ def test_new_topic_is_in_sync_without_waiting_for_a_heartbeat(cluster: Nodes) ->
         assert cluster.agenda.now - began < HEARTBEAT / 2
 
 
-def test_topics_created_together_share_metadata_entries(cluster: Nodes) -> None:
+def test_creating_many_topics_in_one_request_writes_only_a_few_metadata_log_entries(cluster: Nodes) -> None:
     leader = cluster.leader()
     before = cluster.group(leader).node.last_index
     wanted = [admin_pb2.CreateTopicRequest(name=f"t{number % 40}", partitions=1) for number in range(41)]
@@ -66,7 +66,9 @@ def test_already_exists_is_not_reported_if_the_first_creation_never_commits(clus
     assert (type(first), type(second)) == (LeadershipLost, NotLeader)
 
 
-def test_reconciler_compares_only_changed_partitions(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_reconciliation_after_a_topic_creation_examines_only_the_new_partitions(
+    cluster: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster.create_topic("others", partitions=20)
     cluster.pass_time(1)
     compared: set[GroupId] = set()

@@ -76,7 +76,7 @@ def test_lease_keeps_an_unused_topic_alive_until_it_is_settled(cluster: Nodes) -
     assert expires_after_a_full_period(cluster)
 
 
-def test_keepalive_postpones_deletion_of_an_unused_topic_even_if_the_node_that_got_it_dies(cluster: Nodes) -> None:
+def test_keepalive_postpones_auto_deletion_of_an_idle_topic_even_if_the_receiving_node_dies(cluster: Nodes) -> None:
     node = next(node for node in cluster.others(create(cluster, replicas=1)) if node != cluster.leader())
     cluster.pass_time(UNUSED_S - 1)
     call(cluster, node, "Admin/DescribeTopic", TOUCH)
@@ -84,7 +84,7 @@ def test_keepalive_postpones_deletion_of_an_unused_topic_even_if_the_node_that_g
     assert seconds_until_deleted(cluster) > UNUSED_S - 0.1
 
 
-def test_topic_keepalive_raises_unknown_topic_once_its_deletion_as_unused_is_proposed(cluster: Nodes) -> None:
+def test_topic_keepalive_fails_with_unknown_topic_once_the_topics_auto_deletion_is_proposed(cluster: Nodes) -> None:
     create(cluster)
     leader = cluster.leader()
     cluster.pass_time(UNUSED_S - 1)

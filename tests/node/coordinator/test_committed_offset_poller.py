@@ -60,7 +60,7 @@ def test_drop_oldest_removes_nothing_while_unread_records_fit_the_limit(cluster:
     assert cluster.log_start() == 4, "it takes from the slowest what it has not read"
 
 
-def test_all_groups_retention_keeps_records_until_consumers_commit_them(
+def test_topic_retained_until_all_groups_consume_it_is_trimmed_only_up_to_the_committed_offset(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(DepthLimit())
@@ -128,7 +128,7 @@ def test_consumed_records_are_not_trimmed_while_a_group_coordinator_is_unreachab
     assert cluster.log_start() == 5
 
 
-def test_unresponsive_coordinator_does_not_block_the_offsets_of_others(
+def test_unresponsive_group_coordinator_does_not_stop_offset_polling_from_other_coordinators(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.begin(LIMIT)
@@ -187,7 +187,7 @@ def test_peer_request_for_committed_offsets_of_a_topic_not_yet_known_fails_as_no
         cluster.do(leader, positions.handle(asked, 1_000))
 
 
-def test_drop_oldest_works_while_the_groups_topic_cannot_be_created() -> None:
+def test_drop_oldest_trims_the_log_even_if_the_consumer_offsets_topic_cannot_be_created() -> None:
     """A node is down, so the topic that stores consumer groups cannot be created."""
     dropping = DepthLimit(max_records=3, overflow=Overflow.DROP_OLDEST)
     with formed(Cluster()) as cluster:

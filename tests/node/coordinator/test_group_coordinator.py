@@ -52,7 +52,9 @@ async def test_two_consumers_split_the_partitions_and_later_heartbeats_write_no_
     assert setting.host.entries == entries
 
 
-async def test_waiting_heartbeat_returns_when_another_member_releases_a_partition(setting: Setting) -> None:
+async def test_long_polling_consumer_heartbeat_returns_when_another_member_releases_a_partition(
+    setting: Setting,
+) -> None:
     await setting.beat(AT, "a")
     await setting.beat(AT, "b")
     waiting = asyncio.create_task(setting.beat(AT, "b", 2, wait_ms=60_000))
@@ -104,7 +106,7 @@ async def test_heartbeat_waits_at_most_a_third_of_the_session_timeout(setting: S
     assert waiting.done()
 
 
-async def test_stalled_coordinator_partition_does_not_block_expiry_in_another(setting: Setting) -> None:
+async def test_stalled_group_coordinator_partition_does_not_block_session_expiry_in_another(setting: Setting) -> None:
     await setting.beat(AT, "a")
     await setting.beat(OTHER, "b")
     await setting.look()
@@ -121,7 +123,9 @@ async def test_stalled_coordinator_partition_does_not_block_expiry_in_another(se
     assert setting.members(AT) == set()
 
 
-async def test_heartbeat_fails_while_the_members_expiry_is_being_committed(setting: Setting) -> None:
+async def test_consumer_heartbeat_fails_as_not_ready_while_its_session_expiry_is_being_committed(
+    setting: Setting,
+) -> None:
     """Its partitions are free once the expiry commits, and a successful heartbeat would let it read for another
     session."""
     assert await setting.beat(AT, "a") == (1, [0, 1])
@@ -216,7 +220,9 @@ async def test_coordinator_with_stale_metadata_keeps_assignments_and_offsets(
     assert not setting.coordinator.group(AT, "g").offsets
 
 
-async def test_group_coordinator_raises_not_ready_for_a_new_topic_until_it_updates_its_groups(setting: Setting) -> None:
+async def test_group_coordinator_raises_not_ready_for_a_new_topic_until_it_has_updated_its_assignments(
+    setting: Setting,
+) -> None:
     later, setting.image = setting.image, image_of()
     await setting.beat(AT, "a")
     with pytest.raises(NotReady):
@@ -327,7 +333,9 @@ async def test_groups_do_not_expire_on_an_old_cluster_version_or_without_retenti
     assert setting.host.entries == entries
 
 
-async def test_idle_group_periodically_persists_its_elapsed_retention_time(setting: Setting) -> None:
+async def test_empty_consumer_group_periodically_persists_how_much_of_its_offsets_retention_has_passed(
+    setting: Setting,
+) -> None:
     setting.image = setting.image.replay(ClusterVersionRaised(2))
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.coordinator.change(AT, "g", Commit("", 0, ((key, Position(6)),)), 5_000)

@@ -76,7 +76,9 @@ async def test_kafka_classic_group_starts_added_partitions_at_offset_zero(settin
     assert setting.coordinator.proposals.entries == entries
 
 
-async def test_added_partitions_get_offset_zero_only_in_older_groups_that_read_all_partitions(setting: Setting) -> None:
+async def test_added_partitions_get_offset_zero_only_in_existing_groups_that_read_the_whole_topic(
+    setting: Setting,
+) -> None:
     setting.image = grown(max(1, setting.clock.wall_ms() - LATE_MS))
     await commit(setting, 0, 1)
     await setting.look()

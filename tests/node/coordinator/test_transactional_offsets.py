@@ -54,7 +54,9 @@ def test_pending_transactional_offsets_survive_a_coordinator_change(cluster: Gro
     assert cluster.committed() == [5]
 
 
-def test_offset_commit_after_a_transaction_that_keeps_its_epoch_is_rejected(cluster: Groups) -> None:
+def test_transactional_offset_commit_after_the_transaction_ended_is_rejected_without_an_epoch_bump(
+    cluster: Groups,
+) -> None:
     """Kafka clients keep the epoch in their older protocol."""
     transaction = cluster.take_over()
     enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[GROUP])
@@ -68,7 +70,7 @@ def test_offset_commit_after_a_transaction_that_keeps_its_epoch_is_rejected(clus
     assert cluster.committed() == [5]
 
 
-def test_transaction_that_enlisted_a_group_without_offsets_can_be_aborted(cluster: Groups) -> None:
+def test_transaction_that_added_a_consumer_group_but_committed_no_offsets_can_be_aborted(cluster: Groups) -> None:
     """No group coordinator exists yet. Waiting for one would block the abort and every later producer with that id."""
     transaction = cluster.take_over()
     enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[GROUP])

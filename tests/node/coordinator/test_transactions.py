@@ -125,7 +125,7 @@ def test_new_producer_with_the_same_transactional_id_aborts_and_fences_the_old(c
     assert cluster.read() == ["new"]
 
 
-def test_epoch_bump_after_an_error_is_idempotent(cluster: Cluster) -> None:
+def test_retried_producer_epoch_bump_after_a_failed_transaction_returns_the_same_epoch(cluster: Cluster) -> None:
     """The first call aborts the open transaction. If its response is lost, the retry still counts as the
     same producer."""
     first = cluster.take_over()
@@ -189,7 +189,7 @@ def test_producer_sequences_restart_with_each_transaction(cluster: Cluster) -> N
     assert len(cluster.read()) == 9
 
 
-def test_producer_that_keeps_its_epoch_must_enlist_before_every_transaction(cluster: Cluster) -> None:
+def test_producer_without_epoch_bumps_must_add_a_partition_to_each_transaction_before_writing(cluster: Cluster) -> None:
     """Kafka clients keep the epoch in their older protocol. A late batch must not begin another transaction."""
     transaction = cluster.take_over()
     late = types_pb2.Transaction()
@@ -230,7 +230,7 @@ def test_new_coordinator_completes_a_decided_transaction(cluster: Cluster, monke
     assert not machine.unsettled
 
 
-def test_leadership_transfer_invalidates_a_pending_add_of_the_partition_to_a_transaction(cluster: Cluster) -> None:
+def test_leadership_transfer_cancels_a_pending_request_to_add_the_partition_to_a_transaction(cluster: Cluster) -> None:
     transaction = cluster.take_over()
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)
@@ -328,7 +328,7 @@ def test_open_transaction_metrics_come_only_from_the_coordinator(cluster: Cluste
     assert values(coordinator) == (0, 0)
 
 
-def test_next_transaction_starts_as_soon_as_the_last_markers_are_written(cluster: Cluster) -> None:
+def test_next_transaction_starts_as_soon_as_the_previous_ones_commit_markers_are_written(cluster: Cluster) -> None:
     """A call that arrives while the completion is being written must be woken, and not wait for its timeout."""
     transaction = cluster.take_over()
     at, node = cluster.coordinator()
@@ -384,7 +384,9 @@ def test_pipelined_transactional_batches_keep_their_order(cluster: Cluster) -> N
     assert cluster.read() == 3 * [str(sequence) for sequence in range(60)]
 
 
-def test_marker_for_an_unknown_partition_is_sent_once_its_metadata_arrives(cluster: Cluster) -> None:
+def test_transaction_marker_for_a_partition_unknown_to_the_coordinator_is_sent_once_it_is_known(
+    cluster: Cluster,
+) -> None:
     """The previous coordinator may have enlisted the partition."""
     node = cluster.leader()
     added = TopicPartition(cluster.image(node).topics["orders"].topic_id, 2)

@@ -84,7 +84,7 @@ def test_under_replicated_alert_counts_partitions_across_all_nodes() -> None:
     assert found.title == "5 partitions and 1 internal partition under-replicated"
 
 
-def test_abandoned_consumer_group_alert_shows_the_oldest_records_age_but_no_duration() -> None:
+def test_abandoned_consumer_group_alert_shows_the_oldest_unread_records_age_but_no_alert_duration() -> None:
     group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
     (found,) = alerts.of_groups([group])
     assert (found.HasField("lasting"), says(found.detail, "oldest-is-old", lag_ms="40 min")) == (False, True)
@@ -119,7 +119,7 @@ def test_lagging_consumer_group_is_slow_if_it_committed_recently_and_otherwise_s
     assert wire.GroupProgress.Name(found) == f"GROUP_PROGRESS_{expected}"
 
 
-def test_dead_letters_count_as_recent_for_ten_minutes() -> None:
+def test_queue_monitoring_counts_the_dead_letters_of_the_last_ten_minutes() -> None:
     trends, now = QueueTrends(), QueueSample(parked=7)
     trends.add({KEY: replace(now, parked=3, recent=[1])})
     assert trends.parked_lately(KEY, now) == 5, "one was parked just before this node led"

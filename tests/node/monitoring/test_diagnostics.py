@@ -65,7 +65,9 @@ def test_explain_partition_gives_the_health_level_the_cause_and_a_suggested_comm
         (snapshot(replicas=0), "has no replicas", "cluster balance"),
     ],
 )
-def test_explain_node_gives_cause_and_command(seen: Snapshot, cause: str, command: str) -> None:
+def test_explain_node_names_the_cause_of_each_node_problem_and_suggests_a_command(
+    seen: Snapshot, cause: str, command: str
+) -> None:
     found = diagnostics.explain_node(seen, 2)
     assert found is not None
     assert cause in found.cause, found
@@ -95,7 +97,7 @@ def snapshot_with_node_view(**changes: object) -> Snapshot:
     return replace(seen, survey=replace(seen.survey, views=views))
 
 
-def test_explain_reports_a_slow_disk() -> None:
+def test_explain_node_and_explain_cluster_name_a_slow_disk_and_its_fsync_time() -> None:
     seen = snapshot_with_node_view(slow_sync_ms=1_500)
     found = diagnostics.explain_node(seen, 2)
     assert found is not None
@@ -190,7 +192,7 @@ def test_explain_consumer_group_gives_the_cause_of_its_lag(
         ({"ready": 500, "leased": 2}, {}, "may be too few", ""),
     ],
 )
-def test_explain_queue_gives_cause_and_command(
+def test_explain_queue_names_the_cause_of_each_queue_problem_and_suggests_a_command(
     counts: dict[str, object], settings: dict[str, object], cause: str, command: str
 ) -> None:
     described = queue_pb2.DescribeGroupResponse(partitions=[queue_pb2.QueueCounts(**counts)])  # type: ignore[arg-type]

@@ -85,12 +85,12 @@ async def test_short_or_ending_transaction_is_not_reported_as_hanging(nodes: Nod
     assert await find(nodes) is None
 
 
-async def test_transaction_is_not_blamed_for_a_consumer_that_has_not_reached_it() -> None:
+async def test_lag_diagnosis_does_not_blame_an_open_transaction_that_the_consumer_has_not_reached() -> None:
     assert await find(Nodes(listing(OPEN, open_s=50)), Position("orders", 2, 39)) is None
     assert await find(Nodes(listing(OPEN, open_s=50)), Position("orders", 2)) is not None
 
 
-async def test_orphaned_transaction_gets_a_kafka_abort_command() -> None:
+async def test_diagnosis_of_an_orphaned_transaction_suggests_the_kafka_transactions_abort_command() -> None:
     found = await find(Nodes())
     assert found is not None
     (step,) = found.explain([]).steps

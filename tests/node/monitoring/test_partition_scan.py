@@ -49,7 +49,9 @@ async def all_pages(logs: Mapping[int, Log], **wanted: Any) -> list[tuple[int, i
 
 @pytest.mark.parametrize("oldest_first", [False, True])
 @pytest.mark.parametrize("key", [None, b"7", b""])
-async def test_search_pages_contain_every_matching_record_once(key: bytes | None, oldest_first: bool) -> None:
+async def test_paginated_record_search_returns_every_matching_record_exactly_once(
+    key: bytes | None, oldest_first: bool
+) -> None:
     rng = Random(1)
     keys = (None, b"", b"7", b"17", b"8", b"8")
     logs = {
@@ -65,18 +67,18 @@ async def test_search_pages_contain_every_matching_record_once(key: bytes | None
     assert sorted(await all_pages(logs, key=key, limit=4, newest=9, oldest_first=oldest_first)) == sorted(in_order)
 
 
-async def test_search_returns_a_short_page_of_previews_for_large_records() -> None:
+async def test_record_search_truncates_large_values_and_returns_fewer_records_per_page() -> None:
     log = [stored(offset, None, bytes(LISTED_BYTES // 8)) for offset in range(20)]
     answer = await scan(log, OffsetRange(end=20), limit=50, preview_bytes=10)
     assert [(len(one.record.record.value), one.value_bytes) for one in answer.records] == [(10, LISTED_BYTES // 8)] * 8
     assert (answer.rest.first, answer.rest.end) == (0, 12)
 
 
-async def test_search_returns_the_unscanned_range_when_it_times_out() -> None:
+async def test_record_search_returns_the_unscanned_offset_range_when_it_times_out() -> None:
     answer = await scan([stored(0, b"a")], OffsetRange(end=1), time_s=-1)
     assert (len(answer.records), answer.rest.end) == (0, 1)
 
 
-async def test_search_skips_corrupt_batches() -> None:
+async def test_record_search_skips_a_corrupt_batch_and_returns_the_other_records() -> None:
     answer = await scan([stored(1, b"a")], OffsetRange(end=2), broken=0)
     assert [one.record.offset for one in answer.records] == [1]

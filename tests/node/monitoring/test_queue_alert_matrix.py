@@ -315,5 +315,5 @@ def test_stuck_queue_recovers_when_the_suggested_step_is_followed(observed, cell
 
 
 @cells(lambda cell: cell.is_declared_normal)
-def test_stuck_queue_alert_clears_once_the_suggested_alert_delay_is_set(observed, cell):
+def test_stuck_queue_alert_clears_once_its_threshold_is_raised_as_the_alert_suggests(observed, cell):
     assert cell.name not in observed.afterwards

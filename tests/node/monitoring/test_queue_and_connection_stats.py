@@ -89,7 +89,7 @@ async def test_connection_stats_report_publish_and_delivery_rates_and_omit_idle_
         assert [consumer.topic for consumer in activity.consumers()] == topics
 
 
-def test_an_idle_worker_is_listed_only_while_it_holds_messages() -> None:
+def test_connection_list_shows_an_idle_queue_consumer_only_while_it_has_unacked_messages() -> None:
     idle = {"topic": "jobs", "group": "g", "is_queue": True, "idle_for": {"seconds": 300}}
     row = Connection(protocol="grpc", consumers=[Consumer(name=name, **idle) for name in ("gone", "hung")])  # type: ignore[arg-type]
     held = [LeaseHolder(partition=at, unacknowledged=2, oldest_unacknowledged={"seconds": 300 + at}) for at in (0, 1)]

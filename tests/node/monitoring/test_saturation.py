@@ -184,7 +184,7 @@ def parameters(app: Any, command: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ["replay", "@ipv4:10.0.0.7", "--help", "a;b'$(c)"])
-def test_the_suggested_quota_command_names_exactly_the_busiest_user(name: str) -> None:
+def test_overloaded_node_warning_suggests_a_quota_command_for_its_busiest_user(name: str) -> None:
     user = replace(REPLAY, user=name)
     command = suggested_commands(user)[0]
     found = parameters(quota.app, command)
@@ -192,21 +192,21 @@ def test_the_suggested_quota_command_names_exactly_the_busiest_user(name: str) -
     assert command in health(with_saturated_node(user)).reasons[0]
 
 
-def test_default_quota_is_suggested_for_a_user_that_cannot_have_its_own() -> None:
+def test_overloaded_node_warning_suggests_a_default_quota_if_the_busiest_user_cannot_have_one() -> None:
     command = suggested_commands(replace(REPLAY, user="Ada Lovelace", can_have_quota=False))[0]
     assert parameters(quota.app, command)["client"] is None
 
 
-def test_suggested_connection_list_command_has_the_busiest_address() -> None:
+def test_overloaded_node_warning_suggests_listing_the_connections_of_the_busiest_address() -> None:
     [command] = re.findall(r"'(raftmq connection list .*?)'", health(with_saturated_node(REPLAY)).reasons[0])
     assert parameters(connection.app, command)["text"] == "10.0.0.7:51234"
 
 
-def test_node_saturated_by_background_work_suggests_only_balancing() -> None:
+def test_node_overloaded_by_background_work_suggests_only_the_cluster_balance_command() -> None:
     assert suggested_commands(BACKGROUND) == ["raftmq cluster balance"]
 
 
-def test_the_methods_that_report_saturation_need_the_permission_to_list_connections() -> None:
+def test_rpcs_that_name_a_nodes_busiest_users_require_the_permission_to_list_connections() -> None:
     for method in (rpc_methods.DESCRIBE_CLUSTER, rpc_methods.LIST_CONCERNS, rpc_methods.GET_OVERVIEW):
         assert method.needs == rpc_methods.LIST_CONNECTIONS.needs
 
@@ -234,7 +234,7 @@ def test_saturated_node_stays_ready_and_shows_in_describe_and_metrics() -> None:
         assert waited_s["releasing"] < 0.5 * SATURATED_SECONDS <= waited_s["new"]
 
 
-def test_metrics_report_memory_by_purpose_and_capacity_without_a_limit() -> None:
+def test_metrics_report_memory_use_by_purpose_and_total_capacity_when_no_memory_limit_is_set() -> None:
     with running() as cluster:
         node_core = cluster.node_core(1)
         budget = node_core.local_partitions.budget

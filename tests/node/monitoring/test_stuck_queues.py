@@ -261,7 +261,7 @@ def states_of(backlogs):
     return found
 
 
-def test_consumer_with_long_jobs_counts_as_hung_only_when_much_slower():
+def test_slow_consumer_is_reported_as_hung_only_when_a_job_takes_far_longer_than_its_usual_ones():
     def working(job):
         held = Suspect(job, 1 + 120_000 * job, 0, False)
         return Backlog(delivered=job + 1, acknowledged=job, size=50 - job, in_flight=1, oldest=job, held=held)

@@ -116,7 +116,9 @@ async def test_request_to_a_hung_s3_server_fails_retriably_at_the_deadline(seawe
     assert caught.value.retriable
 
 
-async def test_vanished_directory_store_is_unavailable_instead_of_empty(tmp_path: Path) -> None:
+async def test_file_system_object_store_whose_directory_is_gone_raises_unavailable_instead_of_being_empty(
+    tmp_path: Path,
+) -> None:
     store = open_store(f"file://{tmp_path}/store", StoreOptions(), create=True)
     (tmp_path / "store").rmdir()
     for request in (store.get("a"), store.list(), store.put("a/b", b""), store.delete("a")):
@@ -124,7 +126,9 @@ async def test_vanished_directory_store_is_unavailable_instead_of_empty(tmp_path
             await request
 
 
-async def test_hung_directory_store_frees_the_data_of_timed_out_writes(tmp_path: Path, monkeypatch) -> None:
+async def test_hung_file_system_object_store_frees_the_memory_of_queued_writes_that_time_out(
+    tmp_path: Path, monkeypatch
+) -> None:
     class Data(bytearray):
         """Bytes that allow a weak reference."""
 
@@ -146,7 +150,9 @@ async def test_hung_directory_store_frees_the_data_of_timed_out_writes(tmp_path:
     assert await store.list() == ()
 
 
-async def test_directory_store_syncs_the_file_and_then_its_parent_directories(tmp_path: Path, monkeypatch) -> None:
+async def test_file_system_object_store_fsyncs_the_file_and_then_its_parent_directories(
+    tmp_path: Path, monkeypatch
+) -> None:
     synced: list[Path] = []
     monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(os.readlink(f"/proc/self/fd/{fd}"))))
     await open_store(str(tmp_path), StoreOptions()).put("a/b", b"data")

@@ -60,7 +60,9 @@ def full() -> Iterator[FullQueue]:
         yield cluster
 
 
-def test_blocked_ack_and_publish_queues_in_order_with_producers(full: FullQueue) -> None:
+def test_ack_and_publish_blocked_by_a_full_queue_is_admitted_in_fifo_order_with_other_producers(
+    full: FullQueue,
+) -> None:
     claims = full.fill()
     first = full.hand_over(claims[2])
     full.pass_time(1)
@@ -106,7 +108,7 @@ def test_ack_and_publish_fails_at_once_on_a_full_rejecting_queue_and_succeeds_if
     assert isinstance(error, QueueFull) if limit.overflow is Overflow.REJECT else error is None
 
 
-def test_acks_stored_with_a_batch_count_toward_the_depth_byte_limit(full: FullQueue) -> None:
+def test_ack_and_publish_counts_the_bytes_of_its_acks_toward_the_backlog_byte_limit(full: FullQueue) -> None:
     claims = full.fill()
     rejected = full.hand_over(claims[2], limit=DepthLimit(max_bytes=300, overflow=Overflow.REJECT))
     full.until(rejected.done)
@@ -149,7 +151,9 @@ def test_blocked_ack_and_publish_counts_toward_the_producer_memory_limit(full: F
     assert full.machine.next_offset == 3, "those who went have published nothing"
 
 
-def test_ack_and_publish_cancelled_at_the_append_releases_memory_once(full: FullQueue) -> None:
+def test_ack_and_publish_cancelled_right_after_its_append_releases_its_reserved_memory_only_once(
+    full: FullQueue,
+) -> None:
     """The batch is already in the log, so only the pending acknowledgement may release its memory."""
     claims = full.fill()
     host = full.host(full.lead)

@@ -17,7 +17,7 @@ def ack(lease: int = 1, offset: int = 0, key: bytes = b"") -> Settle:
     return Settle(GROUP, LeaseId(lease), SECRET, SettleKind.ACK, (offset,), processed_keys=(key,) if key else ())
 
 
-def test_ack_and_publish_applies_both_parts_on_every_replica() -> None:
+def test_atomic_ack_and_publish_acks_the_input_and_appends_the_output_on_every_replica() -> None:
     world = leased()
     answers: list[Ack | RaftmqError] = world.produce(world.elect(), b"result", settles=(ack(),))
     assert world.run(5_000, lambda: bool(answers) and depths(world) == [(1, 0)] * 3)
@@ -55,7 +55,7 @@ def test_ack_and_publish_calls_for_different_messages_are_pipelined() -> None:
     assert world.records(1) == [[b"work", b"work"], [b"one"], [b"two"]]
 
 
-def test_ack_and_publish_with_a_processed_key_does_not_publish_again() -> None:
+def test_ack_and_publish_with_an_already_used_idempotency_key_does_not_publish_again() -> None:
     world = leased(records=2)
     number = world.elect()
     answers = world.produce(number, b"one", settles=(ack(offset=0, key=b"a"),))

@@ -57,7 +57,7 @@ async def test_ack_and_publish_calls_waiting_behind_a_lease_extension_append_in_
     assert world.records(1) == [[b"work", b"work"], [b"one"], [b"two"]]
 
 
-async def test_ack_and_publish_deduplicates_retries_and_processed_keys() -> None:
+async def test_ack_and_publish_publishes_once_despite_a_retry_or_a_reused_idempotency_key() -> None:
     world = leased(records=2)
     host = host_of(world)
     for is_repeated in (False, True):
@@ -73,7 +73,7 @@ async def test_ack_and_publish_deduplicates_retries_and_processed_keys() -> None
     assert world.records(1) == [[b"work", b"work"], [b"one"]]
 
 
-async def test_queued_ack_and_publish_is_not_applied_on_timeout_or_close() -> None:
+async def test_waiting_ack_and_publish_has_no_effect_if_it_times_out_or_the_queue_leader_closes() -> None:
     world = leased()
     host = host_of(world)
     driver = host.driver(PARTITION)

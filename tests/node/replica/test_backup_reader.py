@@ -109,7 +109,7 @@ async def test_backup_reads_share_one_rate_limit(world: World, monkeypatch: pyte
     assert max(slept) == pytest.approx(2 * size / 10, rel=0.1), "the second one waits for the first one's time, too"
 
 
-async def test_node_limits_concurrent_backup_state_reads(world: World) -> None:
+async def test_node_rejects_backup_snapshot_reads_over_its_concurrency_limit_as_overloaded(world: World) -> None:
     source = copies(world, 1)
     in_flight = [source.state(GROUP, FIRST) for _ in range(AT_ONCE)]
     for parts in in_flight:

@@ -19,7 +19,7 @@ def start_in_flight_request(world: World, leader: int) -> list[Ack | RaftmqError
     return first
 
 
-def test_produce_requests_share_the_next_entry_while_one_is_in_flight(world: World) -> None:
+def test_produces_arriving_while_a_raft_entry_is_in_flight_are_batched_into_the_next_entry(world: World) -> None:
     leader = world.elect()
     last = world.group(leader).node.last_index
     first = start_in_flight_request(world, leader)
@@ -43,7 +43,7 @@ def test_produce_response_reports_how_long_the_request_waited_for_batching(world
     assert acked(later).queue_ms > 0
 
 
-def test_requests_sharing_an_entry_each_wait_for_their_own_acks_level(world: World) -> None:
+def test_produces_batched_into_one_raft_entry_each_wait_for_their_own_acks_level(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     slow = next(n for n in (1, 2, 3) if n != leader)
@@ -59,7 +59,7 @@ def test_requests_sharing_an_entry_each_wait_for_their_own_acks_level(world: Wor
     assert acked(everyone).replicas == (1, 2, 3)
 
 
-def test_acks_leader_and_acks_none_do_not_wait_for_an_earlier_commit(world: World) -> None:
+def test_produces_with_acks_leader_or_acks_none_do_not_wait_for_an_earlier_entry_to_commit(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     first = start_in_flight_request(world, leader)
@@ -86,7 +86,7 @@ def test_idempotent_batch_is_appended_after_earlier_accumulated_requests(world: 
     assert acked(batch).index == acked(gathered).index + 1
 
 
-def test_accumulator_limits_entry_size_without_splitting_requests(
+def test_produce_batching_limits_the_raft_entry_size_without_splitting_a_request(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.elect()
@@ -119,7 +119,7 @@ def test_lost_leadership_fails_accumulated_requests_as_not_applied(world: World)
     assert [b"a"] not in world.records(leader)
 
 
-def test_request_that_times_out_in_the_accumulator_is_not_applied(world: World) -> None:
+def test_produce_that_times_out_while_waiting_to_be_batched_is_not_appended(world: World) -> None:
     leader = world.elect()
     world.run(3_000)
     for other in {1, 2, 3} - {leader}:
@@ -178,7 +178,7 @@ def send_requests(world: World, leader: int, size: int) -> list[list[Ack | Raftm
     return [world.gather(leader, b"%d" % number) for number in range(size)]
 
 
-def test_accumulator_lingers_to_batch_many_concurrent_requests(world: World) -> None:
+def test_leader_lingers_to_batch_many_concurrent_produces_into_one_raft_entry(world: World) -> None:
     leader = world.elect()
     commit_one_request(world, leader)
     first = start_in_flight_request(world, leader)
@@ -190,7 +190,7 @@ def test_accumulator_lingers_to_batch_many_concurrent_requests(world: World) -> 
     assert not world.leadership(leader).accumulator.is_lingering
 
 
-def test_accumulator_does_not_linger_for_few_requests(world: World) -> None:
+def test_leader_does_not_linger_to_batch_only_a_few_produces(world: World) -> None:
     leader = world.elect()
     commit_one_request(world, leader)
     start_in_flight_request(world, leader)
@@ -200,7 +200,7 @@ def test_accumulator_does_not_linger_for_few_requests(world: World) -> None:
     assert all(few)
 
 
-def test_leader_lingers_so_that_producers_answered_together_share_the_next_raft_entry_too(world: World) -> None:
+def test_leader_lingers_to_batch_the_next_requests_of_producers_that_were_acked_together(world: World) -> None:
     """They get their responses at the same moment. The first one to send again must not get an entry to itself."""
     leader = world.elect()
     commit_one_request(world, leader)
@@ -218,7 +218,7 @@ def test_leader_lingers_so_that_producers_answered_together_share_the_next_raft_
     assert len({acked(answers).index for answers in again}) == 1
 
 
-def test_accumulator_does_not_linger_after_an_idle_period(world: World) -> None:
+def test_leader_does_not_linger_to_batch_produces_after_an_idle_period(world: World) -> None:
     leader = world.elect()
     commit_one_request(world, leader)
     start_in_flight_request(world, leader)
@@ -228,7 +228,7 @@ def test_accumulator_does_not_linger_after_an_idle_period(world: World) -> None:
     start_in_flight_request(world, leader)
 
 
-def test_lone_request_after_a_burst_lingers_at_most_the_maximum(world: World) -> None:
+def test_single_produce_after_a_burst_waits_no_longer_than_the_maximum_linger_time(world: World) -> None:
     leader = world.elect()
     commit_one_request(world, leader)
     start_in_flight_request(world, leader)
@@ -240,7 +240,7 @@ def test_lone_request_after_a_burst_lingers_at_most_the_maximum(world: World) ->
     assert world.run(5_000, lambda: bool(alone))
 
 
-def test_acks_none_request_flushes_a_lingering_accumulator(world: World) -> None:
+def test_produce_with_acks_none_ends_the_linger_and_flushes_the_pending_batch(world: World) -> None:
     leader = world.elect()
     commit_one_request(world, leader)
     start_in_flight_request(world, leader)

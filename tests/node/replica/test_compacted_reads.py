@@ -108,7 +108,7 @@ def test_disabling_compaction_keeps_existing_records_until_retention(table: Tabl
     assert {table.group(number, GROUP).compaction_state.segment.records for number in table.nodes} == {0}  # type: ignore[union-attr]
 
 
-def test_compaction_stops_at_ready_messages_but_not_at_dead_letters() -> None:
+def test_compaction_does_not_pass_undelivered_queue_messages_but_passes_dead_letters() -> None:
     with formed(Queue()) as queue:
         leader, compact = queue.leader(), TopicSettings(cleanup_policy="compact")
         spec = CreateTopic("orders", partitions=1, replication_factor=3, settings=compact)
@@ -155,7 +155,7 @@ def test_compaction_keeps_tombstones_and_timestamps_after_adding_partitions() ->
         assert [row.wall_ms for row in rows for _ in values(row)] == written
 
 
-def test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires() -> None:
+def test_tombstone_at_the_end_of_an_idle_compacted_log_removes_the_value_and_then_expires() -> None:
     with made(cleanup_policy="compact", max_compaction_lag_ms=1_000, delete_retention_ms=20_000) as table:
         table.put(0, b"address")
         table.put(0, None)

@@ -83,7 +83,7 @@ def test_offline_follower_receives_the_compacted_segment_by_snapshot() -> None:
     assert rows != {None}
 
 
-def test_resumed_snapshot_is_correct_after_the_source_compacts_an_aborted_transaction() -> None:
+def test_resumed_snapshot_transfer_converges_if_the_sender_compacted_away_an_aborted_transaction() -> None:
     """The state is sent last, by a replica that may meanwhile have compacted and forgotten earlier aborted
     transactions."""
     world = World(held_bytes_max=0).create_group()

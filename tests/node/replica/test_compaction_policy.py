@@ -59,7 +59,7 @@ def test_compaction_spares_the_newest_data_batch_even_if_raft_noop_entries_follo
     assert plan(found) == (2, 5)
 
 
-def test_compaction_spares_records_past_the_reader_limit_or_younger_than_the_minimum_lag() -> None:
+def test_compaction_skips_records_not_yet_consumed_or_younger_than_the_minimum_lag() -> None:
     found = extents(*[10] * 5)
     assert plan(found, most=2) == (2, 3)
     assert plan(found, most=0) is None
@@ -86,7 +86,7 @@ def test_compaction_waits_for_the_min_dirty_percent_or_the_maximum_lag(
     assert plan(found, replace(wanted, max_lag_ms=99_000), base_bytes=base_bytes) == (4, 5)
 
 
-def test_compaction_of_a_small_backlog_is_delayed() -> None:
+def test_compaction_of_less_than_1_mib_of_new_records_waits_until_they_are_15_seconds_old() -> None:
     found = extents(*[10] * 5)
     assert plan(found, little_ms=LITTLE_MS, wall_ms=1_000 + LITTLE_MS - 1) is None
     assert plan(found, little_ms=LITTLE_MS, wall_ms=1_000 + LITTLE_MS) == (4, 5)

@@ -48,7 +48,7 @@ def test_delete_records_trims_the_log_on_every_replica(partition: Partition) -> 
     assert partition.produce(partition.lead, b"c").base_offset == RECORDS
 
 
-def test_replica_manager_reports_indexes_and_offsets_as_gone_after_delete_records(partition: Partition) -> None:
+def test_replica_reports_log_indexes_and_offsets_as_no_longer_stored_after_delete_records(partition: Partition) -> None:
     replicas, group = partition.node_core(partition.lead).replicas, partition.group(partition.lead, GROUP)
     generation = group.generation
     assert replicas.stores(generation, index=1, offset=0)
@@ -81,7 +81,7 @@ def queue() -> Iterator[Queue]:
         yield cluster
 
 
-def test_delete_records_skips_ready_messages_and_keeps_dead_letters(queue: Queue) -> None:
+def test_delete_records_discards_undelivered_queue_messages_but_keeps_dead_letters(queue: Queue) -> None:
     queue.park([b"parked"])
     queue.produce(queue.lead, b"ready")
     assert delete(queue, 2) == 2

@@ -47,7 +47,7 @@ def entries(counts: list[int], wall_ms: int = 0) -> list[LogEntry]:
 # -- measuring ---------------------------------------------------------------------------------------------------------
 
 
-def test_depth_is_measured_from_the_first_unconsumed_offset() -> None:
+def test_partition_backlog_is_measured_from_the_first_unconsumed_offset() -> None:
     log = entries([1, 2, 0, 3])
     extents = extents_of(log)
     whole = measured(extents, Offset(0), Offset(6), 0, wall_ms=50)
@@ -57,7 +57,7 @@ def test_depth_is_measured_from_the_first_unconsumed_offset() -> None:
     assert measured(extents, Offset(6), Offset(6), 0, wall_ms=50) == Depth(0, 0, 0)
 
 
-def test_depth_counts_only_the_unread_part_of_a_batch() -> None:
+def test_partition_backlog_bytes_count_only_the_unread_part_of_a_batch() -> None:
     """Entries without records never count, because a queue writes several grants and settlements per message."""
     log = entries([100, *[0] * 500])
     extents = extents_of(log)
@@ -90,7 +90,7 @@ def test_drop_oldest_leaves_a_backlog_within_all_limits(
         assert start == low_offset
 
 
-def test_depth_of_a_small_backlog_is_accurate_in_a_long_log() -> None:
+def test_estimated_size_and_age_of_a_small_backlog_are_accurate_in_a_long_log() -> None:
     """A week of log, of which the last ten seconds are unread: 1,000 records in as many entries."""
     log, extents, old, new = LogBuilder(), Extents(), b"x" * 6_000, b"x"
     now = 0
@@ -106,7 +106,7 @@ def test_depth_of_a_small_backlog_is_accurate_in_a_long_log() -> None:
     assert 1_000 * size <= depth.bytes <= 1_300 * size
 
 
-def test_depth_age_of_restored_records_counts_from_the_restore() -> None:
+def test_backlog_age_of_restored_records_counts_from_the_restore() -> None:
     """Otherwise a backup that is older than the limit would be dropped at once, or would block writes to its topic."""
     log, extents = LogBuilder(), Extents()
     extents.add(log.data(1, wall_ms=1_000))
@@ -156,7 +156,9 @@ def test_consumed_records_do_not_count_toward_the_depth_limit() -> None:
 
 
 @pytest.mark.parametrize("overflow", list(Overflow))
-def test_overflow_drops_nothing_while_consumer_positions_are_unknown(overflow: Overflow) -> None:
+def test_full_partition_rejects_produces_instead_of_dropping_while_consumer_offsets_are_unknown(
+    overflow: Overflow,
+) -> None:
     full = FullPartition(overflow, sample_one_in=2 if overflow is Overflow.SAMPLE else 0)
     full.room = replace(full.room, is_known=False)
     with pytest.raises(QueueFull):
@@ -199,7 +201,7 @@ def test_batch_larger_than_the_depth_limit_is_rejected_as_too_large(overflow: Ov
     assert not refused.value.retriable
 
 
-def test_drop_oldest_trims_with_headroom_and_counts_each_record_once() -> None:
+def test_drop_oldest_trims_slightly_more_than_needed_and_counts_each_dropped_record_once() -> None:
     full = FullPartition(Overflow.DROP_OLDEST, max_records=8)
     assert full.admit(batch()) == 3
     assert full.overflows.dropped == {(GROUP, Overflow.DROP_OLDEST): 3}
@@ -210,7 +212,7 @@ def test_drop_oldest_trims_with_headroom_and_counts_each_record_once() -> None:
     assert large.admit(batch(), end=320) == 11
 
 
-def test_sample_overflow_admits_one_batch_in_n_and_rejects_the_rest() -> None:
+def test_full_partition_with_the_sample_overflow_policy_admits_one_batch_in_n_and_drops_the_rest() -> None:
     full = FullPartition(Overflow.SAMPLE, sample_one_in=3)
     for turn in range(1, 10):
         if turn % 3:
@@ -226,7 +228,9 @@ def test_sample_overflow_admits_one_batch_in_n_and_rejects_the_rest() -> None:
 
 
 @pytest.mark.parametrize(("priority", "taken_up_to"), [(0, 11), (4, 15), (8, 19), (9, 20)])
-def test_overflow_drops_low_priority_batches_first(priority: int, taken_up_to: int) -> None:
+def test_filling_partition_drops_incoming_low_priority_batches_before_high_priority_ones(
+    priority: int, taken_up_to: int
+) -> None:
     full = FullPartition(Overflow.DROP_LOWEST_PRIORITY, max_records=20)
     assert full.admit(batch(priority=priority), end=taken_up_to - 1) is None
     with pytest.raises(QueueFull if priority == 9 else OverflowDropped):

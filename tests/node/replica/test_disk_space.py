@@ -29,7 +29,7 @@ CAPACITY = 10_000
 # -- the marks ---------------------------------------------------------------------------------------------------------
 
 
-def test_disk_level_changes_at_the_watermarks_with_hysteresis() -> None:
+def test_disk_space_status_changes_at_the_low_and_full_watermarks_with_hysteresis() -> None:
     mark = Watermark(10, 1 << 40)
     levels = [
         (2_000, AMPLE), (1_000, AMPLE), (999, LOW), (1_199, LOW), (1_200, AMPLE), (500, LOW), (499, FULL),
@@ -56,7 +56,9 @@ def test_unflushed_bytes_count_against_free_disk_space() -> None:
 
 
 @pytest.mark.parametrize(("percent", "size", "floor"), [(5, 1 << 40, 500), (5, 300, 300), (0, 300, 0), (5, 0, 0)])
-def test_smaller_disk_watermark_applies_and_zero_disables_it(percent: int, size: int, floor: int) -> None:
+def test_free_disk_watermark_is_the_smaller_of_its_percentage_and_bytes_and_zero_disables_it(
+    percent: int, size: int, floor: int
+) -> None:
     mark = Watermark(percent, size)
     assert mark.floor(Space(0, CAPACITY)) == floor
     assert mark.observe(Space(0, CAPACITY)) is (FULL if floor else AMPLE)
@@ -108,7 +110,7 @@ async def test_disk_space_monitor_logs_only_level_changes_and_reclaims_space_onc
     assert (disk.watch.level, disk.watch.floor) == (AMPLE, 1_000)
 
 
-async def test_disk_watch_reclaims_space_again_after_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_space_monitor_reclaims_space_again_after_its_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource_limits, "RECLAIM_EVERY_S", 0.0)
     disk = FakeFileSystem()
     for disk.free in (999, 999, 5_000, 5_000):
@@ -116,7 +118,7 @@ async def test_disk_watch_reclaims_space_again_after_the_interval(monkeypatch: p
     assert disk.reclaimed == 2
 
 
-async def test_disk_level_is_unchanged_when_measuring_space_fails() -> None:
+async def test_disk_space_status_is_unchanged_when_measuring_free_space_fails() -> None:
     disk = FakeFileSystem()
     disk.free = 10
     await disk.watch.look()
@@ -132,7 +134,7 @@ async def test_storage_error_during_space_reclaim_is_reported() -> None:
     assert [str(failure) for failure in disk.failures] == ["no room to make room"]
 
 
-async def test_running_out_of_space_during_reclaim_is_not_a_failure() -> None:
+async def test_disk_space_monitor_does_not_fail_the_node_if_reclaiming_space_runs_out_of_space() -> None:
     disk = FakeFileSystem()
     disk.free, disk.broken = 10, StorageExhausted("another time")
     await disk.watch.look()
@@ -140,7 +142,7 @@ async def test_running_out_of_space_during_reclaim_is_not_a_failure() -> None:
     assert disk.failures == []
 
 
-async def test_disk_watch_reports_the_level_at_start_and_stops_idempotently() -> None:
+async def test_disk_space_monitor_reports_low_space_at_start_and_can_be_stopped_twice() -> None:
     disk = FakeFileSystem()
     disk.free = 700
     await disk.watch.start()

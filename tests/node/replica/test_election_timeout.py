@@ -49,7 +49,7 @@ def test_election_timeout_stays_at_its_configured_value_without_delays() -> None
 
 
 @pytest.mark.parametrize("outage", [900, 2_000, 10_000])
-def test_isolated_outages_do_not_lengthen_the_election_timeout(outage: int) -> None:
+def test_occasional_single_stalls_do_not_lengthen_the_adaptive_election_timeout(outage: int) -> None:
     node = Node()
     for sequence in range(1, 5):
         node.beat(*[0] * 50)
@@ -73,7 +73,7 @@ def test_two_event_loop_stalls_lengthen_the_election_timeout_temporarily() -> No
     assert node.adaptive_timeout.with_leader(None) == LEAST
 
 
-def test_election_timeout_grows_only_for_the_lagging_leader() -> None:
+def test_election_timeout_grows_only_for_raft_groups_whose_leader_has_late_heartbeats() -> None:
     node = Node()
     node.hear(SLOW, 3_000)
     node.hear(QUICK, 0)

@@ -221,7 +221,7 @@ def count_messages(world: World, to: int) -> list[GroupMessage]:
     return sent
 
 
-def test_limit_on_concurrent_elections_is_not_lowered_by_slow_disks_if_they_finish_in_time() -> None:
+def test_slow_disks_do_not_lower_the_concurrent_election_limit_while_elections_finish_in_time() -> None:
     world = led_by_node_one()
     world.slow_disk = dict.fromkeys(world.nodes, 300)
     kill_and_notify(world, 1)

@@ -49,7 +49,7 @@ def test_log_cache_read_starts_at_the_batch_containing_the_offset_and_skips_noop
 
 
 @pytest.mark.parametrize("wall_ms, found", [(0, None), (100, None), (101, 3), (200, 3), (201, 3), (300, 3), (301, 5)])
-def test_log_cache_timestamp_lookup_answers_only_for_times_after_its_first_entry(
+def test_log_cache_finds_an_offset_by_time_only_for_times_after_its_oldest_cached_entry(
     wall_ms: int, found: int | None
 ) -> None:
     """Evicted entries may match the time of the first cached entry or any earlier time."""

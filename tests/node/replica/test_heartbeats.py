@@ -56,7 +56,7 @@ def test_node_heartbeat_lists_all_raft_groups_it_leads_once_and_then_only_change
     assert follower.beats.peer(leader.info.node).held == {G: 4, H: 2}
 
 
-def test_heartbeat_sends_all_led_groups_to_an_older_node() -> None:
+def test_node_heartbeat_to_an_older_release_lists_all_raft_groups_it_leads_instead_of_a_delta() -> None:
     leader, follower = pair()
     first = leader.beats.beat(follower.info.node)
     leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
@@ -100,7 +100,7 @@ def test_follower_learns_which_raft_groups_a_peer_leads_despite_lost_or_repeated
     assert follower.beats.peer(leader.info.node).held == led
 
 
-def test_heartbeat_deltas_do_not_accumulate_for_an_offline_node() -> None:
+def test_leadership_changes_to_send_in_node_heartbeats_do_not_accumulate_for_an_offline_peer() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     for group in map(GroupId, range(100, 1_100)):
@@ -110,7 +110,7 @@ def test_heartbeat_deltas_do_not_accumulate_for_an_offline_node() -> None:
     assert beat.led == LedSet(beat.led_version, {G: Term(4)})
 
 
-def test_node_heartbeat_counts_as_leader_contact_only_for_the_raft_group_and_term_it_leads() -> None:
+def test_node_heartbeat_resets_the_election_timer_only_for_the_raft_groups_and_terms_it_leads() -> None:
     leader, follower = pair()
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
     exchange(leader, follower, 10)
@@ -121,7 +121,7 @@ def test_node_heartbeat_counts_as_leader_contact_only_for_the_raft_group_and_ter
     assert leader.beats.follower_contact(H, Term(4), follower.replica) == NEVER
 
 
-def test_heartbeat_ack_from_before_leadership_is_not_follower_contact() -> None:
+def test_heartbeat_ack_received_before_becoming_leader_does_not_count_for_check_quorum() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     leader.beats.lead(H, Term(2), {NodeId(2)})
@@ -141,7 +141,7 @@ def test_heartbeat_ack_reports_a_followers_higher_term_to_the_leader() -> None:
     assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
 
 
-def test_heartbeat_ack_from_a_node_without_the_replica_is_not_follower_contact() -> None:
+def test_heartbeat_ack_from_a_node_without_the_replica_does_not_count_for_check_quorum() -> None:
     leader, follower = pair()
     del follower.terms[G]
     _, over = exchange(leader, follower, 10)
@@ -149,7 +149,7 @@ def test_heartbeat_ack_from_a_node_without_the_replica_is_not_follower_contact()
     assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
 
 
-def test_node_heartbeat_is_not_leader_contact_for_a_raft_group_the_sender_no_longer_leads() -> None:
+def test_node_heartbeat_does_not_reset_the_election_timer_of_a_group_the_sender_no_longer_leads() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     leader.beats.unlead(G)
@@ -157,7 +157,7 @@ def test_node_heartbeat_is_not_leader_contact_for_a_raft_group_the_sender_no_lon
     assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
 
 
-def test_heartbeat_with_a_higher_boot_count_marks_the_peer_restarted_and_a_lower_outdated() -> None:
+def test_heartbeat_with_a_higher_boot_count_signals_a_restart_and_one_with_a_lower_is_ignored() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     reborn = Node(1, boot=2)
@@ -176,7 +176,7 @@ def test_node_heartbeat_lists_the_raft_groups_it_leads_again_after_a_lost_heartb
     assert beat.led is not None
 
 
-def test_heartbeat_is_not_leader_contact_for_the_same_node_id_with_another_disk_id() -> None:
+def test_heartbeat_with_the_leaders_node_id_but_another_disk_id_does_not_reset_the_election_timer() -> None:
     leader, follower = pair()
     exchange(leader, follower, 10)
     impostor = ReplicaId(leader.info.node, StoreId(999))

@@ -133,7 +133,7 @@ def test_delete_on_ack_keeps_messages_that_another_group_needs() -> None:
         assert _take(queue, "workers", 3) == 1
 
 
-def test_topic_retention_removes_messages_once_the_delete_on_ack_group_acks_them(queue: Queue) -> None:
+def test_log_is_trimmed_to_a_delete_on_ack_groups_acks_even_if_another_group_has_not_read_it(queue: Queue) -> None:
     """Otherwise an abandoned group would retain everything, just because another group uses delete_on_ack."""
     lead = queue.lead
     tidy = SetQueueGroup("orders", "tidy", QueueSettings(retention="delete_on_ack"))
@@ -146,7 +146,7 @@ def test_topic_retention_removes_messages_once_the_delete_on_ack_group_acks_them
     assert queue.machine.log_start_offset == 2
 
 
-def test_retention_stops_at_the_first_dead_letter_that_does_not_fit_the_side_store(queue: Queue) -> None:
+def test_retention_stops_trimming_at_the_first_dead_letter_over_the_limit_for_retained_bytes(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 300] * 5)
     queue.pass_time(TRIMMED_S)
@@ -155,7 +155,7 @@ def test_retention_stops_at_the_first_dead_letter_that_does_not_fit_the_side_sto
     assert queue.machine.queues.held.bytes <= 1_000
 
 
-def test_acking_an_oversized_dead_letter_lets_retention_copy_the_next_aside_and_trim(queue: Queue) -> None:
+def test_retention_blocked_by_a_dead_letter_too_large_to_retain_resumes_once_it_is_acked(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 2_000, b"y"])
     queue.produce(queue.lead, b"z")

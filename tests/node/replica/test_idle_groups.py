@@ -68,7 +68,7 @@ def test_idle_raft_groups_are_not_ticked(world: World, monkeypatch: pytest.Monke
     assert looks, "what is counted here would have been seen"
 
 
-def test_offline_lagging_replica_costs_one_probe_per_election_timeout(
+def test_leader_probes_an_offline_replica_only_once_per_election_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     down = elect_and_idle(world)

@@ -55,7 +55,7 @@ def test_voter_leaves_the_in_sync_set_after_the_maximum_lag() -> None:
     assert in_sync.members(Tick(100 + LAG)) == [ME, B, C]
 
 
-def test_voter_that_keeps_up_with_slow_commits_stays_in_sync_until_they_stop() -> None:
+def test_follower_keeping_up_with_slow_commits_stays_in_sync_while_commits_continue() -> None:
     """4 s of appends take 40 s to write; C writes none of them."""
     voters = Voters({ME: 5, B: 5, C: 5})
     in_sync = in_sync_set_of(voters)
@@ -72,7 +72,7 @@ def test_voter_that_keeps_up_with_slow_commits_stays_in_sync_until_they_stop() -
     assert in_sync.members(Tick(now + LAG + 10)) == [ME], "B holds up the last one"
 
 
-def test_lagging_voter_leaves_the_in_sync_set_on_the_first_append_after_an_old_burst() -> None:
+def test_follower_still_missing_old_entries_leaves_the_in_sync_set_at_the_next_append() -> None:
     voters = Voters({ME: 9, B: 9, C: 5})
     in_sync = in_sync_set_of(voters)
     in_sync.grew(Tick(100), LogIndex(9))
@@ -82,7 +82,7 @@ def test_lagging_voter_leaves_the_in_sync_set_on_the_first_append_after_an_old_b
     assert in_sync.members(Tick(9_100)) == [ME, B]
 
 
-def test_in_sync_set_needs_no_more_checks_once_the_last_append_is_older_than_max_lag() -> None:
+def test_in_sync_set_stops_needing_periodic_checks_once_the_log_is_idle_for_the_maximum_lag() -> None:
     in_sync = in_sync_set_of(Voters({ME: 9, B: 5, C: 9}))
     rests = [in_sync.is_at_rest]
     in_sync.grew(Tick(100), LogIndex(9))
@@ -93,7 +93,7 @@ def test_in_sync_set_needs_no_more_checks_once_the_last_append_is_older_than_max
     assert in_sync.members(Tick(100 + LAG)) == [ME, C]
 
 
-def test_dead_or_suspect_voter_leaves_the_in_sync_set_at_once() -> None:
+def test_voter_that_is_dead_or_may_have_lost_data_leaves_the_in_sync_set_at_once() -> None:
     voters = Voters({ME: 5, B: 5, C: 5})
     in_sync = in_sync_set_of(voters)
     voters.dead.add(B)
@@ -102,7 +102,7 @@ def test_dead_or_suspect_voter_leaves_the_in_sync_set_at_once() -> None:
     assert in_sync.members(Tick(1)) == [ME]
 
 
-def test_leader_counts_as_lagging_when_its_disk_exceeds_the_maximum_lag() -> None:
+def test_leader_counts_as_lagging_when_its_own_disk_writes_are_behind_for_the_maximum_lag() -> None:
     voters = Voters({ME: 4, B: 5, C: 5})
     in_sync = in_sync_set_of(voters)
     assert [in_sync.leader_lags(Tick(at)) for at in (1, LAG - 1, LAG)] == [False, False, True]
@@ -148,7 +148,7 @@ def test_voter_low_on_disk_space_leaves_the_in_sync_set() -> None:
     assert in_sync.members(Tick(LAG)) == [ME, B, C]
 
 
-def test_acks_all_stops_waiting_for_a_voter_max_lag_after_its_last_reply_in_any_term() -> None:
+def test_acks_all_stops_waiting_for_a_follower_silent_for_the_maximum_lag_even_across_terms() -> None:
     in_sync = in_sync_set_of(Voters({ME: 9, B: 9, C: 0}, answered_at={C.node: -1_500}))
     assert in_sync.held_by_all(Tick(LAG - 1_500)) == 0
     assert in_sync.held_by_all(Tick(LAG - 1_499)) == 9

@@ -197,7 +197,7 @@ async def test_writes_queued_during_an_fsync_share_the_next_fsync() -> None:
         assert bench.disk.happened[:4] == ["write 1", "sync", "write 2 3 4", "sync"]
 
 
-async def test_io_batch_without_writes_completes_at_once_unless_an_earlier_fsync_is_pending() -> None:
+async def test_raft_io_batch_without_writes_completes_at_once_unless_an_earlier_fsync_is_pending() -> None:
     async with running() as bench:
         bench.disk.gate.clear()
         await bench.put(1)
@@ -444,7 +444,9 @@ async def test_unreadable_records_raise_data_loss() -> None:
 
 @pytest.mark.parametrize(("generation", "first", "is_logged"), [(1, 5, True), (1, 4, False), (2, 5, False)])
 @pytest.mark.parametrize("method", ["read_batches", "read_entries"])
-async def test_failed_read_is_logged_only_if_the_data_was_not_trimmed_or_dropped(method, generation, first, is_logged):
+async def test_failed_log_read_logs_an_error_only_if_the_entries_were_not_trimmed_or_deleted(
+    method, generation, first, is_logged
+):
     async with running() as bench:
         bench.pump.log_start, bench.disk.read_error = 5, StorageError("no such entry")
         with capture_logs() as logs, pytest.raises(DataLoss):

@@ -41,7 +41,7 @@ def test_leader_lookup_prefers_a_higher_term_announcement_to_a_stale_local_repli
     assert leader_of(own=(1, 1), term=1, told=(4, 3)) == (4, 3)
 
 
-def test_leader_lookup_returns_none_if_the_local_term_is_leaderless_and_none_is_newer() -> None:
+def test_leader_lookup_returns_none_if_the_replica_knows_no_leader_and_no_later_term_is_announced() -> None:
     assert leader_of(term=3, told=(1, 2)) is None
     assert leader_of(term=3, told=(1, 3)) is None
     assert leader_of(term=3) is None

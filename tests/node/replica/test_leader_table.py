@@ -26,7 +26,7 @@ def notice(term: int, leader: int, *in_sync: int) -> LeaderNotice:
     return LeaderNotice(GROUP, Term(term), NodeId(leader), tuple(NodeId(node) for node in in_sync))
 
 
-def test_leader_table_keeps_its_in_sync_set_on_an_older_term_or_empty_announcement() -> None:
+def test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_announcement() -> None:
     leading = LeaderTable(
         NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100
     )

@@ -89,7 +89,7 @@ class SlowLink(World):
         return all(self.group(DOWN, g).node.last_index == self.group(LEADER, g).node.last_index for g in GROUPS)
 
 
-def test_node_lagging_in_many_groups_catches_up_at_link_speed_without_overflow() -> None:
+def test_node_lagging_in_many_raft_groups_catches_up_at_link_speed_without_send_buffer_overflow() -> None:
     for tail_bytes in (100 * KIB, 64 * 1024 * KIB):  # read back from disk, or sent from memory
         world = SlowLink(tail_bytes)
         world.behind()
@@ -151,7 +151,7 @@ class ChannelRecordingWorld(World):
         assert [type(answer) for answer in answers] == [Ack]
 
 
-def test_large_entry_is_replicated_on_the_bulk_channel() -> None:
+def test_large_raft_entry_is_sent_on_the_bulk_connection_and_small_ones_on_the_raft_connection() -> None:
     world = ChannelRecordingWorld()
     world.channels.clear()
     for size in (KIB, 4 * 1024 * KIB, KIB):

@@ -19,7 +19,7 @@ from raftmq.settings import QueueSettings
 from tests.node.replica.world import GROUP, World
 
 
-async def test_node_closes_and_forgets_a_partitions_queue_driver_when_it_loses_leadership() -> None:
+async def test_node_discards_a_partitions_leader_side_queue_state_when_it_loses_leadership() -> None:
     world = World().create_group()
     leader = world.elect()
     log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas, reader=None, scheduler=Scheduler())

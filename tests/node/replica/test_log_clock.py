@@ -35,7 +35,7 @@ def test_entry_timestamps_ignore_a_large_forward_wall_clock_jump_and_the_jump_is
     assert clock.jumps == 1
 
 
-def test_wall_stamp_keeps_advancing_when_the_wall_clock_is_set_back() -> None:
+def test_log_entry_timestamps_keep_advancing_when_the_wall_clock_is_set_back() -> None:
     clock = LogClock(now=Tick(0), wall_ms=10 * MAX_DRIFT_MS, last_log_tick=0, last_wall_ms=9 * MAX_DRIFT_MS)
     assert clock.stamp(Tick(500), 1_000) == (500, 10 * MAX_DRIFT_MS + 500)
 

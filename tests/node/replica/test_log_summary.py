@@ -37,7 +37,7 @@ def terms_log():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_log_summary_matches_a_full_log_scan(seed):
+def test_stored_log_summary_gives_the_same_sizes_and_offsets_as_a_full_log_scan(seed):
     rng, log = Random(seed), Log()
     for _ in range(600):
         producer = rng.randint(0, 3)

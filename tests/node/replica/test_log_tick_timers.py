@@ -71,7 +71,7 @@ def leased() -> Iterator[LeaseQueue]:
 
 
 @pytest.mark.parametrize("disturb", [LeaseQueue.hand_over, LeaseQueue.kill_leader])
-def test_message_lease_expires_on_time_across_leader_changes_without_clock_log_entries(
+def test_message_lease_expires_on_time_across_leader_changes_even_without_clock_checkpoints(
     leased: LeaseQueue, disturb: Callable[[LeaseQueue], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clock_checkpoints, "UNRECORDED_MIN_MS", 1 << 40)
@@ -86,7 +86,7 @@ def test_lease_expires_despite_repeated_restarts_of_all_nodes(leased: LeaseQueue
     assert LEASE_S <= leased.lease_lasts_s(LeaseQueue.restart_all, every_s=12) < 3 * LEASE_S
 
 
-def test_log_tick_does_not_advance_without_a_leader(leased: LeaseQueue) -> None:
+def test_replicated_logical_clock_of_a_partition_does_not_advance_without_a_leader(leased: LeaseQueue) -> None:
     leased.pass_time(10)
     before, survivor = leased.log_tick_s, leased.others(leased.lead)[0]
     stopped = leased.others(survivor)
@@ -97,7 +97,7 @@ def test_log_tick_does_not_advance_without_a_leader(leased: LeaseQueue) -> None:
     assert leased.log_tick_s < before + 0.5
 
 
-def test_partition_without_timers_writes_no_clock_checkpoints(leased: LeaseQueue) -> None:
+def test_partition_without_leases_or_timers_writes_no_raft_entries_to_checkpoint_its_clock(leased: LeaseQueue) -> None:
     leased.pass_time(2)
     last_index = leased.group(leased.lead, GROUP).node.last_index
     leased.pass_time(30)

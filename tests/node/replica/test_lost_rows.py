@@ -8,14 +8,14 @@ from raftmq.node.replica.stored_metadata import fresh_row
 FIRST = Membership(frozenset(ReplicaId(NodeId(n), StoreId(n)) for n in (1, 2, 3)))
 
 
-def test_replica_created_on_a_disk_that_lost_writes_is_suspect_and_starts_in_a_high_term() -> None:
+def test_replica_recreated_on_a_disk_that_lost_writes_is_non_voting_and_starts_in_a_high_term() -> None:
     row = fresh_row(GroupId(4), Generation(9), FIRST, LostTail(GroupId(4), Term(17)))
     assert row.suspect
     assert row.hard_state.term == 17
     assert row.hard_state.vote is None
 
 
-def test_new_replica_is_not_suspect_if_no_writes_were_lost_or_its_group_is_newer() -> None:
+def test_new_replica_may_vote_if_its_disk_lost_no_writes_or_its_group_was_created_after_the_loss() -> None:
     for lost in (None, LostTail(GroupId(3), Term(17))):
         row = fresh_row(GroupId(4), Generation(9), FIRST, lost)
         assert not row.suspect

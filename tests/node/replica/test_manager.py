@@ -241,7 +241,7 @@ def test_restarted_follower_is_in_sync_only_after_an_append_reply(world: World) 
     assert follower.replica in in_sync.members(world.time.tick())
 
 
-def test_restarted_follower_stays_in_sync_on_a_peer_lost_event_from_before_its_restart(world: World) -> None:
+def test_restarted_follower_stays_in_sync_despite_a_late_disconnect_event_from_before_its_restart(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))
     world.crash(follower.number)
@@ -283,7 +283,7 @@ def test_raft_message_with_a_forged_sender_is_dropped(world: World) -> None:
     assert group.node.status() == status
 
 
-def test_heartbeat_to_a_newly_added_peer_lists_the_led_groups(world: World) -> None:
+def test_node_heartbeat_to_a_newly_added_peer_lists_the_raft_groups_that_the_node_leads(world: World) -> None:
     """Otherwise the leader would not count that peer's responses, and would step down without a quorum."""
     leader = world.elect()
     replicas = node(world, leader).replicas

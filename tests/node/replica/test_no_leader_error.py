@@ -21,7 +21,7 @@ THREE = [NodeId(1), NodeId(2), NodeId(3)]
         (THREE, [4, 5], []),
     ],
 )
-def test_missing_voters_are_listed_only_when_the_quorum_is_lost(
+def test_no_leader_error_lists_the_missing_voters_only_when_the_quorum_is_lost(
     voters: list[NodeId], away: list[int], expected: list[int]
 ) -> None:
     assert missing(voters, away.__contains__) == expected

@@ -51,7 +51,7 @@ def flow():
         yield cluster
 
 
-def test_ack_sent_with_a_waiting_receive_commits_with_the_next_record_and_its_lease(flow):
+def test_ack_piggybacked_on_a_long_poll_commits_together_with_the_next_record_and_its_lease(flow):
     first = flow.deliver(flow.wait(), b"first")
     node = flow.group(flow.lead, GROUP).node
     before, task, commits = node.last_index, flow.wait(first), set()
@@ -64,7 +64,7 @@ def test_ack_sent_with_a_waiting_receive_commits_with_the_next_record_and_its_le
     assert [delivery.record.value for delivery in task.result().deliveries] == [b"second"]
 
 
-def test_ack_sent_with_a_waiting_receive_commits_after_a_short_delay_if_nothing_arrives(flow):
+def test_ack_piggybacked_on_a_long_poll_commits_after_a_short_delay_if_no_record_arrives(flow):
     task = flow.wait(flow.deliver(flow.wait(), b"first"))
     flow.pass_time(ACK_LINGER_MS / 1000 + MOMENT_S)
     assert flow.acknowledged == 1
@@ -80,7 +80,9 @@ def test_ack_sent_with_a_waiting_receive_commits_after_a_short_delay_if_nothing_
         ({"max_depth_records": 1}, 30_000),
     ],
 )
-def test_ack_sent_with_a_receive_commits_at_once_under_a_short_lease_or_a_queue_limit(flow, settings, lease_ms):
+def test_piggybacked_ack_commits_at_once_if_the_lease_is_short_or_other_messages_may_wait_for_it(
+    flow, settings, lease_ms
+):
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.delete("orders", "workers", 10_000))
     change = SetQueueGroup("orders", "workers", QueueSettings(**settings))
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.set(change, 10_000))

@@ -48,7 +48,7 @@ def redriven_values(cluster: LargeState) -> list[bytes]:
     return [message.record.value for message in received.deliveries]
 
 
-def test_replica_state_switches_to_the_paged_format_only_after_the_cluster_upgrade(cluster: LargeState) -> None:
+def test_replica_pages_its_state_to_disk_only_after_the_cluster_version_is_raised(cluster: LargeState) -> None:
     version = PAGED_STATE - 1
     for number in cluster.up():
         cluster.node_core(number).state_upkeep._cluster_version = lambda: version
@@ -59,7 +59,7 @@ def test_replica_state_switches_to_the_paged_format_only_after_the_cluster_upgra
     cluster.until(lambda: all(cluster.machine_on(number).is_paged for number in cluster.up()), 3)
 
 
-def test_replica_rebuilt_from_a_snapshot_delivers_held_records_from_disk(cluster: LargeState) -> None:
+def test_replica_rebuilt_from_a_snapshot_delivers_dead_letters_kept_past_log_retention(cluster: LargeState) -> None:
     lead = cluster.lead
     away = cluster.others(lead)[0]
     cluster.stop(away)
@@ -80,7 +80,7 @@ def test_replica_rebuilt_from_a_snapshot_delivers_held_records_from_disk(cluster
     assert cluster.send_ids(range(COUNT)).duplicate
 
 
-def test_backup_includes_unflushed_state_and_held_records_on_disk(cluster: LargeState) -> None:
+def test_backup_includes_unflushed_state_and_dead_letters_kept_past_log_retention(cluster: LargeState) -> None:
     cluster.park_ids(COUNT)
     cluster.until_trimmed()
     cluster.send_ids(range(COUNT, COUNT + 5))  # their rows are not written yet
@@ -89,7 +89,9 @@ def test_backup_includes_unflushed_state_and_held_records_on_disk(cluster: Large
     assert sum(row[0] is StateKind.QUEUE_HELD for row in rows) == COUNT
 
 
-def test_replica_that_lost_a_held_record_is_rebuilt_and_delivers_it(cluster: LargeState) -> None:
+def test_replica_that_lost_a_dead_letter_kept_past_log_retention_is_rebuilt_and_delivers_it(
+    cluster: LargeState,
+) -> None:
     cluster.park_ids(COUNT)
     cluster.until_trimmed()
     cluster.pass_time(1)
@@ -103,7 +105,7 @@ def test_replica_that_lost_a_held_record_is_rebuilt_and_delivers_it(cluster: Lar
     assert redriven_values(cluster) == [b"id-%d" % number for number in range(COUNT)]
 
 
-def test_disk_reads_of_dead_letters_kept_past_retention_double_in_size_when_sequential(
+def test_read_ahead_doubles_on_sequential_disk_reads_of_dead_letters_kept_past_log_retention(
     cluster: LargeState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.park_ids(COUNT)
@@ -143,7 +145,7 @@ def test_a_replica_whose_state_cannot_be_read_is_rebuilt(cluster: LargeState, mo
 
 
 @pytest.mark.parametrize("written", range(7))
-def test_state_scan_overlays_queued_writes_on_stored_rows_and_ignores_later_writes(written: int) -> None:
+def test_replica_state_scan_sees_unflushed_writes_but_not_writes_made_after_it_began(written: int) -> None:
     generation, kind, store = Generation(1), StateKind.PRODUCER, MemoryStore(node=NodeId(1), store_id=StoreId(1))
     store.write([PutState(generation, kind, key, b"old") for key in (b"a", b"c", b"d", b"f", b"g")])
     ops: list[WriteOp] = [

@@ -19,7 +19,7 @@ def test_waiting_produces_are_released_in_log_order_separately_for_each_acks_lev
     assert waits.reached(Acks.ALL, LogIndex(4)) == []
 
 
-def test_produce_waiter_times_out_as_applied_if_committed_and_as_unknown_otherwise() -> None:
+def test_produce_timeout_reports_applied_if_its_entry_committed_and_unknown_otherwise() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     waits.add(wait_for(Acks.ALL, 5, answers))
     waits.add(wait_for(Acks.ALL, 6, answers))
@@ -34,7 +34,7 @@ def test_produce_waiter_times_out_as_applied_if_committed_and_as_unknown_otherwi
     assert unknown.outcome is Outcome.UNKNOWN
 
 
-def test_lost_leadership_fails_each_pending_ack_once_as_unknown() -> None:
+def test_lost_leadership_fails_each_pending_produce_once_with_an_unknown_outcome() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     for acks in (Acks.LEADER, Acks.QUORUM, Acks.ALL):
         waits.add(wait_for(acks, 5, answers))
@@ -46,7 +46,7 @@ def test_lost_leadership_fails_each_pending_ack_once_as_unknown() -> None:
     assert len(waits) == 0
 
 
-def test_next_deadline_skips_completed_pending_acks() -> None:
+def test_next_produce_timeout_ignores_produces_that_already_completed() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     first = wait_for(Acks.QUORUM, 5, answers, deadline=10)
     waits.add(first)
@@ -56,7 +56,7 @@ def test_next_deadline_skips_completed_pending_acks() -> None:
     assert waits.deadline() == 20
 
 
-def test_completed_pending_acks_do_not_accumulate_until_their_deadline() -> None:
+def test_completed_produces_do_not_accumulate_in_the_timeout_queue() -> None:
     waits, answers = PendingAcks(), list[Ack | RaftmqError]()
     for index in range(1, 2_000):
         waits.add(wait_for(Acks.QUORUM, index, answers, deadline=1_000_000))
@@ -65,7 +65,7 @@ def test_completed_pending_acks_do_not_accumulate_until_their_deadline() -> None
     assert len(waits._deadlines) <= 65
 
 
-def test_produce_waiters_can_look_up_the_time_at_which_the_leader_persisted_an_entry() -> None:
+def test_leader_records_when_each_entry_of_a_pending_produce_was_persisted() -> None:
     waits = PendingAcks()
     waits.persisted(LogIndex(3), Tick(10))
     waits.persisted(LogIndex(3), Tick(11))

@@ -6,7 +6,7 @@ from raftmq.node.replica.queues.pending_receives import PendingReceive, PendingR
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 
-def test_waiting_receive_list_keeps_its_order_and_demand_when_a_call_is_put_back() -> None:
+def test_requeued_long_poll_regains_its_place_and_counts_again_toward_the_messages_requested() -> None:
     pending = PendingReceives()
     first, second = (
         PendingReceive(ReceiveRequest("worker", count, 1_000, 1_000), lambda _: None, 0, 0, 0, 0) for count in (1, 10)

@@ -134,7 +134,7 @@ def test_produce_is_rejected_while_a_queue_group_is_at_its_depth_limit(limited: 
     assert len(limited.take(9, "others")) == 5
 
 
-def test_full_queue_group_is_logged_separately_from_its_partition(limited: LimitedQueue) -> None:
+def test_full_queue_group_and_full_partition_each_get_their_own_log_message(limited: LimitedQueue) -> None:
     limited.limit_to(NO_LIMIT)
     overflows = limited.host(limited.lead).backpressure.overflows
     with capture_logs() as told:
@@ -306,7 +306,7 @@ def test_queue_overflow_drops_the_lowest_priorities_first_in_a_large_backlog(
     assert sorted(one.offset for one in limited.take(99)) == list(range(0, 30, 3))
 
 
-def test_full_queue_with_sample_overflow_keeps_one_in_n_old_messages_up_to_twice_its_limit(
+def test_full_queue_with_the_sample_policy_keeps_one_in_n_excess_messages_up_to_twice_its_limit(
     limited: LimitedQueue,
 ) -> None:
     limited.limit_to(DepthLimit(max_records=40, overflow=Overflow.SAMPLE, sample_one_in=2))

@@ -271,7 +271,7 @@ def enqueued(**settings):
     return partition.group.state.frontier
 
 
-def test_queue_with_fairness_by_key_loads_more_of_its_backlog_than_a_plain_queue(monkeypatch):
+def test_queue_with_per_key_fair_delivery_reads_further_ahead_in_its_backlog_than_a_plain_queue(monkeypatch):
     monkeypatch.setattr(read_ahead, "AHEAD", 100)
     monkeypatch.setattr(read_ahead, "STEP_AHEAD", 50)
     monkeypatch.setattr(read_ahead, "AHEAD_MAX", 5_000)
@@ -285,7 +285,7 @@ def test_key_ordered_queue_stops_loading_its_backlog_once_too_many_messages_are_
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_random_events_complete_each_receive_once_and_orphan_no_lease(seed):
+def test_under_random_queue_events_each_receive_is_answered_once_and_no_lease_is_leaked(seed):
     rng = Random(seed)
     settings = rng.choice([{}, {"single_active_worker": True}, {"message_ttl_ms": 3_000}, {"ordered_by_key": True}])
     partition = Partition(0, KEYED, batch=1, **settings)

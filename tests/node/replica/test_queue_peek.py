@@ -54,7 +54,7 @@ def test_listing_dead_letters_that_await_forwarding_returns_their_offsets_and_re
     assert [(one.offset, one.record and one.record.value) for one in found] == [(0, b"first"), (1, b"second")]
 
 
-def test_peek_marks_messages_blocked_behind_their_key(queue: Queue) -> None:
+def test_peek_marks_messages_that_wait_for_an_earlier_message_with_the_same_key(queue: Queue) -> None:
     lead, ordered = queue.lead, QueueSettings(ordered_by_key=True)
     queue.do(lead, queue.at(lead).queue_groups.delete("orders", "workers", 10_000))
     queue.do(lead, queue.at(lead).queue_groups.set(SetQueueGroup("orders", "workers", ordered), 10_000))

@@ -144,12 +144,12 @@ def test_cancelling_an_offset_beyond_the_log_is_out_of_range(queue: TwoMessageQu
     assert (refused.value.field, refused.value.outcome) == ("offset", Outcome.NOT_APPLIED)
 
 
-def test_ready_message_cannot_be_cancelled(queue: TwoMessageQueue) -> None:
+def test_cancel_scheduled_does_not_cancel_a_message_that_is_already_deliverable(queue: TwoMessageQueue) -> None:
     assert queue.run_there(ask(queue.queues, queue.known, lambda group: group.cancel(Offset(0), LIMIT_MS))) is False
     assert queue.take()[0].offset == 0, "it is delivered"
 
 
-def test_unregistered_queue_group_has_no_messages_or_leases(queue: TwoMessageQueue) -> None:
+def test_queue_group_not_yet_known_to_the_partition_shows_no_messages_and_rejects_acks(queue: TwoMessageQueue) -> None:
     new = replace(queue.known, id=99, name="new")
     queues = queue.queues
     for place in OPEN_STATES:

@@ -46,7 +46,7 @@ def test_disk_read_started_before_a_truncation_is_discarded(read_back: ReadBack)
     assert len(order(read_back).reads) == 1, "the read is requested again"
 
 
-def test_disk_read_that_fails_after_a_truncation_is_not_damage(read_back: ReadBack) -> None:
+def test_log_read_that_fails_because_of_a_truncation_is_not_treated_as_corruption(read_back: ReadBack) -> None:
     (before,) = order(read_back).reads
     read_back.truncated()
     assert not read_back.failed(before)

@@ -136,7 +136,7 @@ async def test_record_cache_is_shared_by_partitions_and_expires_idle_batches() -
     assert cache.total == 0
 
 
-async def test_record_cache_finds_a_record_that_retention_moves_to_the_side_store_mid_read() -> None:
+async def test_queue_read_finds_a_retained_message_even_if_the_log_is_trimmed_past_it_mid_read() -> None:
     """Otherwise the worker would not get it, and the expiry of its lease would count as a failure."""
     batch = make_batch([types_pb2.Record(value=b"x")])
     held: dict[int, bytes] = {}
@@ -157,7 +157,7 @@ async def test_record_cache_finds_a_record_that_retention_moves_to_the_side_stor
         await Records(trimmed, held_in({}), RecordCache()).at(Offset(0))
 
 
-async def test_record_cache_read_returns_a_data_loss_error_as_a_value_but_raises_not_leader() -> None:
+async def test_queue_record_read_returns_a_data_loss_error_instead_of_raising_but_raises_not_leader() -> None:
     failure: RaftmqError = DataLoss("a checksum")
 
     async def read(_: Offset, __: int) -> list[BatchRow]:
@@ -170,7 +170,7 @@ async def test_record_cache_read_returns_a_data_loss_error_as_a_value_but_raises
         await records.attempt(Offset(0))
 
 
-async def test_enqueue_lists_each_record_once_if_one_is_in_both_the_side_store_and_the_log() -> None:
+async def test_queue_loads_a_record_once_if_it_is_both_in_the_log_and_saved_to_outlive_retention() -> None:
     """Another group still needs the held record, and its batch is still readable because the log is not trimmed yet.
     With one key hash too many, every replica would reject the entry."""
     batch = make_batch([types_pb2.Record(key=b"%d" % number, value=b"x", priority=1) for number in range(4)])

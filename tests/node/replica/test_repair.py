@@ -166,7 +166,7 @@ def test_sole_replica_repairs_a_damaged_segment_index_by_itself(alone):
     assert alone.is_whole(1)
 
 
-def test_sole_replica_keeps_the_start_of_a_truncated_segment(alone):
+def test_sole_replica_keeps_the_intact_records_at_the_start_of_a_truncated_segment_file(alone):
     damage_file(alone, 1, "truncated", 0)
     lost = alone.lost_among(ALL)
     assert 0 < lost[0] <= lost[-1] < RECORDS - 1
@@ -191,7 +191,7 @@ def test_fetch_stops_before_lost_records_and_then_reports_their_offsets(alone):
 
 
 @pytest.mark.parametrize("further", [0, 5])
-def test_records_can_be_deleted_up_to_and_beyond_a_lost_file(alone, further):
+def test_delete_records_succeeds_up_to_and_beyond_a_lost_segment_file(alone, further):
     alone.lose_file(1, 0)
     lost = alone.lost_among(ALL)
     alone.delete_before(before := lost[-1] + further)
@@ -218,7 +218,7 @@ def test_sole_replica_starts_without_its_last_two_segments(alone):
     assert alone.lost_among([0, *alone.fill(1)]) == []
 
 
-def test_replica_replaces_its_placeholders_with_records_when_a_lost_segment_is_put_back(alone):
+def test_replica_serves_lost_records_again_when_their_segment_file_is_put_back(alone):
     name, files = alone.place(1, RECORDS - 1)[0], alone.nodes[1].store.disk.files
     alone.lose_file(1, RECORDS - 1)
     alone.restart(1)
@@ -252,7 +252,7 @@ def test_accepting_data_loss_skips_only_the_lost_records_within_the_given_offset
     assert alone.lost_among([8]) == [8]
 
 
-def test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_operator_consent(alone):
+def test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_an_operator_accepting_it(alone):
     lose_everywhere(alone, 5)
     alone.checker.histories.of(GROUP).given_up = [range(5), range(6, RECORDS)]
 
@@ -264,7 +264,7 @@ def test_simulator_invariant_fails_if_a_lost_record_is_skipped_without_operator_
         destroy_and_check()
 
 
-def test_replacing_a_lost_metadata_log_entry_logs_a_warning_and_no_repair_message(alone, monkeypatch):
+def test_skipping_a_lost_metadata_log_entry_logs_a_warning_instead_of_a_successful_repair(alone, monkeypatch):
     monkeypatch.setattr(file_repair, "_log", log := Mock())
     generation = alone.group(1).generation
     first = alone.nodes[1].logs.catalog.get(generation)[0]
@@ -306,7 +306,7 @@ def time_out_on(monkeypatch, silent):
     monkeypatch.setattr(Repairer, "_give_up_on", failing)
 
 
-def test_accepting_data_loss_succeeds_if_only_a_replica_after_the_first_times_out(cluster, monkeypatch):
+def test_accept_data_loss_command_succeeds_if_the_first_replica_applies_it_and_another_times_out(cluster, monkeypatch):
     lose_everywhere(cluster, 5)
     time_out_on(monkeypatch, 3)
     assert cluster.give_up(5, 5) == 1
@@ -370,7 +370,7 @@ def test_lagging_follower_catches_up_by_snapshot_after_an_operator_accepts_a_los
     assert [cluster.read(offset) for offset in offsets[1:4]] == [offsets[1], None, offsets[3]]
 
 
-def test_queue_dead_letters_lost_messages_that_were_given_up(alone):
+def test_queue_dead_letters_a_corrupt_message_as_unreadable_once_an_operator_accepts_its_loss(alone):
     alone.flip(1, 5)
     alone.declare()
     taken = []
@@ -444,7 +444,7 @@ def test_recovery_plan_lists_the_damaged_data_that_it_would_lose(cluster):
     assert (lost.best.end_offset, lost.damaged) == (0, ((1, RECORDS), (2, RECORDS), (3, RECORDS)))
 
 
-def test_recovery_marks_halted_replicas_suspect_and_then_rebuilds_them(cluster):
+def test_quorum_recovery_makes_halted_replicas_non_voting_and_then_rebuilds_them(cluster):
     for number in (2, 3):
         cluster.process(number).post(cluster.group(number, GROUP).halt, "unreadable", True)
     cluster.nodes[2].store.corrupted = cluster.nodes[3].store.corrupted = 1

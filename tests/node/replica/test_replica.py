@@ -65,7 +65,7 @@ def test_a_follower_writes_new_entries_before_it_applies_earlier_ones() -> None:
     assert follower.node.commit_index > follower.machine.applied_index
 
 
-def test_follower_with_a_slow_disk_applies_postponed_commits_on_the_next_append() -> None:
+def test_follower_with_a_slow_disk_applies_already_committed_entries_when_the_next_append_arrives() -> None:
     world, follower = defer_a_commit()
     world.produce(1, b"c")
     assert world.run(100, lambda: follower.end_offset == 3)
@@ -230,7 +230,7 @@ def test_duplicate_older_than_the_sequence_window_is_acked_without_an_offset(wor
     assert len(answer.replicas) == 3
 
 
-def test_isolated_leader_marks_its_leader_handle_stale_and_stays_a_follower_after_healing(world: World) -> None:
+def test_isolated_leader_steps_down_and_stays_a_follower_after_the_network_heals(world: World) -> None:
     leader = world.elect()
     leadership = world.leadership(leader)
     world.cut_off(leader)
@@ -273,7 +273,7 @@ def test_idle_group_sends_no_raft_messages_and_keeps_its_leader(world: World) ->
     assert (world.group(leader).node.term, world.group(leader).node.last_index) == (term, last)
 
 
-def test_append_through_the_handle_of_a_deposed_leader_raises_not_leader(world: World) -> None:
+def test_append_on_a_deposed_leader_raises_not_leader(world: World) -> None:
     leader = world.elect()
     stale = world.leadership(leader)
     world.cut_off(leader)

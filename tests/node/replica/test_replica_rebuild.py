@@ -266,7 +266,7 @@ def start_over(world, number, given, spare_bytes=1 << 40):
     world.nodes[number].replicas.rebuilder.start_over(world.group(number), "damaged", given, spare_bytes)
 
 
-def test_leader_consents_to_rebuilding_only_one_of_three_replicas():
+def test_leader_allows_only_one_of_three_replicas_at_a_time_to_discard_its_data_and_rebuild():
     world, leader = filled()
     first, second = (number for number in world.nodes if number != leader)
     assert consent(world, leader, first) == consent(world, leader, first)
@@ -274,14 +274,14 @@ def test_leader_consents_to_rebuilding_only_one_of_three_replicas():
         consent(world, leader, second)
 
 
-def test_damaged_leader_does_not_consent_to_a_rebuild():
+def test_leader_with_a_damaged_log_refuses_a_followers_request_to_rebuild():
     world, leader = filled()
     world.nodes[leader].replicas.damage_found(world.group(leader), "unreadable")
     with pytest.raises(PreconditionFailed):
         consent(world, leader, leader % 3 + 1)
 
 
-def test_rebuild_consent_from_an_earlier_term_is_rejected():
+def test_replica_does_not_rebuild_with_a_leaders_permission_from_an_earlier_term():
     world, leader = filled()
     follower = leader % 3 + 1
     given = consent(world, leader, follower)
@@ -291,7 +291,7 @@ def test_rebuild_consent_from_an_earlier_term_is_rejected():
         start_over(world, follower, given)
 
 
-def test_rebuild_request_with_a_higher_term_gets_consent_after_an_election():
+def test_replica_rebuild_request_with_a_higher_term_is_granted_only_after_a_new_election():
     world, leader = filled()
     follower, term = leader % 3 + 1, world.group(leader).node.term + 5
     with pytest.raises(NotLeader):

@@ -58,7 +58,7 @@ def test_rescheduled_replica_timer_does_not_fire_at_its_old_deadline() -> None:
     assert deadlines.nearest(Tick(1000)) == 1000
 
 
-def test_replica_timers_are_deferred_once_after_an_event_loop_pause() -> None:
+def test_raft_timeouts_are_postponed_after_an_event_loop_stall_but_not_twice_in_a_row() -> None:
     group, touched, time = FakeReplica(1, 1000), list[int](), Time()
     hosted = cast("dict[GroupId, Replica]", {1: group})
     deadlines = ReplicaTimers(hosted, NodeHeartbeats(no_term), time, touched.append, RaftConfig())

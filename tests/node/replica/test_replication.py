@@ -64,7 +64,9 @@ def test_follower_catching_up_under_load_receives_appends_in_order(seed: int) ->
     assert {channel for channel, _ in appends} == {Channel.RAFT}, "once level, appends go by the fast lane again"
 
 
-def test_derived_state_is_never_written_before_its_log_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_never_persists_applied_state_ahead_of_the_log_entries_it_came_from(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A follower that was offline may apply and trim committed entries before its own disk has them.
 
     If the process ended between two writes, it would restart with the state of entries that it never had.

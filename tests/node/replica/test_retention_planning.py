@@ -64,7 +64,9 @@ def trim(log_start: int, raft_start: int) -> TrimCommand:
     ("now", "expected"),
     [(9_999, None), (10_000, trim(1, 2)), (11_999, trim(2, 3)), (13_000, trim(4, 5)), (14_000, trim(5, 6))],
 )
-def test_age_retention_trims_only_fully_expired_extents(now: int, expected: TrimCommand | None) -> None:
+def test_age_retention_trims_a_range_of_entries_only_once_all_of_them_have_expired(
+    now: int, expected: TrimCommand | None
+) -> None:
     assert plan(FIVE, Retention(age_ms=10_000), now=now) == expected
 
 
@@ -92,7 +94,7 @@ def test_retention_without_limits_plans_no_trim() -> None:
     assert plan(FIVE, Retention(), now=10**15) is None
 
 
-def test_retention_hides_but_keeps_entries_that_a_lagging_replica_needs() -> None:
+def test_retention_advances_the_log_start_but_keeps_entries_on_disk_for_a_lagging_replica() -> None:
     assert plan(FIVE, Retention(age_ms=1), now=3_001, needed_from=3) == trim(4, 3)
 
 
@@ -123,7 +125,7 @@ def test_retention_size_and_age_summary_is_the_same_with_or_without_entry_payloa
     assert list(extents_of(read)) == list(extents_of(FIVE))
 
 
-def test_log_extents_of_trimmed_entries_are_dropped() -> None:
+def test_log_size_and_age_summaries_of_trimmed_entries_are_dropped() -> None:
     extents = extents_of(FIVE)
     extents.drop_below(LogIndex(4))
     assert [extent.first_index for extent in extents] == [4, 5]
@@ -164,7 +166,9 @@ def test_retention_never_trims_retained_or_needed_entries_of_a_random_log(
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 100_000), st.integers(0, 100_000)), min_size=300, max_size=1500))
-def test_log_extents_are_bounded_in_number_size_and_time_span(drawn: list[tuple[int, int]]) -> None:
+def test_log_size_and_age_summaries_are_bounded_in_number_and_each_covers_a_small_part_of_the_log(
+    drawn: list[tuple[int, int]],
+) -> None:
     walls = sorted(wall for _, wall in drawn)
     entries = log(*[(size, wall) for (size, _), wall in zip(drawn, walls, strict=True)])
     extents = Extents()

@@ -58,7 +58,7 @@ def test_scrubber_finds_and_repairs_damage_in_unread_records(cluster, role):
     assert damaged(cluster, number) == []
 
 
-def test_sole_replica_reports_scrubbed_damage_and_keeps_accepting_writes(alone):
+def test_sole_replica_reports_corruption_found_by_the_scrubber_and_keeps_accepting_writes(alone):
     damage(alone, 1)
     alone.until(lambda: damaged(alone, 1) == [GROUP])
     alone.pass_time(5)

@@ -224,7 +224,9 @@ async def test_snapshot_sender_raises_unavailable_on_a_trim_and_data_loss_on_dam
 
 
 @pytest.mark.parametrize("at", ["the head", "an entry"])
-async def test_damaged_snapshot_sender_steps_down_and_is_rebuilt(behind: tuple[World, int, int], at: str) -> None:
+async def test_leader_that_finds_its_log_corrupt_while_sending_a_snapshot_steps_down_and_is_rebuilt(
+    behind: tuple[World, int, int], at: str
+) -> None:
     world, leader, down = behind
     group, store = world.group(leader), world.nodes[NodeId(leader)].store
     old, applied = group.generation, group.machine.applied_index

@@ -92,7 +92,7 @@ def test_replica_ignores_raft_messages_while_switching_to_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("suspect", [False, True])
-def test_snapshot_install_keeps_the_term_vote_and_suspect_flag(suspect: bool) -> None:
+def test_snapshot_install_keeps_the_raft_term_the_vote_and_the_possible_data_loss_flag(suspect: bool) -> None:
     world, leader, _ = left_behind()
     head = parts_for(world, leader)[0]
     assert isinstance(head, SnapshotHead)
@@ -131,7 +131,7 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
             snapshot.take(SnapshotEnd(bytes(16)))
 
 
-def test_next_storage_generation_number_exceeds_that_of_an_unfinished_snapshot_install() -> None:
+def test_new_replica_storage_id_is_higher_than_one_used_by_an_unfinished_snapshot_install() -> None:
     row = fresh_row(GROUP, Generation(3), Membership(frozenset()), None)
     assert next_generation([replace(row, installing=Generation(8))]) == 9
     assert next_generation([replace(row, generation=Generation(8), installing=Generation(3))]) == 9
@@ -439,7 +439,7 @@ def test_follower_installing_a_snapshot_skips_its_state_flush_and_still_catches_
     assert_replicas_converge(world)
 
 
-def test_replica_recreated_during_a_snapshot_install_stays_in_service_without_its_data() -> None:
+def test_replica_recreated_during_a_snapshot_install_stays_in_service_and_discards_the_snapshot() -> None:
     world, _leader, follower = switching()
     node = world.nodes[NodeId(follower)]
     membership = world.group(follower).node.membership

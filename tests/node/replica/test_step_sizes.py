@@ -208,7 +208,7 @@ def test_startup_loads_state_pages_without_decoding_their_items(steps: dict[int,
     assert steps[LARGE]["start"].lines - steps[SMALL]["start"].lines < items
 
 
-def test_lowering_a_queue_depth_limit_adds_little_callback_work_per_batch_of_drops(
+def test_lowering_a_queue_length_limit_drops_a_large_backlog_without_a_long_event_loop_callback(
     steps: dict[int, dict[str, LongestStep]],
 ) -> None:
     """The trims are proposed together, because the batch must follow them. They are applied one in each round."""

@@ -17,7 +17,7 @@ BATCH = check_batch(make_batch([types_pb2.Record(value=b"12345")] * 4), max_batc
 ACK = Ack(Offset(0), 4, Term(1), LogIndex(2), 0, (NodeId(1),), False, queue_ms=1, sync_ms=20, replication_ms=3)
 
 
-def test_traffic_counts_records_bytes_and_latency_of_acked_batches() -> None:
+def test_produce_metrics_count_records_bytes_and_latency_of_acked_batches() -> None:
     traffic = Traffic()
     traffic.acknowledged(GROUP, BATCH, Acks.ALL, ACK)
     traffic.acknowledged(GROUP, BATCH, Acks.QUORUM, ACK)
@@ -28,14 +28,14 @@ def test_traffic_counts_records_bytes_and_latency_of_acked_batches() -> None:
 
 
 @pytest.mark.parametrize("acks", [Acks.LEADER, Acks.NONE])
-def test_acks_leader_and_acks_none_record_no_stage_latencies(acks: Acks) -> None:
+def test_produce_with_acks_leader_or_none_adds_no_fsync_or_replication_latency_samples(acks: Acks) -> None:
     traffic = Traffic()
     traffic.acknowledged(GROUP, BATCH, acks, ACK)
     assert traffic.produced[GROUP].batches == 1
     assert all(sum(stage.spread().counts) == 0 for stage in traffic.stages.values())
 
 
-def test_duplicate_batch_is_not_counted_as_traffic() -> None:
+def test_duplicate_batch_is_not_counted_in_produce_throughput_or_latency_metrics() -> None:
     traffic = Traffic()
     traffic.acknowledged(GROUP, BATCH, Acks.ALL, replace(ACK, duplicate=True))
     assert traffic.produced == {}

@@ -61,7 +61,7 @@ def test_memory_monitor_reports_pressure_only_while_resident_memory_is_near_the_
     assert tight == [False, True, True, False]
 
 
-async def test_memory_watch_releases_freed_memory_when_the_budget_is_tight() -> None:
+async def test_memory_monitor_returns_freed_memory_to_the_os_when_the_process_is_near_its_limit() -> None:
     clock, given_back = LoopClock(), threading.Event()
     budget = MemoryBudget(100)
     watch = MemoryWatch(budget, lambda: 30 if given_back.is_set() else 90, given_back.set)

@@ -36,7 +36,7 @@ def test_each_user_may_reserve_only_half_of_the_remaining_memory() -> None:
     assert budget.used == budget.by_purpose[Purpose.RESPONSES] == 224 * MB
 
 
-def test_memory_budget_grants_smaller_reads_only_to_the_user_who_used_up_their_share() -> None:
+def test_memory_budget_shrinks_the_read_size_only_for_a_user_who_used_up_their_share() -> None:
     budget = unlimited()
     assert reservation(budget, "ann").affordable(8 * MB) == 8 * MB
     fill(budget, "ann")
@@ -44,7 +44,7 @@ def test_memory_budget_grants_smaller_reads_only_to_the_user_who_used_up_their_s
     assert reservation(budget, "bob").affordable(8 * MB) == 8 * MB
 
 
-def test_memory_without_a_configured_limit_delays_requests_but_rejects_none() -> None:
+def test_memory_budget_without_a_configured_limit_delays_requests_but_rejects_none() -> None:
     budget = unlimited()
     budget.take(2 * CAPACITY)
     budget.check(MB)
@@ -116,7 +116,7 @@ def test_memory_capacity_is_the_lowest_cgroup_limit(tmp_path: Path, cgroup: str,
     assert system_bytes(tmp_path) == 256 * MB < machine
 
 
-def test_light_user_gets_reserve_memory_when_others_have_exhausted_the_budget() -> None:
+def test_user_holding_no_memory_can_still_reserve_a_little_when_others_exhausted_the_budget() -> None:
     budget = unlimited()
     reservation(budget, "ann").resize(budget.allowed)
     assert not reservation(budget, "ann").fits(MB)

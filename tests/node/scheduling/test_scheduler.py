@@ -193,7 +193,9 @@ async def test_failing_step_does_not_stop_the_scheduler(node: Node) -> None:
     assert [type(error) for error in errors] == [ZeroDivisionError]
 
 
-async def test_only_the_client_that_overloads_the_node_is_rejected_and_named(node: Node) -> None:
+async def test_cpu_scheduler_rejects_only_the_client_that_overloads_the_node_and_ranks_it_top_in_usage(
+    node: Node,
+) -> None:
     async def request(user: str) -> None:
         reject_if_overloaded()
         node.spend(user, 10)

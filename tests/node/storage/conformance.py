@@ -292,7 +292,7 @@ class StoreConformance:
 
     # -- generations and replicas ----------------------------------------------------------------------------------
 
-    def test_logs_of_different_generations_are_isolated(self, store: Store) -> None:
+    def test_logs_stored_under_different_replica_storage_ids_are_isolated(self, store: Store) -> None:
         logs = {generation: mixed_log(8, offset=generation) for generation in (0, 1, 255, 256, 2**63 - 1)}
         for generation, log in logs.items():
             store.write([put(log.entries, generation)])
@@ -329,7 +329,7 @@ class StoreConformance:
         assert list(store.state(GENERATION, StateKind.PRODUCER)) == []
         assert read_all(store, generation=8) == log.entries
 
-    def test_dropping_an_old_generation_keeps_the_row_of_the_new_one(self, store: Store) -> None:
+    def test_deleting_a_replicas_old_storage_keeps_the_row_that_points_to_its_new_storage(self, store: Store) -> None:
         store.write([put_row(GROUP, 7), put(mixed_log(3).entries, 7)])
         store.write([put_row(GROUP, 9), put(mixed_log(4).entries, 9)])
         store.write([drop(GROUP, 7)])
@@ -515,7 +515,9 @@ class StoreConformance:
 
     # -- a disk that was put back --------------------------------------------------------------------------------------
 
-    def test_marking_all_replicas_suspect_raises_their_term_and_survives_a_kill(self, harness: Harness) -> None:
+    def test_flagging_all_replicas_for_possible_data_loss_raises_their_term_and_survives_a_kill(
+        self, harness: Harness
+    ) -> None:
         harness.store.write([put_row(term=3), put_row(group=8, generation=9, term=5)])
         harness.store.sync()
         store = harness.restart()

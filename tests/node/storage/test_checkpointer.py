@@ -151,7 +151,7 @@ def test_only_busy_logs_get_segment_files_and_trimming_them_frees_their_disk_spa
     node.expect_whole()
 
 
-def test_log_dropped_during_a_checkpoint_leaves_no_catalog_entry(node):
+def test_log_deleted_while_being_moved_to_segment_files_leaves_no_segment_catalog_entry(node):
     node.checkpointer.work()
     for generation, size in ((1, 50_000), (2, 50_000), (3, 100)):
         node.append(generation, size)
@@ -263,7 +263,7 @@ def test_dropping_a_log_frees_blob_files_written_by_crash_recovery(node, monkeyp
     assert node.size("*.blob") == 0
 
 
-def test_rocksdb_compaction_of_short_log_tails_waits_until_most_are_trimmed(node, monkeypatch):
+def test_rocksdb_compacts_many_small_logs_only_after_most_of_them_are_trimmed(node, monkeypatch):
     for generation in range(1, 301):
         node.append(generation, 15_000)
     node.checkpointer.work()

@@ -59,13 +59,15 @@ ROWS = st.builds(
 
 
 @given(GENERATIONS, U63, GENERATIONS, U63)
-def test_storage_keys_sort_by_generation_and_then_by_number(a: Generation, x: int, b: Generation, y: int) -> None:
+def test_storage_keys_sort_by_replica_storage_id_and_then_by_number(
+    a: Generation, x: int, b: Generation, y: int
+) -> None:
     assert (keys.pair_key(a, x) < keys.pair_key(b, y)) == ((a, x) < (b, y))
     assert keys.pair_number(keys.pair_key(a, x), a) == x
 
 
 @given(GENERATIONS, GENERATIONS, st.integers(0, 2**64 - 1))
-def test_generation_key_range_contains_exactly_that_generation(
+def test_key_range_of_a_replica_storage_id_contains_only_the_keys_with_that_id(
     generation: Generation, other: Generation, number: int
 ) -> None:
     begin, end = keys.generation_range(generation)
@@ -73,7 +75,7 @@ def test_generation_key_range_contains_exactly_that_generation(
 
 
 @given(GENERATIONS, st.sampled_from(StateKind), st.sampled_from(StateKind), st.binary(max_size=20))
-def test_state_key_range_contains_exactly_one_state_kind(
+def test_key_range_of_one_kind_of_state_machine_row_contains_only_rows_of_that_kind(
     generation: Generation, kind: StateKind, other: StateKind, key: bytes
 ) -> None:
     begin, end = keys.state_range(generation, kind)
@@ -98,7 +100,7 @@ def test_storage_key_of_the_wrong_length_is_rejected(key: bytes) -> None:
         keys.value_number(key)
 
 
-def test_storage_key_of_another_generation_is_rejected() -> None:
+def test_decoding_a_key_with_another_replicas_storage_id_raises_storage_error() -> None:
     with pytest.raises(StorageError, match=message("scan-of-generation-returned-key", generation=3, found=4)):
         keys.pair_number(keys.pair_key(Generation(4), 1), Generation(3))
     with pytest.raises(StorageError, match=message("scan-of-generation", generation=3)):
@@ -115,7 +117,7 @@ def test_node_key_named_identity_does_not_collide_with_the_identity_key() -> Non
     assert keys.node_key("identity") != keys.IDENTITY_KEY
 
 
-def test_maximum_generation_has_a_valid_key_range() -> None:
+def test_largest_replica_storage_id_has_a_valid_key_range_and_a_larger_one_is_rejected() -> None:
     assert keys.generation_range(Generation(keys.GENERATION_MAX))[1] > keys.pair_key(
         Generation(keys.GENERATION_MAX), 2**64 - 1
     )

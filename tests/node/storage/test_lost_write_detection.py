@@ -75,7 +75,7 @@ def assert_suspect(rows: list[ReplicaRow], term: int) -> None:
     "boot, sequence, lost",
     [(3, 100, False), (3, 101, False), (4, 100, False), (3, 99, True), (4, 99, True), (2, 100, True), (2, 500, True)],
 )
-def test_disk_behind_its_sync_checkpoint_in_sequence_or_boot_count_reports_lost_writes(
+def test_database_behind_its_recorded_wal_sync_position_or_boot_count_is_found_to_have_lost_writes(
     boot: int, sequence: int, lost: bool
 ) -> None:
     mark = MarkerRecord(BootCount(3), 100, Term(1), 0)
@@ -93,7 +93,7 @@ def test_disk_that_lost_writes_raises_its_replicas_raft_term_above_every_recorde
     assert_suspect(list(suspect(rows, mark, before).rows), 21)
 
 
-def test_next_boot_count_exceeds_those_in_both_the_database_and_the_sync_checkpoint() -> None:
+def test_next_boot_count_exceeds_those_in_both_the_database_and_the_wal_sync_position_file() -> None:
     mark = MarkerRecord(BootCount(7), 9, Term(1), 0)
     assert next_boot(None, BootCount(3)) == 4
     assert next_boot(mark, BootCount(3)) == 8
@@ -104,7 +104,9 @@ def test_next_boot_count_exceeds_those_in_both_the_database_and_the_sync_checkpo
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_write_ahead_log_makes_the_disk_suspect(path: Path, damage: Callable[[Path], None]) -> None:
+def test_damaged_write_ahead_log_flags_all_replicas_for_possible_data_loss(
+    path: Path, damage: Callable[[Path], None]
+) -> None:
     write_and_kill(path)
     damage(path)
     store = RocksStore(path, node=NODE)
@@ -138,7 +140,7 @@ def test_missing_or_truncated_older_wal_file_prevents_startup(path: Path, left: 
         RocksStore(path, node=NODE)
 
 
-def test_an_undamaged_disk_is_not_suspect(path: Path) -> None:
+def test_undamaged_disk_is_not_flagged_for_possible_data_loss_after_a_kill(path: Path) -> None:
     log = write_and_kill(path)
     store = RocksStore(path, node=NODE)
     assert read_all(store) == log.entries
@@ -157,7 +159,9 @@ def test_an_undamaged_disk_is_not_suspect(path: Path) -> None:
         lambda marker: marker.write_bytes(marker.read_bytes().replace(b"RMQM", b"RMQX")),
     ],
 )
-def test_missing_or_corrupt_sync_checkpoint_makes_the_disk_suspect(path: Path, damage: Callable[[Path], None]) -> None:
+def test_missing_or_corrupt_wal_sync_position_file_flags_all_replicas_for_possible_data_loss(
+    path: Path, damage: Callable[[Path], None]
+) -> None:
     log = write_and_kill(path)
     damage(path / "marker")
     store = RocksStore(path, node=NODE)
@@ -174,7 +178,7 @@ def test_missing_or_corrupt_sync_checkpoint_makes_the_disk_suspect(path: Path, d
     again.close()
 
 
-def test_sync_checkpoint_of_another_disk_makes_the_replicas_suspect(path: Path) -> None:
+def test_wal_sync_position_file_of_another_disk_flags_all_replicas_for_possible_data_loss(path: Path) -> None:
     write_and_kill(path)
     _, mark = read_marker(path / "marker")
     Marker(path / "marker", StoreId(12345), mark).close()
@@ -184,7 +188,7 @@ def test_sync_checkpoint_of_another_disk_makes_the_replicas_suspect(path: Path) 
     store.close()
 
 
-def test_database_restored_from_an_old_copy_is_suspect(path: Path, tmp_path: Path) -> None:
+def test_database_restored_from_an_old_copy_is_flagged_for_possible_data_loss(path: Path, tmp_path: Path) -> None:
     write_and_kill(path)
     shutil.copytree(path / "db", tmp_path / "copy")
     store = RocksStore(path, node=NODE)
@@ -213,7 +217,9 @@ def test_store_that_lost_its_wal_remembers_the_affected_group_and_term_across_re
 
 
 @pytest.mark.parametrize("damage", [flip_the_middle, cut_the_end])
-def test_replicas_stay_suspect_across_restarts_until_cleared(path: Path, damage: Callable[[Path], None]) -> None:
+def test_replicas_stay_flagged_for_possible_data_loss_across_restarts_until_cleared(
+    path: Path, damage: Callable[[Path], None]
+) -> None:
     write_and_kill(path)
     damage(path)
     RocksStore(path, node=NODE).close()
@@ -246,7 +252,7 @@ def crash_open_at(call: str, path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_replicas_stay_suspect_after_a_crash_before_the_new_sync_checkpoint(
+def test_replicas_stay_flagged_for_data_loss_after_a_crash_before_the_wal_sync_position_is_reset(
     path: Path, damage: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_and_kill(path)
@@ -276,7 +282,7 @@ def test_lost_writes_are_detected_again_after_a_crash_before_marking_replicas(
     store.close()
 
 
-def test_sync_checkpoint_is_never_ahead_of_the_write_ahead_log(path: Path) -> None:
+def test_recorded_wal_sync_position_is_never_ahead_of_the_write_ahead_log(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     log = LogBuilder()
     for _ in range(20):
@@ -289,7 +295,7 @@ def test_sync_checkpoint_is_never_ahead_of_the_write_ahead_log(path: Path) -> No
     assert mark.sequence > 0
 
 
-def test_sync_checkpoint_records_a_new_term_or_group_before_the_wal_sync(
+def test_new_raft_term_or_group_is_recorded_in_the_wal_sync_position_file_before_the_wal_is_synced(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = RocksStore(path, node=NODE)

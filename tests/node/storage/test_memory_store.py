@@ -95,7 +95,7 @@ def test_simulated_crash_loses_the_same_writes_for_the_same_seed() -> None:
     assert lengths() == lengths()
 
 
-def test_memory_store_keeps_synced_writes_beyond_its_sync_history(store: MemoryStore) -> None:
+def test_in_memory_store_keeps_all_of_200_synced_writes_after_a_simulated_crash(store: MemoryStore) -> None:
     log = LogBuilder()
     for _ in range(200):
         append(store, log)
@@ -104,7 +104,7 @@ def test_memory_store_keeps_synced_writes_beyond_its_sync_history(store: MemoryS
     assert read_all(store.reopen()) == log.entries
 
 
-def test_losing_synced_batches_makes_the_disk_suspect(store: MemoryStore) -> None:
+def test_in_memory_store_that_loses_synced_writes_flags_its_replicas_and_raises_their_term(store: MemoryStore) -> None:
     log = LogBuilder()
     store.write([put_row(term=3)])
     for term in (3, 5, 8):
@@ -126,7 +126,7 @@ def test_losing_synced_batches_makes_the_disk_suspect(store: MemoryStore) -> Non
     assert later.replicas() == [row]
 
 
-def test_memory_store_detects_a_lost_last_sync_only_once_its_sync_checkpoint_is_durable(store: MemoryStore) -> None:
+def test_in_memory_store_detects_a_lost_last_sync_only_if_its_sync_position_was_persisted(store: MemoryStore) -> None:
     log = LogBuilder()
     for settled in (False, True):
         append(store, log)
@@ -139,7 +139,9 @@ def test_memory_store_detects_a_lost_last_sync_only_once_its_sync_checkpoint_is_
         log.cut(len(read_all(store)) + 1)
 
 
-def test_boot_count_increases_even_if_the_last_boot_was_lost(store: MemoryStore) -> None:
+def test_in_memory_store_increments_its_boot_count_even_if_all_writes_of_the_last_boot_were_lost(
+    store: MemoryStore,
+) -> None:
     store.close()
     second = store.reopen()
     second.crash(lose_synced=64)
@@ -161,7 +163,9 @@ def test_memory_store_that_loses_synced_writes_reports_a_term_above_the_last_syn
     assert again.identity.lost.group == 9
 
 
-def test_memory_store_that_loses_its_first_sync_still_reports_its_group_and_next_term(store: MemoryStore) -> None:
+def test_in_memory_store_that_loses_all_syncs_still_reports_the_affected_raft_group_and_next_term(
+    store: MemoryStore,
+) -> None:
     store.write([put_row(term=12)])
     store.sync()
     store.crash(lose_synced=2)
@@ -219,7 +223,7 @@ def test_memory_store_that_loses_a_synced_write_reports_its_raft_group_and_the_n
     assert list(store.reopen().scan_headers(Generation(GENERATION), LogIndex(1))) == []
 
 
-def test_disk_is_suspect_only_if_it_lost_writes_covered_by_the_sync_checkpoint() -> None:
+def test_in_memory_store_reports_data_loss_only_for_writes_within_its_persisted_sync_position() -> None:
     for lost_behind in (0, 1):
         store = MemoryStore(node=NODE, store_id=StoreId(7))
         for number in range(5):

@@ -55,7 +55,9 @@ def blobs(tmp_path: Path) -> int:
     return sum(path.stat().st_size for path in tmp_path.rglob("*.blob"))
 
 
-def test_reclaim_rewrites_partly_live_blob_files_only_with_spare_space(store: RocksStore, tmp_path: Path) -> None:
+def test_disk_space_reclaim_rewrites_partly_live_rocksdb_blob_files_only_if_there_is_free_space(
+    store: RocksStore, tmp_path: Path
+) -> None:
     whole = blobs(tmp_path)
     assert whole > 2 * ENTRIES * SIZE
     store.write([drop(GROUP + 1, GENERATION + 1)])
@@ -68,7 +70,9 @@ def test_reclaim_rewrites_partly_live_blob_files_only_with_spare_space(store: Ro
     assert len(kept) == ENTRIES
 
 
-def test_reclaim_deletes_dead_blob_files_without_spare_space(store: RocksStore, tmp_path: Path) -> None:
+def test_disk_space_reclaim_deletes_unreferenced_rocksdb_blob_files_even_without_free_space(
+    store: RocksStore, tmp_path: Path
+) -> None:
     store.write([drop(GROUP + number, GENERATION + number) for number in range(2)])
     store.sync()
     store.reclaim(0)

@@ -100,7 +100,7 @@ def test_space_reserve_is_skipped_where_fallocate_reserves_nothing(tmp_path: Pat
     assert [line["event"] for line in lines] == ["no disk space can be reserved"]
 
 
-def test_space_reserve_does_not_release_extra_when_unlink_frees_space_late(data: Path, monkeypatch) -> None:
+def test_disk_reserve_releases_only_the_requested_space_even_if_unlink_frees_it_late(data: Path, monkeypatch) -> None:
     """XFS frees removed files in the background."""
     fill(data, monkeypatch)
     monkeypatch.setattr(Path, "unlink", lambda _: None)

@@ -106,7 +106,7 @@ def test_verify_accepts_a_torn_record_at_the_end_of_the_wal(killed: Path, tmp_pa
     assert any(says(note, "does-not-end-with-whole-record") for note in notes(report))
 
 
-def test_verify_notes_leftover_data_of_an_orphaned_generation(flushed: Path, tmp_path: Path) -> None:
+def test_verify_passes_with_a_note_if_stored_log_data_belongs_to_no_replica(flushed: Path, tmp_path: Path) -> None:
     path = copied(flushed, tmp_path)
     write(path, PutEntries(Generation(9), tuple(real_log(3))))
     report = verify(path)
@@ -248,7 +248,7 @@ def test_verify_detects_a_truncated_or_missing_write_ahead_log(killed: Path, tmp
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-*[0-9]", "marker"])
-def test_verify_detects_a_missing_current_manifest_or_sync_checkpoint_file(
+def test_verify_detects_a_missing_rocksdb_current_or_manifest_file_or_wal_sync_position_file(
     flushed: Path, tmp_path: Path, name: str
 ) -> None:
     path = copied(flushed, tmp_path)
@@ -258,7 +258,9 @@ def test_verify_detects_a_missing_current_manifest_or_sync_checkpoint_file(
     assert errors(report)[0].startswith("marker" if name == "marker" else "database")
 
 
-def test_verify_accepts_one_torn_sync_checkpoint_slot_but_not_two(flushed: Path, tmp_path: Path) -> None:
+def test_verify_accepts_one_corrupt_copy_in_the_wal_sync_position_file_but_not_two(
+    flushed: Path, tmp_path: Path
+) -> None:
     path = copied(flushed, tmp_path)
     flip(path / "marker", 4096 + 20)
     assert verify(path).is_sound
@@ -267,7 +269,9 @@ def test_verify_accepts_one_torn_sync_checkpoint_slot_but_not_two(flushed: Path,
     assert any(says(error, "cannot-check-whether-synced-writes") for error in errors(verify(path)))
 
 
-def test_verify_detects_the_sync_checkpoint_of_another_disk(flushed: Path, killed: Path, tmp_path: Path) -> None:
+def test_verify_detects_a_wal_sync_position_file_copied_from_another_disk(
+    flushed: Path, killed: Path, tmp_path: Path
+) -> None:
     path = copied(flushed, tmp_path)
     shutil.copy(killed / "marker", path / "marker")
     assert any(says(error, "belongs-to-store") for error in errors(verify(path)))

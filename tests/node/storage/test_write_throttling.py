@@ -77,7 +77,7 @@ def test_rocksdb_throttling_starves_a_writer_that_retries_too_often() -> None:
 
 
 @pytest.mark.parametrize("sizes", [(100,), (SIZE,), (4_000_000,), (300, 4_000_000), (4_000_000, 300, 300)])
-def test_paced_writes_reach_most_of_the_throttled_rate(sizes: tuple[int, ...]) -> None:
+def test_writer_paced_under_rocksdb_throttling_reaches_80_percent_of_the_allowed_rate(sizes: tuple[int, ...]) -> None:
     controller = Controller()
     refused = run(controller, 100.0, cycle(sizes))
     assert controller.written + 2 * max(sizes) >= 0.8 * 100 * RATE

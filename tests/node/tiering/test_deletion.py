@@ -41,7 +41,7 @@ def test_retention_covers_both_tiers_and_deletes_objects_after_a_delay(one: Tier
     assert one.read() == VALUES[start:]
 
 
-def test_sweeper_deletes_objects_of_failed_uploads_but_not_foreign_ones(one: TieredCluster) -> None:
+def test_tiered_storage_cleanup_deletes_objects_of_failed_uploads_but_not_unrelated_objects(one: TieredCluster) -> None:
     one.create()
     folder = f"{one.client.cluster_id}/{one.group}"
     foreign = [f"{folder}/notes", f"{folder}/{10**9:020d}-{0:016x}", f"other/{one.group}/{1:020d}-{0:016x}"]
@@ -58,7 +58,9 @@ def test_sweeper_deletes_objects_of_failed_uploads_but_not_foreign_ones(one: Tie
     assert one.store.objects.keys() >= set(foreign)
 
 
-def test_sweeper_keeps_an_upload_that_is_not_in_the_manifest_yet(one: TieredCluster, monkeypatch) -> None:
+def test_tiered_storage_cleanup_keeps_an_upload_that_is_not_in_the_manifest_yet(
+    one: TieredCluster, monkeypatch
+) -> None:
     get, held = one.store.get, list[str]()
 
     async def answer_the_first_read_back_after_a_sweep(key: str, *span: int) -> bytes:
@@ -87,7 +89,9 @@ def test_deleted_topics_objects_are_removed_after_the_delay_across_a_restart(one
     assert one.read() == VALUES
 
 
-def test_sweeper_skips_an_undeletable_object_and_retries_with_backoff(one: TieredCluster, monkeypatch) -> None:
+def test_tiered_storage_cleanup_skips_an_undeletable_object_and_retries_with_backoff(
+    one: TieredCluster, monkeypatch
+) -> None:
     locked, delete, tried = min(fill(one)), one.store.delete, list[float]()
 
     async def delete_unless_locked(key: str) -> None:
@@ -109,7 +113,9 @@ def test_sweeper_skips_an_undeletable_object_and_retries_with_backoff(one: Tiere
     one.until(lambda: not one.segments, 2 * SWEEP_S)
 
 
-def test_cloned_node_stops_object_deletion_until_an_operator_resumes_it(one: TieredCluster) -> None:
+def test_tiered_object_deletion_stops_when_a_cloned_node_uses_the_bucket_until_an_operator_resumes(
+    one: TieredCluster,
+) -> None:
     before, (core,) = fill(one), one.cluster.assemblies
     (claim,) = layout.claims_in(one.store.objects)
     one.store.objects[layout.claim_key(one.client.cluster_id, claim._replace(boot_count=9))] = b""
@@ -122,7 +128,7 @@ def test_cloned_node_stops_object_deletion_until_an_operator_resumes_it(one: Tie
 
 
 @pytest.mark.parametrize("faults", [StoreFaults(), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
-def test_quorum_recovery_stops_object_deletion_until_an_operator_resumes_it(
+def test_tiered_object_deletion_stops_after_forced_quorum_recovery_until_an_operator_resumes_it(
     three: TieredCluster, faults: StoreFaults
 ) -> None:
     fill(three)
@@ -147,7 +153,7 @@ def test_quorum_recovery_stops_object_deletion_until_an_operator_resumes_it(
     three.until(lambda: of_the_majority not in three.store.objects)
 
 
-def test_tier_cleanup_deletes_no_orphan_if_an_ownership_conflict_appears_while_it_lists(
+def test_tiered_storage_cleanup_deletes_nothing_if_another_cluster_claims_the_bucket_mid_listing(
     one: TieredCluster, monkeypatch
 ) -> None:
     fill(one)

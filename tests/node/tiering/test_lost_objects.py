@@ -49,7 +49,9 @@ def take(one: TieredCluster, bucket: Bucket, backup: ContinuousBackup) -> Taken:
     return one.do(backup.take())
 
 
-def test_sweeper_notices_a_lost_tiered_object_and_its_return(filled: TieredCluster) -> None:
+def test_tiered_storage_scan_reports_a_missing_objects_offsets_as_lost_until_it_reappears(
+    filled: TieredCluster,
+) -> None:
     segment, removed = lose(filled)
     assert lost_offsets(filled) == [range(segment.first_offset, segment.next_offset)]
     explained = filled.do(filled.client.monitoring.explain_queue("t", "q"))
@@ -61,7 +63,7 @@ def test_sweeper_notices_a_lost_tiered_object_and_its_return(filled: TieredClust
     assert lost_offsets(filled) == []
 
 
-def test_auditor_finds_a_corrupt_tiered_object_without_a_reader(
+def test_background_check_finds_a_corrupt_tiered_object_that_no_consumer_reads(
     filled: TieredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftmq.node.tiering.auditor.SAMPLE_EVERY_S", 0)
@@ -71,7 +73,9 @@ def test_auditor_finds_a_corrupt_tiered_object_without_a_reader(
     assert lost_offsets(filled)[0].start == 0
 
 
-def test_tiering_evicts_nothing_to_a_wrong_bucket_and_uploads_again_later(filled: TieredCluster) -> None:
+def test_tiering_keeps_local_segments_while_the_bucket_is_wrong_and_reuploads_once_it_is_fixed(
+    filled: TieredCluster,
+) -> None:
     filled.wait(3)
     right, filled.store.objects, before = filled.store.objects, {}, filled.leader.evicted_below
     filled.write()
@@ -141,7 +145,7 @@ def test_full_backup_copies_a_lost_tiered_object_from_an_older_backup_and_can_re
     assert removed.items() <= filled.store.objects.items()
 
 
-def test_last_backup_chain_with_a_copy_of_lost_records_does_not_expire(
+def test_backup_expiry_keeps_the_only_backup_that_has_the_records_of_a_lost_tiered_object(
     filled: TieredCluster, tmp_path: Path, monkeypatch
 ) -> None:
     async def nothing(*_: object) -> tuple[()]:

@@ -78,7 +78,9 @@ def test_object_store_outage_uses_up_no_delivery_attempt(one: TieredCluster, fau
     assert draining.result() == [(value, 1) for value in VALUES]
 
 
-def test_lease_of_a_tiered_message_not_yet_loaded_is_released_as_undelivered(one: TieredCluster) -> None:
+def test_leased_message_still_in_the_object_store_is_released_without_counting_a_delivery_attempt(
+    one: TieredCluster,
+) -> None:
     cold_queue(one, {"ordered_by_key": True}, lambda _: {"key": b"k"})
     one.store.latency_s = 1
     draining = drain(one, key_run_max=10, prefetch=10)

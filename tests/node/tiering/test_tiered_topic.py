@@ -279,7 +279,9 @@ def test_only_enabling_tiering_checks_the_object_store(one: TieredCluster) -> No
         one.do(admin.alter_topic("local", tiered=True))
 
 
-def test_nothing_is_uploaded_to_a_store_that_the_replicas_do_not_share(start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_segment_is_recorded_as_tiered_if_the_replicas_use_different_object_stores(
+    start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     stores = {number: SimObjectStore(Random(number)) for number in (1, 2, 3)}
     own = property(lambda process: stores[process.number])
     monkeypatch.setattr("raftmq.testing.sim.world.node.NodeProcess.object_store", own)

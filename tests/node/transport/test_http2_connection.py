@@ -294,7 +294,7 @@ async def test_hpack_table_size_update_is_sent_once_after_the_size_shrinks():
     assert blocks[0] == b"\x20" + blocks[1]
 
 
-async def test_large_http2_frame_earns_window_credit_before_it_is_complete():
+async def test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arriving():
     """On a slow link the credit is the only sign of life, because the sender's ping waits behind the frame."""
     wire, message = echoing(), random.Random(1).randbytes(900_000)
     wire.connection.data_received(GREETING + opening(1))
@@ -345,7 +345,7 @@ async def test_any_received_byte_resets_the_ping_timeout():
     assert says(wire.connection.reason, "ping-was-not-answered")
 
 
-async def test_overloaded_nodes_may_miss_more_pings():
+async def test_http2_connection_tolerates_more_missed_pings_under_overload_before_timing_out():
     wire = dialled()
     wire.connection._pings = Pings(every_s=1.0, misses=2, slack=lambda: 3.0)
     for _ in range(7):
@@ -354,7 +354,7 @@ async def test_overloaded_nodes_may_miss_more_pings():
     assert wire.connection.has_timed_out
 
 
-async def test_only_keepalive_acks_reset_the_timeout_once_keepalives_are_used():
+async def test_http2_ping_acks_no_longer_reset_the_timeout_once_application_keepalives_are_enabled():
     wire, sent = dialled(), []
     wire.connection._take_turn()  # This PING is still in flight when keepalives take over.
     wire.connection.use_keepalive(lambda: sent.append("keepalive"))

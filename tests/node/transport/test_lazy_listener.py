@@ -35,7 +35,7 @@ async def read_greeting(port: int) -> bytes:
 
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_lazy_listener_binds_immediately_and_creates_one_server(
+def test_lazy_listener_binds_its_port_at_once_and_creates_one_server_on_the_first_connection(
     loop: Callable[[], asyncio.AbstractEventLoop],
 ) -> None:
     made = []

@@ -26,22 +26,22 @@ async def listen(handler: Handler) -> tuple[asyncio.Server, int]:
     return server, server.sockets[0].getsockname()[1]
 
 
-async def test_probe_reports_a_running_node_as_alive(node: Node) -> None:
+async def test_peer_liveness_probe_reports_a_running_node_as_alive(node: Node) -> None:
     assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
-async def test_probe_reports_a_host_alive_if_any_of_its_addresses_answers(node: Node) -> None:
+async def test_peer_liveness_probe_reports_a_host_alive_if_any_of_its_addresses_answers(node: Node) -> None:
     """``localhost`` may be two addresses, of which the node listens on one."""
     assert await probe("localhost", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
-async def test_probe_reports_gone_on_a_refused_connection(node: Node) -> None:
+async def test_peer_liveness_probe_reports_the_process_dead_on_a_refused_connection(node: Node) -> None:
     await node.stop()
     assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.GONE
     assert await probe("localhost", node.port, TIMEOUT_S) is ProbeResult.GONE
 
 
-async def test_probe_reports_gone_if_closed_before_the_http2_greeting() -> None:
+async def test_peer_liveness_probe_reports_the_process_dead_if_closed_before_the_http2_preface() -> None:
     """A proxy does this when its upstream refuses the connection."""
 
     async def close(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -52,7 +52,7 @@ async def test_probe_reports_gone_if_closed_before_the_http2_greeting() -> None:
     server.close()
 
 
-async def test_probe_reports_gone_if_reset_before_the_http2_greeting() -> None:
+async def test_peer_liveness_probe_reports_the_process_dead_if_reset_before_the_http2_preface() -> None:
     async def reset(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
@@ -61,7 +61,7 @@ async def test_probe_reports_gone_if_reset_before_the_http2_greeting() -> None:
     server.close()
 
 
-async def test_probe_reports_unknown_for_a_silent_server() -> None:
+async def test_peer_liveness_probe_reports_unknown_for_a_silent_server() -> None:
     began, ended = asyncio.Event(), asyncio.Event()
 
     async def stay_silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -77,5 +77,5 @@ async def test_probe_reports_unknown_for_a_silent_server() -> None:
     server.close()
 
 
-async def test_probe_reports_unknown_for_an_unresolvable_host() -> None:
+async def test_peer_liveness_probe_reports_unknown_for_an_unresolvable_host() -> None:
     assert await probe("no-such-host.invalid", 1, TIMEOUT_S) is ProbeResult.UNKNOWN

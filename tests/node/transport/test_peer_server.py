@@ -124,7 +124,9 @@ async def test_accepted_peer_stream_delivers_frames_and_ends_cleanly(node: Node,
     assert node.recorder.frames == [(info(1, boot=3), heartbeat(1))]
 
 
-async def test_hello_with_a_stale_boot_count_is_rejected(node: Node, channel: aio.Channel) -> None:
+async def test_peer_handshake_with_a_lower_boot_count_than_seen_before_is_rejected(
+    node: Node, channel: aio.Channel
+) -> None:
     await accepted(channel, hello(boot=5))
     call = open_stream(channel)
     await call.write(hello(boot=4))
@@ -132,7 +134,9 @@ async def test_hello_with_a_stale_boot_count_is_rejected(node: Node, channel: ai
     assert says(str(await call.details()), "boot-count-of-node-is-stale", boot=4, node=1)
 
 
-async def test_boot_counts_are_tracked_per_store_id(node: Node, channel: aio.Channel) -> None:
+async def test_peer_handshake_with_a_lower_boot_count_is_accepted_if_the_node_has_a_new_disk(
+    node: Node, channel: aio.Channel
+) -> None:
     await accepted(channel, hello(boot=5))
     await accepted(channel, hello(boot=1, store=77))
     assert sorted(node.server.boots.values()) == [1, 5]
@@ -155,7 +159,9 @@ async def test_peer_server_aborts_an_old_stream_and_drops_its_frames_once_a_newe
     assert node.server.stats.stale_messages == 1
 
 
-async def test_raft_and_bulk_streams_of_one_peer_coexist(node: Node, channel: aio.Channel) -> None:
+async def test_peer_server_accepts_a_raft_control_stream_and_a_bulk_data_stream_from_the_same_peer(
+    node: Node, channel: aio.Channel
+) -> None:
     raft_call = await accepted(channel, hello(channel=1))
     bulk_call = await accepted(channel, hello(channel=2))
     await raft_call.write(wire(heartbeat(1)))

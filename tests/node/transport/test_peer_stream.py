@@ -256,7 +256,7 @@ async def test_frames_for_an_offline_peer_are_dropped(link: Link) -> None:
     assert link.two.recorder.beats == [2]
 
 
-async def test_frames_sent_from_on_peer_up_are_delivered(link: Link) -> None:
+async def test_frames_sent_from_inside_the_peer_connected_callback_are_delivered(link: Link) -> None:
     """A leader sends a probe as soon as it learns of a new stream."""
     recorder = link.one.recorder
     remember = recorder.on_peer_up
@@ -291,7 +291,7 @@ async def test_setting_the_same_peers_changes_nothing(link: Link) -> None:
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_redial_now_skips_the_backoff(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_explicit_peer_reconnect_request_skips_the_backoff(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_stream, "BACKOFF_MIN_S", 10_000.0)
     monkeypatch.setattr(peer_stream, "BACKOFF_MAX_S", 10_000.0)
     await link.two.stop()

@@ -30,14 +30,14 @@ def test_send_queue_puts_control_before_data_and_keeps_order_within_each() -> No
     assert drained(outbox) == [b"c1c2d1d2"]
 
 
-def test_send_queue_merges_pieces_up_to_the_message_size() -> None:
+def test_peer_send_queue_merges_small_frames_up_to_the_maximum_message_size() -> None:
     outbox = SendQueue(OutboxLimits())
     half = bytes(MESSAGE_BYTES // 2)
     assert outbox.offer([data(half), data(half), data(b"next")])
     assert drained(outbox) == [half + half, b"next"]
 
 
-def test_send_queue_sends_an_oversize_piece_alone() -> None:
+def test_peer_send_queue_sends_a_frame_above_the_maximum_message_size_unmerged() -> None:
     outbox = SendQueue(OutboxLimits())
     large = bytes(MESSAGE_BYTES + 1)
     assert outbox.offer([data(b"before"), data(large), data(b"after")])
@@ -86,7 +86,7 @@ def test_queued_data_does_not_block_control_messages_or_heartbeats() -> None:
     assert not outbox.offer([control(b"v"), data(b"dd")])
 
 
-def test_send_queue_size_drops_on_take_and_clear() -> None:
+def test_peer_send_queue_is_empty_after_its_frames_are_taken_or_cleared() -> None:
     outbox = SendQueue(OutboxLimits(max_bytes=4))
     assert outbox.offer([data(b"1234")])
     assert outbox.take() == b"1234"

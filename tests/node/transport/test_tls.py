@@ -119,7 +119,7 @@ async def test_peer_calls_require_the_certificate_of_the_calling_node(nodes: tup
     assert two.recorder.frames == []
 
 
-async def test_removed_node_may_call_only_identify(nodes: tuple[Node, Node]) -> None:
+async def test_removed_node_is_denied_every_peer_rpc_except_identify(nodes: tuple[Node, Node]) -> None:
     """This covers every method of the port. A shared certificate stays valid for the remaining nodes."""
     two = nodes[1]
     two.removed.add(1)

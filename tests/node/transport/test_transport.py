@@ -46,7 +46,7 @@ async def pair() -> AsyncIterator[Pair]:
     await two.stop()
 
 
-async def test_raft_and_bulk_channels_both_connect(pair: Pair) -> None:
+async def test_transport_connects_both_its_raft_control_and_bulk_data_channels_to_a_peer(pair: Pair) -> None:
     assert sorted(pair.sender.ups) == [(TWO, Channel.RAFT), (TWO, Channel.BULK)]
 
 
@@ -114,7 +114,7 @@ async def test_a_frame_to_an_unknown_node_is_dropped(pair: Pair) -> None:
     await pair.receiver.until(lambda: pair.receiver.beats == [2])
 
 
-async def test_transport_has_no_room_until_its_send_queue_drains(pair: Pair) -> None:
+async def test_peer_transport_signals_backpressure_until_its_send_queue_drains(pair: Pair) -> None:
     pair.stall(Channel.BULK)
     assert pair.transport.has_room(TWO, Channel.BULK, 0)
     assert not pair.transport.has_room(TWO, Channel.BULK, 1 << 40)

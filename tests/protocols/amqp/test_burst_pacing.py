@@ -40,7 +40,7 @@ async def test_amqp_publish_burst_to_a_length_limited_queue_is_paced_to_the_cons
     assert await ShortQueue(speed=60).publish(250, capacity=100) == [100, 60, 60, 30]
 
 
-async def test_burst_is_not_paced_for_consumers_without_credit() -> None:
+async def test_amqp_publish_burst_is_not_throttled_if_the_queues_consumers_have_no_prefetch_credit() -> None:
     queue = ShortQueue(speed=0, has_credit=False)
     assert (await queue.publish(250, capacity=100), queue.counts) == ([250], 0)
 
@@ -52,7 +52,7 @@ async def test_amqp_publish_pacer_queries_the_queue_length_only_when_near_the_le
     assert queue.counts == 2
 
 
-async def test_burst_pacing_is_suspended_until_slow_consumers_catch_up(
+async def test_amqp_publish_burst_throttling_is_suspended_after_a_timeout_until_consumers_catch_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(burst_pacing, "ROOM_TIMEOUT_S", 0)

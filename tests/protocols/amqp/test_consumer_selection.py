@@ -69,7 +69,7 @@ def test_consumer_selection_does_not_scan_busy_consumers() -> None:
     assert sum(one.looked_at for one in consumers) - before <= SAMPLE + 3
 
 
-def test_highest_priority_consumer_succeeds_the_single_active_consumer() -> None:
+def test_highest_priority_consumer_takes_over_when_the_single_active_consumer_leaves() -> None:
     active, low, high, later = Consumer(9), Consumer(9), Consumer(9, priority=5), Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=False), active, low, high, later)
     assert deliver(rotation, 2) == [active, active]
@@ -77,7 +77,7 @@ def test_highest_priority_consumer_succeeds_the_single_active_consumer() -> None
     assert deliver(rotation, 2) == [high, high]
 
 
-def test_higher_priority_consumer_preempts_in_a_quorum_queue_after_acks() -> None:
+def test_higher_priority_consumer_replaces_the_single_active_consumer_once_it_has_acked_everything() -> None:
     active, high = Consumer(9), Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=True), active)
     assert deliver(rotation, 1) == [active]

@@ -25,7 +25,9 @@ async def queues_kept_after_many_replies(cluster: FrontEndCluster) -> tuple[int,
         return len(connection.channels[1].subscriber.touched), len(connection._queues)
 
 
-def test_no_ack_channel_drops_references_to_deleted_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_lived_amqp_auto_ack_channel_does_not_accumulate_references_to_deleted_queues(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(queue_set, "PRUNE_FROM", PRUNE_FROM)
     with front_end_cluster() as cluster:
         assert max(cluster.run(queues_kept_after_many_replies(cluster))) <= PRUNE_FROM + 2

@@ -116,7 +116,7 @@ def test_amqp_ack_is_committed_within_the_ack_interval_at_any_rate():
         cluster.run(scenario())
 
 
-def test_amqp_ack_commits_at_once_on_close_count_purge_cancel_or_in_a_limited_queue():
+def test_amqp_ack_is_committed_at_once_on_close_declare_purge_cancel_or_in_a_length_limited_queue():
     async def scenario():
         cases = {
             "close": ({}, Channel.Close(200, "", 0, 0)),
@@ -186,7 +186,9 @@ def test_amqp_publish_uses_the_produce_rpc_only_on_nodes_that_do_not_lead_the_qu
 
 
 @pytest.mark.parametrize("is_overloaded", [True, False])
-def test_unextended_lease_gets_a_grace_period_only_under_overload(monkeypatch, is_overloaded):
+def test_amqp_message_lease_that_is_not_renewed_gets_a_grace_period_only_if_the_node_is_overloaded(
+    monkeypatch, is_overloaded
+):
     async def never(*_):
         await asyncio.Event().wait()
 
@@ -232,7 +234,9 @@ def test_leases_of_a_dead_node_expire_despite_overload(monkeypatch):
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_amqp_worker_name_extends_a_lease_without_the_grace_flag_only_before_the_upgrade(monkeypatch, is_upgraded):
+def test_lease_grace_period_is_inferred_from_an_amqp_worker_name_only_on_an_older_cluster_version(
+    monkeypatch, is_upgraded
+):
     monkeypatch.setattr(receive, "LEASE_GRACE_FLAG", CLUSTER_VERSION + (not is_upgraded))
 
     async def create():

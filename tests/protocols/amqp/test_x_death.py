@@ -35,7 +35,9 @@ def test_x_death_grows_with_each_dead_lettering(task: Envelope) -> None:
 
 
 @pytest.mark.parametrize("claim", [None, "tasks"])
-def test_client_supplied_x_death_is_delivered_unchanged_and_later_replaced(task: Envelope, claim: str | None) -> None:
+def test_client_supplied_x_death_header_is_delivered_unchanged_but_replaced_on_dead_lettering(
+    task: Envelope, claim: str | None
+) -> None:
     received = for_client(task)
     stored = from_client(received.changed(headers={VALID_IN: claim}))
     assert VALID_IN not in received.headers
@@ -45,7 +47,7 @@ def test_client_supplied_x_death_is_delivered_unchanged_and_later_replaced(task:
     assert again.headers["x-first-death-queue"] == "tasks"
 
 
-def test_x_death_restarts_for_a_record_copied_to_another_queue(task: Envelope) -> None:
+def test_x_death_history_starts_over_for_a_message_copied_to_another_queue(task: Envelope) -> None:
     assert history(expired(task, "upper", "lower")) == ["upper"]
 
 

@@ -63,7 +63,7 @@ def test_alter_client_quotas_rejects_unsupported_quota_types_and_invalid_rates(c
     cluster.run(scenario())
 
 
-def test_acls_are_reported_as_disabled_where_they_are_not_enforced(cluster):
+def test_kafka_describe_acls_returns_security_disabled_if_acls_are_not_enforced(cluster):
     async def scenario():
         async with cluster.kafka_requests(1) as kafka:
             assert (await kafka.call(ApiKey.DESCRIBE_ACLS)).error_code == ErrorCode.SECURITY_DISABLED

@@ -221,7 +221,9 @@ async def test_invalid_consumer_heartbeats_and_commits_get_kafka_error_codes(cli
     assert (await clients.beat("a", joined.epoch)).code == ErrorCode.NOT_COORDINATOR
 
 
-async def test_group_switches_protocol_only_when_empty_and_fences_former_members(clients: Clients) -> None:
+async def test_group_switches_between_classic_and_kip_848_only_when_empty_and_fences_former_members(
+    clients: Clients,
+) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     classic = await clients.join_classic()
     assert (await clients.beat("new")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
@@ -270,7 +272,7 @@ async def test_consumers_and_connect_workers_cannot_share_a_group(clients: Clien
     assert (await clients.join_group(protocol_type="connect"))["error_code"] == ErrorCode.INCONSISTENT_GROUP_PROTOCOL
 
 
-async def test_consumer_join_that_loses_a_race_to_a_classic_member_is_retriable(clients: Clients) -> None:
+async def test_kip_848_join_that_loses_a_race_to_a_classic_member_gets_a_retriable_error(clients: Clients) -> None:
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     call = clients.session.call
 
@@ -282,7 +284,7 @@ async def test_consumer_join_that_loses_a_race_to_a_classic_member_is_retriable(
     assert (await clients.beat("a")).code == ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
 
 
-async def test_classic_join_that_loses_a_race_to_a_new_consumer_leaves_no_member(clients: Clients) -> None:
+async def test_classic_join_that_loses_a_race_to_a_kip_848_member_gets_unknown_member_id(clients: Clients) -> None:
     overtaken = (await clients.join_group())["member_id"]
     assert (await clients.beat("a")).assigned == [0, 1, 2]
     assert (await clients.join_group(overtaken))["error_code"] == ErrorCode.UNKNOWN_MEMBER_ID
@@ -351,7 +353,9 @@ async def test_delete_groups_gets_group_id_not_found_after_the_last_classic_memb
     )
 
 
-async def test_commit_from_a_forgotten_classic_member_gets_unknown_member_id(clients: Clients) -> None:
+async def test_offset_commit_without_a_member_id_gets_unknown_member_id_while_a_classic_member_is_stored(
+    clients: Clients,
+) -> None:
     """It commits without its member id, while the coordinator's log still lists it."""
     clients.node.cluster.image = replace(clients.node.cluster.image, cluster_version=TRANSACTIONS)
     await clients.join_classic()

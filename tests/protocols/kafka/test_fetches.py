@@ -156,7 +156,7 @@ def test_large_fetch_conversion_yields_to_the_event_loop(cluster: FrontEndCluste
     cluster.run(scenario())
 
 
-def test_slow_read_delays_no_other_partition_and_is_not_repeated(
+def test_slow_partition_read_in_a_kafka_fetch_delays_no_other_partition_and_is_not_repeated(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -176,7 +176,7 @@ def test_slow_read_delays_no_other_partition_and_is_not_repeated(
     cluster.run(scenario())
 
 
-def test_slow_read_does_not_use_up_the_fetch_response_size(
+def test_pending_slow_partition_read_does_not_use_up_the_max_bytes_of_a_kafka_fetch(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:

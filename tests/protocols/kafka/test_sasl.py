@@ -49,6 +49,6 @@ async def test_invalid_kafka_credentials_get_sasl_authentication_failed(mechanis
     ("left_s", "lifetime_ms"),
     [(90, 90_000), (0, CLOCK_SKEW_S * 1000), (-10, (CLOCK_SKEW_S - 10) * 1000), (-CLOCK_SKEW_S, 1)],
 )
-async def test_oauth_session_lifetime_is_never_unlimited(left_s: int, lifetime_ms: int) -> None:
+async def test_sasl_oauthbearer_response_always_has_a_finite_session_lifetime(left_s: int, lifetime_ms: int) -> None:
     response = await log_in("OAUTHBEARER", verified=Identity("ann", NOW_S + left_s))
     assert response["session_lifetime_ms"] == lifetime_ms

@@ -138,7 +138,7 @@ async def test_share_fetch_redelivers_expired_records_despite_a_backlog_in_anoth
 
 
 @simulated
-async def test_long_polling_share_fetch_does_not_count_a_delivery_for_batches_it_leaves_out(
+async def test_share_fetch_does_not_raise_the_delivery_count_of_batches_left_out_by_max_records(
     cluster: FrontEndCluster,
 ) -> None:
     async with joined(cluster, 0, partitions=3) as member, cluster.kafka_requests(1) as producer:
@@ -402,7 +402,7 @@ async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_dead
 
 @pytest.mark.parametrize("kind", ["queue", "share"])
 @simulated
-async def test_share_and_queue_groups_count_toward_max_depth_and_are_listed_as_queues(
+async def test_backlog_of_a_share_or_queue_group_counts_toward_the_topics_length_limit_and_is_listed(
     cluster: FrontEndCluster, kind: str
 ) -> None:
     topic = await new_topic(cluster, 1, max_depth_records=2, overflow="reject")
@@ -531,7 +531,7 @@ def test_share_group_expires_only_if_it_has_no_members_grpc_consumers_or_dead_le
 
 
 @simulated
-async def test_dead_letters_do_not_leave_their_virtual_host(cluster: FrontEndCluster) -> None:
+async def test_share_group_does_not_dead_letter_to_a_topic_in_another_virtual_host(cluster: FrontEndCluster) -> None:
     dead = await new_topic(cluster, 1)
     async with cluster.grpc() as client, cluster.kafka_requests(1) as kafka:
         await client.admin.create_virtual_host("eu")
@@ -643,7 +643,9 @@ async def test_share_groups_are_unsupported_on_an_older_cluster_version(
 
 
 @simulated
-async def test_share_group_update_fails_if_its_queue_group_was_created_meanwhile(cluster: FrontEndCluster) -> None:
+async def test_share_group_update_gets_a_version_conflict_if_its_backing_queue_was_created_meanwhile(
+    cluster: FrontEndCluster,
+) -> None:
     """A new queue group may get a seek, which would skip the records of the existing one."""
     async with joined(cluster, 0) as member:
         image = cluster.sim.assemblies[0].controller.image

@@ -49,7 +49,9 @@ async def test_timestamp_search_finds_the_first_record_at_or_after_the_time(seed
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_timestamp_search_handles_out_of_order_timestamps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timestamp_search_finds_the_first_match_even_if_record_timestamps_are_out_of_order(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftmq.protocols.kafka.timestamp_search.SPANS_MAX", 4)
     rng, index = Random(seed), TimeIndex()
     times = [max(1, offset + rng.choice([0, 0, 10, -100])) for offset in range(200)]  # the offset is the append time
@@ -157,7 +159,7 @@ async def test_max_timestamp_is_recomputed_after_its_record_is_compacted() -> No
     assert await newest.find(GroupId(7), read, Offset(0), Offset(3)) == (2, 20)
 
 
-async def test_max_timestamp_is_the_first_record_if_none_has_a_timestamp() -> None:
+async def test_max_timestamp_search_returns_the_first_offset_if_no_record_has_a_timestamp() -> None:
     batch = check_batch(make_batch([types_pb2.Record(kafka_timestamp_ms=-1)] * 2), max_batch_bytes=2**20)
 
     async def read(_offset: Offset, _max_bytes: int) -> Sequence[BatchRow]:

@@ -134,7 +134,7 @@ class SessionAtClusterVersion:
         return given
 
 
-async def test_older_cluster_version_drops_inert_kafka_topic_configs_and_rejects_needed_ones() -> None:
+async def test_older_cluster_version_drops_no_op_kafka_topic_configs_and_rejects_those_with_an_effect() -> None:
     stamped = "message.timestamp.type=LogAppendTime"
     assert has_time_of_append(stamped)
     request = admin_pb2.CreateTopicRequest(kafka_settings="segment.ms=1", min_dirty_percent=5)

@@ -65,7 +65,9 @@ async def test_create_topics_without_a_controller_returns_not_controller() -> No
     assert answer["error_code"] == ErrorCode.NOT_CONTROLLER
 
 
-async def test_metadata_waits_instead_of_returning_no_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_kafka_metadata_request_waits_for_an_unfenced_broker_instead_of_returning_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A client that got no brokers would ask again only after minutes."""
     monkeypatch.setattr("raftmq.protocols.kafka.topics.POLL_S", 0)
     fenced, served = (broker_pb2.NodeInfo(node_id=1, fenced=is_fenced) for is_fenced in (True, False))

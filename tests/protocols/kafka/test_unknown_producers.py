@@ -18,7 +18,7 @@ def attempt(producers: UnknownProducers, *sequences: int, now_s: float = 0.0, ke
     return allowed
 
 
-def test_unknown_kafka_producer_id_is_accepted_only_on_a_retry_of_its_lowest_sequence() -> None:
+def test_unknown_kafka_producer_is_accepted_mid_sequence_only_when_it_retries_its_oldest_batch() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 10, 11, 12) == [False, False, False]
     assert attempt(producers, 10, 11, 12) == [True, False, False]
@@ -26,14 +26,14 @@ def test_unknown_kafka_producer_id_is_accepted_only_on_a_retry_of_its_lowest_seq
     assert attempt(producers, 10) == [False]
 
 
-def test_unknown_kafka_producer_id_is_not_accepted_at_a_sequence_that_arrived_early() -> None:
+def test_unknown_kafka_producer_is_not_accepted_at_a_batch_that_overtook_an_earlier_one() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 11) == [False], "batch 10 went to the previous leader"
     assert attempt(producers, 10, 11) == [False, False]
     assert attempt(producers, 10, 11) == [True, False]
 
 
-def test_unknown_kafka_producer_id_is_accepted_at_a_later_sequence_after_a_timeout() -> None:
+def test_unknown_kafka_producer_is_accepted_at_a_later_batch_if_its_oldest_is_not_retried_in_time() -> None:
     producers = UnknownProducers()
     attempt(producers, 10)
     assert attempt(producers, 11, 11, now_s=ABANDONED_S - 1) == [False, False]

@@ -73,7 +73,7 @@ def test_fuzzed_query_form_is_parsed_or_rejected(form: bytes) -> None:
         assert error.name == "MalformedQueryString"  # noqa: PT017
 
 
-def test_deeply_nested_query_parameter_name_is_parsed_safely() -> None:
+def test_sqs_query_parameter_name_nested_100000_times_is_parsed_without_a_recursion_error() -> None:
     assert list(query_protocol.read(b"Entries.1." * 100_000 + b"=1")) == ["Entries"]
 
 
@@ -98,7 +98,7 @@ def test_any_text_survives_xml_encoding(text: str) -> None:
     )
 
 
-def test_xml_batches_and_errors_use_the_names_of_older_sdks() -> None:
+def test_sqs_xml_responses_use_the_query_protocols_batch_element_names_and_error_codes() -> None:
     result = {"Successful": [{"Id": "a"}, {"Id": "b"}], "Failed": [{"Id": "c", "SenderFault": True}]}
     told = parsed(query_protocol.answer(query_protocol.SQS, "SendMessageBatch", result, "1"))[0]
     assert [one.tag for one in told] == ["SendMessageBatchResultEntry"] * 2 + ["BatchResultErrorEntry"]

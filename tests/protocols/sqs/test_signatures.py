@@ -76,7 +76,7 @@ def test_signature_covers_method_path_query_and_signed_headers(expires_s: int) -
     assert {verdict(one, b"") for one in changed} == {"wrong"}
 
 
-def test_signature_must_cover_host_operation_and_body() -> None:
+def test_sigv4_signature_must_cover_the_host_operation_and_body() -> None:
     head = signed()
     without_host = with_header(head, "authorization", head.header("authorization").replace("host;", ""))
     added_target = with_header(signed(headers={}), "x-amz-target", "AmazonSQS.PurgeQueue")
@@ -98,7 +98,7 @@ def test_signature_expires_by_clock_skew_or_presigned_url_lifetime() -> None:
 
 
 @given(st.data(), st.sampled_from(["authorization", "x-amz-date", "date"]), st.text(max_size=3), st.binary(max_size=9))
-def test_corrupted_signature_is_rejected_without_a_crash(data: Any, name: str, put: str, query: bytes) -> None:
+def test_corrupted_sigv4_signature_is_rejected_without_a_crash(data: Any, name: str, put: str, query: bytes) -> None:
     head = signed(headers={"Date": "now"} if name == "date" else TARGET)
     value = head.header(name)
     at = data.draw(st.integers(0, len(value)))

@@ -76,7 +76,9 @@ def declared(file_format: FileFormat) -> set[Kind]:
     return {state.kind for state in STATES if file_format in state.files}
 
 
-async def test_definitions_apply_and_rabbitmq_export_transfer_exactly_the_declared_resources(tmp_path: Path) -> None:
+async def test_definitions_file_and_rabbitmq_export_each_carry_exactly_their_supported_resource_kinds(
+    tmp_path: Path,
+) -> None:
     for name in ("east", "west"):
         (tmp_path / name).mkdir()
     assert FILE.keys() == Definitions.model_fields.keys(), "use the new key here, and declare its kind in the catalog"

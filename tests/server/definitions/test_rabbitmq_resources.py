@@ -100,7 +100,7 @@ def test_a_policy_that_dead_letters_to_the_default_exchange_works_for_the_import
     cluster.run(scenario())
 
 
-def test_definitions_file_sets_a_default_queue_type_but_never_changes_one(
+def test_definitions_file_sets_a_vhosts_default_queue_type_but_reports_a_conflict_if_it_differs(
     cluster: FrontEndCluster, tmp_path: Path
 ) -> None:
     call, file = broker(cluster), {"vhosts": {"typed": {"default_queue_type": "quorum"}}}

@@ -149,7 +149,7 @@ def test_counter_metric_summed_over_replicas_never_drops_when_one_is_removed_or_
     assert [total.read(counted) for counted in readings] == [4, 5, 5, 8, 8]
 
 
-def test_queue_metrics_count_records_as_unseen_before_any_consumer_receives(cluster: Cluster) -> None:
+def test_queue_metrics_put_all_records_in_the_unseen_state_until_a_consumer_first_receives(cluster: Cluster) -> None:
     async def produce(client: Client) -> None:
         async with client:
             await client.queues.set_group(TOPIC, GROUP)
@@ -218,7 +218,7 @@ def _forget_what_was_closed(group: QueueGroup) -> None:
 
 
 @pytest.mark.parametrize("damage", [_lose_one, _have_one_twice, _forget_what_was_closed])
-def test_violation_metric_counts_each_queue_replica_with_a_record_in_no_state_or_two(
+def test_invariant_violation_metric_counts_each_queue_replica_with_inconsistent_message_states(
     cluster: Cluster, damage: Callable[[QueueGroup], None]
 ) -> None:
     cluster.run(work(cluster.client(), QueueSettings(lease_ms=3_600_000)))

@@ -169,7 +169,7 @@ def beside_a_bystander(protocol: str, *faults: dict[str, object]) -> Experiment:
 @pytest.mark.integration
 @pytest.mark.parametrize("is_proxied", [False, pytest.param(True, marks=needs_toxiproxy)])
 @pytest.mark.parametrize("protocol", SOURCES)
-async def test_chaos_kills_on_receive_and_around_ack_fire_on_the_target_consumers_own_messages(
+async def test_chaos_kills_a_consumer_on_receive_or_around_an_ack_only_for_its_own_messages(
     tmp_path: Path, protocol: str, is_proxied: bool
 ) -> None:
     kills = [{"process": "worker", "when": moment} for moment in ("acknowledging", "acknowledged", "received")]

@@ -72,7 +72,7 @@ def verdict(events: History) -> Verdict:
     return judge(parse(TEXT, source="x"), events, [FIRED])
 
 
-def test_application_that_recovers_passes_the_experiment() -> None:
+def test_chaos_run_passes_if_the_users_application_resumes_processing_after_the_fault() -> None:
     found = verdict(recorded())
     assert (found.level, found.reasons) == (Level.PASS, ())
     assert found.figures["application"]["queue tasks"]["resumed_after_s"] == [2.0]
@@ -96,7 +96,9 @@ def test_chaos_check_descriptions_do_not_start_with_an_internal_property_id() ->
         ),
     ],
 )
-def test_each_application_violation_fails_the_chaos_run(event: Event, reason: str) -> None:
+def test_chaos_run_fails_if_the_users_application_crashes_leaves_messages_or_fails_its_own_check(
+    event: Event, reason: str
+) -> None:
     found = verdict(recorded(event))
     assert found.level is Level.FAIL
     assert [one[: len(reason)] for one in found.reasons] == [reason]
@@ -117,7 +119,7 @@ def test_chaos_run_is_invalid_if_the_application_is_idle_after_the_faults() -> N
     assert says(" ".join(found.reasons), "no-message-was-processed-after-last")
 
 
-def test_dead_letters_do_not_count_as_application_progress() -> None:
+def test_chaos_run_is_invalid_if_the_users_application_only_dead_letters_its_messages() -> None:
     found = verdict(recorded(progress(50, 9, 0, dead_letters=9, retries=3)))
     assert found.level is Level.INVALID
     assert says(" ".join(found.reasons), "application-processed-only", source="queue tasks")
@@ -173,7 +175,7 @@ def test_invalid_application_section_of_an_experiment_is_rejected(old: str, new:
         parse(TEXT.replace(old, new), source="x")
 
 
-def test_application_replaces_the_built_in_workloads_and_runs_in_its_directory() -> None:
+def test_chaos_experiment_with_a_user_application_has_no_built_in_workloads_and_uses_its_directory() -> None:
     plan = load(EXAMPLES / "orders-naive.yml")
     assert plan.workloads == ()
     assert plan.application is not None
@@ -181,7 +183,7 @@ def test_application_replaces_the_built_in_workloads_and_runs_in_its_directory()
     assert Experiment.model_validate_json(plan.model_dump_json()) == plan
 
 
-def test_application_reaches_every_listener_through_a_proxy(tmp_path: Path) -> None:
+def test_chaos_run_connects_the_users_application_to_every_protocol_listener_through_a_proxy(tmp_path: Path) -> None:
     built = topology.build(ClusterPlan(), tmp_path, proxied=True, for_applications=True)
     variables = built.client_environment
     names = {"clients": "BOOTSTRAP", "kafka": "KAFKA_BOOTSTRAP", "amqp": "AMQP_URLS", "sqs": "SQS_ENDPOINTS"}
@@ -227,7 +229,7 @@ async def test_chaos_app_pause_and_kill_reach_child_processes_and_the_app_can_be
     assert worker.pid is None
 
 
-async def test_application_process_restarts_after_a_crash_only_if_allowed(
+async def test_chaos_run_restarts_a_crashed_application_process_only_if_restart_is_enabled(
     environment: Environment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process_runner, "RESTART_DELAY_S", 0)
@@ -242,7 +244,7 @@ async def test_application_process_restarts_after_a_crash_only_if_allowed(
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.parametrize(("version", "level"), [("naive", Level.FAIL), ("idempotent", Level.PASS)])
-async def test_naive_order_example_fails_and_the_idempotent_one_passes(
+async def test_chaos_run_fails_the_example_app_that_bills_twice_and_passes_the_idempotent_one(
     tmp_path: Path, version: str, level: Level
 ) -> None:
     _, found, _ = await short_runs.run(load(EXAMPLES / f"orders-{version}.yml"), tmp_path)

@@ -14,7 +14,7 @@ from raftmq.testing.chaos import catalog, experiment
 README = Path(__file__).parents[3] / "chaos/README.md"
 
 
-def test_the_readme_lists_every_experiment_under_its_kind() -> None:
+def test_chaos_readme_lists_every_shipped_experiment_under_its_category() -> None:
     rows = re.findall(r"(?m)^- \*\*(.+?):\*\*(.*(?:\n  .*)*)", README.read_text().partition("## The experiments")[2])
     shipped = catalog.by_kind(experiment.load(path) for path in sorted(README.parent.glob("*.yml")))
     expected = {kind: sorted(one.name for one in members) for kind, members in shipped.items()}

@@ -84,7 +84,7 @@ def test_chaos_list_includes_the_shipped_experiments() -> None:
     assert {"kill-leader", "isolate-leader", "power-cut"} <= set(names)
 
 
-def test_make_chaos_names_only_existing_experiments() -> None:
+def test_makefile_chaos_target_lists_only_experiments_that_exist() -> None:
     text = Path("Makefile").read_text().partition("CHAOS ?= ")[2].partition("\n\n")[0]
     names = text.replace("\\\n", " ").split()
     assert len(names) >= 19

@@ -95,7 +95,7 @@ async def test_interrupted_chaos_run_is_judged_invalid(
     assert (verdict.level, verdict.reasons) == (Level.INVALID, ("the run was interrupted",))
 
 
-async def test_cleanup_failure_is_reported_in_the_verdict(
+async def test_failed_cleanup_after_a_chaos_run_makes_the_verdict_invalid_and_is_given_as_a_reason(
     broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def mount(_experiment: Any, _built: Any, stack: AsyncExitStack) -> str:
@@ -108,7 +108,7 @@ async def test_cleanup_failure_is_reported_in_the_verdict(
     assert verdict.reasons[1].startswith("cleanup after the run failed: FileNotFoundError")
 
 
-async def test_exception_in_a_check_makes_the_verdict_invalid(
+async def test_exception_in_a_history_checker_makes_the_chaos_verdict_invalid(
     broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def wrong(*_arguments: Any) -> Verdict:

@@ -156,7 +156,7 @@ def test_random_fault_schedule_stays_within_its_ranges() -> None:
         assert 0.5 <= following.begin - one.end <= 1
 
 
-def test_fault_ends_no_later_than_the_workload() -> None:
+def test_chaos_fault_schedule_cuts_a_fault_short_at_the_end_of_the_workload() -> None:
     plan = parse(MINIMAL + "faults: [{fault: kill, at: 28, lasts: 10}]", source="x.yml")
     assert [(one.begin, one.end) for one in schedule(plan.faults, plan.duration, seed=1)] == [(28, 30)]
 

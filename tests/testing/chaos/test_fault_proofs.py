@@ -129,7 +129,9 @@ def _id(plan: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("plan", PROXIED, ids=_id)
-async def test_fault_without_an_effect_is_not_reported_as_fired(plan: dict[str, Any], tmp_path: Path) -> None:
+async def test_chaos_fault_that_had_no_measurable_effect_is_not_counted_as_injected(
+    plan: dict[str, Any], tmp_path: Path
+) -> None:
     # Writes to this file fail, and not for want of room.
     async with fake_arena.arena(tmp_path, nodes=4 if plan["fault"] == "move-replicas" else 3) as (arena, done):
         ballast = arena.topology.config.node(1).data_directory / disk_mounts.BALLAST
@@ -142,7 +144,7 @@ async def test_fault_without_an_effect_is_not_reported_as_fired(plan: dict[str, 
 
 
 @pytest.mark.parametrize("plan", BARE, ids=_id)
-async def test_chaos_fault_without_toxiproxy_is_not_reported_as_fired_if_it_had_no_effect(
+async def test_chaos_fault_without_toxiproxy_is_not_counted_as_injected_if_it_had_no_effect(
     plan: dict[str, Any], tmp_path: Path
 ) -> None:
     async with fake_arena.arena(tmp_path, proxied=False) as (arena, done):
@@ -153,14 +155,16 @@ async def test_chaos_fault_without_toxiproxy_is_not_reported_as_fired_if_it_had_
 
 
 @pytest.mark.parametrize("plan", [one for one in PROXIED if one["fault"] in ("cut", "disturb")], ids=_id)
-async def test_network_fault_on_an_already_dead_link_has_not_fired(plan: dict[str, Any], tmp_path: Path) -> None:
+async def test_chaos_network_fault_on_an_already_dead_link_is_not_counted_as_injected(
+    plan: dict[str, Any], tmp_path: Path
+) -> None:
     async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
         fault = of(plan, arena)
         await once(fault)
         assert not fault.proof.fired, fault.proof.evidence
 
 
-async def test_node_drain_fault_is_not_reported_as_fired_on_a_node_without_replicas(
+async def test_chaos_node_drain_is_not_counted_as_injected_on_a_node_without_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with fake_arena.arena(tmp_path, nodes=4) as (arena, _):
@@ -172,7 +176,7 @@ async def test_node_drain_fault_is_not_reported_as_fired_on_a_node_without_repli
         assert not fault.proof.fired
 
 
-async def test_cpu_starvation_fault_is_not_reported_as_fired_on_a_dead_node(tmp_path: Path) -> None:
+async def test_chaos_cpu_starvation_is_not_counted_as_injected_on_a_dead_node(tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path, alive=False) as (arena, _):
         fault = of({"fault": "starve"}, arena)
         await once(fault)
@@ -194,13 +198,13 @@ async def test_second_crash_point_on_the_same_node_is_rejected(tmp_path: Path) -
     ("starts", "outlived"),
     [({0: 6, 1: 0, 3: 9}, True), ({0: 6, 1: 9, 3: 8}, False), ({0: 6, 1: 9}, False), ({}, False)],
 )
-def test_outage_outlasts_retention_only_if_every_log_start_passes_the_nodes_log_end(
+def test_chaos_counts_a_node_as_behind_retention_only_if_every_log_start_passed_its_log_end(
     starts: dict[int, int], outlived: bool
 ) -> None:
     assert cluster._is_outlived({0: 5, 3: 8}, starts) is outlived
 
 
-def test_every_chaos_fault_class_is_covered_by_the_tests_of_faults_without_effect() -> None:
+def test_every_chaos_fault_type_has_a_test_for_the_case_that_it_has_no_effect() -> None:
     every = {
         crash_points.DieAtWriteFault,
         *faults._CLASSES.values(),

@@ -23,7 +23,7 @@ def test_chaos_node_launcher_applies_extra_environment_and_arguments_to_one_node
     assert said(2) == "-m raftmq serve --node 2 two"
 
 
-def test_a_node_does_not_inherit_configuration_overrides(tmp_path: Path) -> None:
+def test_node_launched_by_a_chaos_run_does_not_inherit_config_overrides_from_the_environment(tmp_path: Path) -> None:
     variables = {"PATH": os.defpath, "RAFTMQ_CFG_NODES__1__DATA": "/srv/raftmq", "RAFTMQ_DEBUG": "1"}
     command = [str(Launcher(tmp_path, "/usr/bin/env").path)]
     inherited = subprocess.run(command, env=variables, capture_output=True, text=True, check=True).stdout

@@ -74,7 +74,7 @@ async def end(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def test_fault_layer_passes_frames_through_when_no_fault_is_set(
+def test_peer_fault_injector_passes_frames_through_when_no_fault_is_set(
     layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     for number in range(5):
@@ -84,7 +84,9 @@ def test_fault_layer_passes_frames_through_when_no_fault_is_set(
     assert not any(cells[count] for count in Count if count is not Count.ARRIVED)
 
 
-def test_fault_layer_passes_peer_up_and_peer_lost_events(layer: FaultyReceiver, heard: RecordingReceiver) -> None:
+def test_peer_fault_injector_passes_on_peer_connected_and_peer_lost_events(
+    layer: FaultyReceiver, heard: RecordingReceiver
+) -> None:
     layer.on_peer_up(NodeId(2), Channel.RAFT)
     layer.on_peer_lost(NodeId(2), BootCount(1))
     assert heard.numbers == [-1, -2]
@@ -102,7 +104,7 @@ def test_fault_injector_drops_peer_frames_only_from_the_blocked_node_until_unblo
     assert cells[Count.DROPPED] == 1
 
 
-async def test_fault_layer_releases_held_frames_in_order(
+async def test_peer_fault_injector_delivers_held_frames_in_order_once_released(
     layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     cells.mark(Order.HOLD_FROM, [2, 3], True)
@@ -119,7 +121,7 @@ async def test_fault_layer_releases_held_frames_in_order(
     assert cells[Count.HELD] == 3
 
 
-async def test_fault_layer_keeps_delayed_frames_in_order(
+async def test_peer_fault_injector_keeps_delayed_frames_in_order(
     layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     cells[Order.DELAY_MS] = 5
@@ -132,7 +134,9 @@ async def test_fault_layer_keeps_delayed_frames_in_order(
     assert cells[Count.DELAYED] == 10
 
 
-async def test_fault_layer_duplicates_frames(layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames) -> None:
+async def test_peer_fault_injector_delivers_each_frame_twice_when_set_to_duplicate(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+) -> None:
     cells[Order.DUPLICATE] = 1000
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
@@ -141,7 +145,9 @@ async def test_fault_layer_duplicates_frames(layer: FaultyReceiver, heard: Recor
     assert cells[Count.DUPLICATED] == 10
 
 
-async def test_fault_layer_reorders_frames(layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames) -> None:
+async def test_peer_fault_injector_reorders_frames_without_losing_any(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+) -> None:
     cells[Order.REORDER] = 500
     for number in range(40):
         layer.on_frame(peer(2), frame(number))
@@ -151,7 +157,9 @@ async def test_fault_layer_reorders_frames(layer: FaultyReceiver, heard: Recordi
     assert 0 < cells[Count.REORDERED] < 40
 
 
-async def test_fault_layer_replays_old_frames(layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames) -> None:
+async def test_peer_fault_injector_delivers_an_old_frame_again_when_set_to_replay(
+    layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
+) -> None:
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
     cells[Order.REPLAY] = 1000
@@ -161,7 +169,7 @@ async def test_fault_layer_replays_old_frames(layer: FaultyReceiver, heard: Reco
     assert cells[Count.REPLAYED] == 1
 
 
-async def test_fault_layer_does_not_replay_frames_from_before_a_peer_restart(
+async def test_peer_fault_injector_does_not_replay_frames_from_before_a_peer_restart(
     layer: FaultyReceiver, heard: RecordingReceiver, cells: Frames
 ) -> None:
     layer.on_frame(peer(2, boot=1), frame(0))
@@ -170,7 +178,7 @@ async def test_fault_layer_does_not_replay_frames_from_before_a_peer_restart(
     assert cells[Count.REPLAYED] == 0
 
 
-async def test_fault_layer_leaves_calls_from_dropped_or_muted_peers_unanswered(
+async def test_peer_fault_injector_leaves_rpcs_unanswered_when_dropping_requests_or_responses(
     layer: FaultyReceiver, cells: Frames
 ) -> None:
     asked: list[int] = []
@@ -196,7 +204,7 @@ async def test_fault_layer_leaves_calls_from_dropped_or_muted_peers_unanswered(
     await end(*calls)
 
 
-def test_fault_layer_wraps_the_peer_servers_receiver_and_handlers(
+def test_installing_the_peer_fault_injector_wraps_the_peer_servers_receiver_and_rpc_handlers(
     cells: Frames, heard: RecordingReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given: list[Any] = []
@@ -274,7 +282,7 @@ async def lost(cells: Frames, count: int) -> None:
 
 
 @pytest.mark.parametrize("order", [Order.DROP_FROM, Order.HOLD_FROM])
-async def test_blocked_peer_cannot_identify_a_node_or_fetch_a_snapshot(
+async def test_peer_fault_injector_drops_identify_and_snapshot_rpcs_from_a_blocked_peer(
     listener: Listener, cells: Frames, order: Order
 ) -> None:
     cells.mark(order, [2], True)
@@ -287,7 +295,9 @@ async def test_blocked_peer_cannot_identify_a_node_or_fetch_a_snapshot(
     await end(*waiting)
 
 
-async def test_muted_peers_requests_are_handled_but_not_answered(listener: Listener, cells: Frames) -> None:
+async def test_peer_fault_injector_set_to_drop_responses_runs_the_rpc_handler_but_sends_no_reply(
+    listener: Listener, cells: Frames
+) -> None:
     cells.mark(Order.MUTE_TO, [2], True)
     waiting = [asyncio.ensure_future(listener.identify(2)), asyncio.ensure_future(anext(listener.fetch(2)))]
     await lost(cells, 2)
@@ -307,7 +317,9 @@ async def test_link_cut_stalls_a_snapshot_transfer_midway(listener: Listener, ce
         await end(second)
 
 
-async def test_identify_and_snapshot_calls_succeed_when_no_fault_is_set(listener: Listener, cells: Frames) -> None:
+async def test_peer_fault_injector_passes_identify_and_snapshot_rpcs_through_when_no_fault_is_set(
+    listener: Listener, cells: Frames
+) -> None:
     listener.more.set()
     assert await listener.identify(2) == "c"
     async with aclosing(listener.fetch(2)) as parts:

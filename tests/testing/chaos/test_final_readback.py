@@ -17,7 +17,7 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.testing.chaos import fake_arena
 
 
-async def test_chaos_final_replica_read_retries_further_on_when_retention_moves_the_log_start(
+async def test_chaos_final_replica_read_retries_at_a_later_offset_if_retention_moves_the_log_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []

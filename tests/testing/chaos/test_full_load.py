@@ -90,13 +90,13 @@ async def test_chaos_throughput_measurement_is_retried_if_far_below_the_previous
     assert await WorkloadRunner(load).measure() == 500
 
 
-def test_chaos_history_indexes_far_apart_values_of_load_processes_in_compact_arrays() -> None:
+def test_chaos_history_index_of_sent_values_stays_small_when_the_values_are_far_apart() -> None:
     events = of(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
     assert [events.sent_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
     assert sum(map(len, events.row_of.values())) == 7
 
 
-def test_chaos_load_only_topic_is_exempt_from_the_delivery_check_but_not_the_loss_check() -> None:
+def test_chaos_background_load_topic_is_checked_for_lost_writes_but_not_for_delivery() -> None:
     main = client("a"), send(1, 10, t=1, until=2, offset=0), poll(0, 10, t=3), final(10)
     sent = send(2, 11, 12, t=1, until=2, offset=0, partition="load/0")
     stored = [event | {"partition": "load/0"} for event in final(11, 12)]

@@ -21,5 +21,7 @@ SOUND = History(acknowledged=[0, 1], deliveries=[(0, 1), (1, 1)], read=[0, 1])
         {"read": [0, 1, 1]},
     ],
 )
-def test_hanging_object_store_verdict_detects_each_violation(change: dict[str, object]) -> None:
+def test_object_store_hang_experiment_fails_on_produce_errors_elections_or_wrong_deliveries(
+    change: dict[str, object],
+) -> None:
     assert (len(SOUND.violations()), len(replace(SOUND, **change).violations())) == (0, 1)

@@ -69,7 +69,7 @@ async def test_chaos_failure_timeline_omits_commits_and_kills_of_another_consume
     assert life.steps == [(1, "delivered to worker.1"), (5, "worker.1 killed"), (5, "never acknowledged")]
 
 
-def test_chaos_failure_timeline_prefers_a_delivered_but_uncommitted_record() -> None:
+def test_chaos_failure_report_picks_a_delivered_but_uncommitted_record_as_the_first_to_trace() -> None:
     events = [
         MessageEvent(1, "delivered", "orders", 0, 0, 3),
         MessageEvent(2, "committed", "orders", 0, 1, 2, fired="acknowledged"),
@@ -95,7 +95,7 @@ def resuming(after_s: int, *, killed: bool, member: str = "worker.1") -> Verdict
 @pytest.mark.parametrize(
     ("after_s", "killed", "level"), [(74, True, Level.PASS), (76, True, Level.FAIL), (46, False, Level.FAIL)]
 )
-def test_chaos_resume_deadline_grows_by_the_session_timeout_only_for_a_killed_consumer(
+def test_chaos_recovery_deadline_is_extended_by_the_session_timeout_only_if_a_consumer_was_killed(
     after_s: int, killed: bool, level: Level
 ) -> None:
     verdict = resuming(after_s, killed=killed)
@@ -103,15 +103,15 @@ def test_chaos_resume_deadline_grows_by_the_session_timeout_only_for_a_killed_co
     assert ("45 s" in verdict.figures["application"]["group audit"]["takeover"]) is killed
 
 
-def test_chaos_resume_deadline_is_not_extended_by_killing_an_unrelated_process() -> None:
+def test_chaos_recovery_deadline_of_a_group_is_not_extended_by_killing_an_unrelated_process() -> None:
     assert resuming(46, killed=True, member="auditor.1").level is Level.FAIL
 
 
-def test_verdict_lists_application_properties_first() -> None:
+def test_chaos_verdict_lists_the_cluster_checks_after_the_checks_of_the_users_application() -> None:
     assert judge(parse(TEXT, source="x"), of([]), []).judged[-1].name == "epoch-order"
 
 
-async def test_application_commands_resolve_on_the_users_path_first(
+async def test_chaos_run_looks_up_the_applications_commands_on_the_users_path_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     python = tmp_path / "python"
@@ -126,7 +126,7 @@ async def test_application_commands_resolve_on_the_users_path_first(
 
 
 @pytest.mark.parametrize("keys", ["when: received, manner: pause", "when: received, after_output: x", "topic: orders"])
-def test_chaos_experiment_rejects_when_with_pause_or_after_output_and_topic_without_when(keys: str) -> None:
+def test_chaos_experiment_rejects_a_kill_trigger_with_conflicting_or_incomplete_options(keys: str) -> None:
     with pytest.raises(ExperimentError, match=r"faults\[0\].*'when'"):
         parse(f"{TEXT}faults: [{{fault: application, at: 1, {keys}}}]", source="x")
 

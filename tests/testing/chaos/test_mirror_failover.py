@@ -40,7 +40,9 @@ GOOD = History(
         ({"problems": ["the virtual host shop is missing"]}, "virtual host"),
     ],
 )
-def test_mirror_failover_verdict_detects_each_violation(change: dict[str, Any], finding: str) -> None:
+def test_mirror_failover_experiment_reports_lost_duplicate_or_aborted_records_and_wrong_offsets(
+    change: dict[str, Any], finding: str
+) -> None:
     assert GOOD.violations() == []
     (violation,) = replace(GOOD, **change).violations()
     assert finding in violation

@@ -21,12 +21,12 @@ def cut(shape: str, manner: str = "black-hole") -> Cut:
     return Cut.model_validate({"fault": "cut", "shape": shape, "manner": manner, "at": 1})
 
 
-def test_isolate_cut_blocks_all_traffic_to_and_from_a_node() -> None:
+def test_network_partition_isolating_a_node_blocks_all_peer_traffic_to_and_from_it() -> None:
     ways = network.directions(cut("isolate"), 1, [2, 3])
     assert sorted(ways) == sorted((p, s) for p in ("1-2", "2-1", "1-3", "3-1") for s in (network.UP, network.DOWN))
 
 
-def test_mute_and_deaf_cuts_each_block_one_direction() -> None:
+def test_one_way_network_partitions_block_only_outgoing_or_only_incoming_traffic() -> None:
     mute, deaf = network.directions(cut("mute"), 1, [2, 3]), network.directions(cut("deaf"), 1, [2, 3])
     assert not set(mute) & set(deaf)
     assert sorted(mute + deaf) == sorted(network.directions(cut("isolate"), 1, [2, 3]))
@@ -35,7 +35,7 @@ def test_mute_and_deaf_cuts_each_block_one_direction() -> None:
     assert ("2-1", network.DOWN) in mute
 
 
-def test_one_link_cut_affects_only_one_pair_of_nodes() -> None:
+def test_single_link_network_partition_affects_only_one_pair_of_nodes() -> None:
     assert {proxy for proxy, _ in network.directions(cut("one-link"), 1, [3, 2])} == {"1-3", "3-1"}
 
 
@@ -46,11 +46,11 @@ def disconnected_pairs(shape: str, nodes: int) -> set[frozenset[int]]:
     return {frozenset(pair) for pair in pairs}
 
 
-def test_bridge_cut_connects_two_halves_through_one_node() -> None:
+def test_bridge_network_partition_leaves_two_halves_connected_only_through_one_node() -> None:
     assert disconnected_pairs("bridge", 5) == {frozenset(pair) for pair in ((1, 4), (1, 5), (3, 4), (3, 5))}
 
 
-def test_ring_cut_leaves_each_node_two_neighbours() -> None:
+def test_ring_network_partition_leaves_each_node_connected_to_two_neighbours() -> None:
     apart = disconnected_pairs("ring", 5)
     for node in range(1, 6):
         heard = {other for other in range(1, 6) if other != node and frozenset((node, other)) not in apart}
@@ -58,16 +58,16 @@ def test_ring_cut_leaves_each_node_two_neighbours() -> None:
     assert len(apart) == 5
 
 
-def test_halves_cut_puts_the_target_in_the_minority() -> None:
+def test_network_partition_into_two_halves_puts_the_target_node_in_the_minority() -> None:
     assert disconnected_pairs("halves", 5) == {frozenset((a, b)) for a in (1, 2) for b in (3, 4, 5)}
     assert disconnected_pairs("halves", 3) == disconnected_pairs("isolate", 3)
 
 
-def test_clients_cut_leaves_peer_links_intact() -> None:
+def test_network_partition_between_a_node_and_its_clients_leaves_peer_links_intact() -> None:
     assert {proxy for proxy, _ in network.directions(cut("clients"), 2, [1, 3])} == {"clients-2"}
 
 
-def test_black_hole_and_hold_cuts_use_different_toxics() -> None:
+def test_network_partitions_that_drop_or_buffer_traffic_use_different_toxiproxy_toxics() -> None:
     assert {(t.type, *t.attributes.items()) for t in network.cutting(cut("isolate"), 1, [2])} == {
         ("timeout", ("timeout", 0))
     }
@@ -75,14 +75,16 @@ def test_black_hole_and_hold_cuts_use_different_toxics() -> None:
 
 
 @pytest.mark.parametrize(("where", "proxies"), [("peers", 6), ("target", 4), ("clients", 3)])
-def test_disturb_fault_adds_toxics_in_both_directions_of_each_link(where: str, proxies: int) -> None:
+def test_network_degradation_fault_adds_toxiproxy_toxics_in_both_directions_of_each_link(
+    where: str, proxies: int
+) -> None:
     plan = Disturb.model_validate({"fault": "disturb", "toxic": "slicer", "links": where, "at": 1})
     toxics = network.disturbing(plan, 1, [1, 2, 3])
     assert len({t.proxy for t in toxics}) == proxies
     assert len(toxics) == len({(t.proxy, t.name) for t in toxics}) == 2 * proxies
 
 
-def test_disturb_fault_title_names_the_toxic_and_the_node() -> None:
+def test_network_degradation_fault_title_names_the_toxiproxy_toxic_and_the_node() -> None:
     plan = Disturb.model_validate(
         {
             "fault": "disturb",
@@ -95,7 +97,7 @@ def test_disturb_fault_title_names_the_toxic_and_the_node() -> None:
     assert network.disturbance(plan, "node 2") == "latency on links of node 2 (latency 40, jitter 30)"
 
 
-def test_every_directed_link_has_a_proxy_of_its_own(tmp_path: Path) -> None:
+def test_chaos_cluster_has_a_separate_proxy_for_each_direction_of_each_link(tmp_path: Path) -> None:
     built = build(ClusterPlan(), tmp_path, proxied=True)
     assert len(built.routes) == 9
     listening = [listen for listen, _ in built.routes.values()]
@@ -141,33 +143,33 @@ async def served(answer: bytes, *, close: bool) -> AsyncIterator[int]:
         await ended.wait()
 
 
-async def test_proxy_probe_detects_a_pong() -> None:
+async def test_chaos_link_probe_reports_a_reply_to_its_ping() -> None:
     async with served(b"settings" + proxy_probe.PONG, close=False) as port:
         seen = await proxy_probe.look(port, 5)
     assert (seen.connected, seen.pongs, seen.ended) == (True, 1, "")
     assert seen.answered_ms is not None
 
 
-async def test_proxy_probe_detects_a_black_hole() -> None:
+async def test_chaos_link_probe_reports_a_connection_that_stays_open_but_never_replies() -> None:
     async with served(b"", close=False) as port:
         seen = await proxy_probe.look(port, 0.2)
     assert (seen.connected, seen.answered_ms, seen.ended) == (True, None, "")
 
 
-async def test_proxy_probe_does_not_count_other_bytes_as_a_pong() -> None:
+async def test_chaos_link_probe_does_not_count_unrelated_bytes_as_a_ping_reply() -> None:
     async with served(b"settings", close=False) as port:
         seen = await proxy_probe.look(port, 0.2)
     assert (seen.bytes, seen.answered_ms) == (8, None)
 
 
-async def test_proxy_probe_detects_a_closed_connection() -> None:
+async def test_chaos_link_probe_reports_a_closed_connection() -> None:
     async with served(b"he", close=True) as port:
         seen = await proxy_probe.look(port, 5, pings=1)
     assert seen.bytes <= 2
     assert seen.ended in ("closed", "reset")
 
 
-async def test_proxy_probe_detects_a_refused_connection() -> None:
+async def test_chaos_link_probe_reports_a_refused_connection() -> None:
     (port,) = free_ports(1)
     assert (await proxy_probe.look(port, 5)).ended == "refused"
 

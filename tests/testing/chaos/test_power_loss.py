@@ -83,7 +83,7 @@ def test_power_loss_keeps_synced_overwrites(cells: Shim, table: Synced, data: Pa
     assert (data / "marker").read_text() == "XYcd"
 
 
-def test_power_loss_shim_counts_an_unsynced_overwrite_that_it_cannot_revert(cells: Shim, data: Path) -> None:
+def test_simulated_power_loss_counts_an_unsynced_overwrite_that_it_cannot_revert(cells: Shim, data: Path) -> None:
     run_with(
         cells,
         opened(data / "a", "os.O_WRONLY | os.O_CREAT") + "os.pwrite(f, b'abcd', 0); os.fsync(f); os.pwrite(f, b'X', 0)",
@@ -91,14 +91,18 @@ def test_power_loss_shim_counts_an_unsynced_overwrite_that_it_cannot_revert(cell
     assert cells[shim.NOT_KEPT] == 1
 
 
-def test_power_loss_tracks_a_file_across_renames_and_processes(cells: Shim, table: Synced, data: Path) -> None:
+def test_simulated_power_loss_discards_unsynced_bytes_of_a_file_renamed_by_an_earlier_process(
+    cells: Shim, table: Synced, data: Path
+) -> None:
     run_with(cells, opened(data / "new") + f"os.write(f, b'kept'); os.fsync(f); os.rename('{data}/new', '{data}/now')")
     run_with(cells, opened(data / "now", "os.O_RDWR | os.O_APPEND") + "os.writev(f, [b'lo', b'st'])")
     assert table.take_back(data) == {data / "now": 4}
     assert (data / "now").read_text() == "kept"
 
 
-def test_power_loss_treats_a_file_truncated_to_zero_as_new(cells: Shim, table: Synced, data: Path) -> None:
+def test_simulated_power_loss_leaves_a_file_empty_if_it_was_truncated_and_rewritten_without_a_sync(
+    cells: Shim, table: Synced, data: Path
+) -> None:
     code = (
         "os.write(f, b'synced and long'); os.fsync(f); os.pwrite(f, b'S', 0); os.ftruncate(f, 0); "
         "os.lseek(f, 0, 0); os.write(f, b'new')"
@@ -131,7 +135,9 @@ threads = [threading.Thread(target=work, args=(name,)) for name in 'abcd']
     assert table.take_back(data) == {data / name: 1 for name in "abcd"}
 
 
-def test_power_loss_reverts_an_unsynced_sync_checkpoint_update(cells: Shim, table: Synced, data: Path) -> None:
+def test_simulated_power_loss_reverts_an_unsynced_update_of_the_wal_sync_position_file(
+    cells: Shim, table: Synced, data: Path
+) -> None:
     code = (
         f"import sys; sys.path.insert(0, '{Path(__file__).parents[3]}')\n"
         "from pathlib import Path\nfrom raftmq.node.storage.sync_checkpoint import Marker, MarkerRecord\n"

@@ -57,7 +57,7 @@ async def test_proxy_delivers_held_bytes_in_order_after_release(proxies: Proxies
     writer.close()
 
 
-async def test_proxy_hold_can_be_removed_after_its_connection_died(proxies: Proxies) -> None:
+async def test_toxiproxy_toxic_that_buffers_traffic_can_be_removed_after_its_connection_died(proxies: Proxies) -> None:
     _, writer = await connected(proxies)
     held = [Toxic("echo", HOLD, stream, {}) for stream in BOTH]
     await proxies.add(held)

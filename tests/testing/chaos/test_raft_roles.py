@@ -111,7 +111,7 @@ def test_fault_target_resolves_to_the_nodes_with_that_role(nodes: Nodes, target:
     assert nodes.choose(target) == meant
 
 
-def test_follower_target_holds_a_replica_and_majority_includes_the_leader(nodes: Nodes) -> None:
+def test_chaos_fault_target_follower_picks_a_replica_and_target_majority_includes_the_leader(nodes: Nodes) -> None:
     assert {nodes.choose("follower") for _ in range(30)} == {(1,), (3,)}
     assert {(len(chosen), 2 in chosen) for chosen in (nodes.choose("majority") for _ in range(30))} == {(3, True)}
 
@@ -172,7 +172,9 @@ def test_chaos_run_is_invalid_without_evidence_that_a_leader_fault_hit_the_leade
     assert says(found.reasons[0], "there-is-no-evidence-that-target", fault="leader")
 
 
-async def test_fault_on_the_leader_waits_for_an_election(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_chaos_fault_aimed_at_the_leader_waits_until_a_leader_is_elected(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(fault_targets, "ROLE_SECONDS", 3600)
     nodes.log(2, "ended", 1, 1)
     waiting = asyncio.create_task(nodes.arena.wait_for_role(kill("leader")))
@@ -217,7 +219,7 @@ async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_
         ("churn", "topics"),
     ],
 )
-def test_each_workload_enables_its_own_property_checks(workload: str, brought: str) -> None:
+def test_chaos_run_adds_the_history_checks_that_belong_to_each_configured_workload(workload: str, brought: str) -> None:
     plan = parse(TEXT + f"cluster: {{partitions: 1}}\nworkloads: [{{workload: {workload}}}]", source="x")
     found = judge(plan, of(history(*good())), [FIRED])
     assert found.level is Level.INVALID

@@ -49,7 +49,7 @@ async def test_leader_isolation_experiment_passes_on_a_tls_cluster(tmp_path: Pat
     assert fault["evidence"]["during"]["pongs"] == 0
 
 
-async def test_cut_and_crash_point_faults_work_without_toxiproxy(
+async def test_chaos_network_partition_and_crash_faults_take_effect_without_toxiproxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")

@@ -84,19 +84,23 @@ async def restarted(tmp_path: Path, **differently: Any) -> tuple[bool, str]:
         return fault.proof.fired, fault.proof.violation
 
 
-async def test_rolling_restart_fires_when_nodes_hand_over_and_exit_cleanly(tmp_path: Path) -> None:
+async def test_rolling_restart_fault_counts_as_injected_if_nodes_transfer_leadership_and_exit_cleanly(
+    tmp_path: Path,
+) -> None:
     assert await restarted(tmp_path) == (True, "")
 
 
-async def test_rolling_restart_has_not_fired_if_a_node_had_to_be_killed(tmp_path: Path) -> None:
+async def test_rolling_restart_fault_is_not_counted_as_injected_if_a_node_had_to_be_killed(tmp_path: Path) -> None:
     assert await restarted(tmp_path, by_itself=False, status=-9) == (False, "")
 
 
-async def test_rolling_restart_has_not_fired_if_leaderships_were_kept(tmp_path: Path) -> None:
+async def test_rolling_restart_fault_is_not_counted_as_injected_if_a_node_exits_while_still_leader(
+    tmp_path: Path,
+) -> None:
     assert await restarted(tmp_path, said=log("'starting'", began(0), "'stopping'", "'stopped'")) == (False, "")
 
 
-async def test_rolling_restart_has_not_fired_if_no_node_was_a_leader(tmp_path: Path) -> None:
+async def test_rolling_restart_fault_is_not_counted_as_injected_if_no_node_was_a_leader(tmp_path: Path) -> None:
     assert await restarted(tmp_path, said=log("'starting'", "'stopping'", "'stopped'")) == (False, "")
 
 
@@ -130,19 +134,21 @@ async def test_a_downgrade_starts_only_the_named_nodes_with_the_previous_release
     assert [command_of(launcher, node) for node in (1, 2)] == ["-m raftmq serve --node 1", "previous serve --node 2"]
 
 
-async def test_an_upgrade_without_a_previous_release_says_that_it_only_restarts(tmp_path: Path) -> None:
+async def test_chaos_upgrade_fault_without_a_previous_release_is_reported_as_a_plain_restart(tmp_path: Path) -> None:
     launcher = Launcher(tmp_path, "/bin/echo")
     fault = await upgraded(tmp_path, launcher, to="previous", nodes=[2])
     assert fault.title == "restart node 2 with the same release (an upgrade needs --previous-release)"
     assert command_of(launcher, 2) == "-m raftmq serve --node 2"
 
 
-async def test_an_upgrade_has_not_fired_if_the_cluster_version_did_not_rise(tmp_path: Path) -> None:
+async def test_chaos_upgrade_fault_is_not_counted_as_injected_if_the_cluster_version_did_not_rise(
+    tmp_path: Path,
+) -> None:
     fault = await upgraded(tmp_path, Launcher(tmp_path, "/bin/echo"), raise_version=True)
     assert not fault.proof.fired
 
 
-async def test_an_upgrade_waits_until_the_controller_knows_the_last_nodes_release(
+async def test_chaos_upgrade_fault_retries_raising_the_cluster_version_until_all_nodes_support_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = [ClusterTooOld("node 3 does not support this version")]

@@ -20,14 +20,14 @@ def cells(library: Path, tmp_path: Path) -> Shim:
     return Shim(library, tmp_path / "cells")
 
 
-def test_shim_injects_no_fault_by_default(cells: Shim) -> None:
+def test_ld_preload_fault_injector_injects_no_fault_by_default(cells: Shim) -> None:
     told = run_with(cells, "import os, time; os.fsync(os.open('.', os.O_RDONLY)); print(time.time())")
     clock = subprocess.run(["date", "+%s"], capture_output=True, text=True, check=True).stdout
     assert abs(float(told) - float(clock)) < 600
     assert [cells[i] for i in (shim.FAILED, shim.SLOWED, shim.CHANGED)] == [0, 0, 0]
 
 
-def test_shim_fails_the_configured_number_of_syncs(cells: Shim) -> None:
+def test_ld_preload_fault_injector_fails_the_configured_number_of_fsyncs(cells: Shim) -> None:
     cells[shim.FAIL_SYNCS] = 2
     told = run_with(
         cells,
@@ -38,13 +38,15 @@ def test_shim_fails_the_configured_number_of_syncs(cells: Shim) -> None:
     assert cells[shim.FAILED] == 2
 
 
-def test_the_shim_slows_syncs(cells: Shim) -> None:
+def test_ld_preload_fault_injector_delays_fsync_and_fdatasync(cells: Shim) -> None:
     cells[shim.SLOW_SYNC_US] = 1000
     run_with(cells, "import os; f = os.open('.', os.O_RDONLY); os.fsync(f); os.fdatasync(f)")
     assert cells[shim.SLOWED] == 2
 
 
-def test_shim_can_slow_only_write_ahead_log_syncs(cells: Shim, tmp_path: Path) -> None:
+def test_ld_preload_fault_injector_can_delay_only_the_fsyncs_of_the_write_ahead_log(
+    cells: Shim, tmp_path: Path
+) -> None:
     """A node whose sync checkpoint is stalled writes nothing more, so a power cut would discard nothing."""
     cells[shim.SLOW_LOG_SYNC_US] = 1000
     code = "import os\nfor name in ('marker', '1.sst', '1.log'): os.fdatasync(os.open(name, os.O_WRONLY | os.O_CREAT))"
@@ -52,14 +54,14 @@ def test_shim_can_slow_only_write_ahead_log_syncs(cells: Shim, tmp_path: Path) -
     assert cells[shim.SLOWED] == 1
 
 
-def test_shim_shifts_the_wall_clock_but_not_the_monotonic_clock(cells: Shim) -> None:
+def test_ld_preload_fault_injector_shifts_the_wall_clock_but_not_the_monotonic_clock(cells: Shim) -> None:
     code = "import time; print(time.time() > 4e9, time.monotonic() > 4e9 - 1e9)"
     cells[shim.CLOCK_NS] = 4_000_000_000 * 1_000_000_000
     assert run_with(cells, code) == "True False"
     assert cells[shim.CHANGED] > 0
 
 
-def test_shim_fails_reads_of_data_files_only(cells: Shim, tmp_path: Path) -> None:
+def test_ld_preload_fault_injector_fails_reads_of_data_files_only(cells: Shim, tmp_path: Path) -> None:
     (tmp_path / "1.sst").write_text("data")
     (tmp_path / "CURRENT").write_text("other")
     cells[shim.FAIL_READS] = 2
@@ -72,14 +74,14 @@ def test_shim_fails_reads_of_data_files_only(cells: Shim, tmp_path: Path) -> Non
     assert cells[shim.READS_FAILED] == 2
 
 
-def test_shim_slows_reads_of_data_files(cells: Shim, tmp_path: Path) -> None:
+def test_ld_preload_fault_injector_delays_reads_of_data_files(cells: Shim, tmp_path: Path) -> None:
     (tmp_path / "1.blob").write_text("data")
     cells[shim.SLOW_READ_US] = 1000
     assert run_with(cells, f"import os; print(os.pread(os.open('{tmp_path}/1.blob', 0), 9, 0).decode())") == "data"
     assert cells[shim.READS_SLOWED] == 1
 
 
-def test_shim_fails_data_file_writes_with_enospc(cells: Shim, tmp_path: Path) -> None:
+def test_ld_preload_fault_injector_fails_data_file_writes_with_enospc(cells: Shim, tmp_path: Path) -> None:
     cells[shim.NO_SPACE] = 1
     code = (
         f"import os\nfor name in ('1.log', 'LOG'):\n f = os.open('{tmp_path}/' + name, os.O_WRONLY | os.O_CREAT)\n"
@@ -92,7 +94,7 @@ def test_shim_fails_data_file_writes_with_enospc(cells: Shim, tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("cell", "written"), [(shim.DIE_BEFORE_SYNC, "abcd"), (shim.DIE_AFTER_SYNC, "abcd"), (shim.DIE_IN_WRITE, "ab")]
 )
-def test_shim_kills_the_process_at_the_configured_crash_point(
+def test_ld_preload_fault_injector_kills_the_process_at_the_configured_crash_point(
     cells: Shim, tmp_path: Path, cell: int, written: str
 ) -> None:
     cells[cell] = 1
@@ -106,7 +108,7 @@ def test_shim_kills_the_process_at_the_configured_crash_point(
     assert cells[shim.DIED] == 1
 
 
-def test_shim_kills_the_process_at_the_nth_sync(cells: Shim, tmp_path: Path) -> None:
+def test_ld_preload_fault_injector_kills_the_process_at_the_nth_fsync(cells: Shim, tmp_path: Path) -> None:
     cells[shim.DIE_BEFORE_SYNC] = 3
     code = f"import os; f = os.open('{tmp_path}', 0); os.fsync(f); os.fsync(f); print('alive', flush=True); os.fsync(f)"
     assert process(cells, code).stdout.strip() == "alive"
@@ -114,7 +116,9 @@ def test_shim_kills_the_process_at_the_nth_sync(cells: Shim, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("rate_ppm", "rate"), [(4_000_000, 5.0), (-800_000, 0.2)])
-def test_shim_changes_the_rate_of_the_monotonic_clock(cells: Shim, rate_ppm: int, rate: float) -> None:
+def test_ld_preload_fault_injector_changes_the_rate_of_the_monotonic_clock(
+    cells: Shim, rate_ppm: int, rate: float
+) -> None:
     """The raw clock, which the shim leaves alone, is read before and after each reading, so a pause cannot skew the
     result."""
     cells[shim.CLOCK_RATE_PPM] = rate_ppm

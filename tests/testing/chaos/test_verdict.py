@@ -38,13 +38,13 @@ def test_violated_property_fails_the_run_with_its_evidence() -> None:
     assert any(reason.startswith("no-phantom: records/0 offset 7: value 99") for reason in found.reasons)
 
 
-def test_violation_of_an_unlisted_property_still_fails_the_run() -> None:
+def test_chaos_run_fails_on_a_violation_even_if_the_experiment_does_not_list_that_check() -> None:
     found = verdict(*good(), send(9, 98, 99, t=1, until=2, outcome="info"), final(98, offset=7))
     assert "batch-atomicity" not in parse(TEXT, source="x").checks
     assert any(reason.startswith("batch-atomicity") for reason in found.reasons)
 
 
-def test_trimmed_records_fail_the_run_unless_retention_is_set() -> None:
+def test_chaos_run_fails_on_trimmed_records_unless_retention_is_configured() -> None:
     parts = [part for part in good() if part[0]["f"] not in ("final", "end")]
     parts += [final(13, offset=3, start=3, end=5), [{"t": 902, "f": "final", "partition": "records/0", "offset": 4,
                                                      "epoch": 2, "values": [15]}]]  # fmt: skip
@@ -54,7 +54,7 @@ def test_trimmed_records_fail_the_run_unless_retention_is_set() -> None:
     assert [reason.partition(":")[0] for reason in found.reasons] == ["no-lost-write", "no-dirty-read", "log-start"]
 
 
-def test_fault_that_did_not_fire_makes_the_run_invalid() -> None:
+def test_chaos_run_is_invalid_if_a_fault_had_no_measurable_effect() -> None:
     found = verdict(*good(), fired=False)
     assert found.level is Level.INVALID
     assert found.reasons[0] == "kill node 1, at 0.1 s, did not fire: it had no measurable effect"
@@ -64,7 +64,9 @@ def test_fault_that_did_not_fire_makes_the_run_invalid() -> None:
     ("fired", "repeat_of", "level"),
     [(3, 0, Level.PASS), (2, 0, Level.INVALID), (3, 1, Level.INVALID), (3, None, Level.INVALID)],
 )
-def test_repeating_fault_may_miss_if_enough_occurrences_fired(fired: int, repeat_of: int | None, level: Level) -> None:
+def test_chaos_run_stays_valid_if_the_required_share_of_a_repeating_faults_injections_took_effect(
+    fired: int, repeat_of: int | None, level: Level
+) -> None:
     plan = parse(TEXT, source="x")
     plan = plan.model_copy(update={"minimum": plan.minimum.model_copy(update={"repeats_fired": 0.75})})
     faults = [FIRED | {"repeat_of": 0}] * fired + [FIRED | {"repeat_of": repeat_of, "fired": False}]
@@ -72,7 +74,7 @@ def test_repeating_fault_may_miss_if_enough_occurrences_fired(fired: int, repeat
     assert judge(parse(TEXT, source="x"), of(history(*good())), faults).level is Level.INVALID
 
 
-def test_violation_reported_by_a_fault_fails_the_run() -> None:
+def test_chaos_run_fails_if_a_fault_observes_a_violation_while_it_is_injected() -> None:
     assert verdict(*good(), violation="it served").reasons == ("kill node 1: it served",)
 
 
@@ -81,7 +83,7 @@ def test_unexpected_node_exit_fails_the_run() -> None:
     assert (found.level, found.reasons) == (Level.FAIL, ("node 2 exited unexpectedly",))
 
 
-def test_too_few_operations_make_the_run_invalid() -> None:
+def test_chaos_run_is_invalid_if_fewer_records_were_acked_than_the_required_minimum() -> None:
     found = judge(
         parse("name: x\nshows: y\nminimum: {acknowledged: 5, polled: 5, faults: 0}", source="x"),
         of(history(*good())),
@@ -91,7 +93,7 @@ def test_too_few_operations_make_the_run_invalid() -> None:
     assert found.reasons == ("only 4 records acknowledged; a valid run needs at least 5",)
 
 
-def test_property_with_nothing_to_examine_makes_the_run_invalid() -> None:
+def test_chaos_run_is_invalid_if_a_requested_check_has_no_operations_to_examine() -> None:
     found = verdict(*good(), text="checks: [topics]")
     assert (found.level, found.reasons) == (Level.INVALID, ("there was nothing to examine for topics",))
 
@@ -117,7 +119,9 @@ def test_chaos_run_passes_when_retention_backup_restore_and_standby_promotion_ar
         ({"restore_points": 0}, "backup"),
     ],
 )
-def test_chaos_run_is_invalid_if_data_fill_tiering_or_backup_fell_short(figures: dict[str, Any], subject: str) -> None:
+def test_chaos_run_is_invalid_if_it_wrote_too_little_data_tiered_nothing_or_took_no_backup(
+    figures: dict[str, Any], subject: str
+) -> None:
     found = storage_verdict(**figures)
     assert found.level is Level.INVALID
     assert [subject in reason for reason in found.reasons] == [True]
@@ -131,7 +135,7 @@ def test_chaos_run_is_invalid_if_data_fill_tiering_or_backup_fell_short(figures:
         ((contents(SOURCE, retained={0: 100, 1: 101} | RETAINED), contents(RESTORED), contents(STANDBY)), "retention"),
     ],
 )
-def test_chaos_run_is_invalid_without_a_restored_or_standby_cluster_or_any_trimming(
+def test_chaos_run_is_invalid_if_its_planned_restore_promotion_or_retention_never_happened(
     held: tuple[Events, ...], subject: str
 ) -> None:
     found = storage_verdict(*held)

@@ -22,7 +22,7 @@ async def test_sleeping_chaos_workload_task_is_cancelled_even_if_the_load_stops_
     assert worker.cancelled()
 
 
-async def test_rate_limiter_releases_a_batch_larger_than_the_rate(tmp_path: Path) -> None:
+async def test_chaos_load_rate_limiter_eventually_sends_a_batch_larger_than_the_per_second_rate(tmp_path: Path) -> None:
     load = Load("", "records", 1, Recorder(tmp_path / "history.jsonl"))
     async with aclosing(load.batches_due(rate=10, batch=11)) as due:
         assert sum([await anext(due) for _ in range(round(1.2 / TICK_S))]) >= 1

@@ -39,7 +39,7 @@ def test_failover_check_fails_a_client_that_waits_for_the_fault_to_end() -> None
     assert suite.check_failover(history(12, [0, 1] + [2] * 11 + [3, 4])).count == 1
 
 
-def test_failover_check_is_inconclusive_without_samples() -> None:
+def test_client_failover_check_is_inconclusive_without_progress_samples_during_the_fault() -> None:
     found = suite.check_failover(history(12, [0, 1]))
     assert (found.count, len(found.unclear)) == (0, 1)
 

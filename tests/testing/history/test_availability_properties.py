@@ -121,7 +121,7 @@ def test_availability_and_election_checks_are_inconclusive_if_the_test_machine_s
     assert violations or found.unclear[0].endswith("so the result is inconclusive")
 
 
-def test_availability_and_election_checks_are_skipped_without_bounds() -> None:
+def test_availability_and_election_checks_are_skipped_if_no_limits_are_configured() -> None:
     parts = (*load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), *back_and_forth(20), fault(5 * SECOND, 17 * SECOND))
     assert run("availability", *parts).examined == run("elections", *parts).examined == 0
 

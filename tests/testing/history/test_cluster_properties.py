@@ -24,7 +24,9 @@ def test_delivery_check_flags_a_record_skipped_across_a_consumer_restart() -> No
 
 
 @pytest.mark.parametrize(("told", "violations"), [("OFFSET_OUT_OF_RANGE", 0), ("records", 1), ("NOT_READY", 1)])
-def test_log_start_check_flags_a_fetch_below_the_start_not_answered_out_of_range(told: str, violations: int) -> None:
+def test_history_check_flags_a_fetch_below_the_log_start_that_did_not_get_offset_out_of_range(
+    told: str, violations: int
+) -> None:
     below = [{"t": 5, "f": "below", "partition": "records/0", "offset": 4, "start": 5, "told": told}]
     found = run("log-start", below)
     assert (found.examined, found.count) == (1, violations)
@@ -69,12 +71,12 @@ def test_replica_assignment_check_flags_an_extra_replica_only_in_the_final_metad
     assert run("assignments", metadata(1, 5, replicas=(1, 2, 3), last=True)).count == 1
 
 
-def test_incarnation_check_flags_two_processes_with_one_boot_count() -> None:
+def test_history_check_flags_two_processes_of_one_node_with_the_same_boot_count() -> None:
     found = run("incarnations", metadata(1, 5, pid=7), metadata(1, 6, pid=8))
     assert found.violations == ["processes 7 and 8 both served with boot count 1 as node 1, the latter at 0.000 s"]
 
 
-def test_incarnation_check_flags_a_decreasing_boot_count() -> None:
+def test_history_check_flags_a_node_whose_boot_count_decreases() -> None:
     assert run("incarnations", metadata(1, 5, boot=3), metadata(1, 6, boot=2)).count == 1
 
 
@@ -91,11 +93,11 @@ def test_resource_check_names_the_kinds_of_leaked_files() -> None:
     assert violation.endswith(" (.seg +64, socket +28)")
 
 
-def test_resource_check_needs_more_than_one_sample() -> None:
+def test_resource_leak_check_examines_nothing_if_a_process_has_only_one_sample() -> None:
     assert run("resources", resources(1, 5)).examined == 0
 
 
-def test_liveness_check_accepts_a_leader_seen_late_only_if_its_term_is_unchanged() -> None:
+def test_liveness_check_accepts_a_leader_observed_after_the_deadline_only_if_its_term_is_unchanged() -> None:
     parts = (
         observe(1, 5, term=3), fault(10, 20), observe(1, 60 * SECOND, term=3), send(1, 10, t=30, until=40, offset=0),
     )  # fmt: skip
@@ -120,7 +122,7 @@ def late(*stalls: int) -> tuple[int, int, int]:
     return found.count, len(found.unclear), found.examined
 
 
-def test_liveness_check_flags_a_late_leader_if_the_machine_did_not_stall() -> None:
+def test_liveness_check_flags_a_leader_elected_too_late_if_the_test_machine_did_not_stall() -> None:
     assert late() == (1, 0, 2)
     assert late(50_000, 20_000) == (1, 0, 2)
 

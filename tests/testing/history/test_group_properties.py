@@ -16,7 +16,7 @@ def violations(check: str, *parts: Events) -> int:
     return run(check, *parts).count
 
 
-def test_there_are_five_consumer_group_checks() -> None:
+def test_history_checker_has_exactly_five_consumer_group_checks() -> None:
     assert len(GROUP_CHECKS) == 5
 
 
@@ -52,7 +52,7 @@ def overlapping() -> tuple[Events, ...]:
     return commit(1, "a", 1, 5, t=1, until=6), commit(2, "a", 1, 10, t=2, until=5)
 
 
-def test_group_offsets_check_expects_the_higher_of_concurrent_commits() -> None:
+def test_consumer_group_history_check_expects_the_higher_offset_after_concurrent_commits() -> None:
     assert violations("group-offsets", *overlapping(), ask(3, 5, t=7, until=8)) == 1
     assert violations("group-offsets", *overlapping(), ask(3, 10, t=7, until=8)) == 0
 
@@ -69,19 +69,19 @@ def test_group_offsets_check_flags_an_offset_read_before_its_commit() -> None:
     assert violations("group-offsets", ask(1, 2, t=1, until=2), commit(2, "a", 1, 2, t=3, until=4)) == 1
 
 
-def test_group_progress_check_flags_decreasing_offset_reads() -> None:
+def test_consumer_group_history_check_flags_a_committed_offset_that_decreases_between_reads() -> None:
     known = commit(1, "a", 1, 2, t=1, until=2)
     assert violations("group-progress", known, ask(2, 3, t=3, until=4), ask(3, 2, t=5, until=6)) == 1
     assert violations("group-progress", known, ask(2, 3, t=3, until=6), ask(3, 2, t=5, until=7)) == 0
 
 
-def test_group_progress_check_flags_an_accepted_backward_commit() -> None:
+def test_consumer_group_history_check_flags_an_accepted_commit_that_lowers_the_offset() -> None:
     high = commit(1, "a", 1, 5, t=1, until=2)
     assert violations("group-progress", high, commit(2, "a", 1, 4, t=3, until=4)) == 1
     assert violations("group-progress", high, commit(2, "a", 1, 4, t=3, until=4, refused=True)) == 0
 
 
-def test_group_progress_check_flags_an_offset_read_or_commit_below_an_earlier_one() -> None:
+def test_consumer_group_history_check_flags_an_offset_read_or_commit_below_an_earlier_one() -> None:
     assert violations("group-progress", *overlapping(), ask(3, 5, t=7, until=8)) == 1
     assert violations("group-progress", *overlapping(), ask(3, 10, t=7, until=8)) == 0
     known = commit(1, "a", 1, 5, t=1, until=9, outcome="info")
@@ -102,11 +102,11 @@ def test_group_fencing_check_flags_a_commit_from_an_older_epoch() -> None:
     assert any(says(violation, "committed-offset-in-epoch", epoch=1) for violation in found.violations)
 
 
-def test_group_owners_check_flags_two_owners_in_one_epoch() -> None:
+def test_consumer_group_history_check_flags_two_owners_of_a_partition_in_one_epoch() -> None:
     assert violations("group-owners", owns("a", 1, t=1), owns("b", 1, t=10)) == 1
 
 
-def test_group_owners_check_flags_a_former_owner_that_still_reads() -> None:
+def test_consumer_group_history_check_flags_a_member_that_reads_a_partition_after_losing_it() -> None:
     taken = owns("a", 1, t=1), owns("b", 2, t=10)
     assert violations("group-owners", *taken, given("a", 0, 1, t=11)) == 1
     assert violations("group-owners", *taken, given("a", 0, 1, t=9)) == 0
@@ -120,7 +120,7 @@ def test_group_checks_allow_an_initial_commit_before_assignment_but_flag_a_zombi
     assert violations("group-fencing", owns("a", 1, t=3), given("a", 0, 1, t=4), owns("b", 2, t=8), late) == 1
 
 
-def test_group_owners_check_flags_reads_by_a_non_owner() -> None:
+def test_consumer_group_history_check_flags_a_member_that_reads_an_unassigned_partition() -> None:
     assert violations("group-owners", owns("a", 1, t=5), given("b", 0, 1, t=4), given("b", 1, 2, t=6)) == 2
 
 

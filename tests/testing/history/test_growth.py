@@ -22,7 +22,7 @@ def samples(count: int, pid: int = 7, **steps: int) -> list[dict[str, Any]]:
     ]
 
 
-def test_growth_check_accepts_steady_usage_with_one_peak() -> None:
+def test_resource_leak_check_accepts_steady_usage_with_one_peak() -> None:
     events = samples(20)
     events[-2]["memory"] = 4 << 30
     found = growth(of(events))
@@ -30,12 +30,12 @@ def test_growth_check_accepts_steady_usage_with_one_peak() -> None:
 
 
 @pytest.mark.parametrize(("name", "step"), [("threads", 4), ("files", 5), ("memory", 30 << 20), ("disk", 30 << 20)])
-def test_growth_check_flags_thread_file_memory_and_disk_leaks(name: str, step: int) -> None:
+def test_resource_leak_check_flags_steadily_growing_thread_file_memory_or_disk_usage(name: str, step: int) -> None:
     (violation,) = growth(of(samples(20, **{name: step}))).violations
     assert violation.startswith(f"node 1 (process 7): {name}")
 
 
-def test_growth_check_ignores_short_lived_processes() -> None:
+def test_resource_leak_check_ignores_short_lived_processes() -> None:
     assert growth(of(samples(8, pid=7) + samples(8, pid=8))).examined == 0
 
 
@@ -43,7 +43,7 @@ def with_storage(**changes: Any) -> Findings:
     return growth(of(history(bulk(), storage_samples(**changes))))
 
 
-def test_growth_check_accepts_steady_tasks_disk_usage_and_writes() -> None:
+def test_resource_leak_check_accepts_a_steady_task_count_disk_usage_and_write_volume() -> None:
     found = with_storage()
     assert (found.examined, found.violations, found.unclear) == (6, [], [])
 
@@ -57,30 +57,32 @@ def test_growth_check_accepts_steady_tasks_disk_usage_and_writes() -> None:
         ("writes", 1_000 // 4 + DISK_BYTES // 4, "all nodes: bytes written per record"),
     ],
 )
-def test_growth_check_flags_growth_just_above_its_limit(name: str, allowed: int, subject: str) -> None:
+def test_resource_leak_check_flags_task_disk_or_write_growth_just_above_the_allowed_limit(
+    name: str, allowed: int, subject: str
+) -> None:
     assert with_storage(**{name: allowed}).violations == []
     (violation,) = with_storage(**{name: allowed + 1}).violations
     assert violation.startswith(subject)
 
 
-def test_growth_check_allows_data_to_move_between_nodes() -> None:
+def test_resource_leak_check_allows_disk_usage_to_move_between_nodes() -> None:
     assert with_storage(disk=5 << 30).violations == []
 
 
-def test_growth_check_ignores_writes_during_a_fault() -> None:
+def test_resource_leak_check_ignores_extra_disk_writes_during_a_fault() -> None:
     events = storage_samples()
     events[-1]["written"] += 5 << 30
     assert growth(of(history(bulk(), events))).count == 1
     assert growth(of(history(bulk(), events, fault(events[-1]["t"] - 2, events[-1]["t"] - 1)))).count == 0
 
 
-def test_growth_check_ignores_growth_before_the_steady_state() -> None:
+def test_resource_leak_check_ignores_growth_before_the_steady_state() -> None:
     assert with_storage(count=40, more_tasks=1_000, used=5 << 30).count == 2
     found = with_storage(count=40, more_tasks=1_000, used=5 << 30, steady_from=10)
     assert (found.examined, found.violations, found.unclear) == (6, [], [])
 
 
 @pytest.mark.parametrize("changes", [{"steady_from": None}, {"steady_from": 9}, {"tasks": None}, {"written": 0}])
-def test_growth_check_is_inconclusive_with_too_few_samples(changes: dict[str, Any]) -> None:
+def test_resource_leak_check_is_inconclusive_with_too_few_samples(changes: dict[str, Any]) -> None:
     found = with_storage(**changes)
     assert (found.count, len(found.unclear)) == (0, 1)

@@ -31,7 +31,7 @@ def test_recorded_history_loads_with_its_values_and_outcomes(tmp_path: Path) -> 
     assert recorder.errors == {"DEADLINE_EXCEEDED": 1}
 
 
-def test_recorder_drops_events_after_it_is_closed(tmp_path: Path) -> None:
+def test_chaos_history_recorder_drops_events_after_it_is_closed(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
     with Recorder(file) as recorder:
         op = recorder.invoke("send", client="a", partition=P, values=[1])
@@ -83,7 +83,7 @@ def test_history_loader_tolerates_unknown_event_kinds() -> None:
     assert of([{"t": 1, "f": "something new"}]).events == 1
 
 
-def test_final_log_lookup_by_offset_handles_gaps() -> None:
+def test_chaos_history_lookup_in_the_final_log_returns_none_for_an_offset_in_a_gap() -> None:
     parts = history(final(10, 11), [{"t": 902, "f": "final", "partition": P, "offset": 5, "epoch": 1, "values": [12]}])
     log = of(parts).final[0]
     assert [log.at(offset) for offset in (0, 1, 2, 4, 5, 6)] == [10, 11, None, None, 12, None]

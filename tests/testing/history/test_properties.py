@@ -34,7 +34,7 @@ def test_every_check_accepts_a_valid_history(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*DEFAULT_CHECKS, "batch-atomicity"])
-def test_valid_history_exercises_every_default_check(name: str) -> None:
+def test_valid_sample_history_gives_every_default_history_check_something_to_examine(name: str) -> None:
     assert run(name, *good()).examined > 0
 
 
@@ -44,7 +44,7 @@ def test_checks_examine_nothing_in_an_empty_history(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", properties.NAMES)
-def test_every_check_has_a_statement_of_its_property(name: str) -> None:
+def test_every_history_check_has_a_description_of_the_property_it_verifies(name: str) -> None:
     (statement,) = (check.statement for check in properties.all_checks(Bounds()) if check.name == name)
     assert len(statement) > 30
 
@@ -87,35 +87,35 @@ def test_log_checks_allow_trimmed_records_only_with_retention(check: str) -> Non
     assert run(check, *parts).count == 1
 
 
-def test_record_acked_without_an_offset_may_be_missing_only_with_retention() -> None:
+def test_lost_write_check_allows_a_missing_record_acked_without_an_offset_only_with_retention() -> None:
     parts = (send(1, 10, t=1, until=2, offset=-1), final(11, offset=1, start=1, end=2))
     assert run("no-lost-write", *parts, bounds=Bounds(retention_bytes=1)).count == 0
     assert run("no-lost-write", *parts).count == 1
 
 
-def test_phantom_check_flags_a_value_that_was_never_sent() -> None:
+def test_phantom_record_check_flags_a_value_that_was_never_sent() -> None:
     assert run("no-phantom", final(10)).violations == ["records/0 offset 0: value 10 was never sent"]
 
 
-def test_phantom_check_flags_bytes_that_no_workload_wrote() -> None:
+def test_phantom_record_check_flags_bytes_that_no_workload_wrote() -> None:
     assert run("no-phantom", poll(0, -1, t=5)).count == 1
 
 
-def test_phantom_check_flags_a_stored_record_whose_send_failed() -> None:
+def test_phantom_record_check_flags_a_stored_record_whose_send_failed() -> None:
     found = run("no-phantom", send(1, 10, t=1, until=2, outcome="fail"), final(10))
     assert found.count == 1
     assert says(found.violations[0], "was-not-stored")
 
 
-def test_phantom_check_flags_a_record_in_the_wrong_partition() -> None:
+def test_phantom_record_check_flags_a_record_in_the_wrong_partition() -> None:
     assert run("no-phantom", send(1, 10, t=1, until=2, offset=0, partition="records/1"), final(10)).count == 1
 
 
-def test_phantom_check_flags_a_record_read_before_it_was_sent() -> None:
+def test_phantom_record_check_flags_a_record_read_before_it_was_sent() -> None:
     assert run("no-phantom", poll(0, 10, t=1), send(1, 10, t=5, until=6, offset=0)).count == 1
 
 
-def test_phantom_check_allows_a_record_with_an_unknown_outcome() -> None:
+def test_phantom_record_check_allows_a_stored_record_whose_send_had_an_unknown_outcome() -> None:
     assert run("no-phantom", send(1, 10, t=1, until=2, outcome="info"), final(10)).count == 0
 
 
@@ -182,11 +182,11 @@ def test_dirty_read_check_flags_a_consumed_record_that_disappears() -> None:
     ]
 
 
-def test_latest_offset_check_flags_an_end_below_an_acked_record() -> None:
+def test_history_check_flags_a_reported_log_end_offset_below_an_acked_record() -> None:
     assert run("latest-offset", send(1, 10, t=1, until=2, offset=4), latest(2, 4, t=3, until=5)).count == 1
 
 
-def test_latest_offset_check_flags_an_end_below_a_consumed_record() -> None:
+def test_history_check_flags_a_reported_log_end_offset_below_a_consumed_record() -> None:
     assert run("latest-offset", poll(4, 10, t=2), latest(2, 4, t=3, until=5)).count == 1
 
 
@@ -194,7 +194,7 @@ def test_latest_offset_check_flags_a_decreasing_end_offset() -> None:
     assert run("latest-offset", latest(1, 5, t=1, until=2), latest(2, 4, t=3, until=4)).count == 1
 
 
-def test_latest_offset_check_lets_a_query_miss_concurrent_writes() -> None:
+def test_history_check_allows_a_log_end_offset_query_to_miss_concurrent_writes() -> None:
     assert run("latest-offset", latest(2, 0, t=1, until=9), send(1, 10, t=2, until=3, offset=4)).count == 0
 
 
@@ -203,7 +203,7 @@ def test_epoch_check_flags_epochs_that_decrease_along_the_log() -> None:
     assert run("epoch-order", final(10, epoch=2), later).count == 1
 
 
-def test_epoch_check_flags_a_stored_epoch_that_differs_from_the_ack() -> None:
+def test_history_check_flags_a_record_stored_with_a_different_leader_epoch_than_in_its_ack() -> None:
     assert run("epoch-order", send(1, 10, t=1, until=2, offset=0, epoch=3), final(10, epoch=4)).count == 1
 
 
@@ -222,7 +222,7 @@ def test_batch_atomicity_check_flags_a_torn_batch(stored: tuple[int, ...]) -> No
     assert run("batch-atomicity", *parts, final(*stored)).count == 1
 
 
-def test_batch_atomicity_check_allows_a_wholly_missing_unknown_batch() -> None:
+def test_batch_atomicity_check_allows_a_batch_with_an_unknown_outcome_to_be_entirely_missing() -> None:
     assert run("batch-atomicity", send(1, 10, 11, t=1, until=2, outcome="info"), final()).count == 0
 
 
@@ -250,11 +250,11 @@ def test_replica_check_flags_diverged_replicas(other: tuple[int, str, int]) -> N
     assert run("replicas-equal", replica(1, 9, "ab", 1), replica(2, *other)).count == 1
 
 
-def test_replica_check_flags_a_final_read_short_of_the_high_watermark() -> None:
+def test_history_check_flags_a_final_log_read_that_ends_before_the_high_watermark() -> None:
     assert run("replicas-equal", final(10, end=2)).count == 1
 
 
-def test_replica_check_flags_a_replica_shorter_than_the_final_read() -> None:
+def test_history_check_flags_a_replica_shorter_than_the_log_read_at_the_end_of_the_run() -> None:
     assert run("replicas-equal", final(10, 11), replica(1, 9, "ab", 1)).count == 1
 
 
@@ -265,7 +265,7 @@ def given(*values: int, offset: int = 0) -> Events:
     return replica(2, 9, "ab", end, given={str(first): digest for first, digest in fingerprints(rows).items()})
 
 
-def test_replica_check_flags_records_that_differ_from_the_final_read() -> None:
+def test_history_check_flags_a_replica_whose_records_differ_from_the_log_read_at_the_end() -> None:
     log = [*range(1, 251)]
     assert run("replicas-equal", final(*log), given(*log)).violations == []
     found = run("replicas-equal", final(*log), given(*log[:120], 999, *log[121:]))
@@ -275,7 +275,7 @@ def test_replica_check_flags_records_that_differ_from_the_final_read() -> None:
     assert run("replicas-equal", final(*log), given(*log[:200])).count == 2, "too short, and the last fifty are missing"
 
 
-def test_replica_check_of_a_trimmed_log_skips_only_the_first_partial_block_of_records() -> None:
+def test_replica_comparison_of_a_trimmed_log_may_skip_only_the_first_partial_block_of_records() -> None:
     log = [*range(1, 251)]
     kept = final(*log[50:], offset=50, start=50)
     assert run("replicas-equal", kept, given(*log[100:], offset=100)).violations == []
@@ -358,11 +358,11 @@ def test_liveness_check_flags_an_ack_later_than_its_bound() -> None:
     assert run("liveness", *parts, bounds=Bounds(acknowledged_s=1)).count == 1
 
 
-def test_liveness_check_examines_nothing_if_a_fault_was_never_healed() -> None:
+def test_liveness_check_is_skipped_if_a_fault_was_never_healed() -> None:
     assert run("liveness", fault(10, 20)[:1], send(1, 10, t=30, until=40, offset=0)).examined == 0
 
 
-def test_check_keeps_limited_evidence_but_counts_all_violations() -> None:
+def test_history_check_counts_all_violations_but_keeps_details_of_only_the_first_few() -> None:
     found = run("no-phantom", final(*range(1, 101)))
     assert found.count == 100
     assert len(found.violations) == KEPT_MAX

@@ -32,7 +32,7 @@ def test_compaction_keeps_latest_values_across_a_snapshot_install() -> None:
     )
 
 
-def test_some_seeds_use_compaction_with_and_without_transactions() -> None:
+def test_some_simulation_seeds_enable_log_compaction_with_and_without_transactions() -> None:
     plans = [plan.compaction for plan in map(draw, range(300)) if plan.compaction is not None]
     assert 20 < len(plans) < 70
     assert {plan.in_transactions for plan in plans} == {False, True}

@@ -30,14 +30,14 @@ def run_of(seed: int) -> Result:
 
 
 @pytest.mark.parametrize("seed", [1, 12, QUEUES])
-def test_a_seed_replays_bit_for_bit_in_one_process(seed: int) -> None:
+def test_simulation_run_twice_with_one_seed_in_one_process_gives_identical_results(seed: int) -> None:
     first, second = run_of(seed), run_seed(seed)
     assert first.events > 500
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 
 @pytest.mark.parametrize("seed", [12, QUEUES])
-def test_a_seed_replays_bit_for_bit_under_any_hash_seed(seed: int) -> None:
+def test_simulation_gives_identical_results_under_any_pythonhashseed(seed: int) -> None:
     digests = {run_of(seed).digest}
     for hash_seed in ("0", "4242"):
         done = subprocess.run(
@@ -71,11 +71,11 @@ def test_a_task_group_cancels_its_tasks_in_the_same_order_in_every_run() -> None
     assert orders[0] == orders[1]
 
 
-def test_different_seeds_give_different_run_digests() -> None:
+def test_simulations_with_different_seeds_have_different_trace_hashes() -> None:
     assert run_of(1).digest != run_of(12).digest
 
 
-def test_run_digest_depends_on_record_contents(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_trace_hash_changes_with_the_record_contents(monkeypatch: pytest.MonkeyPatch) -> None:
     digests = set()
     for header in (b"x", b"y"):
         monkeypatch.setattr(
@@ -85,7 +85,9 @@ def test_run_digest_depends_on_record_contents(monkeypatch: pytest.MonkeyPatch) 
     assert len(digests) == 2
 
 
-def test_run_digest_depends_on_producer_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_trace_hash_changes_with_the_log_positions_acked_to_producers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     before = run_plan(small_plan(1)).digest
     sent = Oracle.sent
 
@@ -97,5 +99,5 @@ def test_run_digest_depends_on_producer_receipts(monkeypatch: pytest.MonkeyPatch
     assert run_plan(small_plan(1)).digest != before
 
 
-def test_same_seed_always_generates_the_same_plan() -> None:
+def test_same_simulation_seed_always_generates_the_same_scenario() -> None:
     assert [str(draw(seed)) for seed in range(50)] == [str(draw(seed)) for seed in range(50)]

@@ -58,7 +58,7 @@ def test_send_waits_without_a_quorum_and_succeeds_after_healing() -> None:
         assert cluster.run(count_orders(cluster.client(), until=1)) == [b"order 0"]
 
 
-def test_simulated_client_outside_the_simulator_loop_raises_a_hint() -> None:
+def test_using_a_simulated_client_on_a_real_event_loop_raises_an_error_that_explains_the_fix() -> None:
     with Cluster(nodes=1) as cluster, pytest.raises(RuntimeError, match=message("hand-coroutine-to-cluster-run")):
         asyncio.run(place_orders(cluster.client(), range(1)))
 

@@ -62,7 +62,7 @@ def test_snapshot_install_survives_a_crash_at_any_step(node: int, every: int, fi
     "every, first", [(67, 0), *(pytest.param(PARTS, part, marks=SLOW_MARKS) for part in range(PARTS))]
 )
 @pytest.mark.parametrize("happens, node", [(die, 1), (cancel, 1)], ids=["die", "cancel"])
-def test_replica_move_ends_after_a_crash_or_cancel_at_any_step(
+def test_simulated_replica_move_keeps_all_invariants_if_crashed_or_cancelled_at_any_step(
     happens: Happens, node: int, every: int, first: int
 ) -> None:
     results = list(moves(happens, node, every=every, first=first))

@@ -14,7 +14,9 @@ from raftmq.testing.sim.invariants import log
 from raftmq.testing.sim.simulation import run_plan
 
 
-def test_committed_log_invariants_are_checked_during_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_reports_a_corrupt_committed_log_during_the_run_and_not_only_at_its_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(log, "decode_records", lambda header, payload: [])
     result = run_plan(small_plan(1))
     assert "L12" in result.error

@@ -164,7 +164,7 @@ def test_iterator_yields_a_keys_next_message_only_after_the_previous_ack(cluster
     cluster.run(whole(cluster.client()))
 
 
-def test_last_deliveries_of_queue_messages_are_in_order_per_key_while_nodes_fail(cluster: Cluster) -> None:
+def test_queue_messages_stay_in_order_per_key_apart_from_redeliveries_while_nodes_fail(cluster: Cluster) -> None:
     keys, rng, given = "ab" * 150, Random(5), list[int]()
 
     async def handle(message: raftmq.QueueMessage) -> None:

@@ -51,7 +51,7 @@ def test_simulation_counts_a_feature_pair_as_covered_only_if_both_features_had_a
     assert [state for state in PAIR_STATES if result.states[state]] == ["pair exercised: compact + consumer group"]
 
 
-def test_a_run_with_every_client_and_a_backup_is_deterministic() -> None:
+def test_simulation_with_transactions_queues_consumer_groups_and_a_backup_is_deterministic() -> None:
     chosen = (
         feature_catalog.TRANSACTIONS,
         feature_catalog.QUEUE_LOG,

@@ -35,7 +35,9 @@ def entries(cluster: FrontEndCluster, topic: str) -> int:
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the bound is in the bytecode of Python 3.11")
-def test_queue_worker_stays_within_its_budget_of_steps_and_log_entries(cluster: FrontEndCluster, monkeypatch) -> None:
+def test_queue_consumption_stays_within_its_budget_of_bytecode_steps_and_raft_entries(
+    cluster: FrontEndCluster, monkeypatch
+) -> None:
     monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)  # other tests' import turns tracing on
 
     async def fill() -> None:
@@ -69,7 +71,9 @@ def test_queue_worker_stays_within_its_budget_of_steps_and_log_entries(cluster: 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("no_ack", [False, True])
-def test_basic_get_shares_a_log_entry_with_the_preceding_ack(cluster: FrontEndCluster, node: int, no_ack: bool) -> None:
+def test_amqp_basic_get_and_the_preceding_ack_are_committed_in_one_raft_entry(
+    cluster: FrontEndCluster, node: int, no_ack: bool
+) -> None:
     queue, bodies = f"get-{node}-{no_ack}", [b"%d" % number for number in range(12)]
 
     async def drain() -> None:

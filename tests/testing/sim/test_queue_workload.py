@@ -73,7 +73,7 @@ def test_simulated_queue_workload_covers_ack_retry_dead_letter_and_expiry_and_pa
     )
 
 
-def test_about_one_seed_in_five_uses_queues() -> None:
+def test_about_one_simulation_seed_in_five_uses_queues() -> None:
     plans = [draw(seed) for seed in range(300)]
     assert 45 < sum(bool(plan.queues) for plan in plans) < 90
     settings = [queue.settings for plan in plans for queue in plan.queues]
@@ -143,7 +143,7 @@ def test_queue_group_depth_limit_holds_under_each_overflow_policy(overflow: Over
         assert result.states["messages dropped for others of their group"] > 0
 
 
-def test_queue_seeds_cover_every_overflow_policy() -> None:
+def test_simulation_seeds_with_queues_cover_every_overflow_policy() -> None:
     plans = [plan for seed in range(600) if (plan := draw(seed)).queues]
     policies = Counter(plan.depth.overflow for plan in plans if plan.depth is not None)
     assert set(policies) == set(POLICIES)
@@ -172,7 +172,7 @@ def test_simulated_dead_letters_are_copied_to_the_dead_letter_topic_under_faults
     )
 
 
-def test_some_queue_seeds_use_dead_lettering() -> None:
+def test_some_simulation_seeds_with_queues_enable_dead_lettering() -> None:
     settings = [queue.settings for seed in range(600) for queue in draw(seed).queues]
     lettered = [setting for setting in settings if setting.has_dead_letters]
     assert 0.2 < len(lettered) / len(settings) < 0.5

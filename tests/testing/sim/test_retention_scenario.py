@@ -57,7 +57,7 @@ def test_simulation_with_snapshots_is_deterministic() -> None:
     assert run(3).digest == run(3).digest
 
 
-def test_seeds_cover_size_age_and_unlimited_retention() -> None:
+def test_simulation_seeds_cover_size_based_age_based_and_unlimited_retention() -> None:
     plans = [draw(seed).retention for seed in range(200)]
     assert sum(plan.size_bytes > 0 for plan in plans) > 30
     assert sum(plan.age_ms > 0 for plan in plans) > 5

@@ -47,7 +47,7 @@ def test_simulation_results_file_merges_seed_batches_and_counts_a_repeated_seed_
     assert recorded.next_seeds(4) == [4, 5, 6, 8]
 
 
-def test_simulator_source_list_covers_every_module_that_a_run_imports() -> None:
+def test_simulator_code_fingerprint_covers_every_module_that_a_simulation_imports() -> None:
     program = (
         "import sys; from raftmq.testing.sim.seed_runner import run_seed; run_seed(1);"
         "print(*(one.__file__ for name, one in sys.modules.items() if name.partition('.')[0] == 'raftmq'), sep='\\n')"
@@ -58,7 +58,7 @@ def test_simulator_source_list_covers_every_module_that_a_run_imports() -> None:
     assert files - set(seed_runner.sources()) == set()
 
 
-def test_seed_results_are_discarded_when_the_code_changes(file: Path) -> None:
+def test_saved_simulation_results_are_discarded_when_the_code_changes(file: Path) -> None:
     old = Results(file, "one")
     old.add(_result(0), 0.25)
     old.write()
@@ -68,7 +68,7 @@ def test_seed_results_are_discarded_when_the_code_changes(file: Path) -> None:
     assert new.write().clean == {5}
 
 
-def test_failed_seed_stays_failed_after_a_passing_rerun(file: Path) -> None:
+def test_simulation_seed_stays_recorded_as_failed_after_a_passing_rerun(file: Path) -> None:
     batch_file = Results(file, "one")
     batch_file.add(_result(3, "R1 does not hold"), 0.25)
     batch_file.write()
@@ -139,7 +139,9 @@ def test_interrupted_seed_batch_resumes_where_it_stopped(file: Path, monkeypatch
     assert (code, told["clean"], third.ran) == (0, 10, [])
 
 
-def test_seed_batch_without_a_start_picks_seeds_that_have_not_run(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_without_a_start_seed_picks_seeds_that_have_not_run_yet(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _sim(monkeypatch, Seeds(), "--seeds", "3", "--start", "2", "--results", str(file))
     following, again = Seeds(), Seeds()
     code, told = _sim(monkeypatch, following, "--seeds", "4", "--results", str(file))

@@ -14,7 +14,9 @@ from tests.support.messages import message
 SEED = next(seed for seed in range(1000) if len(draw(seed).steps) >= 15)
 
 
-def test_shrink_keeps_only_the_faults_needed_for_the_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinking_a_failed_simulation_keeps_only_the_faults_needed_for_the_failure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The run fails whenever two particular faults occur, whichever others do."""
     steps = draw(SEED).steps
     guilty = [steps[3], steps[-2]]
@@ -30,13 +32,15 @@ def test_shrink_keeps_only_the_faults_needed_for_the_failure(monkeypatch: pytest
     assert runs[-1] <= 200
 
 
-def test_shrink_removes_all_faults_if_the_failure_needs_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shrinking_a_failed_simulation_removes_all_faults_if_the_failure_needs_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Core, "send_after_persist", Core.send_now)
     plan, result = shrink(SEED)
     assert plan.steps == []
     assert "R9" in result.error
 
 
-def test_a_seed_that_passes_cannot_be_shrunk() -> None:
+def test_shrinking_a_simulation_seed_that_passes_raises_value_error() -> None:
     with pytest.raises(ValueError, match=message("does-not-fail")):
         shrink(1)

@@ -74,7 +74,7 @@ def billing(seed: int) -> Plan:
     return replace(crowded(seed), safety=SECOND, transactions=using, steps=steps)
 
 
-def test_simulated_transactional_acks_and_offsets_stay_atomic_despite_late_end_requests() -> None:
+def test_simulated_transactional_acks_and_offsets_stay_atomic_despite_delayed_commits_or_aborts() -> None:
     expect_clean(
         [run_plan(billing(seed)) for seed in range(2)],
         "messages billed",

@@ -36,7 +36,7 @@ def bits(offsets: list[int]) -> int:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_random_mirrored_queue_state_leaves_records_acked_dead_lettered_or_ready_as_given(seed: int) -> None:
+def test_applying_a_mirrored_queues_state_marks_each_record_acked_dead_lettered_or_ready(seed: int) -> None:
     rng = Random(seed)
     ordering = Ordering.KEY if seed % 2 else Ordering.NONE
     settings = QueueSettings(ordering=ordering, is_fair=seed % 3 == 0, parks_expired=seed % 4 < 2, rules=DUE_RULES)
@@ -65,7 +65,7 @@ def test_random_mirrored_queue_state_leaves_records_acked_dead_lettered_or_ready
         assert all(group.is_idle(at) for at in ready if not records[at].expires_at_ms)
 
 
-def test_record_reopened_by_mirrored_queue_state_has_only_one_expiry_timer() -> None:
+def test_record_requeued_by_queue_mirroring_has_only_one_expiry_timer() -> None:
     partition = started(QueueSettings(rules=DUE_RULES), 2)
     expires = partition.now.wall_ms + 10_000
     options = [DeliveryOptions(Offset(at), expires_at_ms=expires + at) for at in range(2)]
@@ -77,7 +77,7 @@ def test_record_reopened_by_mirrored_queue_state_has_only_one_expiry_timer() -> 
     assert partition.group.expiries.pass_time(expires + 1, 10, lambda _: None) == 2
 
 
-def test_mirrored_queue_state_does_not_skip_or_reopen_offsets_outside_the_log() -> None:
+def test_queue_mirroring_ignores_requests_to_skip_or_requeue_offsets_outside_the_log() -> None:
     partition = Partition(QueueSettings(), records=4)
     partition.publish(4)
     partition.trim(2)

@@ -30,7 +30,7 @@ def scheduled(**times: int) -> Partition:
     return partition
 
 
-def test_queue_records_due_at_once_become_ready_a_few_per_log_entry() -> None:
+def test_scheduled_queue_records_due_together_become_ready_in_small_batches_per_raft_entry() -> None:
     partition = scheduled(deliver_at_ms=10)
     for ready in (3, 6, 9, 10):
         partition.wait(10)
@@ -59,7 +59,7 @@ def test_expired_lease_rejects_acks_before_its_records_are_requeued() -> None:
     assert partition.group.ready == 8
 
 
-def test_limit_on_scheduled_records_made_ready_per_log_entry_is_shared_by_queue_groups() -> None:
+def test_all_queue_groups_share_one_limit_on_scheduled_records_made_ready_per_raft_entry() -> None:
     partition = scheduled(deliver_at_ms=10)
     other, due = QueueId(GROUP + 1), partition.log.wall + 10
     specials = [DeliveryOptions(Offset(at), deliver_at_ms=due) for at in range(10)]

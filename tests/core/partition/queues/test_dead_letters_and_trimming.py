@@ -79,7 +79,7 @@ def test_dead_letters_survive_a_restart() -> None:
     assert (record.reason, record.error) == ("bad", "it broke")
 
 
-def test_dead_letter_is_not_redriven_beyond_redrives_max() -> None:
+def test_dead_letter_is_not_redriven_more_often_than_the_configured_maximum() -> None:
     partition = parked(1, QueueSettings(redrives_max=2))
     for _ in range(2):
         assert partition.redrive(0).offsets == (0,)
@@ -106,7 +106,7 @@ def test_ack_with_a_seen_idempotency_key_reports_already_processed_and_old_keys_
     assert [key for _, key in partition.group.processed.items()] == [b"b", b"c"]
 
 
-def test_a_seek_resets_the_group_and_invalidates_old_leases() -> None:
+def test_queue_seek_redelivers_from_the_target_offset_and_invalidates_earlier_leases() -> None:
     partition = Partition(SETTINGS, 10)
     lease = partition.grant(5).lease
     partition.ack(lease, 0, 1)
@@ -122,7 +122,7 @@ def test_a_seek_resets_the_group_and_invalidates_old_leases() -> None:
     assert granted.lease > lease
 
 
-def test_log_trim_stops_at_leased_delayed_or_dead_lettered_records_until_they_are_copied() -> None:
+def test_retention_keeps_leased_delayed_or_dead_lettered_records_until_copied_out_of_the_log() -> None:
     partition = Partition(SETTINGS, 10)
     first, second = partition.grant(2), partition.grant(2)
     partition.ack(first.lease, 0)
@@ -143,7 +143,7 @@ def test_log_trim_stops_at_leased_delayed_or_dead_lettered_records_until_they_ar
     assert partition.machine.queues.held.bytes == 18
 
 
-def test_copy_of_a_record_kept_outside_the_log_is_deleted_once_the_record_is_acked() -> None:
+def test_unacked_record_copied_out_of_the_log_for_retention_is_deleted_once_it_is_acked() -> None:
     partition = Partition(SETTINGS, 2)
     other = QueueId(8)
     partition.ask(Configure(other, SETTINGS, Offset(0)))
@@ -155,7 +155,7 @@ def test_copy_of_a_record_kept_outside_the_log_is_deleted_once_the_record_is_ack
     assert not [key for key in partition.disk if key[0] is StateKind.QUEUE_HELD]
 
 
-def test_log_trim_waits_for_records_not_yet_enqueued_and_keeps_the_scheduled_one() -> None:
+def test_retention_keeps_records_a_queue_has_not_indexed_yet_and_those_scheduled_for_later() -> None:
     """A trim must not skip records that the group has not seen, because they may be scheduled."""
     partition = Partition(SETTINGS, 2)
     partition.publish(6)
@@ -170,7 +170,7 @@ def test_log_trim_waits_for_records_not_yet_enqueued_and_keeps_the_scheduled_one
     assert partition.grant(elapsed=1_000_000).offsets == [4, 6, 7]
 
 
-def test_log_trim_stops_at_a_scheduled_record_queued_behind_another_with_the_same_key() -> None:
+def test_retention_keeps_a_scheduled_record_that_waits_behind_another_with_the_same_key() -> None:
     partition = Partition(QueueSettings(ordering=Ordering.KEY))
     partition.publish(4)
     far = partition.now.wall_ms + 1_000_000
@@ -182,7 +182,7 @@ def test_log_trim_stops_at_a_scheduled_record_queued_behind_another_with_the_sam
     assert list(partition.group.delayed) == [1]
 
 
-def test_blocked_log_trim_skips_ready_records_so_a_slow_worker_cannot_lease_more_old_ones() -> None:
+def test_retention_blocked_by_a_leased_record_still_drops_old_ready_records_from_the_queue() -> None:
     """Otherwise the worker would lease another old record each time that its last one is held."""
     partition = Partition(SETTINGS, 10)
     partition.grant(1)
@@ -192,7 +192,7 @@ def test_blocked_log_trim_skips_ready_records_so_a_slow_worker_cannot_lease_more
     assert partition.trim(8) == 8
 
 
-def test_log_trim_for_disk_space_makes_a_queue_group_skip_records_not_yet_enqueued() -> None:
+def test_deleting_records_to_free_disk_space_makes_a_queue_skip_those_it_has_not_indexed_yet() -> None:
     partition = Partition(SETTINGS, 4)
     partition.publish(6)
     partition.trim(8, makes_room=True)
@@ -201,7 +201,7 @@ def test_log_trim_for_disk_space_makes_a_queue_group_skip_records_not_yet_enqueu
     assert (depth.frontier, depth.closed, depth.counters[QueueCounter.SKIPPED]) == (8, 8, 8)
 
 
-def test_delete_on_ack_group_keeps_unacknowledged_records() -> None:
+def test_log_of_a_delete_on_ack_queue_is_trimmed_only_up_to_the_first_unacked_record() -> None:
     partition = Partition(QueueSettings(retention=QueueRetention.DELETE_ON_ACK), 10)
     granted = partition.grant(4)
     partition.ack(granted.lease, 0, 1, 2)
@@ -231,7 +231,7 @@ def test_dead_letter_stays_marked_as_copied_to_the_dead_letter_topic_until_redri
 
 
 @pytest.mark.parametrize("remove", [False, True])
-def test_stale_dead_letter_copy_confirmation_ignores_a_record_that_was_dead_lettered_again(remove: bool) -> None:
+def test_late_confirmation_of_a_dead_letter_copy_is_ignored_if_the_record_was_dead_lettered_again(remove: bool) -> None:
     partition = Partition(QueueSettings(), 2)
     partition.settle(partition.grant(2).lease, SettleKind.PARK, 0, 1, elapsed=5)
     first = partition.now.log_tick

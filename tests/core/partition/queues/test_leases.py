@@ -54,7 +54,7 @@ def test_acknowledged_records_are_not_redelivered() -> None:
     assert partition.group.counters[QueueCounter.ACKED] == 3
 
 
-def test_a_whole_lease_is_acknowledged_at_once() -> None:
+def test_one_ack_settles_thousands_of_records_of_a_lease_and_repeating_it_is_a_duplicate() -> None:
     partition = Partition(SETTINGS, 5000)
     granted = partition.grant(4500)
     assert set(partition.ack(granted.lease, *granted.offsets)) == {OK}
@@ -75,7 +75,7 @@ def test_ack_after_lease_expiry_fails_without_affecting_other_leases() -> None:
     assert partition.grant().offsets == [0]
 
 
-def test_a_lease_lasts_until_its_deadline() -> None:
+def test_leased_record_is_not_redelivered_and_can_be_acked_until_the_lease_deadline() -> None:
     partition = Partition(SETTINGS, 1)
     lease = partition.grant().lease
     partition.wait(999)
@@ -113,7 +113,7 @@ def test_repeated_ack_or_nack_is_a_duplicate_and_a_conflicting_one_is_rejected()
     assert partition.machine.all_rows()[1:] == before[1:]
 
 
-def test_ack_with_a_wrong_secret_lease_or_offset_is_rejected() -> None:
+def test_queue_ack_with_a_wrong_lease_secret_lease_id_or_offset_is_rejected() -> None:
     partition = Partition(SETTINGS, 4)
     lease = partition.grant(2).lease
     assert partition.ack(lease, 0, secret=bytes(16)) == (LATE,)
@@ -171,7 +171,7 @@ def test_operations_on_an_unknown_queue_group_are_rejected() -> None:
     assert partition.machine.all_rows()[1:] == before
 
 
-def test_stale_queue_settings_version_is_rejected() -> None:
+def test_queue_settings_update_is_rejected_unless_its_version_is_newer_than_the_current_one() -> None:
     partition = Partition(QueueSettings(version=3), 1)
     assert partition.ask(Configure(GROUP, QueueSettings(version=3), Offset(0))) == Rejected(RejectReason.STALE)
     partition.ask(Configure(GROUP, QueueSettings(version=4, lease_ms=7), Offset(0)))
@@ -224,7 +224,7 @@ def test_record_with_an_extended_visibility_timeout_can_be_acked_after_a_restart
     assert partition.ack(lease, 0, elapsed=500) == (Status.OK,)
 
 
-def test_queue_with_late_acks_accepts_an_expired_lease_only_for_delivered_records() -> None:
+def test_queue_that_allows_late_acks_accepts_them_after_lease_expiry_only_for_delivered_records() -> None:
     partition = Partition(QueueSettings(late_acks=True), records=2)
     lease = partition.grant(1, lease_ms=100).lease
     assert partition.ack(lease, 0, 1, elapsed=500) == (Status.OK, Status.LEASE_EXPIRED)

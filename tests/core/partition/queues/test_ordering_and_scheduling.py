@@ -53,7 +53,7 @@ def test_requeued_record_stays_first_in_its_keys_order(verdict: SettleKind) -> N
     assert partition.grant().offsets == [0]
 
 
-def test_dead_letter_unblocks_its_key_and_regains_its_place_on_redrive() -> None:
+def test_dead_lettering_unblocks_an_ordered_key_and_the_redriven_record_is_delivered_next() -> None:
     partition = partition_with(BY_KEY, 3, keys=(1, 1, 1))
     partition.settle(partition.grant().lease, SettleKind.PARK, 0)
     second = partition.grant()

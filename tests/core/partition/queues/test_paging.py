@@ -94,7 +94,7 @@ def test_dead_letters_match_a_model_during_migration_to_the_paged_storage_format
     assert stored == [held[offset] for offset in sorted(held)]
 
 
-def test_dead_letters_keep_the_old_storage_format_until_the_paging_command_is_applied() -> None:
+def test_dead_letters_keep_the_old_storage_format_until_the_migration_command_is_applied() -> None:
     partition = parked_and_held(300)
     partition.restart()
     assert partition.machine.needs_paging()
@@ -161,7 +161,7 @@ def test_sparse_per_offset_array_keeps_its_values_and_uses_little_memory_for_few
         assert (one.memory_bytes < 500) == (count <= SPARSE_MAX)
 
 
-def test_a_removed_group_is_freed_without_the_garbage_collector() -> None:
+def test_removed_queue_group_is_freed_by_reference_counting_without_the_garbage_collector() -> None:
     """A node exempts what it has loaded at its start from collections."""
     partition = parked_and_held(8)
     group = ref(partition.group)

@@ -38,7 +38,7 @@ def test_every_queue_operation_round_trips() -> None:
 
 
 @pytest.mark.parametrize("version", [commands.VERSION, commands.QUEUE_VERSION, commands.PARKINGS_VERSION])
-def test_dead_letters_copied_command_with_timestamps_decodes_only_with_its_own_version(version: int) -> None:
+def test_timestamped_dead_letter_copy_command_fails_to_decode_with_any_other_format_version(version: int) -> None:
     """An older node must report the version that it lacks, instead of marking another dead letter than the
     other nodes."""
     named = QueueCommand((Resume(GROUP), Routed(GROUP, (1, 2), True, (7, 9))))
@@ -63,7 +63,7 @@ def test_queue_rate_limit_split_across_partitions_fails_to_decode_with_older_ver
             commands.decode(commands.encode(shared), older)
 
 
-def test_queue_settings_with_a_newer_rules_revision_fail_to_decode_with_older_versions() -> None:
+def test_queue_settings_that_select_newer_delivery_rules_fail_to_decode_with_older_versions() -> None:
     """An older node must report the version that it lacks, instead of applying other rules than the other nodes."""
     ruled = QueueCommand((Configure(GROUP, QueueSettings(drain_parts=3, rules=RULES), Offset(0)),))
     assert commands.version_of(ruled) == commands.RULES_VERSION
@@ -80,7 +80,7 @@ TRANSACTED: list[QueueOp] = [
 
 
 @pytest.mark.parametrize("op", TRANSACTED, ids=lambda op: type(op).__name__)
-def test_transactional_queue_operations_need_their_own_command_version(op: QueueOp) -> None:
+def test_transactional_queue_commands_fail_to_decode_with_older_format_versions(op: QueueOp) -> None:
     command = QueueCommand((*OPS, op))
     assert commands.version_of(command) == commands.RESERVE_VERSION
     assert commands.decode(commands.encode(command), commands.RESERVE_VERSION) == command
@@ -92,7 +92,7 @@ def test_transactional_queue_operations_need_their_own_command_version(op: Queue
 STORED_LEASE = "0a01771210000102030405060708090a0b0c0d0e0f181e220203092a0102320101"
 
 
-def test_lease_encoding_is_unchanged_outside_transactions() -> None:
+def test_stored_encoding_of_a_non_transactional_queue_lease_matches_golden_bytes() -> None:
     lease = Lease("w", SECRET, 30, array("Q", [3, 9]))
     lease.settle(0b01, SettleKind.ACK)
     assert lease.encode().hex() == STORED_LEASE
@@ -160,7 +160,7 @@ def test_invalid_queue_operation_fails_to_decode_with_any_command_version(op: qu
             commands.decode(body, version)
 
 
-def test_queue_command_fails_to_decode_with_the_base_partition_command_version() -> None:
+def test_queue_raft_command_fails_to_decode_with_the_format_version_from_before_queues() -> None:
     body = commands.encode(QueueCommand((Resume(GROUP),)))
     with pytest.raises(PoisonEntry):
         commands.decode(body, commands.VERSION)

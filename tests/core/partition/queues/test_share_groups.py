@@ -32,7 +32,9 @@ def compact(partition: Partition, before: int) -> int:
 
 
 @pytest.mark.parametrize(("settings", "start"), [(QUEUE, 0), (SHARE, 6)])
-def test_trim_and_compaction_wait_for_a_queue_but_not_for_a_share_group(settings: QueueSettings, start: int) -> None:
+def test_unacked_records_block_retention_and_compaction_for_a_queue_but_not_for_a_share_group(
+    settings: QueueSettings, start: int
+) -> None:
     assert (busy(settings).trim(6), compact(busy(settings), 6)) == (start, start)
 
 
@@ -81,5 +83,5 @@ def test_share_group_can_start_at_compacted_offsets_but_a_queue_group_starts_aft
     assert (partition.group.start, partition.ask(Seek(GROUP, Offset(0)))) == (start, Sought(Offset(start)))
 
 
-def test_share_group_settings_need_their_own_command_version() -> None:
+def test_share_group_settings_command_is_encoded_with_the_format_version_that_added_share_groups() -> None:
     assert commands.version_of(QueueCommand((Configure(GROUP, SHARE, Offset(0)),))) == commands.SHARE_VERSION

@@ -146,7 +146,7 @@ def test_trim_keeps_transactionally_acked_records_until_the_commit() -> None:
     assert partition.trim(3) == 3
 
 
-def test_offsets_enqueued_as_invisible_are_neither_delivered_nor_counted_as_processed() -> None:
+def test_queue_offsets_hidden_from_consumers_are_neither_delivered_nor_counted_as_processed() -> None:
     partition = Partition(PLAIN)
     partition.publish(6)
     partition.introduce(0, 6, hidden=(0, 2, 3, 5))
@@ -163,7 +163,7 @@ def test_offsets_enqueued_as_invisible_are_neither_delivered_nor_counted_as_proc
     assert (counts(partition).done, counts(partition).ready) == (0, 1)
 
 
-def test_only_transactional_queue_commands_need_the_newer_version() -> None:
+def test_queue_raft_commands_use_a_newer_format_version_only_if_transactional() -> None:
     plain = Enqueue(GROUP, Offset(0), Offset(2))
     assert version_of(QueueCommand((plain,))) == 2
     assert version_of(QueueCommand((plain, Enqueue(GROUP, Offset(2), Offset(3), hidden=(2,))))) == 7

@@ -145,7 +145,7 @@ def test_leader_resends_lost_appends() -> None:
     assert [node.commit_index for node in cluster] == [3, 3, 3]
 
 
-def test_lost_commit_notice_is_resent_and_then_the_group_is_quiet() -> None:
+def test_raft_leader_resends_a_lost_commit_index_update_and_then_sends_no_more_messages() -> None:
     config = RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False)
     cluster = Cluster(3, config)
     cluster.elect(1)
@@ -162,7 +162,7 @@ def test_lost_commit_notice_is_resent_and_then_the_group_is_quiet() -> None:
         assert cluster.network == []
 
 
-def test_commit_notice_is_delayed_to_piggyback_on_the_next_append() -> None:
+def test_raft_leader_delays_a_commit_index_update_to_piggyback_it_on_the_next_append() -> None:
     config = RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10)
     solo = Solo(term=1, config=config)
     solo.lead(2)
@@ -184,7 +184,7 @@ def test_commit_notice_is_delayed_to_piggyback_on_the_next_append() -> None:
 
 
 @pytest.mark.parametrize(("took", "waits"), [(4, 10), (15, 30), (80, HEARTBEAT)])
-def test_commit_notice_delay_grows_with_commit_latency(took: int, waits: int) -> None:
+def test_raft_leader_delays_commit_index_updates_longer_when_commit_latency_is_higher(took: int, waits: int) -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
     solo.lead(2)
     solo.acked(2, 1)
@@ -199,7 +199,7 @@ def test_commit_notice_delay_grows_with_commit_latency(took: int, waits: int) ->
     assert appends(list(solo.tick(1))) == [(2, index, [], index), (3, index, [], index)]
 
 
-def test_commit_notice_waits_for_the_next_append_under_steady_load() -> None:
+def test_raft_leader_sends_no_separate_commit_index_update_under_steady_load() -> None:
     solo = Solo(term=1, config=RaftConfig(ELECTION, HEARTBEAT, group_heartbeats=False, commit_notify_delay=10))
     solo.lead(2)
     for number in range(4):

@@ -80,7 +80,7 @@ def test_rejected_append_is_resent_immediately_and_only_once() -> None:
     assert indexes_sent_to_replica_2(list(solo.step(rejection(2, 1, term, prev=2, hint=1, hint_term=term)))) == []
 
 
-def test_unanswered_probe_is_repeated_without_entries() -> None:
+def test_raft_leader_repeats_an_unanswered_append_probe_without_log_entries() -> None:
     solo = Solo([1] * 5, term=1)
     first = [m for m in solo.lead(2) if isinstance(m, AppendEntries) and m.target == replica(3)]
     assert [len(m.entries) for m in first] == [1]

@@ -68,7 +68,7 @@ def test_parity_record_with_a_flipped_bit_or_a_truncated_end_is_never_intact(len
 
 
 @given(st.integers(1, 3 * ROW_BYTES), st.integers(1, codec.FLIPS_MAX), st.integers(0))
-def test_parity_repairs_a_few_flipped_bits_in_pages_of_one_column_and_in_their_parity_page(length, flips, seed):
+def test_parity_repairs_a_few_bit_flips_spread_over_a_parity_page_and_the_pages_it_covers(length, flips, seed):
     rng = Random(seed)
     original = rng.randbytes(length)
     record, stripe = codec.encode(original), original

@@ -121,7 +121,7 @@ def files_of(path: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.blob", "MANIFEST-*", "CURRENT"])
-def test_verify_of_a_repairable_file_names_it_and_does_not_advise_an_empty_directory(stopped, tmp_path, pattern):
+def test_verify_names_a_file_that_parity_can_repair_and_does_not_advise_wiping_the_node(stopped, tmp_path, pattern):
     file = damaged_copy(stopped[0], path := tmp_path / "data", pattern)
     before, expected = files_of(path), verify(stopped[0]).findings
     report = verify(path)

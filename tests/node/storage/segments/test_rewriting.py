@@ -209,7 +209,7 @@ def test_store_refuses_to_open_while_its_segment_directory_is_missing_or_empty(s
     store.close()
 
 
-def test_refetch_marker_lets_a_store_open_without_its_segment_files_and_is_then_removed(stopped, log):
+def test_store_opens_without_its_segment_files_if_a_refetch_flag_file_exists_and_then_deletes_it(stopped, log):
     disk, segments = stopped
     (file,) = segments.iterdir()
     file.unlink()
