@@ -29,6 +29,6 @@ class DiskStore(SegmentedStore):
         sizes: SegmentSizes | None = None,
         memory_bytes: int = sys.maxsize,
     ) -> None:
-        """Open or create the directory. Raises StorageRefused, or StorageExhausted if the cause may be temporary."""
+        """Open or create the directory. Raises the errors of ``RocksStore``."""
         database = RocksStore(path, node=node, tuning=tuning, memory_bytes=memory_bytes)
         super().__init__(database, DirectoryFiles(database.directory / DATABASE / SEGMENTS), sizes)

@@ -84,7 +84,7 @@ _DAMAGED = (
 """Such damage costs one replica if a read finds it. If a RocksDB compaction does, it stops the node."""
 _REPAIRED = ". The damaged file has been repaired, and the node can be started again"
 READ_REPAIR_BYTES_MAX = 256 * 1024 * 1024
-"""The most that a failed read verifies, because other reads wait for it."""
+"""The most that one repair for a failed read verifies, because other reads wait for it."""
 _REPAIRS_PER_READ = 8
 _AFTER_ALL_KEYS = b"\xff" * 64
 _FILES_PER_STEP = 4

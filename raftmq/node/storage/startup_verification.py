@@ -89,7 +89,7 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning, parity: Pa
         database.close(flush=False)
         raise
     finally:
-        parity.catch_up()  # Even an open that fails has written table files and a manifest.
+        parity.catch_up()  # RocksDB has written table files and a manifest, even if the node cannot start.
 
 
 def read_replicas(database: Database) -> list[ReplicaRow]:

@@ -551,8 +551,8 @@ class BitRot(Targeted):
 
 
 class FlipBit(Targeted):
-    """Flips a random bit in a random file of each node, without stopping it. A node that exits with code 75 is started
-    again."""
+    """Flips a random bit in a random file of each node, without stopping it. A node that exits after a repair is
+    started again."""
 
     fault: Literal["flip-bit"]
     target: Some = "all"

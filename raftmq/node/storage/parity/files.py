@@ -1,8 +1,8 @@
 """Keeps a parity file for each of RocksDB's table files, blob files, write-ahead logs and manifests, and repairs them.
 
-A repair only ever writes bytes that the file held when its parity was computed. That is safe because RocksDB only
-appends to these files, and does not give a name to a second file while the first exists. The parity of a file that is
-gone is removed before the database is opened, which is the only time at which a name can return.
+A repair from parity only ever writes bytes that the file held when its parity was computed. That is safe because
+RocksDB only appends to these files, and does not give a name to a second file while the first exists. The parity of a
+file that is gone is removed before the database is opened, which is the only time at which a name can return.
 
 Restoring the end of a log that was written but never synced is harmless too: it might as well have reached the disk.
 
@@ -25,7 +25,7 @@ from pathlib import Path
 import structlog
 
 from raftmq.node.storage.data_directory import PARITY
-from raftmq.node.storage.parity import codec
+from raftmq.node.storage.parity import codec, log_records
 from raftmq.node.storage.parity.codec import PAGE_BYTES, STRIPE_BYTES
 from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, free_bytes
 from raftmq.node.storage.sync_checkpoint import sync_directory
@@ -124,7 +124,7 @@ class ParityFiles:
 
     def repair_all(self) -> bool:
         """Repair a database that cannot be opened, and return whether anything has changed."""
-        return self._repair(self.sizes()) | self._repair_pointer()
+        return self._repair(self.sizes()) | self._repair_pointer() | self._correct_log_records()
 
     def repair_after(self, error: Exception, most_bytes: float) -> bool:
         """Repair the files that RocksDB's `error` may be about, but stop after reading `most_bytes`. Return whether
@@ -156,6 +156,21 @@ class ParityFiles:
         for size in self.verify(names):
             if (most_bytes := most_bytes - size) <= 0:
                 break
+        return self.repairs > before
+
+    def _correct_log_records(self) -> bool:
+        """Correct single bits in the manifest and the closed write-ahead logs, and return whether there were any.
+
+        The newest log may end in a torn write, and damage in it never keeps the database from opening.
+        """
+        before, names = self.repairs, self.sizes()
+        logs = sorted((name for name in names if name.endswith(".log")), key=lambda name: (len(name), name))
+        for name in (*logs[:-1], *(name for name in names if name.startswith("MANIFEST"))):
+            with suppress(OSError), self._lock, (self._database / name).open("rb") as file:
+                for at in range(0, names[name], log_records.BLOCK_BYTES):
+                    block = _read(file.fileno(), at, log_records.BLOCK_BYTES)
+                    if (correct := log_records.corrected(block)) != block:
+                        self._write(self._database / name, {at: correct})
         return self.repairs > before
 
     def _repair_pointer(self) -> bool:
@@ -248,6 +263,8 @@ class ParityFiles:
 
     def _is_finished(self, name: str, size: int) -> bool:
         """Return whether a file no longer grows and has all its parity, judging by their sizes."""
+        if self._covered.get(name, size) < size:
+            return False
         stripes, rest = divmod(size, STRIPE_BYTES)
         with suppress(OSError):
             expected = stripes * _RECORD_BYTES + (rest and codec.record_bytes(rest))

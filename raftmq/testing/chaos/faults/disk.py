@@ -239,11 +239,11 @@ class FlipBitFault(Fault[FlipBit]):
 
 
 async def restart_after_repairs(processes: Processes) -> None:
-    """Keep restarting the nodes that ask for it with their exit code, as the systemd unit does. A node may meet a
-    flipped bit at any later time."""
+    """Keep restarting the nodes that have repaired a file and ask for it with their exit code, as the systemd unit
+    does. A node may meet a flipped bit at any later time."""
     while True:
         for node in processes.nodes:
-            if processes.exit_status(node) == os.EX_TEMPFAIL:
+            if processes.exit_status(node) == os.EX_TEMPFAIL and "repaired" in _last_line(processes.log_file(node)):
                 await processes.start(node)
         await asyncio.sleep(RESTART_S)
 
