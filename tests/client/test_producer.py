@@ -323,7 +323,7 @@ async def test_producer_keeps_order_without_duplicates_under_random_faults(
 
 
 @pytest.mark.parametrize("seed", range(25))
-async def test_timed_out_sends_are_stored_never_if_reported_not_applied_and_at_most_once_if_unknown(
+async def test_timed_out_send_is_not_stored_if_reported_not_applied_and_stored_at_most_once_if_unknown(
     cluster: Cluster, client: Client, clock: LoopClock, seed: int
 ) -> None:
     """Some batches fail permanently, and some attempts are applied long after the client has given up on them.

@@ -54,7 +54,7 @@ def test_pending_transactional_offsets_survive_a_coordinator_change(cluster: Gro
     assert cluster.committed() == [5]
 
 
-def test_transactional_offset_commit_after_the_transaction_ended_is_rejected_without_an_epoch_bump(
+def test_offset_commit_for_an_ended_transaction_is_rejected_even_if_the_epoch_was_not_bumped(
     cluster: Groups,
 ) -> None:
     """Kafka clients keep the epoch in their older protocol."""

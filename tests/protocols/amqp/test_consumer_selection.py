@@ -77,7 +77,7 @@ def test_highest_priority_consumer_takes_over_when_the_single_active_consumer_le
     assert deliver(rotation, 2) == [high, high]
 
 
-def test_higher_priority_consumer_replaces_the_single_active_consumer_once_it_has_acked_everything() -> None:
+def test_higher_priority_consumer_takes_over_once_the_single_active_consumer_has_acked_everything() -> None:
     active, high = Consumer(9), Consumer(9, priority=5)
     rotation = with_consumers(SingleActiveConsumer(preempts=True), active)
     assert deliver(rotation, 1) == [active]
