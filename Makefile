@@ -175,7 +175,8 @@ $(IMAGE_PYTHON)/.installed: pyproject.toml
 
 test-image-python: image-python ## Test each protocol on real nodes, and the peer transport, with that Python
 	@PATH="$$PWD/$(IMAGE_PYTHON)/bin:$$PATH" python -m pytest -m 'not slow' tests/integration/test_smoke.py \
-		tests/core/records/test_zstd_stdlib.py $(patsubst %,tests/node/transport/test_%.py,wire server tls uvloop)
+		tests/core/records/test_zstd_stdlib.py tests/node/transport/test_http2_connection.py \
+		tests/node/transport/test_peer_server.py tests/node/transport/test_tls.py tests/node/transport/test_uvloop.py
 
 KEYCLOAK_VERSION := 26.7.3
 KEYCLOAK := .tools/keycloak/bin/kc.sh

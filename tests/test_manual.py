@@ -86,3 +86,9 @@ def test_manual_build_reindents_code_blocks_in_list_items() -> None:
     github = "1. Run:\n\n   ```yaml\n   - a\n   ```\n\n   Then wait.\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
     site = "1. Run:\n\n    ```yaml\n    - a\n    ```\n\n    Then wait.\n\n2. Stop.\n\n```yaml\n- b\n  c\n```\n"
     assert markdown.from_github(github) == site
+
+
+def test_every_test_file_that_the_makefile_names_exists() -> None:
+    paths = re.findall(r"\btests/[\w/%]+(?:\.py)?", (ROOT / "Makefile").read_text("utf-8"))
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
