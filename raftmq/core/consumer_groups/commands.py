@@ -35,7 +35,9 @@ RANGE_VERSION = 8
 """Commands that select the range assignor."""
 VOTE_VERSION = 9
 """Commands in which a member votes for an assignor."""
-_VERSIONS = range(VERSION, VOTE_VERSION + 1)
+FORWARDED_VERSION = 10
+"""Commands with a commit that must not move an offset backwards in a classic group."""
+_VERSIONS = range(VERSION, FORWARDED_VERSION + 1)
 
 
 @frozen
@@ -85,6 +87,8 @@ class Commit:
     producer_id: ProducerId = ProducerId(0)
     """The offsets take effect when this producer's transaction commits. 0 means immediately."""
     producer_epoch: int = 0
+    forbids_rewind: bool = False
+    """Whether they are rejected even in a classic group, which otherwise accepts them without `rewind`."""
 
 
 @frozen
@@ -199,6 +203,8 @@ GroupsCommand = Trim | Changes
 def version_of(command: GroupsCommand) -> int:
     """Return the format version that the log entry for `command` must have. The cluster version must allow it."""
     changes = command.changes if isinstance(command, Changes) else ()
+    if any(isinstance(change, Commit) and change.forbids_rewind for _, change in changes):
+        return FORWARDED_VERSION
     if any(isinstance(change, Join) and change.member.vote for _, change in changes):
         return VOTE_VERSION
     if any(isinstance(change, Join) and change.assignor is Assignor.RANGE for _, change in changes):
@@ -287,7 +293,7 @@ def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
         case Join(member, assignor, facts):
             content = {**to_fields(member), "assignor": assignor or 0, "facts": facts_to_proto(facts)}
             del content["joined_epoch"]
-        case Commit(member_id, epoch, offsets, rewind, producer_id, producer_epoch):
+        case Commit(member_id, epoch, offsets, rewind, producer_id, producer_epoch, forbids_rewind):
             content = groups_pb2.CommitOffsets(
                 member_id=member_id,
                 member_epoch=epoch,
@@ -295,6 +301,7 @@ def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
                 rewind=rewind,
                 producer_id=producer_id,
                 producer_epoch=producer_epoch,
+                forbids_rewind=forbids_rewind,
             )
         case TopicsChanged(facts, deleted):
             content = groups_pb2.TopicsChanged(facts=facts_to_proto(facts), deleted=deleted)
@@ -321,9 +328,8 @@ def _from_proto(message: groups_pb2.GroupChange) -> Change:
             return Join(member, assignor, facts_from_proto(content.facts))
         case "commit":
             offsets, producer_id = offsets_from_proto(content.offsets), ProducerId(content.producer_id)
-            return Commit(
-                content.member_id, content.member_epoch, offsets, content.rewind, producer_id, content.producer_epoch
-            )
+            options = content.rewind, producer_id, content.producer_epoch, content.forbids_rewind
+            return Commit(content.member_id, content.member_epoch, offsets, *options)
         case "topics_changed":
             return TopicsChanged(facts_from_proto(content.facts), tuple(content.deleted))
         case "set_offsets":

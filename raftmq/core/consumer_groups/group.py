@@ -335,13 +335,14 @@ class ConsumerGroup:
                 f"member epoch {epoch} is newer than the current epoch of consumer group {self.name}",
                 field="member_epoch",
             )
+        rewind = change.rewind or (self.classic is not None and not change.forbids_rewind)
         results: list[RaftmqError | None] = []
         for key, position in change.offsets:
             error = self._rejection(member_id, epoch, key)
             if error is None:
                 committed = self.offsets.get(key)
                 known = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
-                error = self._overwrite_error(key, known, position, rewind=change.rewind or self.classic is not None)
+                error = self._overwrite_error(key, known, position, rewind=rewind)
             if error is None and producer_id:
                 self.pending.put(producer_id, key, position)
             elif error is None:

@@ -145,6 +145,7 @@ CATALOG_TERMS = 16  # the catalog of segment files may have their terms, in rows
 GROUP_KINDS = QUEUE_GROUP_KINDS  # groups may have the kind "share", leaders may propose commands of version 14 for them
 GROUP_COLONS = 16  # the names of queue groups may contain ":", which older nodes reject in requests
 ASSIGNOR_VOTES = 16  # coordinators may propose commands of version 9, and store each member's choice of assignor
+FORWARDED_COMMITS = 16  # coordinators may propose commands of version 10: commits that never rewind a classic group
 
 SMALL_BATCH_BYTES = 8 * 1024 * 1024
 

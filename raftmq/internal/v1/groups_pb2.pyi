@@ -427,6 +427,7 @@ class CommitOffsets(_message.Message):
     REWIND_FIELD_NUMBER: _builtins.int
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
+    FORBIDS_REWIND_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     member_epoch: _builtins.int
     rewind: _builtins.bool
@@ -434,6 +435,8 @@ class CommitOffsets(_message.Message):
     producer_id: _builtins.int
     """Version 6: only once this producer's transaction is committed. 0: at once."""
     producer_epoch: _builtins.int
+    forbids_rewind: _builtins.bool
+    """Version 10: never what is below the committed offset, not even in a group of Kafka's classic protocol."""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetToSet]: ...
     def __init__(
@@ -445,10 +448,11 @@ class CommitOffsets(_message.Message):
         rewind: _builtins.bool = ...,
         producer_id: _builtins.int = ...,
         producer_epoch: _builtins.int = ...,
+        forbids_rewind: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "rewind", b"rewind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forbids_rewind", b"forbids_rewind", "member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "rewind", b"rewind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,7 +15,7 @@ from raftmq.common.auth.acl_rules import is_group_name
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.core.consumer_groups.commands import Commit
 from raftmq.core.consumer_groups.types import Assignor, Member, Position, TopicPartition
-from raftmq.core.metadata.feature_gates import RANGE_ASSIGNOR, REWIND
+from raftmq.core.metadata.feature_gates import FORWARDED_COMMITS, RANGE_ASSIGNOR, REWIND
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.metadata.validation import BROKER_NAME
 from raftmq.core.records.batch import partition_for_key
@@ -370,6 +370,9 @@ class GroupService:
         rewind = request.rewind and self._view.controller.image.cluster_version >= REWIND
         commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
         if not request.HasField("transaction"):
+            if request.member_id and not rewind and self._view.controller.image.cluster_version >= FORWARDED_COMMITS:
+                group = self._coordinator.machine(at).groups.get(request.group)
+                commit = replace(commit, forbids_rewind=group is not None and group.classic is not None)
             return await self._coordinator.change(at, request.group, commit, context.within(LIMIT_MS))
 
         transaction = request.transaction

@@ -156,16 +156,19 @@ class OffsetHandlers:
         rejected.
 
         Without `rewind`, or before cluster version 8, a non-member moves an offset backwards by resetting the group,
-        which also overrides the offsets of open transactions. This can raise RaftmqError.
+        which also overrides the offsets of open transactions. This can raise GroupError and RaftmqError.
         """
         refused: Sequence[groups_pb2.RefusedOffset]
+        is_forwarded = bool(commit.member_id) and not commit.rewind
         try:
             refused = (await session.call(rpc_methods.COMMIT_OFFSETS, commit)).refused
             backwards = {(each.topic, each.partition) for each in refused if each.error.reason == GOES_BACK}
         except PreconditionFailed as error:
-            if commit.member_id or error.reason != GOES_BACK:
+            if (commit.member_id and not is_forwarded) or error.reason != GOES_BACK:
                 raise
             refused, backwards = (), {(offset.topic, offset.partition) for offset in commit.offsets}
+        if backwards and is_forwarded:
+            raise GroupError(ErrorCode.NOT_COORDINATOR)  # a client that really rewinds tries again at the coordinator
         resets: dict[tuple[str, int, str], list[int]] = {}
         for offset in commit.offsets if not commit.member_id else ():
             if (offset.topic, offset.partition) in backwards:
@@ -193,9 +196,10 @@ class OffsetHandlers:
 
         Raise GroupError if the sender may not commit. The coordinator's log holds the members and their generation, and
         checks them. A commit that arrives while the group has another coordinator, or none, is therefore forwarded:
-        clients would pass an error on to the application.
+        clients would pass an error on to the application. But it cannot move an offset backwards, because the client
+        may have given it up, and sent newer ones to the new coordinator.
         """
-        is_member, is_classic = request.generation_id >= 0 or bool(request.member_id), True
+        is_member, is_classic, is_here = request.generation_id >= 0 or bool(request.member_id), True, True
         in_transaction = commit.HasField("transaction")
         is_logged = self._coordinators.image.cluster_version >= KAFKA
         try:
@@ -212,9 +216,10 @@ class OffsetHandlers:
         except GroupError as error:
             if not (is_logged and is_member and error.code in _ELSEWHERE):
                 raise
+            is_here = False
         if is_member and (is_logged or not is_classic):
             commit.member_id, commit.member_epoch = request.member_id, max(request.generation_id, 0)
-            commit.rewind = True
+            commit.rewind |= is_here
         return ErrorCode.ILLEGAL_GENERATION if is_classic or in_transaction else ErrorCode.STALE_MEMBER_EPOCH
 
     def _is_contested(self, group: ConsumerGroup, commit: groups_pb2.CommitOffsetsRequest) -> bool:

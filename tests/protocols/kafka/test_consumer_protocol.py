@@ -13,7 +13,7 @@ import pytest
 
 from raftmq.common.ids import NodeId
 from raftmq.core.consumer_groups.types import Assignor
-from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, RANGE_ASSIGNOR, TRANSACTIONS
+from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, FORWARDED_COMMITS, RANGE_ASSIGNOR, TRANSACTIONS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
@@ -361,6 +361,30 @@ async def test_offset_commit_without_a_member_id_gets_unknown_member_id_while_a_
     await clients.join_classic()
     clients.classic.group(GroupName(GROUP)).members.clear()
     assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
+
+
+@pytest.mark.parametrize("is_classic", [True, False])
+async def test_offset_commit_forwarded_by_a_former_coordinator_can_advance_but_never_rewind_the_offset(
+    is_classic: bool,
+) -> None:
+    """A client repeats a commit at the new coordinator and goes on, while the former one still holds the original."""
+    async with running(1, 2) as nodes:
+        lead(nodes[0])
+        nodes[1].host.leaders = nodes[0].host.leaders
+        coordinator, former = map(Clients, nodes)
+        await coordinator.find(SimpleNamespace(key=GROUP, key_type=0), 3, coordinator.session)
+        nodes[0].cluster.image = nodes[1].cluster.image = replace(
+            nodes[0].cluster.image, cluster_version=FORWARDED_COMMITS
+        )
+        member = (await coordinator.join_classic(), 1) if is_classic else ("a", (await coordinator.beat("a")).epoch)
+        assert await former.commit(*member, p0=5) == {"p0": 0}
+        assert await coordinator.commit(*member, p0=9) == {"p0": 0}
+        assert await former.commit(*member, p0=9) == {"p0": 0}
+        assert await former.commit(*member, p0=5) == {"p0": ErrorCode.NOT_COORDINATOR}
+        assert await former.commit(*member, p0=5, p1=1) == dict.fromkeys(("p0", "p1"), ErrorCode.NOT_COORDINATOR)
+        assert (await coordinator.fetch(stable=False))[0] == (0, 9)
+        assert await coordinator.commit(*member, p0=5) == {"p0": 0}
+        assert (await coordinator.fetch(stable=False))[0] == (0, 5)
 
 
 async def test_require_stable_fetch_fails_only_for_pending_transactional_offsets(clients: Clients) -> None:
