@@ -1,4 +1,4 @@
-# Run it longer for more trials: raftmq chaos run any-bit --duration 10m
+# Run it longer for more trials, here about 200: raftmq chaos run any-bit --duration 7m
 name: any-bit
 shows: With bits flipping in files of every kind on one, two and three nodes, no node stays down, no record is lost, and the replicas end up equal.
 duration: 60

@@ -15,11 +15,12 @@ from raftmq.core.consumer_groups.types import Ownership
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log_maintenance import LogMaintenance
-from tests.mutants.table import Patch, instead, mutant
+from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "consumer groups"
 GROUPS_MACHINE = "tests/core/consumer_groups/test_state_machine.py"
 POSITIONS = "tests/node/coordinator/test_committed_offset_poller.py"
+KAFKA_GROUPS = "tests/protocols/kafka/test_consumer_protocol.py"
 REBALANCING = "tests/client/test_rebalancing.py"
 
 
@@ -28,9 +29,15 @@ def zombie_commits_count(patch: Patch) -> None:
     """Whoever commits is not asked whether it is a member that owns the partition."""
     error = ConsumerGroup._rejection
     patch.setattr(ConsumerGroup, "expect_committer", lambda self, member_id: None)
-    patch.setattr(
-        ConsumerGroup, "_rejection", lambda self, member_id, *what, rewind: error(self, "", *what, rewind=rewind)
-    )
+    patch.setattr(ConsumerGroup, "_rejection", lambda self, member_id, *what: error(self, "", *what))
+
+
+@mutant(
+    AREA, KAFKA_GROUPS, "test_offset_commit_forwarded_by_a_former_coordinator_can_advance_but_never_rewind_the_offset"
+)
+def forwarded_commit_rewinds(patch: Patch) -> None:
+    """A late commit that a former coordinator has forwarded moves a classic group backwards."""
+    rewrite(patch, ConsumerGroup, "commit", " and not change.forbids_rewind", "")
 
 
 @mutant(AREA, GROUPS_MACHINE, "test_partition_is_reassigned_only_after_its_revocation_is_confirmed")

@@ -14,6 +14,7 @@ from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.replica.replication import Replication
 from raftmq.node.storage import startup_verification
 from raftmq.node.storage.parity import codec as parity_codec
+from raftmq.node.storage.parity import log_records
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.segments import salvage
 from raftmq.node.storage.segments.catalog import Catalog, Segment
@@ -30,6 +31,7 @@ RESTORES = "tests/node/replica/test_restore_lost.py"
 FILES = "tests/node/storage/segments/test_rewriting.py"
 DAMAGE = "tests/node/storage/segments/test_damage.py"
 PARITY_CODEC = "tests/node/storage/parity/test_codec.py"
+LOG_RECORDS = "tests/node/storage/parity/test_log_records.py"
 PARITY_FILES = "tests/node/storage/parity/test_files.py"
 
 
@@ -175,6 +177,12 @@ def checker_accepts_any_placeholder(patch: Patch) -> None:
 def page_rebuilt_without_proof(patch: Patch) -> None:
     """A page is overwritten with what the parity gives, although that does not match its checksum."""
     rewrite(patch, parity_codec, "repair", "if crc32c(candidate) == parity.checksums[number]:", "if candidate:")
+
+
+@mutant(AREA, LOG_RECORDS, "test_truncated_wal_record_or_one_with_two_flipped_bits_is_left_unchanged")
+def bit_corrected_without_proof(patch: Patch) -> None:
+    """A bit of a write-ahead log's record is inverted, although the record then does not match its checksum."""
+    rewrite(patch, log_records, "_correct_record", "if not _syndrome(block, at):", "if True:")
 
 
 @mutant(AREA, PARITY_FILES, "test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption")
