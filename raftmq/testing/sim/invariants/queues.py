@@ -379,8 +379,8 @@ class DeadLetters(Invariant):
     Every dead letter that is still in its queue at the end has a copy in that topic. A message has at least as many
     copies as leaders have recorded, each with its key, its value and a reason. A message that is removed after being
     copied is therefore always in one of the two places. A message has no more copies than the number of times that it
-    was dead-lettered. If a leader dies while copying, the message id of the copy deduplicates it. Exception: copies
-    that share a request with others may be duplicated.
+    was dead-lettered. If a leader dies while copying, the message id of the copy deduplicates it. Exceptions: copies
+    that share a request with others may be duplicated, and a record that the operator has given up has no copy.
     """
 
     name = "Q9 dead letters"
@@ -399,11 +399,12 @@ class DeadLetters(Invariant):
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
         where, copied = named(partition), set[LetterOf]()
         originals = {offset: record for offset, record, _ in stored(final.logs[partition][0])}
+        given_up = final.oracle.record.given_up.get(where, set())
         for offset in sorted({*group.parkings, *group.routed, *group.state.parked.offsets}):
             of = LetterOf(judged.history.name, where, offset)
             letters = final.letters.get(of, [])
             self.require(
-                letters or offset not in group.state.parked.offsets,
+                letters or offset not in group.state.parked.offsets or offset in given_up,
                 f"{of}: the message is parked, but was not copied to the dead-letter topic",
             )
             said, most = group.routed[offset], group.parkings[offset]

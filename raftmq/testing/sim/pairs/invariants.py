@@ -195,8 +195,13 @@ class Checks:
         for group in groups:
             for record in self._live.visible:
                 is_done = (group, record.message) in attempted
-                _require(is_done or self._may_miss(group, record), name, f"group {group} never completed {record}")
+                is_excused = is_done or self._may_miss(group, record) or self._was_given_up(record.message)
+                _require(is_excused, name, f"group {group} never completed {record}")
                 self._context.counts[f"completions by {group}"] += is_done
+
+    def _was_given_up(self, message: Message) -> bool:
+        history = self._context.cluster.checker.histories.of(self._live.topic.partitions[message.partition].group)
+        return any(message.offset in lost for lost in history.given_up)
 
     def _timing(self) -> None:
         """P7: No message is delivered before its scheduled time, or while a per-message lease on it is active.

@@ -222,6 +222,14 @@ class PairRun:
                     return
             await asyncio.sleep(POLL_S)
 
+    async def _given_up(self, client: Client, group: str, partition: int) -> int:
+        """Return the number of a queue's dead letters whose records the operator has given up. They stay parked."""
+        given_up = self._cluster.checker.histories.of(self._partitions()[partition].group).given_up
+        if not given_up:
+            return 0
+        parked, _ = await client.queues.peek(TOPIC, group, partition)
+        return sum(any(message.offset in lost for lost in given_up) for message in parked)
+
     async def _backlog(self, client: Client) -> str:
         """Describe the backlog that is left in a queue or consumer group, or a transaction that is still open."""
         context = self._context
@@ -234,7 +242,7 @@ class PairRun:
                     )
         for group in context.queue_groups():
             for counts in (await client.queues.describe_group(TOPIC, group))[1]:
-                if counts.backlog:
+                if counts.backlog and counts.backlog > await self._given_up(client, group, counts.partition):
                     return f"queue group {group} does not finish: {counts}"
         if feature_catalog.CONSUMER_GROUP in context.features:
             committed = await client.groups.committed(CONSUMER_GROUP_NAME)
