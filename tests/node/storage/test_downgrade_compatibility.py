@@ -159,6 +159,7 @@ NEWER: dict[str, int] = {
     "state ABORTED = 4": 10,
     "state PENDING_OFFSETS = 18": 10,
     "state TRANSACTION = 19": 10,
+    "CommitOffsets.forbids_rewind = 7 TYPE_BOOL": 16,
     **{f"file {name}": 7 for name in audit.files()},
 }
 """Lines that came later, and the cluster version from which on they are written: see ``metadata/feature_gates.py``."""

@@ -10,15 +10,9 @@ from hypothesis import strategies as st
 
 from raftmq.node.storage.parity import codec
 from raftmq.node.storage.parity.codec import PAGE_BYTES, ROW_BYTES, STRIPE_BYTES
+from tests.node.storage.parity.damage import flipped
 
 LENGTHS = st.one_of(st.integers(1, 3 * ROW_BYTES), st.sampled_from([PAGE_BYTES, ROW_BYTES, STRIPE_BYTES]))
-
-
-def flipped(data: bytes, bits: list[int]) -> bytes:
-    result = bytearray(data)
-    for bit in bits:
-        result[bit // 8] ^= 1 << bit % 8
-    return bytes(result)
 
 
 def repaired(damaged: bytes, original: bytes, record: bytes | None = None) -> tuple[bytes, int]:

@@ -20,30 +20,9 @@ from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.parity.keeper import ParityKeeper
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import verify
-from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, LogBuilder, put, put_row
+from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, put_row
+from tests.node.storage.parity.damage import content, fill, flip
 from tests.support.storage.rocks_store import abandon
-
-ENTRIES = 100
-
-
-def fill(store: RocksStore) -> None:
-    rng, log = Random(1), LogBuilder()
-    entries = [log.data(payload=rng.randbytes(rng.choice([50, 3000]))) for _ in range(ENTRIES)]
-    state = [PutState(GENERATION, StateKind.APPLIED, b"%05d" % key, rng.randbytes(200)) for key in range(1000)]
-    store.write([put_row(GROUP, GENERATION), put(entries, GENERATION), *state])
-    store.sync()
-
-
-def content(store: RocksStore) -> object:
-    entries = store.read_entries(GENERATION, 1, ENTRIES, EVERYTHING)
-    batches = store.read_batches(GENERATION, 0, entries[-1].next_offset, EVERYTHING)
-    values = store.state_values(GENERATION, StateKind.APPLIED, [b"%05d" % key for key in range(0, 1000, 7)])
-    return store.replicas(), entries, batches, values, list(store.state(GENERATION, StateKind.APPLIED))
-
-
-def flip(path: Path, at: int) -> None:
-    with path.open("r+b") as file:
-        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 1 << at % 8]), at)
 
 
 def run(steps) -> None:

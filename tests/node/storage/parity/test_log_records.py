@@ -13,8 +13,7 @@ from raftmq.node.storage.keys import Family
 from raftmq.node.storage.parity.log_records import BLOCK_BYTES, corrected
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import GENERATION, GROUP, NODE, put_row
-from tests.node.storage.parity.test_codec import flipped
-from tests.node.storage.parity.test_files import content, fill, flip
+from tests.node.storage.parity.damage import content, fill, flip, flipped
 from tests.support.storage.rocks_store import abandon, remove_parity
 
 
