@@ -29,10 +29,10 @@ from raftmq.errors import (
     InternalError,
     InvalidArgument,
     MessageTooLarge,
-    Overloaded,
     RaftmqError,
     Unimplemented,
 )
+from raftmq.node.net.call_slots import CallSlots
 from raftmq.node.net.request_admission import Arrivals, Budget, read
 from raftmq.v1 import types_pb2
 
@@ -51,10 +51,6 @@ UNKNOWN_METHOD = "unknown"
 """Calls of unknown methods are counted under this name, so that bad names cannot create unbounded metric labels."""
 NAME_SHOWN = 100
 """Maximum number of characters of a method name that an error message repeats."""
-RETRY_AFTER_MS = 1_000
-"""How long a client should wait after it was rejected because of too many calls."""
-FEW_CALLS_DIVISOR = 32
-"""A user has few calls if they are less than the limit divided by this."""
 
 Behaviour = Callable[[Any, Context], Awaitable[Any]]
 Parse = Callable[[bytes], Any]
@@ -80,8 +76,7 @@ class CallLimits:
     message_bytes: int
     """Maximum uncompressed size of a request or a stream message."""
     calls: int = 4_096
-    """Maximum number of concurrent calls, including streams and long polls. Users with few calls get up to half as many
-    on top, so that no user can lock the others out."""
+    """Maximum number of concurrent calls, including streams and long polls. See ``CallSlots``."""
     arrival_s: float = 30.0
     """How long the request of a unary call may take to arrive after its headers."""
     extra_bytes: Mapping[str, int] = field(default_factory=dict)
@@ -120,14 +115,14 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget)
         self._counts = counts
         self._limits = limits
-        self._in_flight = 0
-        self._by_user: dict[str, int] = {}
+        self._unidentified = 0
+        self.slots = CallSlots(limits.calls, budget)
         self._wrapped: dict[str, tuple[Handler, Handler]] = {}
 
     @property
     def in_flight(self) -> int:
-        """Calls that have begun and not ended."""
-        return self._in_flight
+        """Calls that have begun and not ended, except those that wait for a slot."""
+        return self._unidentified + self.slots.used
 
     async def intercept_service(
         self,
@@ -170,34 +165,27 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
     def _limited(self, method: str, behaviour: _AdmittedBehaviour) -> Behaviour:
         """Wrap a gRPC handler with the caller's admission, and with the limit on concurrent calls."""
-        limit, by_user = self._limits.calls, self._by_user
-
-        def overloaded() -> Overloaded:
-            return Overloaded(f"{limit} calls are already in flight on this node", retry_after_ms=RETRY_AFTER_MS)
+        slots = self.slots
 
         async def call(_requests: AsyncIterator[bytes], context: Context) -> Any:
-            if (others := self._in_flight) >= limit + limit // 2:
-                raise overloaded()
-            self._in_flight += 1
+            slots.check_total(self._unidentified)
+            self._unidentified += 1
             try:
                 caller = ANONYMOUS if self._admit is None else await self._admit(method, context)
-                own = by_user.get(caller.user, 0)
-                if others >= limit and own >= limit // FEW_CALLS_DIVISOR:
-                    raise overloaded()
-                by_user[caller.user] = own + 1
-                try:
-                    return await behaviour(caller, context)
-                finally:
-                    if left := by_user.pop(caller.user) - 1:
-                        by_user[caller.user] = left
             finally:
-                self._in_flight -= 1
+                self._unidentified -= 1
+            if not slots.take(caller.user):
+                await slots.wait(caller.user)
+            try:
+                return await behaviour(caller, context)
+            finally:
+                slots.release(caller.user)
 
         return call
 
     def _one_request(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
-        async def call(_caller: Admitted, context: Context) -> Any:
-            data = await self._arrivals.message(context)
+        async def call(caller: Admitted, context: Context) -> Any:
+            data = await self._arrivals.message(context, caller.user)
             if data is None:
                 raise InvalidArgument("the call ended without a request")
             return await behaviour(self._parsed(method, data, parse), context)
@@ -205,20 +193,20 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return call
 
     def _requests(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
-        async def messages(context: Context, *, is_trusted: bool) -> AsyncGenerator[Any, None]:
+        async def messages(caller: Admitted, context: Context) -> AsyncGenerator[Any, None]:
             """Yield the parsed requests. gRPC's own iterator would keep each message in memory until after the next
             arrives."""
-            data = await self._arrivals.message(context)
+            data = await self._arrivals.message(context, caller.user)
             while data is not None:
                 message = self._parsed(method, data, parse)
                 del data
                 yield message
                 del message
                 # The next message may take long. Only trusted callers are waited for without a timeout.
-                data = await (read(context) if is_trusted else self._arrivals.message(context))
+                data = await (read(context) if caller.is_trusted else self._arrivals.message(context, caller.user))
 
         async def call(caller: Admitted, context: Context) -> Any:
-            async with aclosing(messages(context, is_trusted=caller.is_trusted)) as requests:
+            async with aclosing(messages(caller, context)) as requests:
                 return await behaviour(requests, context)
 
         return call

@@ -7,7 +7,7 @@ reads no more requests at a time than would fit if all had the maximum size:
                                         └──> it is slow, and others wait: it counts at the maximum size and
                                              gives up its turn; if that does not fit, it is rejected
 
-Nearly all requests are small and arrive at once, so turns are short.
+Nearly all requests are small and arrive at once, so turns are short. Waiting users take them in rotation.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from grpc import aio
 
 from raftmq.errors import DeadlineExceeded, MemoryPressure, Outcome
+from raftmq.node.net.fair_semaphore import FairSemaphore
 
 if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
@@ -35,6 +36,7 @@ class Budget(Protocol):
     """The interface to the node's ``MemoryBudget`` that request admission needs."""
 
     limit: int
+    capacity: int
 
     @property
     def allowed(self) -> int: ...
@@ -55,16 +57,16 @@ class Arrivals:
         self._largest = largest
         self._within_s = within_s
         self._budget = budget
-        self._turns: asyncio.Semaphore | None = None
+        self._turns: FairSemaphore | None = None
         if budget is not None and budget.limit:
-            self._turns = asyncio.Semaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
+            self._turns = FairSemaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
 
-    async def message(self, context: Context) -> bytes | None:
+    async def message(self, context: Context, user: str = "") -> bytes | None:
         """Return the next message, or None if the client has closed its side. Raises DeadlineExceeded or
         MemoryPressure."""
         arrival, turn = asyncio.timeout(self._within_s), None
         if self._turns is not None and self._budget is not None:
-            await self._turns.acquire()
+            await self._turns.acquire(user)
             turn = _Turn(self._turns, self._budget, self._largest, arrival)
         try:
             async with arrival:
@@ -93,7 +95,7 @@ class _Turn:
     request has arrived or the permit is released.
     """
 
-    def __init__(self, turns: asyncio.Semaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
+    def __init__(self, turns: FairSemaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
         self.rejection: MemoryPressure | None = None
         self._turns = turns
         self._budget = budget
@@ -104,7 +106,7 @@ class _Turn:
 
     def _give_up(self) -> None:
         loop = asyncio.get_running_loop()
-        if not self._turns.locked():  # no other request is waiting
+        if not self._turns.waiting:
             self._timer = loop.call_later(GRACE_PERIOD_S, self._give_up)
             return
         try:

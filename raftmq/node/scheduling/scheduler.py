@@ -38,11 +38,6 @@ LONG_BUDGET_S = 3 * BUDGET_S
 """The budget grows to this when the rest of a pass takes long. Replication then has larger and fewer rounds."""
 NEW_SHARE = 1 / 8
 """The part of the budget that new work gets in any case, so that nothing can starve it."""
-ACCEPT_PASSES = 6
-ACCEPT_WAIT_S = 0.001
-"""gRPC needs this many passes to accept a call, and its thread needs this long to announce one."""
-ACCEPTING_MAX_S = 2 * LONG_BUDGET_S
-"""The longest time between two budgets in which only calls are accepted."""
 PASS_MAX_S = 0.1
 """A longer pass adds only this much to the waits. A process that was frozen has not been overloaded."""
 LOADED_SHARE, LOAD_WINDOW_S = 0.15, 0.5
@@ -114,7 +109,6 @@ class Scheduler:
         """A clock that runs while the scheduler is busy. It measures the waits."""
         self._queues: tuple[FairQueue[_Waiting], FairQueue[_Waiting]] = (FairQueue(), FairQueue())
         self._dispatched_s = self._ended_s = 0.0
-        self._empty_passes = 0
         self._budget_s = BUDGET_S
         self._spent_s = 0.0
         """The time that steps have taken since `_window_began_s`, which is on the event loop's clock."""
@@ -125,15 +119,6 @@ class Scheduler:
         """Make the tasks that a step creates on this event loop inherit its flow and class."""
         loop = asyncio.get_running_loop()
         loop.set_task_factory(partial(_create_task, loop.get_task_factory()))
-
-    def expect_more_calls(self) -> None:
-        """Leave the next passes empty, because gRPC has just accepted a call.
-
-        gRPC accepts one call at a time, in the order of arrival. Calls must be accepted faster than they are served, or
-        they would wait there and not in the fair queue.
-        """
-        if self.is_busy:
-            self._empty_passes = ACCEPT_PASSES
 
     @property
     def is_loaded(self) -> bool:
@@ -157,11 +142,6 @@ class Scheduler:
     def _dispatch(self) -> None:
         """Run waiting steps for one budget."""
         now_s = self.clock()
-        if self._empty_passes and now_s - self._ended_s < ACCEPTING_MAX_S:
-            delay_s = ACCEPT_WAIT_S if self._empty_passes == ACCEPT_PASSES else 0
-            self._empty_passes -= 1
-            asyncio.get_running_loop().call_later(delay_s, self._dispatch, context=self._context)
-            return
         self.age_s += min(now_s - self._dispatched_s, PASS_MAX_S)
         self._dispatched_s = now_s
         self._measure_load()

@@ -21,6 +21,7 @@ from raftmq.errors import InternalError, MessageTooLarge, NotEnoughReplicas, Out
 from raftmq.node.broker import CallCounts, ClientServer
 from raftmq.node.broker.security.quotas import CLIENT_ID_METADATA
 from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.net.grpc_acceptors import ACCEPTORS
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
@@ -137,6 +138,23 @@ async def test_client_at_the_concurrent_call_limit_does_not_lock_out_others(node
         node.host.stuck = False
         await call(request, metadata=[(CLIENT_ID_METADATA, "quiet")])
     await server.stop(0)
+
+
+async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(node: Node) -> None:
+    """They use private functions of gRPC, and do nothing if those have changed."""
+    server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
+    port, tasks = await server.start(), server._acceptors._tasks
+    idle = len(tasks)
+    node.host.stuck = True
+    entered = asyncio.Semaphore(0)
+    node.host.on_leader_asked = lambda group: entered.release()
+    async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        calls = [broker_pb2_grpc.BrokerStub(channel).Produce(produce()) for _ in range(ACCEPTORS)]
+        for _ in calls:
+            await entered.acquire()
+        assert len(tasks) - idle >= ACCEPTORS // 2
+        await server.stop(0)
+    await asyncio.wait(tasks)
 
 
 async def test_connection_limit_rejects_only_new_connections(node: Node) -> None:

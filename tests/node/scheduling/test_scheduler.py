@@ -11,7 +11,6 @@ from raftmq.errors import Overloaded
 from raftmq.node.broker.dispatch.overload import reject_if_overloaded
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
-    ACCEPTING_MAX_S,
     BUDGET_S,
     LOAD_WINDOW_S,
     LOADED_FOR_S,
@@ -220,18 +219,6 @@ async def test_scheduler_reports_saturation_only_under_a_sustained_backlog(node:
     await node.run_for(3)
     assert history.is_saturated(node.now_s)
     assert not history.is_saturated(node.now_s + 10)
-
-
-async def test_cpu_scheduler_postpones_queued_work_for_a_limited_time_while_new_calls_arrive(node):
-    node.keep_busy(node.flow("busy"), "busy")
-    await node.run_for(2 * BUDGET_S)
-    used, accepted = node.used["busy"], 0
-    while node.used["busy"] == used:
-        node.scheduler.expect_more_calls()
-        node.now_s += STEP_S
-        accepted += 1
-        await asyncio.sleep(0)
-    assert accepted >= ACCEPTING_MAX_S / STEP_S - 1
 
 
 @pytest.mark.parametrize(("share", "is_loaded"), [(LOADED_SHARE * 0.8, False), (LOADED_SHARE * 1.2, True)])

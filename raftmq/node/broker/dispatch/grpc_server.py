@@ -26,7 +26,17 @@ from raftmq.node.broker.dispatch.overload import reject_if_overloaded, work_clas
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
-from raftmq.node.net.interceptor import ANONYMOUS, Admitted, Behaviour, CallCounts, CallInterceptor, CallLimits, Context
+from raftmq.node.net.grpc_acceptors import Acceptors
+from raftmq.node.net.interceptor import (
+    ANONYMOUS,
+    Admitted,
+    Behaviour,
+    CallCounts,
+    CallInterceptor,
+    CallLimits,
+    Context,
+    Handler,
+)
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 
@@ -93,8 +103,8 @@ EXTRA_BYTES = {path: method.extra_bytes for path, method in rpc_methods.BY_PATH.
 _FLOODED = frozenset(
     method.path for method in (rpc_methods.PRODUCE, rpc_methods.FETCH, rpc_methods.RECEIVE, rpc_methods.SUBSCRIBE)
 )
-"""The methods that applications call thousands of times at once. Each one listed here makes every call a little more
-expensive."""
+"""The methods that applications call thousands of times at once. They get `Acceptors`, but each one listed here makes
+the calls of all other methods a little more expensive."""
 
 UNREAD_BYTES = 512 * 1024
 """Bytes that a client may send before its request is read, on a node with a memory limit."""
@@ -123,6 +133,10 @@ def server_options(
         # With port reuse, two processes could bind the same port, and each would get half of the connections.
         ("grpc.so_reuseport", 0),
         ("grpc.max_concurrent_streams", 1_024),
+        # gRPC cancels some calls of a method when this many wait to be accepted, and all at the hard limit. Its default
+        # is less than one connection may open.
+        ("grpc.server.max_pending_requests", CallLimits.calls),
+        ("grpc.server.max_pending_requests_hard_limit", BARE_FACTOR * CallLimits.calls),
         ("grpc.server_handshake_timeout_ms", 10_000),
         # A client in a long poll may ping every few seconds. Clients that ping faster are disconnected.
         ("grpc.keepalive_permit_without_calls", 1),
@@ -172,6 +186,8 @@ class ClientServer:
         self._limits = CallLimits(max_message_bytes, max_concurrent_calls, extra_bytes=EXTRA_BYTES)
         self._max_connections = max_connections
         self._budget = MemoryBudget(0) if budget is None else budget
+        self._interceptor = CallInterceptor(self.counts, self._limits, admit=self._admit, budget=self._budget)
+        self._acceptors = Acceptors(self._interceptor)
         self._reflection = reflection
         self._services = tuple(service.full_name for service in services())
         self._health = Health(self._services)
@@ -180,19 +196,20 @@ class ClientServer:
     async def start(self) -> int:
         """Start listening and return the port. Raises OSError if the address is in use or not local."""
         server = aio.server(
-            interceptors=(CallInterceptor(self.counts, self._limits, admit=self._admit, budget=self._budget),),
+            interceptors=(self._interceptor,),
             options=server_options(
                 self._limits.message_bytes, self._max_connections, has_memory_limit=self._budget.limit > 0
             ),
             maximum_concurrent_rpcs=BARE_FACTOR * self._limits.calls,
         )
-        self._add_handlers(server)
+        registered = self._add_handlers(server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         if self._reflection:
             names = (*self._services, HEALTH_SERVICE, grpc_reflection.SERVICE_NAME)
             grpc_reflection.enable_server_reflection(names, server)
         port = await self._listener.start(server)
         self._server = server
+        self._acceptors.start(server, registered)
         self._watch = supervised(self._dispatcher.watch_callers(), "callers-of-streams")
         return port
 
@@ -211,6 +228,7 @@ class ClientServer:
         self._health.end()
         self._listener.close()
         if server is not None:
+            self._acceptors.close()
             self._dispatcher.end_streams()
             await server.stop(grace_s)
 
@@ -218,7 +236,6 @@ class ClientServer:
 
     async def _admit(self, name: str, context: Context) -> Admitted:
         """Identify the caller before any of the request is read."""
-        self._dispatcher.scheduler.expect_more_calls()
         entry = self._dispatcher.methods.get(name) or self._dispatcher.streams.get(name)
         if entry is None:
             return ANONYMOUS  # health and reflection
@@ -228,11 +245,12 @@ class ClientServer:
         _client.set(client)
         return Admitted(client.quota, self._dispatcher.trusts(entry.method, client.caller))
 
-    def _add_handlers(self, server: aio.Server) -> None:
+    def _add_handlers(self, server: aio.Server) -> dict[str, Handler]:
         """Add the handlers without serializers, so that a request stays bytes and can be forwarded unchanged.
 
         gRPC keeps the calls that it has not accepted yet in one queue for each registered method, and in one for all
-        others. The methods in `_FLOODED` are registered, so that a flood of them does not hold up other calls.
+        others. The methods in `_FLOODED` are registered, so that a flood of them does not hold up other calls. Their
+        handlers are returned.
         """
         handlers = {
             path: grpc.unary_unary_rpc_method_handler(self._behaviour(entry.method))
@@ -241,13 +259,14 @@ class ClientServer:
             path: grpc.stream_stream_rpc_method_handler(self._streaming(stream))
             for path, stream in self._dispatcher.streams.items()
         }
-        by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
+        by_service: dict[str, dict[str, Handler]] = {}
         for path, handler in handlers.items():
             _, service, name = path.split("/")
             by_service.setdefault(service, {})[name] = handler
             if path in _FLOODED:
                 cast(Any, server).add_registered_method_handlers(service, {name: handler})
         server.add_generic_rpc_handlers(tuple(starmap(grpc.method_handlers_generic_handler, by_service.items())))
+        return {path: handlers[path] for path in _FLOODED if path in handlers}
 
     def _behaviour(self, method: AnyMethod) -> Behaviour:
         dispatcher, budget, work_class = self._dispatcher, self._budget, work_class_of(method)
@@ -277,7 +296,7 @@ class ClientServer:
         """Serve a unary call that has got its first turn."""
         dispatcher, client = self._dispatcher, _client.get()
         if method.produces or method.fetches:
-            reject_if_overloaded()
+            reject_if_overloaded(self._interceptor.slots.may_reject)
         if (method.reads or method.fetches) and not method.free:
             await Reservation(self._budget, Purpose.RESPONSES).wait_for_room()
         remaining_s = context.time_remaining()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import AnyRpc
 from raftmq.errors import Overloaded
@@ -27,12 +29,12 @@ def work_class_of(method: AnyRpc) -> WorkClass:
     return WorkClass.RELEASING if method.free or method in _RELEASING else WorkClass.NEW
 
 
-def reject_if_overloaded() -> None:
+def reject_if_overloaded(may_reject: Callable[[], bool] = lambda: True) -> None:
     """Raise Overloaded if the current request has waited long for its first turn. Call this before it has any effect.
 
     Turns are fair, so only the clients that have asked for more than their share wait that long.
     """
-    if (waited_s := collect_wait_s()) >= OVERLOADED_S:
+    if (waited_s := collect_wait_s()) >= OVERLOADED_S and may_reject():
         raise Overloaded(
             f"this node is saturated, and this client has asked for more than its share: the request has waited for "
             f"{waited_s:.1f} s",

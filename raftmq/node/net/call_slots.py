@@ -1,0 +1,85 @@
+"""Limits the concurrent gRPC calls of a node, and the rate at which it rejects calls because it is overloaded.
+
+Rejecting a call costs almost as much as serving a small one, and lets its client send the next. So a node rejects only
+enough calls to tell clients to slow down. The other calls wait. That slows even a client that ignores retry delays,
+because HTTP/2 limits the calls in flight on each connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+
+from raftmq.errors import Overloaded
+from raftmq.node.net.fair_semaphore import FairSemaphore
+from raftmq.node.net.request_admission import Budget
+
+REJECTIONS_PER_S = 100
+RETRY_AFTER_MS = 1_000
+FEW_CALLS_DIVISOR = 32
+"""A user has few calls if they are less than the limit divided by this."""
+WAITING_FACTOR = 4
+"""This many times the limit may wait for a slot."""
+FREE_MEMORY_MIN = 1 / 4
+"""No call waits on a node with less than this share of its memory left. A waiting call takes about 16 kB and its unread
+request, whose size is unknown, so it is measured with the process and not reserved."""
+WAIT_MAX_S = 30.0
+
+
+class CallSlots:
+    """Gives out `limit` slots. Users with few calls get up to half as many on top, so that no user can lock the others
+    out.
+    """
+
+    def __init__(self, limit: int, budget: Budget | None = None) -> None:
+        self._limit = limit
+        self._budget = budget
+        self._slots = FairSemaphore(limit)
+        self._by_user: dict[str, int] = {}
+        self._rejections = 0
+        self._second_ends_s = -math.inf
+
+    @property
+    def used(self) -> int:
+        return self._limit - self._slots.free
+
+    def check_total(self, unidentified: int) -> None:
+        """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated."""
+        if unidentified - self._slots.free >= self._limit // 2:
+            raise self._overloaded()
+
+    def take(self, user: str) -> bool:
+        """Take a slot if that needs no wait, and return whether it was taken."""
+        own = self._by_user.get(user, 0)
+        if self._slots.free <= 0 and own >= self._limit // FEW_CALLS_DIVISOR:
+            return False
+        self._slots.free -= 1
+        self._by_user[user] = own + 1
+        return True
+
+    async def wait(self, user: str) -> None:
+        """Wait for a slot after ``take`` has failed. Raises Overloaded."""
+        has_memory = self._budget is None or self._budget.allowed >= self._budget.capacity * FREE_MEMORY_MIN
+        if not self.may_reject() and has_memory and self._slots.waiting < WAITING_FACTOR * self._limit:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WAIT_MAX_S):
+                    await self._slots.acquire(user)
+                self._by_user[user] = self._by_user.get(user, 0) + 1
+                return
+        raise self._overloaded()
+
+    def release(self, user: str) -> None:
+        if left := self._by_user.pop(user) - 1:
+            self._by_user[user] = left
+        self._slots.release()
+
+    def may_reject(self) -> bool:
+        """Count a rejection, and return whether it is within `REJECTIONS_PER_S`."""
+        if (now_s := asyncio.get_running_loop().time()) >= self._second_ends_s:
+            self._rejections, self._second_ends_s = 0, now_s + 1
+        self._rejections += 1
+        return self._rejections <= REJECTIONS_PER_S
+
+    def _overloaded(self) -> Overloaded:
+        return Overloaded(f"{self._limit} calls are already in flight on this node", retry_after_ms=RETRY_AFTER_MS)
