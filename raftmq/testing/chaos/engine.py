@@ -92,6 +92,8 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
         left = f"cleanup after the run failed: {described(error)}"
     finally:
         (folder / FAULTS_FILE).write_text("".join(json.dumps(entry) + "\n" for entry in fault_log))
+        sizes = {path.name: path.stat().st_size for path in folder.glob("*.jsonl")}
+        _write_json(folder / RUN_FILE, {"seed": settings.seed, "bytes": sizes})
     try:
         events = await asyncio.to_thread(load, folder / HISTORY_FILE)
         view.note(f"check {events.events:,} events")

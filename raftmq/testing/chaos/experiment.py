@@ -69,7 +69,7 @@ class ClusterPlan(Model):
     partitions: Annotated[int, Field(ge=1, le=64)] = 4
     """The number of partitions of the workload topic, and the default for new topics."""
     replicas: Annotated[int, Field(ge=1, le=7)] = 3
-    """The replication factor of the workload topic, and the default for new topics."""
+    """The replication factor of the workload topic, and the default for new topics. It is capped at ``nodes``."""
     min_in_sync: Annotated[int, Field(ge=1, le=7)] | None = None
     """The minimum number of in-sync replicas. The default is a majority."""
     retention_bytes: Annotated[int, Field(ge=0)] = 0
@@ -692,7 +692,7 @@ def load(path: Path) -> Experiment:
     except OSError as error:
         raise ExperimentError(str(path), [error.strerror or str(error)]) from error
     except UnicodeDecodeError as error:
-        raise ExperimentError(str(path), [f"the file is not valid text: {error}"]) from error
+        raise ExperimentError(str(path), [f"the file is not valid text: {error.reason}; save it as UTF-8"]) from error
     found = parse(text, source=str(path))
     if found.application is None:
         return found

@@ -14,7 +14,7 @@ from raftmq.testing.chaos import faults
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, schedule
 from raftmq.testing.chaos.fault_schema import FaultPlan, Targeted, Upgrade
 from raftmq.testing.chaos.fault_targets import RunContext
-from raftmq.testing.chaos.faults.base import Fault
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.storage_features import StorageFeatures
 from raftmq.testing.chaos.verdict import with_role_checked
@@ -23,7 +23,7 @@ from raftmq.testing.load.tasks import in_background, run_all
 
 
 def described(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"
+    return str(error) if isinstance(error, NotAsPlanned) else f"{type(error).__name__}: {error}"
 
 
 @dataclass

@@ -3,7 +3,7 @@
     client ──> entrance ──> Toxiproxy ──> exit ──> node
 
 The entrance sends the client's port ahead of its data. The exit takes it off again, and dials the node from that port
-of another loopback address. ``application.socket_owners`` needs the port to tell whose call a node is serving.
+of another loopback address. ``application.sessions`` needs the port to tell whose call a node is serving.
 """
 
 from __future__ import annotations

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
-from raftmq.testing.chaos.experiment import Experiment, KafkaClients, Minimum, Produce, planned_rate
+from raftmq.testing.chaos.experiment import (
+    BULK_TOPIC,
+    BURST_TOPIC,
+    TOPIC,
+    Experiment,
+    KafkaClients,
+    Minimum,
+    Produce,
+    planned_rate,
+)
+from raftmq.testing.chaos.fault_schema import Targeted
 from raftmq.testing.chaos.load_figures import WorkloadFigures
 
 LATE_S = 3.0
@@ -31,6 +42,7 @@ _NEEDED_WORKLOADS = {
 }
 """The workloads of which a property needs one, by its name or the first word of its name."""
 _NEEDED_SECTIONS = {"application-": "application"} | dict.fromkeys(("retention", "restore", "promotion"), "storage")
+_BOUNDS_OF_WRITES = "leader_s", "acknowledged_s", "latency_s", "unavailable_s_max", "unavailable_s_min"
 _NEEDED_BOUNDS = {"availability": ("unavailable_s_max", "unavailable_s_min"), "elections": ("elections_max",)}
 
 
@@ -41,7 +53,7 @@ def why_pointless(experiment: Experiment) -> list[str]:
         for name in experiment.properties
         if (needed := _missing_for(name, experiment))
     ]
-    return [*reasons, *_unreachable_minimums(experiment)]
+    return [*reasons, *_unreachable_minimums(experiment), *_unchecked_bounds(experiment), *_absent_targets(experiment)]
 
 
 def _missing_for(name: str, experiment: Experiment) -> str:
@@ -52,6 +64,8 @@ def _missing_for(name: str, experiment: Experiment) -> str:
     section = _NEEDED_SECTIONS.get(name) or _NEEDED_SECTIONS.get(family)
     if section and getattr(experiment, section) is None:
         return f"the section '{section}'"
+    if family == "application-" and experiment.application and name not in experiment.application.properties:
+        return f"'application.{name.removeprefix(family).replace('resumes', 'queues')}'"
     if (bounds := _NEEDED_BOUNDS.get(name)) and all(getattr(experiment.bounds, bound) is None for bound in bounds):
         return f"'bounds.{bounds[0]}'"
     return ""
@@ -69,6 +83,37 @@ def _unreachable_minimums(experiment: Experiment) -> Iterator[str]:
     has_writer = any(planned_rate(plan) or isinstance(plan, Produce) or plan.workload == "zombie" for plan in plans)
     if minimum.acknowledged and not has_writer:
         yield "no workload writes records; add the workload produce, or set 'minimum.acknowledged' to 0"
+
+
+def _unchecked_bounds(experiment: Experiment) -> Iterator[str]:
+    bounds = experiment.bounds
+    is_set = bounds.model_dump(exclude_defaults=True)
+    if not any(plan.workload in _WRITERS.split() for plan in experiment.workloads):
+        for name in filter(is_set.__contains__, _BOUNDS_OF_WRITES):
+            yield (
+                f"'bounds.{name}' is measured with the records of a workload such as produce; add one, or limit an "
+                "application's recovery with 'bounds.resume_s'"
+            )
+    if "resume_s" in is_set and "application-resumes" not in experiment.properties:
+        yield "'bounds.resume_s' needs an application with 'queues' or 'groups'"
+    if (bounds.unavailable_s_min or 0) > (bounds.unavailable_s_max or math.inf):
+        yield "'bounds.unavailable_s_min' must not be above 'bounds.unavailable_s_max'"
+
+
+def _absent_targets(experiment: Experiment) -> Iterator[str]:
+    """Name the roles that the built-in topics lack. Other topics, such as an application's, are made during the run."""
+    cluster = experiment.cluster
+    topics = {TOPIC: cluster.partitions} | experiment.separate_topics
+    for number, plan in enumerate(() if experiment.application else experiment.faults):
+        if not isinstance(plan, Targeted) or plan.role not in ("leader", "follower", "majority"):
+            continue
+        if (topic := plan.topic or TOPIC) not in topics:
+            if topic not in (BULK_TOPIC, BURST_TOPIC) and not topic.startswith(("__", f"{TOPIC}-")):
+                yield f"faults[{number}] targets the topic '{topic}', but the workloads use {', '.join(topics)}"
+        elif plan.partition >= topics[topic]:
+            yield f"faults[{number}] targets partition {plan.partition}, but the last one is {topics[topic] - 1}"
+        elif plan.role == "follower" and cluster.replicas == 1:
+            yield f"faults[{number}] targets a follower, but 'cluster.replicas' is 1"
 
 
 def missed_rates(workloads: Mapping[str, WorkloadFigures], minimum: Minimum) -> Iterator[str]:

@@ -152,7 +152,12 @@ def _is_strained(events: History) -> bool:
 
 
 def judge_folder(folder: Path) -> tuple[Verdict, History]:
-    """Check a finished run again from its folder. Raises OSError or ValueError if its files are unreadable."""
+    """Check a finished run again from its folder. Raises OSError or ValueError if its files are unreadable or
+    incomplete."""
+    if (folder / RUN_FILE).exists():
+        for name, size in json.loads((folder / RUN_FILE).read_text()).get("bytes", {}).items():
+            if (found := (folder / name).stat().st_size) < size:
+                raise ValueError(f"{name} is incomplete: it has {found:,} of the {size:,} bytes that the run wrote")
     experiment = Experiment.model_validate_json((folder / EXPERIMENT_FILE).read_text())
     faults = [json.loads(line) for line in (folder / FAULTS_FILE).read_text().splitlines()]
     events = jsonl_recorder.load(folder / HISTORY_FILE)

@@ -228,7 +228,11 @@ async def arena(
                 worker_processes=worker_processes,
                 application=cast(
                     Any,
-                    SimpleNamespace(instances={"worker": [worker_processes.workers[WORKER]]}, note_kill=lambda _: None),
+                    SimpleNamespace(
+                        instances={"worker": [worker_processes.workers[WORKER]]},
+                        note_kill=lambda _: None,
+                        seems_detached=lambda _: False,
+                    ),
                 ),
             ),
             done,

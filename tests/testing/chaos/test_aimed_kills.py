@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +19,7 @@ import yaml
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.testing.chaos import proxies
 from raftmq.testing.chaos.application.client_calls import Span
-from raftmq.testing.chaos.application.socket_owners import ClientSocket
+from raftmq.testing.chaos.application.sessions import ClientSocket
 from raftmq.testing.chaos.application.traced_node import Tracer
 from raftmq.testing.chaos.application.triggers import Trigger, TriggerFiles
 from raftmq.testing.chaos.experiment import Experiment, parse
@@ -33,7 +34,7 @@ needs_toxiproxy = pytest.mark.skipif(proxies.why_missing() is not None, reason=p
 
 @contextmanager
 def client_process(port: int) -> Iterator[tuple[int, int]]:
-    """Yield the id of a new process group that holds a connection to `port`, and the connection's source port."""
+    """Yield the id of a new session that holds a connection to `port`, and the connection's source port."""
     with socket.create_connection((HOST, port)) as connection:
         source_port = connection.getsockname()[1]
         process = subprocess.Popen(["sleep", "600"], pass_fds=[connection.fileno()], start_new_session=True)
@@ -71,7 +72,9 @@ def message_7(topic: str = "orders", group: str = "billing") -> list[Span]:
     return [Span(topic, 0, 7, 8, group=group)]
 
 
-async def test_chaos_kill_trigger_fires_once_and_only_for_its_event_topic_and_group(scene: Scene) -> None:
+async def test_chaos_trigger_stops_a_consumer_only_once_and_only_on_the_configured_event_topic_and_group(
+    scene: Scene,
+) -> None:
     trigger = Trigger("acknowledged", "orders", [scene.pid], group="billing")
     scene.files.arm(trigger)
     assert scene.first.observe(scene.worker, "delivered", message_7()) is None
@@ -107,8 +110,8 @@ def test_socket_owner_lookup_finds_the_client_process_only_if_both_ports_match()
         socket.create_server((HOST, 0)) as listener,
         client_process(port := listener.getsockname()[1]) as (pid, source),
     ):
-        assert ClientSocket(source, port).process_group() == pid != os.getpgrp()
-        assert ClientSocket(source, port + 1).process_group() == 0
+        assert ClientSocket(source, port).session() == pid != os.getsid(0)
+        assert ClientSocket(source, port + 1).session() == 0
 
 
 @needs_toxiproxy
@@ -169,7 +172,7 @@ def beside_a_bystander(protocol: str, *faults: dict[str, object]) -> Experiment:
 @pytest.mark.integration
 @pytest.mark.parametrize("is_proxied", [False, pytest.param(True, marks=needs_toxiproxy)])
 @pytest.mark.parametrize("protocol", SOURCES)
-async def test_chaos_kills_a_consumer_on_receive_or_around_an_ack_only_for_its_own_messages(
+async def test_chaos_kill_on_receive_or_ack_hits_the_targeted_consumer_and_not_a_bystander(
     tmp_path: Path, protocol: str, is_proxied: bool
 ) -> None:
     kills = [{"process": "worker", "when": moment} for moment in ("acknowledging", "acknowledged", "received")]
@@ -191,3 +194,19 @@ async def test_chaos_kill_trigger_that_names_no_process_kills_each_consumer_in_t
     plan = beside_a_bystander("grpc", {"when": "acknowledging", "at": 2.9})
     _, verdict, _ = await short_runs.run(plan, tmp_path)
     assert [fault["evidence"]["call"]["process"] for fault in verdict.faults] == ["worker.1", "bystander.1"]
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+async def test_chaos_run_is_invalid_if_the_killed_command_has_detached_its_worker(tmp_path: Path) -> None:
+    document = beside_a_bystander("grpc", {"process": "worker"}).model_dump(mode="json")
+    worker = document["application"]["processes"][1]
+    worker["command"] = ["sh", "-c", f'setsid "$@" & echo $! >> {tmp_path}/pids; wait', "sh", *worker["command"]]
+    try:
+        _, verdict, _ = await short_runs.run(Experiment.model_validate(document), tmp_path)
+    finally:
+        for pid in (tmp_path / "pids").read_text().split():
+            with suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
+    assert verdict.level is Level.INVALID
+    assert "a process outside the application" in verdict.reasons[0]

@@ -206,10 +206,15 @@ def is_alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.parametrize(
+    "script",
+    ["sleep 600 & echo ${WORD} $!; wait", "timeout 600 sh -c 'sleep 600 & echo ${WORD} $!; wait'; true"],
+    ids=["child", "child in another process group"],
+)
 async def test_chaos_app_pause_and_kill_reach_child_processes_and_the_app_can_be_restarted(
-    environment: Environment,
+    environment: Environment, script: str
 ) -> None:
-    worker = ApplicationProcess("worker.1", ["sh", "-c", "sleep 600 & echo ${WORD} $!; wait"], environment)
+    worker = ApplicationProcess("worker.1", ["sh", "-c", script], environment)
     worker.start()
     printed = asyncio.create_task(worker.printed("ready"))
     supervising = asyncio.create_task(worker.supervise(restart=False))

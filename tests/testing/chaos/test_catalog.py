@@ -21,7 +21,7 @@ def test_chaos_readme_lists_every_shipped_experiment_under_its_category() -> Non
     assert {kind: sorted(re.findall(r"`(.+?)`", names)) for kind, names in rows} == expected
 
 
-def test_the_readme_starts_with_the_five_experiments_to_run_first() -> None:
+def test_chaos_readme_shows_run_commands_for_exactly_the_five_starter_experiments() -> None:
     assert re.findall(r"(?m)^raftmq chaos run ([\w-]+)", README.read_text()) == list(catalog.FIRST)
     assert set(catalog.FIRST) <= set(experiment.available())
 

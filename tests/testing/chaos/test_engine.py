@@ -76,6 +76,13 @@ async def test_aborted_chaos_run_is_invalid_and_still_gets_a_report(broken: None
     assert again == verdict
 
 
+async def test_checking_a_saved_chaos_run_with_a_truncated_history_fails(broken: None, tmp_path: Path) -> None:
+    await run(tmp_path / "run")
+    (tmp_path / "run/history.jsonl").write_text("")
+    with pytest.raises(ValueError, match=r"history\.jsonl is incomplete"):
+        judge_folder(tmp_path / "run")
+
+
 async def test_interrupted_chaos_run_is_judged_invalid(
     broken: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -130,7 +137,9 @@ def test_aborted_chaos_run_exits_with_5_and_leaves_a_report(broken: None, tmp_pa
 
 
 @pytest.mark.parametrize(("one_at_a_time", "order"), [(True, "kill start wait"), (False, "kill kill start")])
-async def test_faults_overlap_unless_one_at_a_time_is_set(tmp_path: Path, one_at_a_time: bool, order: str) -> None:
+async def test_chaos_faults_run_concurrently_unless_the_experiment_sets_one_at_a_time(
+    tmp_path: Path, one_at_a_time: bool, order: str
+) -> None:
     plan = parse(
         f"name: x\nshows: y\none_at_a_time: {one_at_a_time}\nfaults: [{{fault: kill, at: 0, lasts: 0}}]", source="x"
     )
@@ -143,7 +152,7 @@ async def test_faults_overlap_unless_one_at_a_time_is_set(tmp_path: Path, one_at
 
 
 @pytest.mark.parametrize(("outcomes", "runs"), [([True] * 9, 3), ([True, False] + [True] * 9, 2)])
-async def test_repeating_chaos_fault_stops_at_its_required_count_or_when_it_fails_to_fire(
+async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_its_first_miss(
     tmp_path: Path, outcomes: list[bool], runs: int
 ) -> None:
     repeat = "{end: 9, lasts: [1, 1], pause: [0, 0.001], hits: 3}"

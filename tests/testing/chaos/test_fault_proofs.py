@@ -183,7 +183,7 @@ async def test_chaos_cpu_starvation_is_not_counted_as_injected_on_a_dead_node(tm
         assert not fault.proof.fired
 
 
-async def test_second_crash_point_on_the_same_node_is_rejected(tmp_path: Path) -> None:
+async def test_chaos_crash_fault_is_rejected_if_another_crash_is_already_armed_on_that_node(tmp_path: Path) -> None:
     async with fake_arena.arena(tmp_path) as (arena, _):
         cells = arena.frames[fake_arena.N1]
         cells[Order.WRITE], cells[Order.DIE_BEFORE_SYNC] = Write.SNAPSHOT_INSTALL, 1
@@ -198,7 +198,7 @@ async def test_second_crash_point_on_the_same_node_is_rejected(tmp_path: Path) -
     ("starts", "outlived"),
     [({0: 6, 1: 0, 3: 9}, True), ({0: 6, 1: 9, 3: 8}, False), ({0: 6, 1: 9}, False), ({}, False)],
 )
-def test_chaos_counts_a_node_as_behind_retention_only_if_every_log_start_passed_its_log_end(
+def test_chaos_check_deems_a_node_behind_retention_only_if_all_partitions_were_trimmed_past_its_log(
     starts: dict[int, int], outlived: bool
 ) -> None:
     assert cluster._is_outlived({0: 5, 3: 8}, starts) is outlived

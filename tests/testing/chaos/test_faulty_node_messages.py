@@ -282,7 +282,7 @@ async def lost(cells: Frames, count: int) -> None:
 
 
 @pytest.mark.parametrize("order", [Order.DROP_FROM, Order.HOLD_FROM])
-async def test_peer_fault_injector_drops_identify_and_snapshot_rpcs_from_a_blocked_peer(
+async def test_fault_injector_drops_node_identity_and_snapshot_requests_from_a_blocked_peer(
     listener: Listener, cells: Frames, order: Order
 ) -> None:
     cells.mark(order, [2], True)
@@ -317,7 +317,7 @@ async def test_link_cut_stalls_a_snapshot_transfer_midway(listener: Listener, ce
         await end(second)
 
 
-async def test_peer_fault_injector_passes_identify_and_snapshot_rpcs_through_when_no_fault_is_set(
+async def test_fault_injector_passes_node_identity_and_snapshot_requests_through_when_no_fault_is_set(
     listener: Listener, cells: Frames
 ) -> None:
     listener.more.set()

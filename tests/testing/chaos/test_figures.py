@@ -60,7 +60,7 @@ def test_chaos_report_gives_each_nodes_first_and_last_thread_file_and_memory_usa
     assert verdict.resources(events) == {"1": [[20, 50, 85], [24, 50, 200]]}
 
 
-def test_chaos_host_stall_time_sums_event_loop_lag_and_cpu_wait_within_an_interval() -> None:
+def test_chaos_report_computes_test_machine_stall_time_as_event_loop_lag_plus_cpu_wait() -> None:
     events = of(history(machine(2 * SECOND, lag=300_000, waited=100_000), machine(9 * SECOND, lag=0, waited=500_000)))
     assert events.stalled_s(0, 10 * SECOND) == 0.8
     assert events.stalled_s(0, 5 * SECOND) == 0.3

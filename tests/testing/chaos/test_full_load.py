@@ -52,7 +52,7 @@ def test_chaos_produce_workload_rejects_a_topic_name_reserved_by_the_engine() ->
         producing("topic: burst")
 
 
-def test_chaos_load_at_3x_max_triples_the_measured_rate_and_the_in_flight_window() -> None:
+def test_chaos_load_at_3x_max_throughput_triples_the_send_rate_and_the_in_flight_request_limit() -> None:
     pace = MeasuredRate(3)
     window = pace.window(10)
     assert (pace.offered, pace.expected) == (math.inf, 0)
@@ -90,7 +90,7 @@ async def test_chaos_throughput_measurement_is_retried_if_far_below_the_previous
     assert await WorkloadRunner(load).measure() == 500
 
 
-def test_chaos_history_index_of_sent_values_stays_small_when_the_values_are_far_apart() -> None:
+def test_chaos_history_lookup_table_stays_small_when_the_produced_values_are_sparse_integers() -> None:
     events = of(history(client("a"), send(1, 7 * FAR + 2, 3, t=1, until=2)))
     assert [events.sent_row(value) for value in (7 * FAR + 2, 3, 7 * FAR + 3, FAR + 2, -1)] == [0, 1, -1, -1, -1]
     assert sum(map(len, events.row_of.values())) == 7

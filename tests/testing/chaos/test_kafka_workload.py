@@ -8,7 +8,7 @@ from raftmq.testing.chaos.workloads.kafka import _ProducerLoop
 
 
 @pytest.mark.parametrize(("reported", "recorded"), [(None, -1), (0, 0), (7, 7)])
-def test_chaos_kafka_producer_records_an_ack_without_an_offset_as_minus_1_not_0(reported, recorded):
+def test_chaos_history_stores_offset_minus_1_for_a_kafka_produce_acked_without_an_offset(reported, recorded):
     settled = []
     recorder = SimpleNamespace(settle=lambda *_, offset: settled.append(offset))
     producer = SimpleNamespace(load=SimpleNamespace(recorder=recorder))

@@ -69,7 +69,7 @@ async def test_chaos_failure_timeline_omits_commits_and_kills_of_another_consume
     assert life.steps == [(1, "delivered to worker.1"), (5, "worker.1 killed"), (5, "never acknowledged")]
 
 
-def test_chaos_failure_report_picks_a_delivered_but_uncommitted_record_as_the_first_to_trace() -> None:
+def test_chaos_failure_report_ranks_a_delivered_but_uncommitted_record_as_the_top_suspect() -> None:
     events = [
         MessageEvent(1, "delivered", "orders", 0, 0, 3),
         MessageEvent(2, "committed", "orders", 0, 1, 2, fired="acknowledged"),

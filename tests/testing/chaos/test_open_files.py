@@ -10,7 +10,7 @@ from subprocess import PIPE
 from raftmq.testing.chaos import cluster_monitor
 
 
-def test_file_descriptor_leak_monitor_counts_open_sst_files_only_once_deleted(tmp_path: Path) -> None:
+def test_file_descriptor_leak_monitor_ignores_open_rocksdb_data_files_unless_they_are_deleted(tmp_path: Path) -> None:
     paths = [tmp_path / name for name in ("000001.sst", "000002.blob", "000003.log")]
     with ExitStack() as stack:
         descriptors = [stack.enter_context(path.open("w")).fileno() for path in paths]

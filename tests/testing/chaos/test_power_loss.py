@@ -83,7 +83,9 @@ def test_power_loss_keeps_synced_overwrites(cells: Shim, table: Synced, data: Pa
     assert (data / "marker").read_text() == "XYcd"
 
 
-def test_simulated_power_loss_counts_an_unsynced_overwrite_that_it_cannot_revert(cells: Shim, data: Path) -> None:
+def test_power_loss_simulator_counts_unsynced_overwrites_whose_old_bytes_it_could_not_save(
+    cells: Shim, data: Path
+) -> None:
     run_with(
         cells,
         opened(data / "a", "os.O_WRONLY | os.O_CREAT") + "os.pwrite(f, b'abcd', 0); os.fsync(f); os.pwrite(f, b'X', 0)",
@@ -135,7 +137,7 @@ threads = [threading.Thread(target=work, args=(name,)) for name in 'abcd']
     assert table.take_back(data) == {data / name: 1 for name in "abcd"}
 
 
-def test_simulated_power_loss_reverts_an_unsynced_update_of_the_wal_sync_position_file(
+def test_simulated_power_loss_reverts_an_unsynced_update_of_the_wal_sync_checkpoint_file(
     cells: Shim, table: Synced, data: Path
 ) -> None:
     code = (

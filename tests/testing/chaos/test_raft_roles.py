@@ -107,7 +107,9 @@ def verdict(proof: RoleProof) -> Verdict:
     ("target", "meant"),
     [("leader", (2,)), ("controller", (3,)), ("coordinator", (1,)), ("all", (1, 2, 3, 4)), (1, (1,))],
 )
-def test_fault_target_resolves_to_the_nodes_with_that_role(nodes: Nodes, target: Any, meant: tuple[int, ...]) -> None:
+def test_chaos_fault_aimed_at_a_raft_role_selects_the_nodes_that_have_that_role(
+    nodes: Nodes, target: Any, meant: tuple[int, ...]
+) -> None:
     assert nodes.choose(target) == meant
 
 
@@ -129,7 +131,7 @@ def test_fault_is_not_injected_if_no_node_has_the_target_role(nodes: Nodes, role
         nodes.choose(role)
 
 
-def test_role_tracker_drops_a_leader_whose_process_ended(nodes: Nodes) -> None:
+def test_chaos_run_no_longer_treats_a_node_as_leader_once_its_process_exits_or_restarts(nodes: Nodes) -> None:
     for pid in (None, 999):  # the node is down, and then its next process has not logged anything yet
         nodes.pids[2] = pid
         assert nodes.arena.roles.now("records/0").leader is None
@@ -219,7 +221,9 @@ async def test_chaos_run_is_invalid_if_the_leader_changes_while_a_network_fault_
         ("churn", "topics"),
     ],
 )
-def test_chaos_run_adds_the_history_checks_that_belong_to_each_configured_workload(workload: str, brought: str) -> None:
+def test_chaos_run_is_invalid_if_a_configured_workload_left_no_operations_for_its_checks(
+    workload: str, brought: str
+) -> None:
     plan = parse(TEXT + f"cluster: {{partitions: 1}}\nworkloads: [{{workload: {workload}}}]", source="x")
     found = judge(plan, of(history(*good())), [FIRED])
     assert found.level is Level.INVALID

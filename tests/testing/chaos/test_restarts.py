@@ -124,7 +124,7 @@ async def upgraded(tmp_path: Path, launcher: Launcher, **plan: Any) -> UpgradeFa
         return fault
 
 
-async def test_a_downgrade_starts_only_the_named_nodes_with_the_previous_release(tmp_path: Path) -> None:
+async def test_chaos_downgrade_fault_starts_only_the_named_nodes_with_the_previous_release(tmp_path: Path) -> None:
     previous = tmp_path / "it's $old"
     previous.write_text('#!/bin/sh\necho previous "$@"\n')
     previous.chmod(0o755)

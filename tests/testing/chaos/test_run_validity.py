@@ -63,7 +63,7 @@ def test_chaos_run_is_invalid_if_most_sends_fail() -> None:
     assert says(only_reason(verdict(rates(100, 100, 100, unsuccessful=201))), "records-failed-or-unknown", name=NAME)
 
 
-def test_chaos_run_is_invalid_if_the_producers_cpu_limited_the_measured_max_throughput() -> None:
+def test_chaos_run_is_invalid_if_the_load_generator_was_cpu_bound_while_measuring_max_throughput() -> None:
     found = verdict(capacity(100, 1, cpu_share=0.97), rates(100, 100, 100))
     assert says(only_reason(found), "capacity-is-not-that-of-nodes", name=NAME)
 
@@ -103,6 +103,7 @@ def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:
 
 
 KILL = "name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n"
+APPLICATION = "application: {processes: [{name: worker, command: 'true'}], queues: [{amqp: orders}]}\n"
 
 
 @pytest.mark.parametrize(
@@ -114,9 +115,14 @@ KILL = "name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n"
         ("also: [elections]", "elections_max"),
         ("workloads: [{workload: produce}]\nchecks: [no-lost-write]", "minimum.polled"),
         ("workloads: [{workload: consume}]\nchecks: [epoch-order]", "minimum.acknowledged"),
+        (APPLICATION + "also: [application-check]", "'application.check'"),
+        (APPLICATION + "bounds: {leader_s: 1}", "'bounds.leader_s'"),
+        (APPLICATION + "bounds: {unavailable_s_max: 1}", "'bounds.unavailable_s_max'"),
+        ("bounds: {resume_s: 1}", "'bounds.resume_s'"),
+        ("bounds: {unavailable_s_min: 8, unavailable_s_max: 2}", "'bounds.unavailable_s_min'"),
     ],
 )
-async def test_chaos_experiment_missing_a_workload_or_bound_for_its_checks_is_invalid_up_front(
+async def test_chaos_experiment_is_invalid_before_it_runs_if_a_check_lacks_its_workload_or_threshold(
     tmp_path: Path, text: str, missing: str
 ) -> None:
     settings = engine.Settings(tmp_path / "run", 1, sys.executable, LocalCluster)
@@ -125,5 +131,15 @@ async def test_chaos_experiment_missing_a_workload_or_bound_for_its_checks_is_in
     assert not (settings.folder / HISTORY_FILE).exists()
 
 
-def test_every_shipped_chaos_experiment_has_the_workloads_and_bounds_its_checks_need() -> None:
+@pytest.mark.parametrize(
+    ("target", "named"),
+    [("topic: recrods", "'recrods'"), ("partition: 4", "partition 4"), ("target: follower", "replicas")],
+)
+def test_chaos_fault_whose_target_cannot_exist_is_reported_before_the_run(target: str, named: str) -> None:
+    text = f"name: x\nshows: y\ncluster: {{replicas: 1}}\nfaults: [{{fault: kill, at: 1, {target}}}]"
+    (reason,) = why_pointless(parse(text, source="x"))
+    assert named in reason
+
+
+def test_every_bundled_chaos_experiment_defines_the_workloads_and_thresholds_that_its_checks_need() -> None:
     assert [name for name, path in experiment.available().items() if why_pointless(experiment.load(path))] == []

@@ -64,7 +64,7 @@ def test_chaos_run_is_invalid_if_a_fault_had_no_measurable_effect() -> None:
     ("fired", "repeat_of", "level"),
     [(3, 0, Level.PASS), (2, 0, Level.INVALID), (3, 1, Level.INVALID), (3, None, Level.INVALID)],
 )
-def test_chaos_run_stays_valid_if_the_required_share_of_a_repeating_faults_injections_took_effect(
+def test_chaos_run_stays_valid_if_enough_repetitions_of_a_fault_took_effect(
     fired: int, repeat_of: int | None, level: Level
 ) -> None:
     plan = parse(TEXT, source="x")

@@ -1,7 +1,7 @@
 """Runs the commands of an application, and records their output and exits in the history.
 
-Each command runs in a new session. Signals go to that session's process group, so they reach the command's children
-and no other process.
+Each command runs in a new session. Signals go to that session, so they reach the command's children and no other
+process.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from string import Template
 
+from raftmq.testing.chaos.application.sessions import signal_session
 from raftmq.testing.chaos.log_tail import LogTail
 from raftmq.testing.history.jsonl_recorder import Recorder
 
@@ -148,8 +149,7 @@ class ApplicationProcess:
 
     def _signal(self, number: signal.Signals) -> None:
         if (pid := self.pid) is not None:
-            with suppress(ProcessLookupError):
-                os.killpg(pid, number)
+            signal_session(pid, number)
 
     def _record_output(self, *, to_end: bool = False) -> None:
         for line in self._output.new_lines(to_end=to_end):
@@ -165,6 +165,6 @@ class ApplicationProcess:
 
 
 def _has_exited(pid: int) -> bool:
-    """Return whether a child process has exited. It is not reaped, so that its process group id cannot be reused before
-    its own children are killed."""
+    """Return whether a child process has exited. It is not reaped, so that its session id cannot be reused before its
+    own children are killed."""
     return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None

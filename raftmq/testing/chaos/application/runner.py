@@ -90,6 +90,13 @@ class Application:
         active = {command_of(names[event.pid]) for event in self.triggers.events() if anyone.matches(event)}
         return [plan.name for plan in self._plan.processes if plan.role == "consumer" and plan.name in active]
 
+    def seems_detached(self, process: ApplicationProcess) -> bool:
+        """Return whether a consumer command has received nothing while a client outside all commands has. Its work
+        then probably runs in a container or a daemon, which signals do not reach."""
+        names = self.names
+        callers = {command_of(names[event.pid]) if event.pid in names else None for event in self.triggers.events()}
+        return process in self.consumers and None in callers and command_of(process.name) not in callers
+
     @property
     def wait_limit_s(self) -> float:
         """How long to wait for progress: the timeout, plus the time for which a killed consumer may still block it."""

@@ -1,8 +1,13 @@
-"""Finds the process group that owns the client's end of a local TCP connection, from ``/proc``."""
+"""Finds a command's processes and connections in ``/proc``.
+
+Each command runs in a session of its own, whose id is the command's process id. A process group would not do, because
+wrappers such as ``timeout`` start new ones.
+"""
 
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,17 +25,17 @@ class ClientSocket:
     dialed_port: int
     _link: str = ""
     _descriptor: Path | None = None
-    _process_group: int = 0
+    _session: int = 0
 
-    def process_group(self) -> int:
-        """Return the process group of the socket's owner, or 0 if it is unknown.
+    def session(self) -> int:
+        """Return the session of the socket's owner, or 0 if it is unknown.
 
         A closed socket keeps its last owner until another socket takes its port.
         """
         if not self._is_still_held() and (inode := _inode(self.source_port, self.dialed_port)):
             self._link = f"socket:[{inode}]"
-            self._descriptor, self._process_group = next(_holders(self._link), (None, 0))
-        return self._process_group
+            self._descriptor, self._session = next(_holders(self._link), (None, 0))
+        return self._session
 
     def _is_still_held(self) -> bool:
         with suppress(OSError):
@@ -51,10 +56,26 @@ def _inode(source_port: int, dialed_port: int) -> int:
 
 
 def _holders(link: str) -> Iterator[tuple[Path, int]]:
-    """Yield each descriptor of a socket with its process group. The newest processes are the likeliest owners."""
-    for pid in sorted((int(path.name) for path in Path("/proc").glob("[0-9]*")), reverse=True):
+    """Yield each descriptor of a socket with its session. The newest processes are the likeliest owners."""
+    for pid in sorted(_pids(), reverse=True):
         with suppress(OSError):  # the process has ended, or belongs to another user
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with suppress(FileNotFoundError):
                     if str(descriptor.readlink()) == link:
-                        yield descriptor, os.getpgid(pid)
+                        yield descriptor, os.getsid(pid)
+
+
+def signal_session(session: int, number: signal.Signals) -> None:
+    """Send a signal to every process group of a session."""
+    groups = {session}
+    for pid in _pids():
+        with suppress(ProcessLookupError):
+            if os.getsid(pid) == session:
+                groups.add(os.getpgid(pid))
+    for group in groups:
+        with suppress(ProcessLookupError):
+            os.killpg(group, number)
+
+
+def _pids() -> list[int]:
+    return [int(path.name) for path in Path("/proc").glob("[0-9]*")]

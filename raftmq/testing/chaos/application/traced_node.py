@@ -15,7 +15,6 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import suppress
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -31,7 +30,7 @@ from raftmq.protocols.amqp.queue_interface import Queue, Settlement
 from raftmq.protocols.amqp.queued_message import Message
 from raftmq.protocols.kafka.fetches import _Fetch as KafkaFetch
 from raftmq.testing.chaos.application.client_calls import Span, acknowledged_by, amqp_spans, delivered_by
-from raftmq.testing.chaos.application.socket_owners import ClientSocket
+from raftmq.testing.chaos.application.sessions import ClientSocket, signal_session
 from raftmq.testing.chaos.application.triggers import (
     DIRECTORY_VARIABLE,
     IGNORED_VARIABLE,
@@ -65,7 +64,7 @@ class Tracer:
         spans = [span for span in spans if span.topic != self._ignored_topic]
         if not spans:
             return None
-        now_ns, pid = time.monotonic_ns(), self._socket(client).process_group()
+        now_ns, pid = time.monotonic_ns(), self._socket(client).session()
         events = [MessageEvent(now_ns, kind, *span, pid, client.label) for span in spans]
         trigger = self._claim(events) if may_fire else None
         if trigger is not None:
@@ -113,8 +112,7 @@ class Tracer:
 def _stop(trigger: Trigger) -> None:
     """Stop the processes. A kill would close their connections, which could cancel the acknowledgement in flight."""
     for pid in trigger.pids:
-        with suppress(ProcessLookupError):
-            os.killpg(pid, signal.SIGSTOP)
+        signal_session(pid, signal.SIGSTOP)
 
 
 def trace_deliveries(tracer: Tracer) -> None:

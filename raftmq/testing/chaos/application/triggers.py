@@ -46,7 +46,7 @@ class MessageEvent(NamedTuple):
     group: str = ""
     """The queue group or consumer group. It is empty for a plain fetch, which names none."""
     pid: int = 0
-    """The process group that owns the client's socket, or 0 if it is unknown."""
+    """The session that owns the client's socket, or 0 if it is unknown."""
     connection: str = ""
     """The client's protocol and address."""
     fired: Moment | None = None
@@ -55,7 +55,7 @@ class MessageEvent(NamedTuple):
 
 @dataclass(frozen=True)
 class Trigger:
-    """An order to stop the process groups `pids`, `delay_s` after one of them has reached `moment`.
+    """An order to stop the sessions `pids`, `delay_s` after one of them has reached `moment`.
 
     A `topic` or `group` of None stands for any.
     """

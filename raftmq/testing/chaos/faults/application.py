@@ -69,7 +69,15 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
         running.sort(key=lambda process: process is not self._triggered)
         await self._hit(running[: self.plan.count])
 
+    def _check_reachable(self, processes: list[ApplicationProcess]) -> None:
+        if process := next(filter(self._application.seems_detached, processes), None):
+            raise NotAsPlanned(
+                f"{process.name} has received no messages, but a process outside the application has; signals do not "
+                "reach a worker that runs in a container, as a daemon or with setsid"
+            )
+
     async def _hit(self, processes: list[ApplicationProcess]) -> None:
+        self._check_reachable(processes)
         if self.plan.manner == "kill":
             self._application.note_kill(processes)
         await self._strike(processes)
@@ -151,6 +159,7 @@ class KillAtMomentFault(StrikeApplicationFault):
 
     async def inject(self) -> None:
         if (call := self._call) is None:
+            self._check_reachable(self._running)
             what = "received" if self.plan.when == "received" else "acknowledged"
             raise NotAsPlanned(f"{self.subject} {what} no messages in time")
         caller = self._application.names[call.pid]
@@ -161,6 +170,7 @@ class KillAtMomentFault(StrikeApplicationFault):
             "pid": call.pid,
             "connection": call.connection,
             "event": call.kind,
+            "moment": self.plan.when,
             "group": call.group,
             "partition": f"{call.topic}/{call.partition}",
             "offset": call.end - 1,

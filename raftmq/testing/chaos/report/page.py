@@ -74,7 +74,7 @@ def _numbers(verdict: Verdict) -> str:
         }
         shown += [(label, f"{figures[name]:,}") for name, label in names.items()]
     shown += [(f"finished in {name}", f"{counts['done']:,}") for name, counts in figures.get("application", {}).items()]
-    shown.append(("faults took effect", f"{figures['faults_fired']:,}"))
+    shown.append(("faults that took effect", f"{figures['faults_fired']:,}"))
     cells = "".join(f"<div><b>{value}</b><span>{escape(label)}</span></div>" for label, value in shown)
     return f'<div class="numbers">{cells}</div><p class="soft">{escape(" ".join(sentences(figures)))}</p>'
 

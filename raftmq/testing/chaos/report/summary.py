@@ -50,7 +50,7 @@ def sentences(figures: dict[str, Any]) -> list[str]:
         )
     said += _rates(figures.get("rates", {}))
     if (outage := figures.get("unavailable_in_faults_s")) is not None:
-        said.append(f"During the faults, the longest wait for an acknowledgement was {outage:g} s.")
+        said.append(f"During the faults, no partition went over {outage:g} s without an acknowledgement.")
     if elections := figures.get("elections"):
         counts = elections.values()
         most = f", at most {max(counts)} in one partition" if any(counts) else ""
@@ -89,6 +89,7 @@ def _rates(rates: dict[str, dict[str, Any]]) -> list[str]:
             said.append(
                 f"The nodes could carry {capacities} records/s of {name}. {load}, they "
                 f"acknowledged {rate['reached']:,.0f} records/s, and {rate['without_faults']:,.0f} between faults."
+                + (" The producers skipped the records for which they had no room." if rate["multiple"] > 1 else "")
             )
     if fixed := [rate for rate in rates.values() if "capacities" not in rate]:
         planned, reached = (sum(rate[key] for rate in fixed) for key in ("planned", "reached"))
