@@ -423,17 +423,12 @@ class Node:
     async def _maintain_disk(self, store: DiskStore, node_core: NodeCore, driver: Driver) -> None:
         """Start the checkpoints, the watch on free space, and the release of an idle node's memory."""
         limits, database, tails = self._config.cluster.limits, store.database, node_core.replicas.maintenance.tails
-        loop = asyncio.get_running_loop()
-
-        def fail(error: BaseException) -> None:
-            loop.call_soon_threadsafe(driver.fail, error)
-
         checkpointer = self._observed.checkpointer = Checkpointer(
             store,
             limits.checkpoint_bytes,
             cluster_version=lambda: node_core.controller.image.cluster_version,
             spare_bytes=lambda: free_bytes(database.directory) - space.floor,
-            failed=fail,
+            failed=self._fail_from_thread(),
         )
         space: SpaceWatch = SpaceWatch(
             lambda: measure(self._config.data_directory, database.pending_bytes),
@@ -456,8 +451,7 @@ class Node:
 
     def _keep_parity(self, files: ParityFiles) -> None:
         """Start the parity's thread. It runs before the node has joined, because RocksDB compacts after an open."""
-        loop, bytes_per_s = asyncio.get_running_loop(), self._config.cluster.limits.verify_bytes_per_s
-        keeper = ParityKeeper(files, bytes_per_s, lambda error: loop.call_soon_threadsafe(self._fail, error))
+        keeper = ParityKeeper(files, self._config.cluster.limits.verify_bytes_per_s, self._fail_from_thread())
         self._observed.parity = files
         keeper.start()
         self._closers.push_async_callback(asyncio.to_thread, keeper.stop)
@@ -484,6 +478,10 @@ class Node:
             self._failed(error)
         else:
             self._driver.fail(error)  # which also stops all further writes and messages
+
+    def _fail_from_thread(self) -> Callable[[BaseException], object]:
+        loop = asyncio.get_running_loop()
+        return lambda error: loop.call_soon_threadsafe(self._fail, error)
 
     def _upkeep_ended(self, upkeep: asyncio.Task[None]) -> None:
         """Stop the node if one of its background tasks has ended unexpectedly. Otherwise it would keep serving clients

@@ -69,7 +69,7 @@ class Checkpointer:
         *,
         cluster_version: Callable[[], int],
         spare_bytes: Callable[[], int],
-        failed: Callable[[BaseException], None],
+        failed: Callable[[BaseException], object],
     ) -> None:
         self._store, self._database, self._pending = store, store.database, store.pending
         self._cluster_version, self._spare_bytes, self._failed = cluster_version, spare_bytes, failed

@@ -162,9 +162,9 @@ class QueueWorkers:
                 if left := unfinished(group, now_wall + ahead_ms):
                     return f"{where}: {len(left)} messages are not done, including offsets {left[:10]}"
                 # A record that was given up has nothing to copy, so its dead letter stays in the queue.
-                given_up = self._cluster.checker.histories.of(partition.group).given_up
-                unrouted = group.parked.unrouted(0, 10 + sum(map(len, given_up)))
-                waiting = [offset for offset in unrouted if not any(offset in lost for lost in given_up)]
+                history = self._cluster.checker.histories.of(partition.group)
+                unrouted = group.parked.unrouted(0, 10 + sum(map(len, history.given_up)))
+                waiting = [offset for offset in unrouted if not history.is_given_up(offset)]
                 if plan.settings.has_dead_letters and waiting:
                     return f"{where}: dead letters {waiting} are not copied"
         return ""

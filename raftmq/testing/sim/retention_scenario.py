@@ -89,6 +89,9 @@ class History:
         self.given_up: list[range] = []
         """The offsets that an operator has asked to give up."""
 
+    def is_given_up(self, offset: int) -> bool:
+        return any(offset in lost for lost in self.given_up)
+
     def note(self, commit: LogIndex, entry: Callable[[LogIndex], LogEntry]) -> None:
         """Record the entries up to `commit`. `entry` fetches those that are not recorded yet."""
         for index in range(len(self.chains), commit + 1):

@@ -65,6 +65,6 @@ def test_snapshot_install_survives_a_crash_at_any_step(node: int, every: int, fi
 def test_simulated_replica_move_keeps_all_invariants_if_crashed_or_cancelled_at_any_step(
     happens: Happens, node: int, every: int, first: int
 ) -> None:
-    results = list(moves(happens, node, every=every, first=first))
+    results = [result for seed in (0, 1) for result in moves(happens, node, seed, every, first)]
     assert len(results) >= -(-120 // every)
     assert [(point, result.error) for point, result in results if not result.passed] == []

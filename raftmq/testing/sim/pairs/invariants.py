@@ -201,7 +201,7 @@ class Checks:
 
     def _was_given_up(self, message: Message) -> bool:
         history = self._context.cluster.checker.histories.of(self._live.topic.partitions[message.partition].group)
-        return any(message.offset in lost for lost in history.given_up)
+        return history.is_given_up(message.offset)
 
     def _timing(self) -> None:
         """P7: No message is delivered before its scheduled time, or while a per-message lease on it is active.

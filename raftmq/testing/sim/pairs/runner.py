@@ -224,11 +224,11 @@ class PairRun:
 
     async def _given_up(self, client: Client, group: str, partition: int) -> int:
         """Return the number of a queue's dead letters whose records the operator has given up. They stay parked."""
-        given_up = self._cluster.checker.histories.of(self._partitions()[partition].group).given_up
-        if not given_up:
+        history = self._cluster.checker.histories.of(self._partitions()[partition].group)
+        if not history.given_up:
             return 0
         parked, _ = await client.queues.peek(TOPIC, group, partition)
-        return sum(any(message.offset in lost for lost in given_up) for message in parked)
+        return sum(history.is_given_up(message.offset) for message in parked)
 
     async def _backlog(self, client: Client) -> str:
         """Describe the backlog that is left in a queue or consumer group, or a transaction that is still open."""
