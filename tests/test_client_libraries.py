@@ -43,7 +43,7 @@ def test_grpc_guide_quotes_the_tested_examples() -> None:
         assert textwrap.indent(snippet, "\t") in source
 
 
-def test_grpc_guide_lists_each_reason_once_with_the_retriable_ones_first() -> None:
+def test_grpc_guide_lists_each_error_reason_once_with_the_retriable_ones_first() -> None:
     table = GUIDE.partition("| What to do | Reasons |\n|---|---|\n")[2].partition("\n\n")[0]
     rows = [re.findall(r"`(\w+)`", row) for row in table.splitlines()]
     assert sorted(reason for row in rows for reason in row) == client_stubs.reasons()

@@ -345,7 +345,7 @@ def test_config_warns_if_the_user_name_prefixes_of_token_issuers_overlap(
     assert paths == [f"permissions.tokens[{position}].prefix" for position in positions]
 
 
-def test_config_counts_as_secured_only_with_client_certificates_or_with_permissions() -> None:
+def test_tls_config_counts_as_secured_only_if_it_requires_client_certificates_or_enables_acls() -> None:
     for text, is_closed in (
         ("", False),
         ("tls:", True),

@@ -83,7 +83,7 @@ def test_helm_pod_user_ids_can_be_left_to_the_platform() -> None:
 
 
 @needs_helm
-def test_helm_reuse_values_from_the_first_chart_renders_the_same_pods(tmp_path: Path) -> None:
+def test_helm_upgrade_that_reuses_the_oldest_chart_versions_values_renders_the_same_statefulset(tmp_path: Path) -> None:
     """``helm upgrade --reuse-values`` renders the new templates with the old chart's defaults."""
     chart = shutil.copytree(CHART, tmp_path / "raftmq")
     values = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -120,7 +120,7 @@ def test_helm_escapes_kubernetes_variable_references_in_values(source: str) -> N
 
 
 @needs_helm
-def test_helm_restore_container_gets_only_config_variables_from_extra_env() -> None:
+def test_helm_passes_only_raftmq_config_variables_from_extra_env_to_the_restore_init_container() -> None:
     names = ("RAFTMQ_CFG_CLUSTER", "AWS_ACCESS_KEY_ID", "RELEASE")
     extra = [f"extraEnv[{index}].name={name},extraEnv[{index}].value=extra" for index, name in enumerate(names)]
     pod = rendered("StatefulSet", "restore.url=s3://b", "bucket.existingSecret=b", *extra)["spec"]["template"]["spec"]

@@ -30,14 +30,16 @@ def test_every_error_text_in_the_expected_messages_snapshot_exists_in_the_source
     ],
     ids=["reworded", "variables renamed", "moved", "moved and renamed", "another message added"],
 )
-def test_updating_the_error_text_snapshot_keeps_the_key_of_a_reworded_or_moved_message(tmp_path, source, place, text):
+def test_regenerating_the_expected_error_messages_file_keeps_the_id_of_a_reworded_or_moved_message(
+    tmp_path, source, place, text
+):
     (tmp_path / "raftmq").mkdir()
     (tmp_path / "raftmq/example.py").write_text(source)
     assert updated({PLACE: {"beyond": TEXT}}, tmp_path) == {place: {"beyond": text}}
     assert missing({PLACE: {"beyond": TEXT}}, tmp_path) == ([] if text == TEXT else ["beyond"])
 
 
-def test_error_text_test_helper_matches_a_message_only_with_the_given_placeholder_values(monkeypatch):
+def test_error_message_matcher_for_tests_accepts_a_text_only_if_its_placeholder_values_match(monkeypatch):
     monkeypatch.setitem(messages._TEXTS, "beyond", TEXT)
     found = [messages.says("offset 13 is beyond 9", "beyond", offset=offset) for offset in (13, 3, 9)]
     assert found == [True, False, False]

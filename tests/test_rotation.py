@@ -38,7 +38,7 @@ def collected(*options: str) -> list[str]:
     return [line for line in lines if "::" in line]
 
 
-def test_pytest_turn_option_collects_only_the_tests_of_that_ci_shard() -> None:
+def test_pytest_ci_shard_option_collects_only_the_tests_of_that_shard() -> None:
     everything = collected()
     share = [test for test in everything if is_in_share(test, 0)]
     assert 0 < len(share) < len(everything)

@@ -151,7 +151,7 @@ async def test_node_reports_a_port_in_use_in_one_line(single: LocalCluster, key:
         (AssertionError("a bug"), EXIT_STORAGE_FAILED),
     ],
 )
-def test_storage_error_exit_code_allows_a_restart_only_for_a_full_disk_or_repaired_damage(
+def test_storage_failure_exits_with_the_retry_code_only_for_a_full_disk_or_repaired_corruption(
     error: Exception, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wait_for_exit: list[int] = []
@@ -314,7 +314,9 @@ async def test_wiped_node_waits_for_repair_while_the_others_keep_serving(three: 
         assert load.errors == []
 
 
-async def test_node_that_lost_its_wal_sync_position_file_catches_up_before_it_votes(three: LocalCluster) -> None:
+async def test_node_that_lost_its_wal_sync_checkpoint_file_warns_of_data_loss_once_and_catches_up(
+    three: LocalCluster,
+) -> None:
     async with Workload(three) as load:
         await load.more()
         await three.stop(NodeId(3))
@@ -338,7 +340,7 @@ async def test_node_that_lost_its_wal_sync_position_file_catches_up_before_it_vo
         await load.check()
 
 
-async def test_node_that_lost_its_wal_sync_position_file_can_lead_a_new_single_replica_partition(
+async def test_node_that_lost_its_wal_sync_checkpoint_file_can_lead_a_new_single_replica_partition(
     three: LocalCluster,
 ) -> None:
     """A lost sync checkpoint makes the existing replicas suspect, but none that is created later."""

@@ -14,7 +14,7 @@ def test_files_listed_in_the_extended_suite_exist() -> None:
     assert sorted(path for path in LISTED if not path.is_file()) == [], "correct tests/extended.txt"
 
 
-def test_every_package_keeps_a_file_in_the_quick_suite() -> None:
+def test_every_package_has_at_least_one_test_file_in_the_quick_test_suite() -> None:
     emptied = {path.parent for path in LISTED if is_for_a_package(path.parent)}
     assert emptied - {path.parent for path in TESTS.rglob("test_*.py") if path not in LISTED} == set()
 
@@ -33,14 +33,14 @@ def collected(suite: str, file: Path) -> set[str]:
     return {line.partition("[")[0].rpartition("::")[2] for line in lines if "::" in line}
 
 
-def test_quick_suite_collects_only_the_listed_exceptions_from_a_file_in_the_extended_suite() -> None:
+def test_quick_test_suite_runs_only_the_allowlisted_tests_of_a_file_assigned_to_the_slow_suite() -> None:
     file, _ = min(KEPT)
     kept = {name for path, name in KEPT if path == file}
     assert collected("quick", file) == kept
     assert collected("extended", file).isdisjoint(kept)
 
 
-def test_quick_suite_keeps_each_packages_fastest_file_and_the_cheapest_tests() -> None:
+def test_quick_test_suite_takes_each_packages_fastest_file_then_the_fastest_tests_that_fit() -> None:
     seconds = {"cli/many": [0.5] * 6, "cli/few": [2.0], "cli/short": [1.0], "node/slow": [5.0], "fuzz/slow": [5.0]}
     durations = {TESTS / name: {"test": times} for name, times in seconds.items()}
     assert choose(durations, 10, set(), ()) == ({TESTS / "cli/few", TESTS / "fuzz/slow"}, set())

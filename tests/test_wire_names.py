@@ -29,7 +29,7 @@ def strings_that_begin_with_the_package() -> set[str]:
     return {ast.literal_eval(found).removeprefix("raftmq.") for source in sources for found in quoted.findall(source)}
 
 
-def test_released_peer_method_certificate_and_logger_names_are_unchanged():
+def test_peer_rpc_names_certificate_domain_and_logger_names_are_unchanged_from_earlier_releases():
     found = strings_that_begin_with_the_package()
     methods = {f"{service}/{method}" for service, names in PEER_METHODS.items() for method in names.split()}
     assert {name for name in found if "/" in name} == methods

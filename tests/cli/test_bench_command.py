@@ -24,7 +24,7 @@ CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "t
 """Of the checks of queues, those that hold on however slow a machine."""
 
 
-async def test_machine_baseline_benchmark_reports_positive_figures_and_p50_p99_max_in_ascending_order(
+async def test_bench_floor_command_reports_positive_hardware_baselines_with_ordered_latency_percentiles(
     raftmq_command: Command,
 ) -> None:
     ended = await raftmq_command("bench", "floor", "--seconds", "0.1", "--json")

@@ -80,7 +80,7 @@ def test_csv_delimiter_is_detected_despite_other_delimiters_in_fields(text: str,
         assert table(text, key) == [dict(zip(names, values, strict=True))]
 
 
-def test_csv_key_column_is_reported_missing_if_it_is_only_the_part_of_a_header_before_a_comma() -> None:
+def test_csv_key_column_city_is_reported_missing_if_the_header_is_city_comma_state() -> None:
     with pytest.raises(RowError, match=message("no-column-among", key="City", names="'City, State', Population")):
         table("City, State\tPopulation\nAustin, TX\t961855\n", "City")
 
@@ -203,7 +203,7 @@ def test_spreadsheet_csv_round_trips_in_any_delimiter_encoding_and_quoting(
 @seed(1)
 @settings(max_examples=500)
 @given(st.text('ab,;"\n\t ', max_size=30))
-def test_csv_dialect_detection_gives_the_same_rows_as_exact_parsing_or_warns_or_fails(text: str) -> None:
+def test_csv_dialect_detection_never_changes_the_rows_of_plain_csv_without_a_warning_or_an_error(text: str) -> None:
     """Apart from spaces and empty rows, valid plain CSV gives the same rows, a notice or an error."""
     try:
         before = table(text, None, exact=True)

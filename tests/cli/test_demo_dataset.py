@@ -71,7 +71,7 @@ def test_demo_record_preserves_json_with_deep_nesting_surrogates_or_big_numbers(
 
 
 @pytest.mark.parametrize("value", [None, b"", b"text", b'{"row":1,"x":2}'])
-def test_demo_row_number_parser_returns_minus_1_for_a_value_in_another_format(value: bytes | None) -> None:
+def test_demo_row_number_is_minus_1_for_a_record_value_that_the_demo_did_not_produce(value: bytes | None) -> None:
     assert dataset.row_of(value) == -1
 
 

@@ -44,7 +44,7 @@ def test_demo_delivery_verification_passes_if_every_sent_record_is_read_back_unc
     assert failed(read=list(reversed(READ))) == {}, "the order in which partitions were read does not matter"
 
 
-def test_demo_detects_an_unacknowledged_row() -> None:
+def test_demo_delivery_verification_fails_if_an_input_row_was_never_acknowledged() -> None:
     assert failed(rows=5) == {"all acknowledged": "1: row 4"}
     assert failed([])["all acknowledged"] == "4: row 0, row 1, row 2, ..."
 
@@ -91,7 +91,7 @@ def test_demo_detects_a_diverged_or_empty_replica(change: dict[str, str | int]) 
     assert "0: node 1" in failed(replicas=[EQUAL[0]._replace(**change), *EQUAL[1:]])["replicas equal"]  # type: ignore[arg-type]
 
 
-def test_demo_detects_a_replica_that_does_not_respond() -> None:
+def test_demo_delivery_verification_fails_if_a_node_does_not_report_its_replica() -> None:
     assert failed(replicas=EQUAL[:-1]) == {"replicas equal": "1: node 3 does not report 1"}
 
 

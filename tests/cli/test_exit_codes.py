@@ -64,7 +64,7 @@ def test_error_message_says_whether_the_request_may_have_succeeded() -> None:
     assert exit_codes.explain(applied).message == "DEADLINE_EXCEEDED: late (it has happened)"
 
 
-def test_deadline_error_gets_the_hint_of_the_last_retried_error() -> None:
+def test_cli_hint_for_a_timeout_is_the_hint_for_the_last_error_before_the_timeout() -> None:
     late = DeadlineExceeded("late", metadata={"last_reason": QueueFull.reason})
     assert (
         exit_codes.explain(late).hint

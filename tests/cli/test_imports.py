@@ -69,7 +69,7 @@ async def test_node_imports_its_http_modules_only_on_the_first_request(
         assert b"MissingAction" in await ask(sqs, get("/"))
 
 
-def test_serve_command_fast_path_parses_only_valid_node_and_config_options_and_declines_others(
+def test_lightweight_serve_argument_parser_handles_only_valid_node_and_config_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -90,7 +90,7 @@ def test_byte_order_marks_of_concatenated_files_are_all_stripped() -> None:
         assert lines(one.encode(encoding) * 2)[0] == ["Köln".encode(), b"x"] * 2
 
 
-def test_line_reader_strips_cr_from_piped_input_only_with_a_bom_or_explicit_encoding() -> None:
+def test_piped_cli_input_keeps_carriage_returns_unless_it_has_a_bom_or_an_explicit_encoding() -> None:
     for reading, mark, expected in (
         (PLAIN, b"", b"x\r"), (PLAIN, b"\xef\xbb\xbf", b"x"), (ReadOptions("utf-8"), b"", b"x"), (EXACT, b"", b"x\r"),
     ):  # fmt: skip

@@ -51,7 +51,7 @@ def cells(ended: CommandResult) -> list[list[str]]:
 
 
 @pytest.mark.integration
-async def test_cli_points_to_the_right_command_if_a_share_group_or_amqp_stream_gets_the_wrong_one(
+async def test_cli_suggests_queue_list_for_a_share_group_and_consume_for_an_amqp_stream(
     command: Command, nodes: LocalCluster
 ) -> None:
     async with raftmq.connect(nodes.bootstrap) as client:

@@ -27,7 +27,7 @@ class Message:
 
 
 @pytest.mark.parametrize("status", [0, 130])
-async def test_cancelled_queue_pipe_command_awaits_its_subprocess_and_acks_only_if_it_exits_with_0(
+async def test_cancelled_cli_queue_worker_waits_for_its_handler_subprocess_and_acks_only_on_exit_code_0(
     tmp_path: Path, status: int
 ) -> None:
     """If the same Ctrl-C has ended the command, the message is released without counting a failure."""

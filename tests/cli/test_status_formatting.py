@@ -87,7 +87,7 @@ def test_cluster_status_is_degraded_and_quotes_the_reason_that_an_unready_node_r
     assert str(status_formatting.health(said)) == "degraded: node 3: cluster: this node is refused: upgrade it"
 
 
-def test_cluster_status_says_a_restarted_node_that_gives_no_unready_reason_was_not_admitted() -> None:
+def test_cluster_status_explains_an_unready_restarted_node_as_not_yet_admitted_to_the_cluster() -> None:
     process = ServerDescription(3, "0.1.0", 6, boot_count=1, max_message_bytes=1, max_batch_bytes=1)
     assert status_formatting.unready(node(3), process) == ()
     (why,) = status_formatting.unready(node(3), replace(process, boot_count=2))
@@ -184,7 +184,7 @@ def test_status_reports_two_dead_voters_of_three_as_a_lost_quorum() -> None:
 @pytest.mark.parametrize(
     ("last_indexes", "is_lost"), [({1: 9, 2: 0}, True), ({1: 9, 2: 9, 3: 0}, False), ({1: 0, 2: 0, 3: 0}, False)]
 )
-def test_cluster_status_reports_no_quorum_only_if_too_many_voters_have_empty_raft_logs(
+def test_cluster_status_reports_lost_quorum_if_one_of_three_voters_is_down_and_another_lost_its_log(
     last_indexes: dict[int, int], is_lost: bool
 ) -> None:
     held = {node: (replace(replica(0), topic="", group_id=0, last_index=last),) for node, last in last_indexes.items()}
@@ -192,7 +192,7 @@ def test_cluster_status_reports_no_quorum_only_if_too_many_voters_have_empty_raf
     assert status_formatting.health(seen).reasons[0].startswith("no quorum: nodes 2, 3") is is_lost
 
 
-def test_cluster_status_does_not_blame_the_network_for_a_running_node_not_yet_added() -> None:
+def test_cluster_status_reports_a_running_node_that_has_not_joined_yet_without_a_network_warning() -> None:
     seen = replace(surveyed(1, 2, 3, cut=[(1, 3)]), cluster=replace(CLUSTER, nodes=CLUSTER.nodes[:2]), unready={3: ()})
     reasons = status_formatting.health(seen).reasons
     assert any(reason.startswith("node 3 is running") for reason in reasons)

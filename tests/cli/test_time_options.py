@@ -35,7 +35,7 @@ def test_duration_is_formatted_in_option_syntax(milliseconds: int, told: str) ->
         ("120", ""),
     ],
 )
-def test_time_option_of_only_digits_gets_a_suggestion_in_iso_8601_format(digits: str, told: str) -> None:
+def test_cli_suggests_the_iso_8601_form_of_a_time_option_given_as_bare_digits(digits: str, told: str) -> None:
     assert meant_by(digits) == told
 
 

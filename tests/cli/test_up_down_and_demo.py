@@ -117,7 +117,7 @@ CANNOT_FAIL_FOR_WANT_OF_TIME = {
 them."""
 
 
-async def test_flash_sale_demo_counts_each_record_as_accepted_rejected_or_unknown_and_loses_none(
+async def test_overload_demo_accounts_for_every_record_as_accepted_rejected_or_of_unknown_outcome(
     raftmq_command: Command, cluster_file: Path, tmp_path: Path
 ) -> None:
     ended = await raftmq_command("demo", "flash-sale", "--seconds", "2", "--json")

@@ -95,7 +95,7 @@ async def test_ack_and_publish_is_retried_after_a_lost_response() -> None:
     assert (told.receipt.base_offset, told.receipt.attempts) == (7, 2)
 
 
-async def test_ack_and_publish_after_lease_expiry_is_not_applied() -> None:
+async def test_atomic_ack_and_publish_after_lease_expiry_raises_lease_expired_with_outcome_not_applied() -> None:
     with pytest.raises(LeaseExpired) as caught:
         await publish(NoLeader("nobody leads"), LeaseExpired("over"))
     assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -117,7 +117,7 @@ async def test_ack_and_publish_rejected_on_retry_has_an_unknown_outcome() -> Non
     ],
     ids=["published", "done before", "lease over", "refused"],
 )
-async def test_ack_and_publish_frees_prefetch_slots_only_for_acked_or_lease_expired_messages(
+async def test_atomic_ack_and_publish_frees_prefetch_slots_only_if_it_succeeds_or_the_lease_expired(
     answer: Any, free: int
 ) -> None:
     holder = Holder(answer)
@@ -211,7 +211,9 @@ class Broker:
 
 
 @pytest.mark.parametrize("text", ["half of a character: \ud83d", "誤り" * 500], ids=["half a character", "long"])
-async def test_handler_error_with_long_or_invalid_text_retries_the_message_with_bounded_text(text: str) -> None:
+async def test_queue_handler_exception_with_long_or_invalid_text_nacks_with_a_size_limited_error_text(
+    text: str,
+) -> None:
     """JSON may contain lone surrogates. Reporting one must not block the worker or the next message."""
     broker = Broker()
     with pytest.raises(ValueError, match=text[:9]):
@@ -247,7 +249,7 @@ async def test_ack_rejected_by_the_broker_does_not_fail_other_acks() -> None:
     assert sorted(token for ack in broker.asked for token in ack.tokens) == [b"0", b"2", b"4"]
 
 
-async def test_remaining_lease_excludes_the_response_latency() -> None:
+async def test_queue_worker_subtracts_the_response_latency_from_a_messages_remaining_lease_time() -> None:
     """The lease is counted from when the request was sent, plus the time that it waited at the broker."""
     answer = leased(7, 30_000)
     answer.waited.FromMilliseconds(20)

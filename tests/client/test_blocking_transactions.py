@@ -105,7 +105,7 @@ async def test_blocking_transaction_processes_each_record_once_despite_aborts(cl
 
 
 @pytest.mark.usefixtures("records")
-async def test_blocking_transaction_aborts_if_a_record_was_fetched_but_not_returned_to_the_application(
+async def test_sync_client_transaction_aborts_if_a_consumed_record_never_reached_the_application(
     cluster: Cluster,
 ) -> None:
     """A signal may interrupt the application just as it receives a record."""

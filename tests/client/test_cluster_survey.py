@@ -45,7 +45,7 @@ def view(
     )  # fmt: skip
 
 
-def test_cluster_status_merged_from_all_nodes_lists_a_broken_link_both_ways_and_keeps_leaders() -> None:
+def test_cluster_status_lists_a_broken_link_in_both_directions_and_still_shows_the_leaders() -> None:
     survey = Survey({1: view(1, None, 0, cut=[2], leader=None), 2: view(2, 2, cut=[1]), 3: view(3, 2)}, {})
     assert survey.lost == ((1, 2), (2, 1))
     assert (survey.cluster.controller, survey.cluster.controller_epoch) == (2, 4)
@@ -55,7 +55,7 @@ def test_cluster_status_merged_from_all_nodes_lists_a_broken_link_both_ways_and_
     assert [node.software_version for node in survey.cluster.nodes] == ["0.1", "0.2", "0.3"]
 
 
-def test_cluster_status_merged_from_all_nodes_shows_no_leader_if_it_died_or_stepped_down() -> None:
+def test_cluster_status_shows_no_leader_if_it_died_or_stepped_down_despite_one_nodes_stale_view() -> None:
     """Two of three nodes died and the last one stepped down, but a fourth node does not know that yet."""
     left, believer = view(1, None, 0, cut=[2, 3], leader=None), view(4, 1, 7, cut=[2, 3], leader=2, index=3)
     survey = Survey({1: left, 4: believer}, {2: "", 3: ""})
@@ -64,7 +64,7 @@ def test_cluster_status_merged_from_all_nodes_shows_no_leader_if_it_died_or_step
     assert survey.lost == (), "nothing is cut between nodes that run"
 
 
-def test_cluster_status_merged_from_all_nodes_shows_a_controller_only_the_client_cannot_reach() -> None:
+def test_cluster_status_shows_the_controller_if_other_nodes_reach_it_but_the_client_cannot() -> None:
     survey = Survey({1: view(1, 2), 3: view(3, 2)}, {2: "no answer"})
     assert survey.cluster.controller == 2
     assert survey.heard == {2}
@@ -77,7 +77,9 @@ def test_cluster_status_merged_from_all_nodes_uses_the_newest_metadata_if_there_
     assert len(joined({1: old, 4: empty}).nodes) == 3
 
 
-async def test_describing_all_nodes_lists_a_node_that_no_other_node_reaches_as_unresponsive(cluster: Cluster) -> None:
+async def test_cluster_status_lists_a_requested_node_as_unresponsive_if_no_other_node_can_reach_it(
+    cluster: Cluster,
+) -> None:
     older = cluster.call(rpc_methods.DESCRIBE_CLUSTER)
     older.ClearField("view")
     cluster.script("DescribeCluster", None, None, Fault(answer=older))

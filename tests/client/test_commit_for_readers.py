@@ -24,14 +24,14 @@ def group(epoch: int, *readers: str) -> groups_pb2.DescribeConsumerGroupResponse
     return answer
 
 
-async def test_offset_commit_by_a_non_member_is_resent_on_behalf_of_each_partitions_current_owner() -> None:
+async def test_external_offset_commit_to_an_active_group_is_resent_with_each_partition_owners_member_id() -> None:
     calls = ScriptedCalls(GroupNotEmpty("it has members"), group(7, "a", "b"), DONE)
     assert await commit_for_readers(calls, dict.fromkeys(ORDERS, 5), "", 60_000) == {}
     asked = [(call.member_id, call.member_epoch, call.offsets[0].partition) for call in calls.asked[2:]]
     assert asked == [("a", 7, 0), ("b", 7, 1)]
 
 
-async def test_offset_commit_on_behalf_of_a_partitions_owner_is_retried_as_the_new_owner_on_rebalance(
+async def test_external_offset_commit_to_an_active_group_retries_with_the_new_owners_id_after_a_rebalance(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(commits, "MOVING_S", 0)

@@ -42,7 +42,7 @@ async def commit(*answers: Any, timeout_ms: int = 60_000) -> dict[Any, RaftmqErr
     return await Commits(ScriptedCalls(*answers), cast(Membership, member()), timeout_ms).commit({KEY: 7})
 
 
-async def test_commit_rejected_on_the_first_attempt_is_not_applied() -> None:
+async def test_offset_commit_rejected_by_the_coordinator_fails_with_outcome_not_applied() -> None:
     with pytest.raises(UnknownMember) as caught:
         await commit(NoLeader("nobody leads"), UnknownMember("its session expired"))
     assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -96,7 +96,7 @@ async def test_commit_is_sent_only_if_its_offset_or_metadata_is_new() -> None:
     assert sent(calls) == [[(0, 7, "of both"), (1, 3, "of both")], [(1, 3, "of one")], [(0, 8, "")]]
 
 
-async def test_offset_commit_below_the_committed_offset_is_ignored_by_default_and_raises_on_request() -> None:
+async def test_offset_commit_below_the_committed_offset_is_skipped_by_default_but_can_be_made_to_raise() -> None:
     further = PreconditionFailed("offset 9 is committed", metadata={"committed_offset": "9"})
     offsets = [groups_pb2.CommittedOffset(topic="orders", partition=0, offset=9)]
     calls = ScriptedCalls(further, groups_pb2.FetchOffsetsResponse(offsets=offsets), further)

@@ -169,7 +169,7 @@ async def test_consumer_long_poll_returns_a_newly_appended_record(cluster: Clust
         assert (await waiting).offset == 0
 
 
-async def test_only_one_idle_consumer_per_node_uses_a_shorter_long_poll_timeout_than_the_others(
+async def test_one_of_a_clients_idle_consumers_on_a_node_long_polls_for_4_seconds_and_the_rest_for_30(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (partition,) = cluster.create("t")

@@ -94,7 +94,7 @@ async def test_on_assigned_is_not_called_if_the_group_session_timed_out_during_o
         assert (await anext(member)).offset == 0
 
 
-async def test_group_consumer_keeps_its_partitions_if_the_coordinator_rejects_a_different_member_id() -> None:
+async def test_group_consumer_keeps_its_partitions_after_a_rejection_meant_for_another_member_id() -> None:
     coordinator, told = Coordinator(), PartitionListener()
     async with consumer(coordinator, told) as member:
         await anext(member)

@@ -68,7 +68,7 @@ def test_group_consumer_rejects_an_unknown_option_with_a_hint(name: str, value: 
     assert caught.value.field == name
 
 
-def test_group_consumer_accepts_options_meant_for_groupless_consumers_if_they_are_none() -> None:
+def test_group_consumer_accepts_standalone_consumer_options_that_are_set_to_none() -> None:
     """Applications pass the same options to consumers with and without a group."""
     nothing: Any = {"partitions": None, "until": None}
     assert group_consumer(cast("Router", None), ("t",), "g", **nothing).group == "g"

@@ -232,7 +232,7 @@ async def test_retry_policy_awaits_an_async_on_wait_callback_between_attempts() 
 
 
 @pytest.mark.parametrize(("attempt", "fails"), [(3, False), (12, True)])
-async def test_cancelled_queue_handler_releases_its_message_but_counts_a_failure_after_many_deliveries(
+async def test_cancelled_queue_handler_requeues_its_message_and_counts_a_failure_only_after_many_attempts(
     attempt: int, fails: bool
 ) -> None:
     """This happens with ``asyncio.timeout`` around a message's block. The message must not be redelivered forever."""

@@ -102,7 +102,7 @@ def test_blocking_worker_iteration_continues_after_an_error(thread: InterruptedL
     assert [message.value for message in messages] == [b"a"]
 
 
-def test_blocking_group_consumer_does_not_commit_a_record_whose_next_call_was_interrupted(
+def test_sync_group_consumer_does_not_commit_a_record_if_keyboard_interrupt_prevented_its_delivery(
     thread: InterruptedLoopThread,
 ) -> None:
     """This holds even though the block exits without an exception."""

@@ -51,7 +51,7 @@ async def test_queue_worker_with_a_fixed_lease_lets_a_hung_handlers_lease_expire
         hanging.settled()
 
 
-async def test_queue_worker_keeps_receiving_and_releases_messages_that_the_application_never_settles(
+async def test_queue_worker_releases_messages_the_application_dropped_without_acking_and_keeps_receiving(
     clock: LoopClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The worker must keep receiving beyond its prefetch limit, and log one warning."""

@@ -52,7 +52,7 @@ def test_explicit_prefetch_is_kept_however_slow_the_handler_is() -> None:
     assert demand.idle_at(lease_s=30) == 200 + 30
 
 
-def test_adaptive_prefetch_rises_from_zero_to_one_after_the_application_stops_waiting_early() -> None:
+def test_adaptive_prefetch_rises_from_0_to_1_if_the_application_gives_up_waiting_for_a_message() -> None:
     """Otherwise an application that polls occasionally, and waits for less than a round trip, would never get a
     message."""
     demand = demand_after_work(2.0)

@@ -238,7 +238,9 @@ async def test_lowering_max_batch_bytes_while_producing_loses_no_record(
     assert cluster.count("InitProducer") == idempotent, "it went on in the same epoch"
 
 
-async def test_oversized_batch_is_not_split_if_it_may_already_be_stored(cluster: Cluster, client: Client) -> None:
+async def test_producer_does_not_split_a_batch_rejected_as_too_large_if_an_earlier_try_may_be_stored(
+    cluster: Cluster, client: Client
+) -> None:
     (partition,) = cluster.create("t")
     cluster.script("Produce", Fault(lose_answer=True, first=lambda: None), Fault(refuse=errors.MessageTooLarge("new")))
     async with client.producer("t") as producer:
@@ -323,7 +325,7 @@ async def test_producer_keeps_order_without_duplicates_under_random_faults(
 
 
 @pytest.mark.parametrize("seed", range(25))
-async def test_timed_out_send_is_not_stored_if_reported_not_applied_and_stored_at_most_once_if_unknown(
+async def test_producer_under_faults_stores_acked_batches_once_failed_ones_never_and_unknown_at_most_once(
     cluster: Cluster, client: Client, clock: LoopClock, seed: int
 ) -> None:
     """Some batches fail permanently, and some attempts are applied long after the client has given up on them.

@@ -75,7 +75,7 @@ async def test_start_offset_is_committed_before_the_first_record_is_delivered(mo
         assert coordinator.committed == 5
 
 
-async def test_group_member_expelled_during_its_start_offset_lookup_discards_it_and_looks_up_again(
+async def test_group_member_expelled_while_looking_up_its_start_offset_repeats_the_lookup_after_rejoining(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     starts = iter((5, 7))
@@ -113,7 +113,7 @@ class LateCommitCoordinator(Coordinator):
         return await super().once(method, request, timeout_ms=timeout_ms)
 
 
-async def test_group_consumer_starts_at_the_committed_offset_it_discovers_when_committing_its_reset(
+async def test_group_consumer_prefers_a_concurrently_committed_offset_to_its_auto_offset_reset_position(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def begin(*_: object) -> dict[Partition, int]:
@@ -166,7 +166,7 @@ class EarlyRevokeCoordinator(Coordinator):
         return groups_pb2.HeartbeatResponse(member_epoch=request.member_epoch + 1, assigned=assigned)
 
 
-async def test_group_consumer_confirms_a_revocation_during_offset_fetch_before_the_next_heartbeat() -> None:
+async def test_group_consumer_confirms_a_partition_revocation_at_once_even_while_fetching_offsets() -> None:
     """Waiting for the next periodic heartbeat would delay members that start together."""
     coordinator = EarlyRevokeCoordinator()
     async with consumer(coordinator, PartitionListener()) as member:

@@ -44,7 +44,7 @@ def test_batch_encoding_of_plain_records_equals_per_record_encoding(records: lis
 
 
 @given(PLAIN, OTHERS, st.data())
-def test_fast_batch_encoder_returns_none_if_one_record_needs_the_general_encoder(
+def test_optimized_batch_encoder_returns_none_for_a_batch_with_a_record_it_does_not_support(
     records: list[NewRecord], other: NewRecord, data: st.DataObject
 ) -> None:
     records.insert(data.draw(st.integers(0, len(records))), other)

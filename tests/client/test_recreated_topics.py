@@ -56,7 +56,7 @@ async def test_send_to_a_partition_missing_from_the_recreated_topic_raises(clust
         assert [(await producer.send(b"b")).partition for _ in range(2)] == [0, 0]
 
 
-async def test_producer_restarts_at_sequence_0_after_a_send_times_out_on_unknown_producer_errors(
+async def test_producer_resets_its_sequence_to_0_after_unknown_producer_errors_make_a_send_time_out(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:
     """A leader that seems to be deposed is retried until the record times out. The next record starts over."""

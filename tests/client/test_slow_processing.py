@@ -76,7 +76,7 @@ async def test_group_consumer_that_rejoins_while_processing_a_record_continues_w
         assert (await anext(member)).offset == 1
 
 
-async def test_on_assigned_is_not_called_for_a_rejoin_in_which_the_member_is_expelled_again(
+async def test_on_assigned_callback_is_skipped_if_a_group_member_is_expelled_again_while_rejoining(
     clock: LoopClock,
 ) -> None:
     class ExpelsTwice(NonMemberCommitCoordinator):

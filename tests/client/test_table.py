@@ -110,7 +110,7 @@ async def test_topic_table_view_catches_up_when_the_log_ends_with_an_aborted_tra
         assert dict(table) == {"a": b"1"}
 
 
-async def test_topic_table_view_keeps_the_last_appended_value_of_a_key_in_several_partitions(
+async def test_materialized_topic_view_keeps_the_newest_value_of_a_key_that_is_in_several_partitions(
     cluster: Cluster, client: Client
 ) -> None:
     """Adding partitions moves most keys, and the old partitions may be read last."""
@@ -130,7 +130,7 @@ async def test_topic_table_view_keeps_the_last_appended_value_of_a_key_in_severa
         assert dict(table) == expected | {"a": "newer"}
 
 
-async def test_topic_table_view_ignores_an_older_value_fetched_after_the_keys_tombstone(
+async def test_materialized_topic_view_keeps_a_key_deleted_if_an_older_value_arrives_after_its_tombstone(
     cluster: Cluster, client: Client
 ) -> None:
     old, new = cluster.create("t", partitions=2)

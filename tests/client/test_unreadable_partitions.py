@@ -113,7 +113,7 @@ def test_group_consumer_position_skips_offsets_that_were_deleted_by_retention() 
     assert owned.done == 9
 
 
-async def test_group_reset_to_latest_uses_the_end_offsets_from_when_the_consumer_was_opened(
+async def test_auto_offset_reset_latest_starts_at_the_end_offsets_recorded_when_the_consumer_opened(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def bounds(_router: object, _topic: str, numbers: list[int], *, found: Any, **_: object) -> None:

@@ -33,12 +33,12 @@ def test_every_rpc_declares_permissions_and_only_login_is_anonymous() -> None:
     assert [method for method in DECLARED if method.anonymous] == [rpc_methods.LOGIN]
 
 
-def test_only_produce_ack_commit_offsets_and_transaction_enlist_and_end_rpcs_are_transactional() -> None:
+def test_exactly_five_rpcs_are_transactional_produce_ack_commit_offsets_enlist_and_end_transaction() -> None:
     checked = {method.path.rpartition("/")[2] for method in DECLARED if method.is_transactional}
     assert checked == {"Produce", "Ack", "CommitOffsets", "EndTransaction", "Enlist"}
 
 
-def test_every_acl_exemption_has_a_condition_and_is_used_by_an_rpc_method() -> None:
+def test_every_kind_of_acl_check_exemption_is_implemented_and_used_by_at_least_one_rpc() -> None:
     assert set(Exemption) == set(CONDITIONS) == {need.unless for method in DECLARED for need in method.needs} - {None}
 
 

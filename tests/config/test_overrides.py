@@ -48,7 +48,7 @@ def loaded(*options: str, text: str | None = FILE, **variables: str) -> ClusterC
         return load(DEFAULT_CONFIG, options)
 
 
-def test_set_option_overrides_env_variables_and_per_node_config_values_override_general_ones() -> None:
+def test_config_precedence_is_command_line_over_environment_and_per_node_over_all_nodes() -> None:
     config = loaded(
         "limits.max_topics=7",
         "nodes.kafka_port=9092",

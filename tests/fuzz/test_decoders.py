@@ -73,7 +73,7 @@ def test_decoders_raise_only_declared_errors_on_random_bytes(name: str, noise: b
     decode_ignoring_declared_errors(DECODERS[name], noise)
 
 
-def test_stored_state_decoder_raises_only_declared_errors_when_a_byte_is_set_to_0x80() -> None:
+def test_stored_state_decoder_raises_no_unexpected_exception_when_a_byte_is_corrupted_to_0x80() -> None:
     for valid in DECODERS["state"].valid:
         for at in range(min(len(valid), 400)):
             decode_ignoring_declared_errors(DECODERS["state"], valid[:at] + b"\x80" + valid[at + 1 :])

@@ -301,7 +301,7 @@ async def test_stopping_a_node_requeues_the_unacked_messages_of_its_consumers(cl
 
 
 @pytest.mark.slow
-async def test_hung_node_loses_exclusive_queues_and_unacked_messages_and_cancels_amqp_consumers(
+async def test_frozen_nodes_unacked_amqp_messages_are_redelivered_and_its_exclusive_queue_names_are_freed(
     cluster: LocalCluster,
 ) -> None:
     async with connected(cluster, 2) as stalled:

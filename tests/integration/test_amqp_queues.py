@@ -123,7 +123,7 @@ async def test_newer_message_with_a_higher_priority_is_delivered_first(place: Qu
     assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
 
 
-async def test_amqp_max_length_bytes_ignores_headers_and_priorities_over_100_are_delivered_high_first(
+async def test_amqp_queue_orders_priorities_above_100_and_excludes_headers_from_max_length_bytes(
     place: QueueLocation,
 ) -> None:
     client, queue = place.client, await place.queue(x_max_length_bytes=9, x_max_priority=255)

@@ -222,7 +222,7 @@ def test_metrics_require_permission_to_describe_the_cluster(home: Home) -> None:
     assert home.page("/readyz", basic("billing", PASSWORD))[1] != "ok\n"
 
 
-def test_readyz_shows_details_to_the_nodes_own_certificate_but_not_to_peers(home: Home) -> None:
+def test_readyz_shows_details_only_to_a_caller_that_presents_this_nodes_own_tls_certificate(home: Home) -> None:
     """'raftmq up' uses the node's own certificate. Another node's certificate gets only the anonymous response."""
     assert "[+] cluster: formed" in home.page("/readyz", certificate="node-1")[1]
     assert home.page("/readyz", certificate="node-2") == (200, "ok\n")

@@ -29,7 +29,7 @@ async def test_create_topics_returns_a_result_or_an_error_for_each_topic(cluster
     assert fields == ["", "", "queue_groups[0].settings.dead_letter_topic", "name"]
 
 
-async def test_exchange_and_binding_keep_their_label_and_unbind_matches_without_the_label(
+async def test_redeclared_exchange_keeps_its_first_label_and_unbind_removes_bindings_with_any_label(
     cluster: LocalCluster,
 ) -> None:
     address = str(cluster.config.node(NodeId(1)).client_address)

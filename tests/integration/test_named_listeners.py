@@ -143,7 +143,9 @@ async def test_each_listener_has_its_own_address_and_security(tmp_path: Path, mo
         assert cluster.log_file(NodeId(1)).read_text().count("listener without TLS") == 2
 
 
-async def test_node_advertises_a_peers_named_listener_even_if_its_own_config_file_lacks_it(tmp_path: Path) -> None:
+async def test_node_advertises_the_ports_of_a_peers_extra_listener_missing_from_its_own_config_file(
+    tmp_path: Path,
+) -> None:
     """Each node's file has a listener for that node alone, as when the others were added later."""
     ports = free_ports(10)
     entries = [cluster_launcher.entry(node, tmp_path, tuple(ports[5 * node - 5 :][:3])) for node in (1, 2)]

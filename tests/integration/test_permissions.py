@@ -224,7 +224,7 @@ async def _write(client: raftmq.Client) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_revoking_acls_fails_that_users_running_consumers_and_producers_but_not_others(
+async def test_revoking_a_users_acls_stops_their_running_clients_while_other_users_keep_working(
     secured: SecuredCluster,
 ) -> None:
     """Streams and long polls end under load, each with a permission error."""

@@ -281,7 +281,7 @@ async def test_queue_delivers_by_priority_and_due_time_skips_expired_messages_an
         await message.ack()
 
 
-async def test_delete_on_ack_trims_the_log_but_dead_letters_can_still_be_redriven(client: Client) -> None:
+async def test_delete_on_ack_queue_trims_its_log_but_its_dead_letters_can_still_be_redriven(client: Client) -> None:
     await client.admin.create_topic(TIDIED, partitions=2, replication_factor=3)
     await client.queues.set_group(TIDIED, "tidy", QueueSettings(retention="delete_on_ack"))
     async with client.producer(TIDIED) as producer:

@@ -170,7 +170,9 @@ async def test_webhook_retry_waits_for_the_longer_of_backoff_and_retry_after(
     assert delay_ms - HOUR_MS // 10 < delayed.remaining_ms <= delay_ms
 
 
-async def test_explain_queue_reports_a_problem_when_webhooks_keep_failing(queue: Queue, receiver: Receiver) -> None:
+async def test_cli_explain_queue_exits_with_1_when_webhook_deliveries_keep_failing(
+    queue: Queue, receiver: Receiver
+) -> None:
     await queue.create(1, backoff_first_ms=1, backoff_max_ms=1)
     receiver.respond = lambda request: status(500, **{"Retry-After": "3600"} if receiver.requests[1:] else {})(request)
     async with queue.pushing(receiver.url):
@@ -180,7 +182,9 @@ async def test_explain_queue_reports_a_problem_when_webhooks_keep_failing(queue:
         assert (await explain.wait(), "--state delayed" in queue.log) == (1, True)
 
 
-async def test_http_410_stops_the_push_worker_without_using_an_attempt(queue: Queue, receiver: Receiver) -> None:
+async def test_webhook_worker_exits_on_http_410_without_counting_a_delivery_attempt(
+    queue: Queue, receiver: Receiver
+) -> None:
     await queue.create(5, attempts_max=1)
     receiver.respond = status(410)
     async with queue.pushing(receiver.url, "--concurrency=1") as worker:
@@ -189,7 +193,7 @@ async def test_http_410_stops_the_push_worker_without_using_an_attempt(queue: Qu
     assert [(message.attempts, message.failures) for message in await queue.peek("ready")] == [(0, 0)] * 5
 
 
-async def test_push_worker_paused_by_http_429_stops_on_sigterm_without_using_an_attempt(
+async def test_webhook_worker_paused_by_http_429_stops_on_sigterm_without_counting_a_delivery_attempt(
     queue: Queue, receiver: Receiver
 ) -> None:
     await queue.create(5, attempts_max=1)

@@ -341,7 +341,7 @@ async def test_record_sent_over_grpc_to_an_sqs_fifo_queue_gets_a_group_id_and_a_
     ]
 
 
-async def test_raftmq_key_header_of_an_amqp_message_selects_the_partition(
+async def test_amqp_publish_is_partitioned_by_the_key_in_its_raftmq_key_header(
     cluster: LocalCluster, client: raftmq.Client
 ) -> None:
     await client.admin.create_topic("keyed", partitions=2)
@@ -500,7 +500,7 @@ async def test_sqs_message_keeps_its_id_when_dead_lettered_and_moved_back(
     assert ((await sqs.task(dead))["ApproximateNumberOfMessagesMoved"], await sqs.counts(dead)) == (1, (0, 0, 0))
 
 
-async def test_sqs_move_task_can_be_cancelled_via_any_node_and_fails_on_a_message_of_unknown_origin(
+async def test_sqs_dead_letter_redrive_is_cancellable_on_any_node_and_fails_if_a_source_queue_is_unknown(
     sqs: SqsJsonClient, other: SqsJsonClient, client: raftmq.Client
 ) -> None:
     await dead_letters(sqs, client, 300)

@@ -164,7 +164,7 @@ async def test_invalid_jwt_is_rejected_by_grpc_kafka_http_and_the_console(
     assert [error for error in errors if not says(error, reason)] == []
 
 
-async def test_jwt_with_only_a_client_id_authenticates_as_a_service_but_not_in_the_console(
+async def test_jwt_with_a_client_id_but_no_user_name_authenticates_api_calls_but_not_a_console_login(
     listeners: Listeners,
 ) -> None:
     claims, name = {"client_id": "ada@example.com"}, "corp:service:ada@example.com"

@@ -39,7 +39,7 @@ async def copy(client: Client, offset: int) -> None:
     await Destination(client).append(topic, 0, append, offset + 1)
 
 
-def test_stale_mirror_fence_or_demote_command_does_not_undo_a_later_demotion_or_promotion() -> None:
+def test_mirror_partition_ignores_commands_from_an_old_epoch_to_make_it_read_only_or_writable() -> None:
     demoted = NO_MIRROR.fenced(0).demoted(1, Offset(5))
     assert demoted.accepts(Offset(5))
     assert demoted.fenced(0) == demoted
@@ -49,7 +49,7 @@ def test_stale_mirror_fence_or_demote_command_does_not_undo_a_later_demotion_or_
     assert promoted.demoted(2, Offset(9)).accepts(Offset(9))
 
 
-def test_topic_demoted_to_a_mirror_rejects_produce_even_if_the_metadata_check_is_stale(
+def test_topic_turned_into_a_mirror_rejects_produce_even_if_the_node_has_stale_metadata(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(MetadataView, "expect_writable", lambda *_: None)
@@ -100,7 +100,7 @@ def test_aborting_an_empty_transaction_writes_no_marker_to_a_topic_demoted_to_a_
     simulate(scenario)
 
 
-def test_mirror_demote_replace_and_append_requests_with_a_stale_epoch_or_source_fail() -> None:
+def test_requests_to_convert_replace_or_append_to_a_mirror_topic_fail_with_a_stale_epoch_or_source() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         await demote(client, source=PENDING + SOURCE)

@@ -27,7 +27,7 @@ COPIED_ON_DAY = 365
     ],
     ids=["retention", "tiered", "queue TTL", "own expiry time", "scheduled delivery", "tombstones"],
 )
-def test_mirrored_records_count_retention_from_the_copy_but_keep_their_expiry_and_delivery_times(
+def test_mirror_restarts_retention_for_copied_records_but_keeps_their_expiry_and_delivery_times(
     topic, queue, time_field, left_by_day
 ):
     one = TieredCluster(new_cluster(1), TOPIC)

@@ -234,7 +234,7 @@ def test_promoted_mirror_delivers_a_scheduled_message_already_trimmed_from_its_l
     simulate(scenario)
 
 
-def test_a_promotion_waits_for_committed_records_behind_an_open_transaction() -> None:
+def test_mirror_is_not_ready_for_promotion_while_an_open_source_transaction_holds_back_records() -> None:
     async def scenario(client: Client) -> None:
         await client.admin.create_topic(TOPIC, partitions=1)
         async with mirroring(client), client.transaction("till") as transaction:

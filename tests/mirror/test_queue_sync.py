@@ -94,7 +94,7 @@ async def do_nothing(_: int) -> None:
     pass
 
 
-def test_promotion_keeps_dead_letters_and_redelivers_no_acked_message() -> None:
+def test_queue_in_a_promoted_mirror_keeps_its_dead_letters_and_redelivers_no_acked_message() -> None:
     async def scenario(client: Client) -> None:
         await create_queue(client, 6)
         async with mirroring_all(client, TOPIC):

@@ -117,7 +117,7 @@ async def test_mirror_copies_users_and_passwords_only_on_request(sides: list[Sid
         assert await Connection(shop).user() == "shop"
 
 
-async def test_mirror_keeps_and_reports_standby_bindings_that_it_lacks_permission_to_see_in_the_source(
+async def test_mirror_reports_but_does_not_delete_copied_bindings_it_may_no_longer_read_in_the_source(
     sides: list[Side],
 ) -> None:
     east, west = (side.admin for side in sides)
@@ -131,7 +131,7 @@ async def test_mirror_keeps_and_reports_standby_bindings_that_it_lacks_permissio
     assert (await west.exchanges.trace("shop")).topics == ("queue",)
 
 
-async def test_mirror_reports_copied_sqs_access_keys_until_the_standby_has_the_seed_of_their_secrets(
+async def test_mirror_reports_copied_sqs_access_keys_as_a_difference_until_their_secret_seed_is_copied(
     sides: list[Side],
 ) -> None:
     east, west = (side.admin for side in sides)

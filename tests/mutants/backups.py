@@ -28,7 +28,9 @@ def backup_without_consistent_cut(patch: Patch) -> None:
     patch.setattr(ConsistentCut, "_last_earlier_step", lambda self, tail: tail.cut)
 
 
-@mutant(AREA, TRANSACTIONS, "test_backup_that_includes_a_transaction_also_includes_the_one_that_produced_its_input")
+@mutant(
+    AREA, TRANSACTIONS, "test_backup_with_a_consume_transform_produce_transaction_also_has_the_one_that_wrote_its_input"
+)
 def backup_lacks_consumed_records(patch: Patch) -> None:
     """A backup has a transaction, but not the one whose records it consumed."""
     patch.setattr(ConsistentCut, "_last_required_offset", lambda self, tail: tail.cut)
@@ -37,7 +39,7 @@ def backup_lacks_consumed_records(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/core/records/test_placeholders.py",
-    "test_applying_the_placeholder_of_a_lost_log_entry_raises_in_every_state_machine",
+    "test_every_state_machine_refuses_to_apply_a_placeholder_for_an_unrecoverable_log_entry",
 )
 def placeholder_applied_as_empty_entry(patch: Patch) -> None:
     """A state machine takes a placeholder for an entry without an effect."""
@@ -56,13 +58,13 @@ def partition_without_topic_verified(patch: Patch) -> None:
     rewrite(patch, backup_reader, "open_backup", "file.group not in metadata.image.groups", "False")
 
 
-@mutant(AREA, LATE, "test_retention_and_ttls_count_from_the_first_start_after_a_slow_restore")
+@mutant(AREA, LATE, "test_retention_and_ttls_of_restored_records_count_from_when_the_restored_cluster_first_runs")
 def records_age_during_a_restore(patch: Patch) -> None:
     """Retention and TTLs count from the start of a restore, when no consumer can run yet."""
     rewrite(patch, FirstStart, "__init__", "_ends_with_restore(metadata)", "False")
 
 
-@mutant(AREA, LATE, "test_retention_and_ttls_count_from_the_first_start_after_a_slow_restore")
+@mutant(AREA, LATE, "test_retention_and_ttls_of_restored_records_count_from_when_the_restored_cluster_first_runs")
 def records_age_while_a_node_waits(patch: Patch) -> None:
     """The first node of a restored cluster deletes records while the other hosts are still being restored."""
     patch.setattr(FirstStart, "_hold", lambda self: None)

@@ -45,7 +45,7 @@ def direct_append_without_authorization(patch: Patch) -> None:
 @mutant(
     "front ends",
     "tests/protocols/kafka/test_produce.py",
-    "test_kafka_batches_keep_their_order_if_the_first_goes_by_rpc_and_the_next_is_appended_directly",
+    "test_kafka_batches_stay_in_order_if_one_takes_the_rpc_path_and_the_next_the_local_fast_path",
 )
 def direct_append_overtakes(patch: Patch) -> None:
     """A Kafka batch is appended directly although an earlier one of its connection is still waiting."""

@@ -97,7 +97,9 @@ def no_sync(patch: Patch) -> None:
     patch.setattr(Driver, "_write_and_sync", write_only)
 
 
-@mutant(AREA, MEMORY_STORE, "test_in_memory_store_detects_a_lost_last_sync_only_if_its_sync_position_was_persisted")
+@mutant(
+    AREA, MEMORY_STORE, "test_simulated_disk_detects_the_loss_of_its_last_fsync_only_if_its_sync_checkpoint_is_durable"
+)
 def marker_before_the_sync(patch: Patch) -> None:
     """The sync checkpoint promises what is not synced yet."""
 
@@ -109,7 +111,7 @@ def marker_before_the_sync(patch: Patch) -> None:
 
 
 @mutant(
-    AREA, SUSPICION, "test_new_raft_term_or_group_is_recorded_in_the_wal_sync_position_file_before_the_wal_is_synced"
+    AREA, SUSPICION, "test_new_raft_term_or_group_is_recorded_in_the_sync_checkpoint_file_before_the_wal_is_fsynced"
 )
 def marker_not_settled(patch: Patch) -> None:
     """The sync checkpoint is written, and never made durable."""

@@ -128,13 +128,13 @@ def parked_lost_at_restart(patch: Patch) -> None:
     patch.setattr(Parked, "encode", lambda self, offset: None)
 
 
-@mutant(AREA, KEEPING, "test_retention_keeps_leased_delayed_or_dead_lettered_records_until_copied_out_of_the_log")
+@mutant(AREA, KEEPING, "test_retention_deletes_in_flight_delayed_or_dead_lettered_records_only_after_saving_a_copy")
 def trim_takes_leased_records(patch: Patch) -> None:
     """A trim takes records that a worker has, or that were kept aside."""
     patch.setattr(Queues, "bound", lambda self, wanted: wanted)
 
 
-@mutant(AREA, KEEPING, "test_retention_keeps_records_a_queue_has_not_indexed_yet_and_those_scheduled_for_later")
+@mutant(AREA, KEEPING, "test_retention_keeps_delayed_messages_and_records_that_the_queue_has_not_loaded_from_the_log")
 def trim_takes_what_nobody_asked_for(patch: Patch) -> None:
     """A trim takes what a group has not been told of, whenever that is to be delivered."""
     patch.setattr(Queues, "known_below", lambda self: Offset(1 << 62))
@@ -196,7 +196,7 @@ def verdicts_told_taken(patch: Patch) -> None:
         return [Status.OK for _ in await settle(self, *request)]
 
 
-@mutant(AREA, SETTLING, "test_remaining_lease_excludes_the_response_latency")
+@mutant(AREA, SETTLING, "test_queue_worker_subtracts_the_response_latency_from_a_messages_remaining_lease_time")
 def lease_counted_from_the_answer(patch: Patch) -> None:
     """A worker believes in its lease from when it heard of it, not from when it asked."""
 
@@ -532,7 +532,7 @@ def lease_waits_for_the_commit(patch: Patch) -> None:
 
 
 @mutant(
-    AREA, ONE_COMMIT, "test_piggybacked_ack_commits_at_once_if_the_lease_is_short_or_other_messages_may_wait_for_it"
+    AREA, ONE_COMMIT, "test_ack_sent_with_a_long_poll_commits_at_once_if_its_lease_is_short_or_it_may_unblock_others"
 )
 def every_acknowledgement_lingers(patch: Patch) -> None:
     """An acknowledgement waits for another entry although its lease is about to end, or a message waits for it."""

@@ -143,7 +143,7 @@ def start_without_the_segment_directory(patch: Patch) -> None:
     patch.setattr(startup_verification, "check_segment_directory", lambda *args, **more: None)
 
 
-@mutant(AREA, DAMAGE, "test_segment_files_with_a_corrupt_catalog_row_are_kept_until_the_replica_is_deleted")
+@mutant(AREA, DAMAGE, "test_segment_files_whose_metadata_is_corrupt_are_kept_until_their_replica_is_deleted")
 def files_of_a_damaged_catalog_removed(patch: Patch) -> None:
     """The files of a log are removed as garbage because their list cannot be read."""
     rewrite(patch, Catalog, "unlisted", "in self.get(generation)", "in self.logs.get(generation, ())")
@@ -173,7 +173,9 @@ def checker_accepts_any_placeholder(patch: Patch) -> None:
     rewrite(patch, History, "original", "start >= end or", "True or")
 
 
-@mutant(AREA, PARITY_CODEC, "test_parity_repair_skips_two_bad_pages_that_share_a_parity_page_and_fixes_the_rest")
+@mutant(
+    AREA, PARITY_CODEC, "test_parity_repair_fixes_one_corrupt_page_per_parity_group_and_reports_two_as_unrepairable"
+)
 def page_rebuilt_without_proof(patch: Patch) -> None:
     """A page is overwritten with what the parity gives, although that does not match its checksum."""
     rewrite(patch, parity_codec, "repair", "if crc32c(candidate) == parity.checksums[number]:", "if candidate:")
@@ -212,7 +214,7 @@ def terms_of_a_lost_file_guessed(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/node/replica/test_lost_markers.py",
-    "test_placeholder_for_lost_records_is_split_at_the_offsets_of_transaction_abort_markers",
+    "test_filler_batch_for_lost_records_keeps_transaction_abort_markers_at_their_original_offsets",
 )
 def lost_abort_marker_not_recreated(patch: Patch) -> None:
     """After an abort marker is given up, Kafka consumers skip the committed records of its producer."""

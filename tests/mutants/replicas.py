@@ -101,7 +101,7 @@ def all_means_quorum(patch: Patch) -> None:
     patch.setattr(InSyncSet, "held_by_all", lambda self, now: LogIndex(1 << 60))
 
 
-@mutant(AREA, IN_SYNC, "test_acks_all_waits_for_every_live_voter_early_in_a_term")
+@mutant(AREA, IN_SYNC, "test_acks_all_waits_for_every_live_replica_until_the_maximum_lag_has_passed_since_the_election")
 def new_leader_guesses_who_is_in_sync(patch: Patch) -> None:
     """A new leader waits only for those whose end it knows already."""
 

@@ -89,7 +89,7 @@ def one_forward_connection(patch: Patch) -> None:
     patch.setattr(peer_rpc_client, "FORWARD_CONNECTIONS_MAX", 1)
 
 
-@mutant(AREA, PROXIES, "test_peer_silent_behind_a_proxy_fails_calls_as_unknown_and_reconnects_when_it_is_back")
+@mutant(AREA, PROXIES, "test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome_and_later_reconnects")
 def trust_the_ping_of_a_proxy(patch: Patch) -> None:
     """A stream relies on HTTP/2 pings, which a proxy answers even if the node behind it is unreachable."""
     patch.setattr(Connection, "use_keepalive", lambda _self, _send: None)

@@ -69,7 +69,9 @@ def test_cached_mutant_results_are_reused_only_for_the_same_code(tmp_path: Path)
     assert Results(tmp_path / "results.json").of(mutant, "two").tried == 0
 
 
-def test_mutant_cache_key_changes_only_when_a_helper_that_it_uses_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutation_test_cache_key_changes_only_for_the_mutants_that_use_an_edited_helper(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     mutant, other = all_mutants()["skip-deduplication"], all_mutants()["deleted-replicas-stay"]
     before = mutant.digest, other.digest
 

@@ -31,7 +31,9 @@ def queue_leases_before_loading(patch: Patch) -> None:
     patch.setattr(Preloader, "allowed", lambda self, state, granting, count, arriving: count)
 
 
-@mutant(AREA, DELETION, "test_backup_has_tiered_records_and_its_restore_shares_the_bucket_safely")
+@mutant(
+    AREA, DELETION, "test_backup_includes_tiered_records_and_the_restored_cluster_leaves_the_originals_objects_alone"
+)
 def restore_keeps_the_manifest(patch: Patch) -> None:
     """A restored partition still lists the objects of the cluster that was backed up."""
     patch.setattr(restore_writer, "reset_manifest", lambda log, machine, raft_start: None)

@@ -139,7 +139,7 @@ def late_end_of_offsets(patch: Patch) -> None:
         return knows_end(*given, **{**more, "number": 0})
 
 
-@mutant(AREA, DECIDING, "test_late_completion_of_a_previous_transaction_leaves_the_next_one_committing")
+@mutant(AREA, DECIDING, "test_delayed_duplicate_completion_of_a_transaction_does_not_complete_the_next_transaction")
 def late_finish_counts(patch: Patch) -> None:
     """That all parts know of an end is taken to be said of the next one of the epoch"""
 

@@ -117,7 +117,7 @@ def suspect_votes(patch: Patch) -> None:
 @mutant(
     AREA,
     "tests/node/storage/test_memory_store.py",
-    "test_in_memory_store_that_loses_synced_writes_flags_its_replicas_and_raises_their_term",
+    "test_simulated_disk_losing_fsynced_writes_flags_replicas_for_data_loss_and_raises_their_term",
 )
 def loss_not_noticed(patch: Patch) -> None:
     """The sync checkpoint is not compared with what the disk holds."""

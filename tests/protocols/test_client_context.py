@@ -76,7 +76,7 @@ async def test_protocol_handler_call_raises_no_leader_if_its_deadline_leaves_no_
         )
 
 
-async def test_call_with_node_privileges_allows_only_listed_methods_and_audits_the_client() -> None:
+async def test_privileged_call_on_a_clients_behalf_allows_only_listed_rpcs_and_is_audited_as_that_client() -> None:
     broker = FakeBroker()
     client = client_of(broker)
     elevated = client.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
@@ -86,7 +86,7 @@ async def test_call_with_node_privileges_allows_only_listed_methods_and_audits_t
     assert (broker.callers, broker.audited, client.caller) == ([NODE], [ANN], ANN)
 
 
-def test_only_one_protocol_module_calls_the_rpc_dispatcher_or_uses_the_node_identity() -> None:
+def test_protocol_handlers_reach_the_rpc_dispatcher_and_node_privileges_through_a_single_module() -> None:
     root = Path(protocols.__file__).parent
     found = [
         path

@@ -317,7 +317,7 @@ def test_sqs_sender_id_and_amqp_user_id_are_dropped_if_the_signed_record_is_tamp
     assert senders(999) == (b"admin", b"admin"), "it was stored before seals were required"
 
 
-def test_forged_sqs_sender_id_is_ignored_if_signed_as_amqp_and_stays_ignored_after_a_redrive() -> None:
+def test_sqs_sender_id_forged_by_an_amqp_publisher_is_ignored_even_after_a_dead_letter_redrive() -> None:
     record = published(envelope({record_mapping.SENDER: "admin"}, user_id=b"writer"), seals=SEALS)
     record.headers.add(name=SQS_SEAL, value=dict(headers_of(record))[AMQP_SEAL])
     assert (system := record_mapping.system_headers(record, SEALS, 1_000)) == {}

@@ -82,7 +82,7 @@ def test_overflow_policy_applies_to_a_publisher_on_another_node(cluster: FrontEn
 
 
 @pytest.mark.parametrize("by_policy", [True, False])
-def test_a_quorum_queue_drops_its_oldest_message_despite_reject_publish_dlx(
+def test_full_quorum_queue_drops_its_oldest_message_even_if_overflow_is_set_to_reject_publish_dlx(
     cluster: FrontEndCluster, by_policy: bool
 ) -> None:
     queue, limits = f"quorum-{by_policy}", {"max-length": 2, "overflow": "reject-publish-dlx"}

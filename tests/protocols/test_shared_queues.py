@@ -115,7 +115,9 @@ async def test_sqs_queue_reports_the_limits_of_its_topic(c: Clients) -> None:
 
 
 @simulated
-async def test_max_length_of_a_queue_shared_by_amqp_and_sqs_ignores_a_protocol_that_never_consumed(c: Clients) -> None:
+async def test_max_length_of_a_queue_shared_with_sqs_ignores_the_amqp_backlog_until_amqp_consumes_from_it(
+    c: Clients,
+) -> None:
     await c.amqp.declare("limited", x_max_length=2, x_overflow="reject-publish")
     await c.sqs.create("limited")
     for number in range(4):

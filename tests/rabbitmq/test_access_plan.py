@@ -78,7 +78,7 @@ NAMES = ("app.in", "app.out", "app@home", "catalog")
 
 
 @pytest.mark.parametrize("vhost", ["/", "live"])
-def test_import_never_widens_rabbitmq_permissions(vhost: str) -> None:
+def test_imported_acls_allow_the_same_actions_as_the_rabbitmq_permissions_and_none_in_other_vhosts(vhost: str) -> None:
     rng = random.Random(vhost)
     for configure, write, read in [(".*",) * 3, *rng.sample([*product(PATTERNS, repeat=3)], 40)]:
         plan = planned(
@@ -120,7 +120,7 @@ def test_imported_permission_prefix_ending_in_an_underscore_covers_new_queues() 
     assert access.permissions.may_describe(ANN, Resource.TOPIC, "app_x40_host")
 
 
-def test_second_rabbitmq_import_skips_acls_that_with_the_first_would_allow_purging_more_queues() -> None:
+def test_second_rabbitmq_import_skips_acls_that_combined_with_earlier_ones_would_widen_purge_rights() -> None:
     def after(first: Any, second: Any) -> AccessPlan:
         plan = planned(permissions=[second])
         limit_purging(plan, planned(permissions=[first]).users["ann"].rules.values())
@@ -250,7 +250,7 @@ def test_users_that_cannot_be_imported_are_reported_without_their_secrets() -> N
     assert not any(secret in shown for secret in ("secret", exported[-2]["password_hash"]))
 
 
-def test_vhost_events_and_binding_acls_require_cluster_version_13() -> None:
+def test_creating_a_vhost_or_an_acl_on_vhosts_or_bindings_requires_cluster_version_13() -> None:
     rules = (Rule("ann", Resource.TOPIC, "~*", 1), Rule("ann", Resource.BINDING, "a", 1))
     events = [VirtualHostCreated("live"), *(acls.RulesSet((rule,)) for rule in rules)]
     assert [feature_gates.needed_for(event) for event in events] == [13, 13, 13]

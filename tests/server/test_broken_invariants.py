@@ -44,7 +44,7 @@ async def with_node(tmp_path, scenario: Callable[[Node, raftmq.Client], Awaitabl
 
 
 @pytest.mark.parametrize("place", [(QueueLeader, "advance"), (Records, "batches")], ids=["callback", "task"])
-def test_a_broken_invariant_in_the_queue_leader_stops_the_node(run, tmp_path, monkeypatch, place):
+def test_failed_internal_assertion_in_queue_delivery_code_stops_the_node(run, tmp_path, monkeypatch, place):
     async def scenario(node, client):
         await client.queues.set_group("orders", "workers")
         node._node_core.replicas.group(1).trim_tail(0)  # This makes the leader read from the disk, in a task.

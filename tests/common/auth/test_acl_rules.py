@@ -206,7 +206,7 @@ def test_acl_rule_that_can_never_match_is_rejected_unless_already_stored(rule: R
     assert remove_rules(stored, [rule]) == [RulesSet((Rule(*rule.key),))]
 
 
-def test_acl_rule_may_name_a_user_like_cn_billing_if_jwt_authentication_is_enabled() -> None:
+def test_acl_rule_accepts_an_x509_subject_as_user_name_if_jwt_authentication_is_enabled() -> None:
     rule = Rule("CN=billing,O=x", TOPIC, "orders", deny=READ)
     assert add_rules(MetadataImage(), [rule], has_token_users=True) == [RulesSet((rule,))]
 

@@ -38,7 +38,7 @@ async def test_producer_id_is_usable_only_by_its_owner_on_every_node() -> None:
         assert refused.value.field == "f"
 
 
-async def test_any_user_may_use_a_producer_id_allocated_before_the_cluster_version_supported_owners() -> None:
+async def test_producer_id_allocated_on_an_older_cluster_version_has_no_owner_and_any_user_may_use_it() -> None:
     cluster = Cluster(error=ClusterTooOld("7"))
     assert await cluster.owners.own(BILLING, 7) == 7
     cluster.owners.check(OTHER, 7, "f")

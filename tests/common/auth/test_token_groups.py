@@ -75,7 +75,7 @@ def test_end_user_jwt_without_the_user_name_claim_is_rejected_instead_of_falling
         caller_without_name_claim("sub", sub="u-1", **client)
 
 
-def test_end_user_jwt_without_a_name_claim_authenticates_as_its_client_id_without_groups() -> None:
+def test_end_user_jwt_without_a_name_claim_falls_back_to_its_oauth_client_id_and_gets_no_groups() -> None:
     assert caller_without_name_claim("client_id", sub="u-1", client_id="app") == Caller.user("service:app")
 
 
@@ -105,7 +105,7 @@ def test_service_jwt_whose_subject_is_its_client_id_keeps_the_groups_in_its_clai
         ({"_claim_names": 7}, ""),
     ],
 )
-async def test_jwt_that_says_its_groups_claim_was_omitted_authenticates_and_logs_the_reason(
+async def test_jwt_with_a_groups_overage_claim_authenticates_without_groups_and_logs_the_reason(
     nodes: Nodes, claims: dict[str, Any], marker: str
 ) -> None:
     with capture_logs() as logs:
@@ -198,7 +198,7 @@ async def test_id_token_with_a_wrong_nonce_audience_issuer_or_expiry_is_rejected
         )
 
 
-async def test_openid_session_groups_are_resolved_with_the_config_of_the_node_that_gets_the_request(
+async def test_openid_session_gets_its_groups_from_the_issuer_config_of_the_node_serving_the_request(
     nodes: Nodes,
 ) -> None:
     first, second = nodes.accepting(issuer=GROUPS), nodes.accepting(issuer=GROUPS)

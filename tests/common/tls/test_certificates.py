@@ -150,7 +150,7 @@ def test_client_tls_chain_includes_its_own_intermediate_ca_and_no_unrelated_ca(
     assert Credentials(tmp_path / "alice.pem").pems == Pems(others, own.certificate + signed.certificate, own.key)
 
 
-def test_certificate_expiry_monitor_tracks_each_clients_latest_expiry_and_skips_short_lived_ones(
+def test_expiry_monitor_tracks_each_clients_longest_valid_certificate_and_ignores_short_lived_ones(
     authority: Authority,
 ) -> None:
     watch = CertificateWatch()

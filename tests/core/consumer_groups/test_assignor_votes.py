@@ -35,7 +35,7 @@ def test_group_reverts_to_the_sticky_assignor_when_the_member_that_requested_ran
     assert assignors_after(joining("a"), voting("b", RANGE), Leave("b")) == [STICKY, RANGE, STICKY]
 
 
-def test_consumer_group_with_older_release_members_ignores_a_new_members_assignor_preference() -> None:
+def test_consumer_group_keeps_the_assignor_of_old_release_members_if_a_new_member_prefers_another() -> None:
     earlier = joining("a", assignor=RANGE), joining("b", assignor=RANGE)
     assert assignors_after(*earlier, voting("c", STICKY), Leave("c")) == [RANGE] * 4
 

@@ -191,7 +191,7 @@ def test_pending_transactional_offset_becomes_the_committed_offset_of_a_newly_ad
     assert committed(log) == {3: 9, 4: 2}
 
 
-def test_retention_treats_a_pending_transactional_offset_as_the_groups_position_if_it_is_lowest() -> None:
+def test_uncommitted_transactional_offset_holds_back_retention_if_it_is_the_groups_lowest_offset() -> None:
     log = Log()
     groups = log.machine.groups.values
     log.do(commit(1, 3, (0, 9)))

@@ -15,7 +15,7 @@ def committed(*positions: tuple[TopicPartition, int]) -> Commit:
     return Commit("", 0, tuple((at, Position(offset)) for at, offset in positions))
 
 
-def test_retention_is_given_each_partitions_lowest_committed_offset_and_whether_a_group_has_none() -> None:
+def test_retention_tracks_each_partitions_slowest_consumer_group_and_flags_groups_without_a_commit() -> None:
     log = Log()
     log.do(committed((key(0), 5), (key(1), 9), (key(0, OTHER), 1)), group="fast")
     log.do(committed((key(0), 3)), group="slow")
@@ -35,7 +35,7 @@ def test_retention_is_given_each_partitions_lowest_committed_offset_and_whether_
     assert consumers_of(groups, set()) == {}
 
 
-def test_unsubscribed_groups_offset_still_blocks_retention_but_it_is_not_reported_as_the_slowest() -> None:
+def test_group_that_unsubscribed_from_a_topic_holds_back_retention_but_is_not_listed_as_slowest() -> None:
     log = Log()
     log.do(committed((key(0, OTHER), 3), (key(1, OTHER), 3)), group="left")
     log.do(committed((key(1, OTHER), 7)), group="slow")

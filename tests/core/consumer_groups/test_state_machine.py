@@ -129,7 +129,7 @@ def test_only_an_empty_group_accepts_non_member_commits_and_resets() -> None:
     assert isinstance(log.refused(DeleteGroup()), UnknownGroup)
 
 
-def test_restored_and_running_group_coordinators_agree_after_a_static_member_is_replaced() -> None:
+def test_group_coordinator_replaces_a_static_member_identically_with_or_without_a_restart() -> None:
     """A member may rejoin with another member's instance id, and a restarted replica holds its members in another
     order."""
     log = Log()

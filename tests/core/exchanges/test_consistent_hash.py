@@ -35,7 +35,7 @@ def test_consistent_hash_routing_is_stable_across_releases() -> None:
     assert "".join(destinations(("a", 1), ("b", 1), ("c", 2))[:30]) == "bcaaaabcccccbbbbbcababcbacaacb"
 
 
-def test_consistent_hash_routing_ignores_binding_order_duplicates_and_node_id_name_prefixes() -> None:
+def test_consistent_hash_routing_is_unchanged_by_reordered_repeated_or_node_prefixed_bindings() -> None:
     expected = destinations(("a", 3), ("b", 1))
     assert destinations(("b", 1), ("a", 2), ("a", 3)) == expected
     assert [topic[-1] for topic in destinations(("2:a", 3), ("b", 1))] == expected

@@ -41,7 +41,7 @@ def test_exchange_metadata_compare_and_set_is_idempotent_and_rejects_a_stale_old
         relabel_exchange(image, "e", "old", "third")
 
 
-def test_replacing_a_binding_is_idempotent_and_fails_if_it_was_replaced_by_another() -> None:
+def test_binding_replacement_is_idempotent_and_fails_if_the_old_binding_was_replaced_differently() -> None:
     image = after(IMAGE, rebind(IMAGE, "e", OLD, NEW))
     assert (list(image.exchanges["e"].bindings), image.binding_count) == ([NEW], 1)
     assert rebind(image, "e", OLD, NEW) == rebind(image, "e", NEW, NEW) == []

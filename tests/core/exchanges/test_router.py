@@ -138,7 +138,7 @@ def test_router_agrees_with_a_naive_graph_traversal(
     assert len(set(routed.topics)) == len(routed.topics)
 
 
-def test_non_sns_publish_is_rejected_if_it_routes_to_a_binding_that_is_an_sns_subscription() -> None:
+def test_publish_from_another_protocol_is_rejected_if_it_would_reach_an_sns_subscription() -> None:
     routing = router(
         exchange("in", to_topic("x"), to_exchange("sns", "orders"), kind=DIRECT),
         exchange("sns", to_topic("y"), Binding(topic="z", label=f"{SNS}{{}}")),

@@ -245,7 +245,7 @@ def test_metadata_digest_covers_exchanges_and_bindings() -> None:
 # -- labels, and many ------------------------------------------------------------------------------------------------
 
 
-def test_bindings_differing_only_in_metadata_coexist_and_unbind_without_metadata_removes_all() -> None:
+def test_unbind_without_binding_metadata_removes_all_bindings_that_differ_only_in_their_metadata() -> None:
     plain, one, two = (Binding(topic="orders", routing_key="a", label=label) for label in ("", "1", "2"))
     other = Binding(topic="orders", routing_key="b", label="1")
     image = bound(bound(IMAGE, "direct", one), "topic", one, plain, two, other, one)

@@ -112,7 +112,7 @@ WEEK, DAY = 7 * 86_400_000, 86_400_000
 WINDOWS = {NodeId(1): DAY, NodeId(2): WEEK}
 
 
-def test_new_cluster_enables_the_highest_version_all_nodes_support_without_a_downgrade_window() -> None:
+def test_new_cluster_adopts_the_highest_cluster_version_its_nodes_support_without_a_waiting_period() -> None:
     image = nodes(6, 6)
     assert feature_gates.hold(image, MEMBERS, WINDOWS, 0) is None
     assert feature_gates.allowed(image, MEMBERS, [EXCHANGE]) == [ClusterVersionRaised(6), EXCHANGE]
@@ -172,7 +172,7 @@ def test_removed_node_does_not_limit_the_cluster_version() -> None:
     assert feature_gates.standing(removed, members) == VersionStatus(1, 3, (), ())
 
 
-def test_new_node_that_reuses_a_removed_nodes_id_caps_the_cluster_version_at_what_it_supports() -> None:
+def test_cluster_version_is_limited_by_a_replacement_node_not_by_the_removed_node_with_its_id() -> None:
     removed = nodes(3, 3, 1).replay(started(OperationKind.REMOVE_NODE, 3))
     again = removed.replay(registration(3, id=NEW_DISK, max_cluster_version=2))
     assert feature_gates.common(again, [*MEMBERS, NEW_DISK]) == 2

@@ -126,7 +126,7 @@ def test_replica_rebalance_gives_broker_processes_added_to_each_host_an_equal_sh
     assert loads(balanced(image, Random(0))) == {(6, 2)}
 
 
-def test_new_topic_gets_replicas_on_one_offline_host_of_three_but_fails_with_two_offline() -> None:
+def test_topic_creation_on_three_hosts_succeeds_with_one_host_offline_and_fails_with_two() -> None:
     image = create(fence(cluster(2, 2, 2), [3, 1003]), CreateTopic("t", 4))
     assert {replicas for replicas, _ in loads(image)} == {2}
     with pytest.raises(NotEnoughReplicas):
@@ -138,7 +138,7 @@ def test_replication_factor_3_is_rejected_on_two_hosts_with_several_broker_proce
         create(cluster(4, 4), CreateTopic("t", 1, 3))
 
 
-def test_topics_created_with_the_same_leader_host_are_led_by_different_broker_processes() -> None:
+def test_topics_that_request_the_same_leader_host_spread_their_leaders_over_its_broker_processes() -> None:
     image = cluster(3, 3, 3)
     for name in "abc":
         image = create(image, CreateTopic(name, 1, leader=2))
@@ -168,7 +168,7 @@ def test_decommissioning_readding_or_removing_a_host_applies_to_all_its_broker_p
         nodes.register_node(replayed(removed, cluster_operations.ended(removed, 2, 0)), process(3004))
 
 
-def test_decommissioning_one_of_three_hosts_fails_but_one_of_its_broker_processes_succeeds() -> None:
+def test_three_host_cluster_can_decommission_a_single_broker_process_but_not_a_whole_host() -> None:
     image = create(cluster(2, 2, 2), CreateTopic("t", 4))
     with pytest.raises(PreconditionFailed, match=message("only-nodes-would-remain", staying=2)):
         drained(image, 1)
@@ -181,12 +181,12 @@ def test_partition_recreated_after_data_loss_uses_distinct_hosts() -> None:
     expect_apart(replayed(image, events))
 
 
-def test_extra_broker_process_stays_linked_to_its_hosts_main_node_after_its_disk_is_declared_lost() -> None:
+def test_extra_broker_process_keeps_its_parent_node_id_after_its_disk_is_declared_lost() -> None:
     image = cluster(2, 2, 2)
     assert replayed(image, cluster_operations.give_up(image, [replica(1001)], {}, 0)).nodes[NodeId(1001)].parent == 1
 
 
-def test_repairing_a_host_starts_an_operation_only_for_broker_processes_with_a_new_disk() -> None:
+def test_host_repair_rebuilds_only_the_broker_processes_whose_disk_was_replaced() -> None:
     image = create(cluster(3, 1, 1), CreateTopic("t", 3))
     answered = {NodeId(1): replica(1)} | {NodeId(n): ReplicaId(NodeId(n), StoreId(7)) for n in (1001, 2001)}
     image = replayed(image, cluster_operations.repair_host(image, NodeId(1), answered, healthy(image), 0))

@@ -23,7 +23,7 @@ class Key(int):
     __eq__ = int.__eq__
 
 
-def test_immutable_map_update_and_diff_hash_only_a_few_of_1000_keys() -> None:
+def test_updating_and_diffing_an_immutable_map_does_not_rehash_all_of_its_keys() -> None:
     known = SharedMap({Key(number): str(number) for number in range(1_000)})
     Key.hashed = 0
     fewer = without(with_changes(known, {Key(1_000): "new"}), [Key(0), Key(7_777)])

@@ -122,7 +122,7 @@ def test_policy_dead_letter_exchange_amq_default_becomes_the_empty_exchange_name
     assert effective_arguments({}, given)["x-dead-letter-exchange"] == ""
 
 
-def test_queue_expiry_policy_is_ignored_if_the_queues_retention_waits_for_all_consumer_groups() -> None:
+def test_idle_queue_expiry_policy_is_ignored_if_the_queue_retains_messages_for_all_consumer_groups() -> None:
     image = queue_under(policy("idle", "", {"expires": 5}))
     assert image.topics["q"].unused_ms == 5
     image = image.replay(QueueGroupSet(1, 1, "amqp", QueueSettings(retention="all_groups")))
@@ -148,12 +148,12 @@ def queue_under(*given: PolicySet, label: str = Declaration("q").label) -> Metad
     return replayed(image, updates(image, ["q"]))
 
 
-def test_policy_pattern_matches_the_topic_name_not_the_queue_name_in_its_amqp_settings() -> None:
+def test_queue_policy_is_not_applied_if_it_matches_only_the_stored_amqp_name_and_not_the_topic_name() -> None:
     image = queue_under(policy("other", "^other$", {"message-ttl": 1}), label=Declaration("other").label)
     assert image.topics["q"].policy is None
 
 
-def test_making_a_policy_ttl_permanent_or_moving_a_queue_under_an_expiry_policy_is_destructive() -> None:
+def test_request_that_pins_a_policys_ttl_or_exposes_a_queue_to_expiry_is_classified_as_destructive() -> None:
     image = queue_under(
         policy("ttl", "", {"message-ttl": 5}), policy("quorum", "", {"expires": 1}, apply_to="quorum_queues")
     )
@@ -206,6 +206,6 @@ def test_policy_sets_a_queues_alert_threshold_only_if_the_queue_has_not_set_its_
     assert settings.alert_after_ms == expected_ms
 
 
-def test_policy_with_alert_after_needs_a_newer_cluster_version_than_a_max_length_policy() -> None:
+def test_alert_threshold_policy_needs_a_newer_cluster_version_than_a_max_length_policy() -> None:
     needed = [feature_gates.needed_for(policy("p", "", {key: 1})) for key in ("max-length", "alert-after")]
     assert needed == [feature_gates.POLICIES, feature_gates.ALERT_THRESHOLDS]

@@ -95,7 +95,7 @@ def may_hold_back_producers(group: QueueSettings) -> bool:
         may_hold_back_producers,
     ],
 )  # fmt: skip
-def test_queue_group_affects_topic_policies_deletion_and_retention_but_a_share_group_does_not(
+def test_queue_consumer_groups_affect_topic_policies_deletion_and_retention_but_share_groups_do_not(
     power: Callable[[QueueSettings], bool],
 ) -> None:
     assert (power(QueueSettings(kind="queue")), power(QueueSettings(kind="share"))) == (True, False)
@@ -126,7 +126,7 @@ def test_cluster_version_upgrade_classifies_each_existing_group_as_a_queue_or_a_
     assert bool(group.settings.max_depth_records) == bool(raised.topics["orders"].policy) == (kind == "queue")
 
 
-def test_share_group_kind_idle_expiry_and_colons_in_group_names_need_newer_cluster_versions() -> None:
+def test_share_group_type_idle_timeout_and_colons_in_group_names_are_gated_by_cluster_version() -> None:
     events = QueueGroupSet(1, 1, "billing", QueueSettings(kind="share")), ShareGroupSet("billing", True, idle_ms=1)
     assert [needed_for(event) for event in events] == [GROUP_KINDS] * 2
     assert needed_for(QueueGroupSet(1, 1, "orders:prod", PLAIN)) == GROUP_COLONS

@@ -51,7 +51,7 @@ def test_amqp_stream_keeps_its_policy_retention_when_it_is_mirrored_and_has_a_qu
     assert streams.retention_of(image.topics["log"]) == (3_600_000, 7)
 
 
-def test_applying_a_stream_retention_policy_to_an_existing_topic_counts_as_destructive() -> None:
+def test_alter_topic_request_that_would_activate_a_stream_retention_policy_is_classed_destructive() -> None:
     image = with_policy(replace(SETTINGS, amqp_settings=replace(OWN, is_adopted=True).label))
     assert streams.retention_of(image.topics["log"]) == (5_000, 100)
     request = admin_pb2.AlterTopicRequest(name="log", amqp_settings=OWN.label)

@@ -34,7 +34,7 @@ def test_deleting_a_virtual_host_deletes_only_its_acl_rules() -> None:
     assert rules_after_deletion(OF_TENANT | others) == others
 
 
-def test_virtual_host_deletion_keeps_denials_that_restrict_a_wildcard_rule() -> None:
+def test_virtual_host_deletion_keeps_its_deny_acls_if_a_wildcard_acl_would_otherwise_allow_access() -> None:
     kept = {
         Rule("ann", Resource.TOPIC, "*", READ),
         Rule(EVERYONE, Resource.TOPIC, "live~cards", deny=READ),

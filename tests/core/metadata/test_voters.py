@@ -62,7 +62,7 @@ def test_controller_quorum_replaces_a_leaving_voter_only_with_a_caught_up_learne
     )
 
 
-def test_node_with_a_new_disk_joins_the_controller_quorum_as_learner_then_replaces_its_voter() -> None:
+def test_controller_voter_with_a_replaced_disk_rejoins_as_a_learner_and_then_becomes_a_voter_again() -> None:
     image = image_of(1, 2, 4, 3, store=9)
     new = frozenset({replica_of(3, 9)})
     learning = Membership(replicas_of(1, 2, 3), learners=replicas_of(4) | new)

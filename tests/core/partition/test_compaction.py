@@ -121,7 +121,7 @@ def test_compaction_stops_at_unacked_records_and_queue_groups_start_after_compac
     assert log.machine.queues.groups[other].start == 2
 
 
-def test_compaction_time_checkpoints_stay_bounded_and_never_expire_tombstones_early() -> None:
+def test_compaction_keeps_a_bounded_history_of_run_times_and_never_expires_tombstones_early() -> None:
     rng = Random(5)
     for _ in range(50):
         present, asked, wall_ms = None, list[CompactionPoint](), 0

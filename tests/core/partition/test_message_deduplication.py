@@ -84,7 +84,7 @@ def test_uncommitted_message_id_evicts_the_oldest_id_from_a_full_deduplication_w
     assert overlay.find(Batch("b"), 3) is not None
 
 
-def test_uncommitted_shrink_of_the_deduplication_window_evicts_ids_that_regrowing_cannot_restore() -> None:
+def test_message_ids_evicted_by_shrinking_the_deduplication_window_stay_evicted_when_it_grows_again() -> None:
     overlay = MessageIdOverlay(table_of("a", "b", "c"))
     overlay.note_window(Window(count=1, age_ms=100), LogIndex(4), 3)
     assert overlay.window == Window(1, 100)

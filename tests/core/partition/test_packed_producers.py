@@ -72,7 +72,7 @@ def test_idle_producers_use_little_memory_and_report_it() -> None:
     assert machine.memory_bytes == pytest.approx(size, rel=0.35)
 
 
-def test_paginated_producer_listing_sorts_once_adds_new_producers_and_omits_expired_ones(
+def test_paging_through_producers_reflects_new_and_expired_ones_without_sorting_for_each_page(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     log, machine, sorts = LogBuilder(), PartitionMachine(), []

@@ -145,7 +145,7 @@ def test_uncommitted_batch_counts_for_producer_sequence_checks() -> None:
         overlay.decide(batch(2), 0)
 
 
-def test_sequence_check_still_counts_an_uncommitted_batch_after_an_earlier_one_is_applied() -> None:
+def test_producers_next_sequence_is_accepted_while_only_some_of_its_earlier_batches_are_applied() -> None:
     table = ProducerTable()
     overlay = ProducerOverlay(table)
     for sequence in (0, 1):

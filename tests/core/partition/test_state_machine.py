@@ -66,7 +66,7 @@ def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
     assert machine.next_offset == 10
 
 
-def test_trim_command_never_lowers_the_raft_log_start_or_raises_it_past_its_own_entry() -> None:
+def test_raft_log_start_never_moves_back_or_beyond_the_index_of_the_entry_that_trims_the_log() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(10))
     assert machine.raft_start == 1

@@ -169,7 +169,7 @@ def test_leadership_transfer_to_a_replica_that_may_have_lost_writes_is_rejected(
     assert not solo.node.member_suspect(replica(3))
 
 
-def test_conflicting_append_yields_new_term_truncation_and_entries_in_one_raft_ready_batch() -> None:
+def test_raft_follower_persists_new_term_truncation_and_entries_together_on_a_conflicting_append() -> None:
     """Checklist item 8."""
     solo = Solo([1, 1, 1], term=1)
     entry = Entry(LogIndex(2), Term(3), EntryKind.DATA)

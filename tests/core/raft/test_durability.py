@@ -23,7 +23,7 @@ def test_late_fsync_confirmation_does_not_make_rewritten_raft_entries_durable() 
     assert marks.index == 10
 
 
-def test_each_fsync_confirmation_for_the_same_raft_index_completes_only_one_pending_write() -> None:
+def test_earlier_fsync_of_a_raft_index_does_not_mark_a_later_rewrite_of_that_index_durable() -> None:
     """An empty Ready between two others must not let the first one's mark stand for the third."""
     marks = Durability(Term(3), LogIndex(0))
     marks.issue(Term(3), LogIndex(10))

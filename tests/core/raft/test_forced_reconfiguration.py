@@ -87,7 +87,7 @@ def test_lost_replica_gets_no_votes_after_a_forced_reconfiguration(has_led: bool
     assert cluster[2].status().vote != replica(3)
 
 
-def test_forced_quorum_recovery_rejects_a_second_leader_or_a_term_the_replica_has_not_prepared() -> None:
+def test_forced_quorum_recovery_allows_only_one_leader_and_only_in_the_term_reserved_for_it() -> None:
     cluster = two_of_five()
     with pytest.raises(MembershipRefused):
         cluster[1].lead_alone(cluster[1].term, frozenset(), cluster.now)

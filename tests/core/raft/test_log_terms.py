@@ -75,7 +75,7 @@ def test_log_terms_match_a_naive_model(steps: list[tuple[str, int]]) -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(STEPS)
-def test_raft_term_index_rebuilt_from_each_terms_first_entry_returns_the_same_terms(
+def test_raft_index_to_term_lookup_is_unchanged_when_rebuilt_from_the_first_index_of_each_term(
     steps: list[tuple[str, int]],
 ) -> None:
     log, model = play(steps)

@@ -119,7 +119,7 @@ def test_follower_behind_the_log_start_catches_up_by_snapshot() -> None:
     assert cluster[1].status().peers[replica(3)].state == "replicate"
 
 
-def test_follower_installs_a_snapshot_without_a_membership_and_keeps_its_own() -> None:
+def test_raft_follower_keeps_its_known_membership_when_it_installs_a_snapshot_that_has_none() -> None:
     """Checklist item 32. A leader that joined later may not know the first configuration. If its snapshot were dropped
     as malformed, the follower would never catch up."""
     meta = SnapshotMeta(LogIndex(3), Term(2), members())

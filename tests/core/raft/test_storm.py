@@ -108,7 +108,7 @@ def test_fault_runs_catch_a_leader_that_counts_itself_before_fsync(monkeypatch: 
     assert "without a quorum" in first_violation(range(100))
 
 
-def test_fault_runs_catch_a_follower_that_truncates_on_a_short_append(
+def test_raft_fault_simulation_catches_a_follower_that_truncates_entries_without_a_conflict(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     original = Follower.on_append_entries

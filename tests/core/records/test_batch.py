@@ -287,7 +287,9 @@ def test_invalid_record_among_many_with_headers_is_rejected_by_its_index(fields:
     assert refused.value.field == f"records[7].{blamed}"
 
 
-def test_make_batch_validates_record_headers_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_building_a_batch_with_valid_record_headers_skips_the_slow_per_record_validation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delattr(batches, "_check_record")
     largest = types_pb2.Header(name="é" * 128, value=bytes(64 * 1024))
     records = [record(headers=[HEADER] * 256), record(headers=[largest, types_pb2.Header(name="empty")]), record()] * 5

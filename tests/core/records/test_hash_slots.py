@@ -20,7 +20,7 @@ def slots_of(partition: int, partitions: int) -> range:
         (b"user1000", 3443),
     ],
 )
-def test_slot_is_crc16_xmodem_mod_16384(key: bytes, slot: int) -> None:
+def test_hash_slot_of_a_record_key_is_its_crc16_xmodem_modulo_16384(key: bytes, slot: int) -> None:
     assert slot_of(key) == slot
 
 

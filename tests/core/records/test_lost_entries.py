@@ -24,16 +24,16 @@ CASES = [(run, named) for run in RUNS for named in (NOTHING, range(100, 104), ra
 REPLACED = [(run, named) for run, named in CASES if permission_to_replace(run, named)]
 
 
-def test_lost_log_entry_test_inputs_cover_every_repair_status_and_every_reason_for_a_placeholder():
+def test_log_repair_test_cases_cover_every_repair_status_and_every_reason_to_give_up_a_lost_entry():
     assert set(map(prospect_of, RUNS)) == set(Prospect)
     assert {permission_to_replace(*case) for case in REPLACED} == set(Permission)
 
 
-def test_unrecoverable_log_entries_are_replaced_by_placeholders_only_if_all_were_applied():
+def test_log_repair_replaces_lost_entries_with_placeholders_only_if_they_were_already_applied():
     assert {run.applied_index for run, _ in REPLACED} == {11}
 
 
-def test_lost_records_become_placeholders_only_if_their_loss_is_confirmed_and_no_copy_exists():
+def test_log_repair_gives_up_lost_records_only_if_the_loss_is_confirmed_and_no_copy_can_exist():
     first = [(run, named) for run, named in REPLACED if run.readable and run.placeholders_elsewhere != set(INDEXES)]
     found = {
         (named, run.has_unreached_sources, run.has_unproved_copies, run.is_trimmed_elsewhere) for run, named in first
@@ -41,6 +41,6 @@ def test_lost_records_become_placeholders_only_if_their_loss_is_confirmed_and_no
     assert found == {(OFFSETS, False, False, False)}
 
 
-def test_lost_entries_still_in_the_raft_log_get_placeholders_only_if_no_copy_can_exist():
+def test_log_repair_gives_up_lost_entries_that_raft_still_needs_only_if_no_copy_can_exist():
     needed = [run for run, _ in REPLACED if not run.readable and run.raft_start < INDEXES.stop]
     assert {(run.has_unreached_sources, run.has_unproved_copies) for run in needed} == {(False, False)}

@@ -15,7 +15,9 @@ from raftmq.core.transactions.state_machine import TransactionsMachine
 
 @pytest.mark.parametrize("kind", [MetadataMachine, PartitionMachine, GroupsMachine, TransactionsMachine])
 @pytest.mark.parametrize("offsets", [range(0), range(3)])
-def test_applying_the_placeholder_of_a_lost_log_entry_raises_in_every_state_machine(kind, offsets: range) -> None:
+def test_every_state_machine_refuses_to_apply_a_placeholder_for_an_unrecoverable_log_entry(
+    kind, offsets: range
+) -> None:
     machine = kind()
     with pytest.raises(PoisonEntry):
         machine.apply(placeholder(1, Term(1), offsets, 0, 0))

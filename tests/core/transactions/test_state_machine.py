@@ -178,7 +178,7 @@ def test_coordinator_numbers_the_transactions_of_an_epoch_consecutively_across_r
 
 
 @pytest.mark.parametrize("keep", [True, False])
-def test_late_completion_of_a_previous_transaction_leaves_the_next_one_committing(keep: bool) -> None:
+def test_delayed_duplicate_completion_of_a_transaction_does_not_complete_the_next_transaction(keep: bool) -> None:
     """An earlier coordinator may send it late. The next coordinator would then not notify the participants."""
     log = Log()
     first = log.end(log.enlist(log.begin()), commit=True, keep=True, numbered=True)

@@ -74,7 +74,7 @@ def test_helm_install_restores_a_backup_to_a_point_in_time_only_once(
     assert "data-raftmq-restored-* exist" in restored.install(*values, check=False).stderr
 
 
-def test_helm_install_with_a_backup_restore_but_without_hooks_leaves_the_pod_pending(plane: ControlPlane) -> None:
+def test_restoring_a_backup_with_helm_hooks_disabled_leaves_the_pod_pending_and_logs_why(plane: ControlPlane) -> None:
     release, log = Release(plane, "raftmq-unplanned"), plane.folder / "raftmq-unplanned-0.log"
     release.install("replicas=1", f"restore.url={URL}", options=("--no-hooks",))
     release.wait_until(lambda: log.exists() and "has no plan" in log.read_text())

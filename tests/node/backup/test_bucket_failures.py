@@ -139,7 +139,9 @@ async def test_incremental_backup_lists_a_bounded_number_of_objects_however_many
     assert len(listed) < 15 * 100
 
 
-async def test_next_incremental_backup_uploads_at_most_one_block_after_one_state_row_is_removed(bucket: Bucket) -> None:
+async def test_incremental_backup_uploads_at_most_one_new_block_after_one_entry_of_queue_state_is_removed(
+    bucket: Bucket,
+) -> None:
     rows = [(StateKind.QUEUE_HELD, number.to_bytes(8), Random(number).randbytes(1_000)) for number in range(1_000)]
     writer, frames = PointWriter(Chain(ChainObjects(bucket.store, "chain", None)), "point"), []
     for kept in (rows, rows[1:]):

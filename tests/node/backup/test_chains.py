@@ -231,7 +231,7 @@ def point(minute: int, chain_minute: int = 0, cluster: str = "a", *, minutes: in
     return Point(f"chains/{cluster}/{chain}", name, minutes * MINUTE_MS, complete)
 
 
-def test_backup_chain_is_deleted_only_once_a_newer_chains_complete_restore_point_is_old_enough() -> None:
+def test_old_backups_expire_only_once_a_newer_chain_has_a_complete_backup_past_the_retention_time() -> None:
     points = [point(0), point(1), point(2, 2, complete=False), point(3, 2, minutes=1)]
     keys = [one.key for one in points]
     assert [len(expired_chains(keys, NOW_MS + minute * MINUTE_MS)) for minute in range(6)] == [0, 0, 0, 0, 1, 1]

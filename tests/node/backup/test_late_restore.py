@@ -64,7 +64,7 @@ def test_ttls_and_retention_of_an_old_backup_continue_from_the_restore(
 
 
 @pytest.mark.parametrize("early", [[], [1]], ids=["all nodes start late", "one node waits for the others"])
-def test_retention_and_ttls_count_from_the_first_start_after_a_slow_restore(
+def test_retention_and_ttls_of_restored_records_count_from_when_the_restored_cluster_first_runs(
     original: tuple[TieredCluster, Path], early: list[int]
 ) -> None:
     old, directory = original

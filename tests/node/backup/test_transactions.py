@@ -115,7 +115,9 @@ async def test_restore_commits_a_decided_transaction_that_has_no_markers_yet(tmp
     assert f'"format": {CUT_FORMAT}' in (tmp_path / MANIFEST).read_text()
 
 
-async def test_backup_that_includes_a_transaction_also_includes_the_one_that_produced_its_input(tmp_path: Path) -> None:
+async def test_backup_with_a_consume_transform_produce_transaction_also_has_the_one_that_wrote_its_input(
+    tmp_path: Path,
+) -> None:
     cluster = Interrupted()
     first, second = cluster.take_over("b"), cluster.take_over("a")
 

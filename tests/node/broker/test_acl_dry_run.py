@@ -29,7 +29,7 @@ class DryRunRecorder:
         return self.acl_dry_run.missing_rules()
 
 
-def test_acl_dry_run_lists_missing_rules_until_they_exist() -> None:
+def test_acl_dry_run_lists_the_rules_that_observed_calls_lack_until_an_allow_or_deny_rule_is_added() -> None:
     dry_run = DryRunRecorder()
     dry_run.look("Queue.Receive", queue_pb2.ReceiveRequest(topic="orders", group="billing"))
     dry_run.look("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic="orders"))  # comes with reading

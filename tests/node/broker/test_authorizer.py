@@ -200,7 +200,7 @@ async def test_binding_needs_an_acl_on_the_topic_but_publishing_needs_one_only_o
     assert [(result.topic, result.HasField("error")) for result in answer.results] == [("single", False)]
 
 
-async def test_forced_exchange_delete_needs_permission_on_all_exchanges(guarded: Node) -> None:
+async def test_force_deleting_an_exchange_is_denied_without_a_wildcard_acl_on_exchanges(guarded: Node) -> None:
     allow(guarded, Rule("billing", EXCHANGE, "events", ALL_OPERATIONS))
     for force, reason in ((False, "UNKNOWN_EXCHANGE"), (True, "PERMISSION_DENIED")):
         request = exchanges_pb2.DeleteExchangeRequest(name="events", force=force)

@@ -122,7 +122,7 @@ async def test_dead_letter_copy_has_origin_and_reason_headers() -> None:
     assert [(list(op.offsets), op.remove) for op in node.ops] == [([0], True)]
 
 
-async def test_broker_signs_a_forwarded_dead_letter_and_overwrites_a_forged_dead_letter_path_header() -> None:
+async def test_broker_signs_a_forwarded_dead_letter_and_replaces_a_forged_header_listing_its_past_queues() -> None:
     forged = types_pb2.Record(headers=[{"name": "raftmq-dead-letter-path", "value": b"letters"}])
     node = Node([letter(0, record=forged, reason="EXPIRED", append_time_ms=5)])
     node.image.users = Users(secret=b"secret", seals_since_ms=5)
@@ -183,7 +183,7 @@ async def test_forwarded_dead_letter_keeps_its_dedup_id_on_retry_and_gets_a_new_
     assert first == repeated != parked_again
 
 
-async def test_marking_dead_letters_as_forwarded_omits_their_timestamps_at_an_older_cluster_version() -> None:
+async def test_raft_command_marking_dead_letters_as_forwarded_has_no_timestamps_at_an_old_cluster_version() -> None:
     node = Node([letter(0), letter(1, parked_tick=78)])
     await node.look()
     node.image.cluster_version = PARKINGS_NAMED - 1
@@ -349,7 +349,7 @@ async def test_dead_letter_is_not_marked_as_routed_if_one_of_its_target_topics_r
     assert node.ops == []
 
 
-async def test_dead_letter_cycle_is_broken_unless_a_worker_rejected_the_message() -> None:
+async def test_dead_letter_is_not_routed_back_to_a_queue_it_came_from_unless_a_consumer_rejected_it() -> None:
     parked = [
         keyed(0, b"own", reason="EXPIRED"),
         keyed(1, b"back", b"first", reason="OVERFLOWED"),

@@ -71,7 +71,7 @@ async def test_fetch_for_kafka_fills_offset_gaps_with_control_batches(node: Node
 
 
 @pytest.mark.parametrize("more", [{}, {"kafka_batches": True, "with_aborted": True}])
-async def test_non_kafka_fetch_or_fetch_with_aborted_records_gets_no_filler_batches_for_offset_gaps(
+async def test_fetch_fills_no_offset_gaps_for_non_kafka_clients_or_when_asked_to_include_aborted_records(
     node: Node, more: dict[str, bool]
 ) -> None:
     stub_fetch(node, ROWS, 20)

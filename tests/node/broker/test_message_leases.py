@@ -70,7 +70,7 @@ def test_ack_after_lease_expiry_succeeds_only_if_enabled_and_the_message_was_not
     assert values(queues.take()) == ([] if late_acks else [1])
 
 
-def test_key_ordered_queue_delivers_no_more_of_a_key_while_any_of_its_messages_is_leased(queues: Queues) -> None:
+def test_key_ordered_queue_holds_back_a_keys_messages_while_one_with_that_key_is_in_flight(queues: Queues) -> None:
     queues.declare(ordered_by_key=True)
     queues.send(0, 1, key=b"ann")
     queues.send(10, key=b"bob")

@@ -222,7 +222,7 @@ async def test_produce_that_fails_in_all_partitions_reports_an_unknown_outcome(n
         (DeadlineExceeded("a replica is slow", outcome=Outcome.APPLIED), Outcome.APPLIED),
     ],
 )
-async def test_produce_is_reported_as_applied_only_if_all_partitions_applied_it(
+async def test_timed_out_multi_partition_produce_is_reported_as_written_only_if_every_partition_wrote_it(
     node: Node, last: RaftmqError, outcome: Outcome
 ) -> None:
     """Otherwise the client would not resend what the other partitions rejected."""

@@ -401,7 +401,7 @@ async def wait_until_appends_started(node: Node, count: int) -> None:
 
 
 @pytest.mark.parametrize("joins", [False, True])
-async def test_produce_stream_appends_plain_records_without_an_asyncio_task_and_can_batch_its_responses(
+async def test_produce_stream_appends_without_a_task_per_request_and_batches_responses_if_asked_to(
     node: Node, joins: bool
 ) -> None:
     node.host.begins = True

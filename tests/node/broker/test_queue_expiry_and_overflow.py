@@ -200,7 +200,7 @@ def test_queue_over_its_byte_limit_drops_its_oldest_messages_before_the_next_del
     assert values(queues.take()) == [3, 4]
 
 
-def test_full_queue_that_limits_only_ready_messages_accepts_more_once_they_are_leased(queues: Queues) -> None:
+def test_queue_whose_length_limit_excludes_in_flight_messages_accepts_more_after_a_receive(queues: Queues) -> None:
     queues.declare(**EXACT | {"overflow": "reject"})
     queues.pass_time(ON_TIME_S)
     queues.send(0, 1)
@@ -263,7 +263,7 @@ def test_queue_purge_keeps_in_flight_messages_and_dead_letters(queues: Queues, m
     assert values(queues.take()) == [0, 7]
 
 
-def test_older_cluster_version_rejects_purge_and_counts_every_release_as_a_delivery(
+def test_older_cluster_version_rejects_a_queue_purge_and_counts_a_requeue_as_a_delivery_attempt(
     queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queues.declare()

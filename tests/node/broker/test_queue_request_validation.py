@@ -280,7 +280,7 @@ async def test_seek_and_resume_of_a_deleted_queue_group_fail(node: Node, monkeyp
         (Unavailable("cut", outcome=Outcome.UNKNOWN), Outcome.UNKNOWN),
     ],
 )
-async def test_partly_failed_cancel_of_a_scheduled_message_has_an_unknown_outcome(
+async def test_cancelling_a_scheduled_message_has_an_unknown_outcome_if_it_fails_in_only_one_queue_group(
     node: Node, monkeypatch: pytest.MonkeyPatch, error: RaftmqError, outcome: Outcome
 ) -> None:
     """NOT_APPLIED would cause a retry, which would report "too late" for the group where the first attempt

@@ -141,7 +141,7 @@ def test_queue_distinguishes_priorities_from_0_to_255(queues: Queues) -> None:
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_key_ordered_queue_retries_a_message_while_a_later_one_is_leased_only_if_configured_to(
+def test_key_ordered_queue_redelivers_while_a_later_same_key_message_is_in_flight_only_if_enabled(
     queues: Queues, is_early: bool
 ) -> None:
     queues.declare(ordered_by_key=True, early_key_retries=is_early)

@@ -132,7 +132,7 @@ async def test_client_keeps_using_unary_receives_through_a_node_that_forwards_th
     assert workers[1].unary_calls == 3
 
 
-async def test_active_quota_makes_receive_fall_back_to_unary_calls(
+async def test_client_receives_by_unary_grpc_calls_instead_of_a_stream_while_quotas_are_configured(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await worker.receive()
@@ -215,7 +215,9 @@ async def test_receive_stream_is_closed_when_the_credentials_change(worker: Work
     await open_streams(worker.node, 0)
 
 
-async def test_grpc_stream_opened_for_single_receives_rejects_a_flow_control_credit_message(worker: Worker) -> None:
+async def test_grpc_receive_stream_in_request_response_mode_rejects_a_flow_control_credit_message(
+    worker: Worker,
+) -> None:
     call = cast(Any, worker.node.queue.Work)()
     request = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0)
     await call.write(queue_pb2.WorkRequest(subscription=request, receive_timeout_ms=TIMEOUT_MS))

@@ -70,7 +70,9 @@ def test_per_record_deduplication_ids_expire_by_count_and_by_age(queues: Queues)
     assert places(queues.call("Broker/Produce", request_with_ids("ca"))) == [(4, False), (5, False)]
 
 
-def test_per_record_dedup_id_is_not_fetched_and_reusing_it_as_a_batch_message_id_is_rejected(queues: Queues) -> None:
+def test_fetch_hides_a_records_deduplication_id_and_reusing_that_id_for_a_whole_batch_is_rejected(
+    queues: Queues,
+) -> None:
     queues.call("Broker/Produce", request_with_ids("a"))
     (batch,) = queues.call("Broker/Fetch", broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)).batches
     size = batch.header.ByteSize()
@@ -88,7 +90,7 @@ def test_per_record_deduplication_ids_are_rejected_at_an_older_cluster_version(
         queues.call("Broker/Produce", request_with_ids("a"))
 
 
-def test_queue_seek_can_forget_per_record_dedup_ids_but_keeps_those_of_whole_batches(queues: Queues) -> None:
+def test_queue_seek_can_clear_deduplication_ids_of_skipped_records_but_not_of_whole_batches(queues: Queues) -> None:
     batch = broker_pb2.ProduceRequest(topic="orders", records=[types_pb2.Record(value=b"7")], message_id="m")
     queues.call("Broker/Produce", batch)
     queues.call("Broker/Produce", request_with_ids("ab"))
@@ -104,7 +106,7 @@ def test_queue_seek_can_forget_per_record_dedup_ids_but_keeps_those_of_whole_bat
     assert places(queues.call("Broker/Produce", request_with_ids("a"))) == [(3, True)]
 
 
-def test_record_with_an_old_and_a_new_dedup_id_is_checked_against_the_old_but_stored_under_the_new(
+def test_produce_is_deduplicated_against_a_records_legacy_id_but_stores_only_its_new_id(
     queues: Queues,
 ) -> None:
     queues.call("Broker/Produce", request_with_ids("a"))

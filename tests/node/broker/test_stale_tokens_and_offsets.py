@@ -74,7 +74,7 @@ def test_lease_token_is_valid_only_for_its_own_queue_group(queues: RecreatableQu
 
 
 @pytest.mark.parametrize("issuer", ["older release", "cluster before a restore"])
-def test_ack_after_lease_expiry_is_rejected_for_a_token_of_an_older_version_or_another_cluster(
+def test_ack_after_lease_expiry_is_rejected_if_an_older_release_or_another_cluster_issued_the_lease(
     queues: RecreatableQueues, monkeypatch: pytest.MonkeyPatch, issuer: str
 ) -> None:
     queues.declare(late_acks=True, lease_ms=1_000)

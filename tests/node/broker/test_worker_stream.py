@@ -93,7 +93,9 @@ def ack(number: int) -> queue_pb2.WorkRequest:
 
 
 @pytest.mark.parametrize("asked", [0, 1])
-async def test_ack_and_publish_works_through_any_node(nodes: list[Node], queues: Queues, asked: int) -> None:
+async def test_atomic_ack_and_publish_on_a_queue_consumer_stream_succeeds_through_any_node(
+    nodes: list[Node], queues: Queues, asked: int
+) -> None:
     queues.let_go.set()
     call = await opened(nodes[asked])
     await call.write(publish(3, timeout=Duration(seconds=70)))
@@ -139,7 +141,7 @@ async def test_queue_consumer_stream_stays_open_after_a_rejected_publish(nodes: 
         ({"timeout": Duration(seconds=-1)}, "timeout"),
     ],
 )
-async def test_invalid_ack_and_publish_is_rejected_with_its_field(
+async def test_invalid_atomic_ack_and_publish_request_is_rejected_with_an_error_naming_the_field(
     nodes: list[Node], queues: Queues, values: dict[str, Any], field: str
 ) -> None:
     call = await opened(nodes[0])
@@ -220,7 +222,7 @@ async def test_second_subscription_on_a_queue_consumer_stream_is_rejected(nodes:
     assert refused.field == "subscription"
 
 
-async def test_single_active_worker_leaves_when_its_stream_ends(
+async def test_single_active_consumer_leaves_its_queue_when_its_grpc_stream_is_cancelled(
     nodes: list[Node], queues: Queues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left: asyncio.Future[str] = asyncio.get_running_loop().create_future()

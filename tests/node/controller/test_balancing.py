@@ -160,7 +160,7 @@ def test_node_drain_dry_run_lists_the_same_replica_moves_as_the_real_drain() -> 
         ]
 
 
-def test_balancer_spaces_replica_moves_by_replica_size_over_the_snapshot_transfer_rate() -> None:
+def test_balancer_waits_the_estimated_transfer_time_of_a_replica_move_before_starting_the_next() -> None:
     image = topic(registered("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
     image = replayed(image, cluster_operations.balance(image, 3, 1))
     (operation,) = image.running()

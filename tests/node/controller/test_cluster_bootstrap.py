@@ -54,7 +54,7 @@ def reason(of: Formation | str) -> str:
 # -- the decision --------------------------------------------------------------------------------------------------
 
 
-def test_empty_voters_with_the_same_seed_all_bootstrap_the_same_cluster() -> None:
+def test_new_nodes_with_the_same_initial_config_all_bootstrap_the_same_cluster() -> None:
     each = [decided(replica(me), {other: empty(other) for other in (1, 2, 3) if other != me}) for me in (1, 2, 3)]
     assert each == [formed(replica(1), replica(2), replica(3))] * 3
 
@@ -98,7 +98,7 @@ def test_node_with_a_replaced_disk_suggests_cluster_recover_only_if_there_is_no_
     assert "Restore" not in vacant
 
 
-def test_removed_and_wiped_node_suggests_add_node_instead_of_repair_node() -> None:
+def test_wiped_node_suggests_the_add_node_command_if_it_was_removed_and_repair_node_otherwise() -> None:
     cluster = formed(replica(1), replica(2), replica(3))
     left = [peer_pb2.NodeAddress(node=node, peer_host="host", peer_port=9500 + node) for node in (1, 2)]
     assert "add-node 3" in reason(decided(replica(3, 999), {1: cluster.answer(replica(1), nodes=left)}))

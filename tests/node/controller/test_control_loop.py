@@ -49,7 +49,7 @@ def test_offline_node_is_fenced_and_unfenced_when_it_returns(cluster: Nodes) -> 
     cluster.until(lambda: fenced(cluster, leader) == [])
 
 
-def test_fenced_node_keeps_its_leaderships(cluster: Nodes) -> None:
+def test_node_fenced_by_the_controller_remains_the_leader_of_its_partitions(cluster: Nodes) -> None:
     """Fencing takes a node out of placement. It never stops a group that has its quorum."""
     topic = cluster.create_topic("orders", partitions=3)
     controller = cluster.leader()

@@ -114,7 +114,7 @@ def test_cluster_recovery_excludes_two_nodes_whose_disks_were_rolled_back_to_old
         (1, None, -1, False),
     ],
 )
-def test_disk_rollback_is_detected_if_a_nodes_disk_epoch_contradicts_the_one_its_peer_stored(
+def test_peer_detects_a_disk_restored_from_an_old_copy_by_comparing_its_epoch_with_the_last_seen(
     held: int, confirmed: int | None, shown: int, is_known: bool
 ) -> None:
     def epoch(number: int) -> Epoch:

@@ -11,7 +11,7 @@ from raftmq.node.coordinator.transactions import TransactionCoordinator
 from tests.node.controller.nodes import running
 
 
-def test_coordinators_stay_idle_until_their_internal_topic_exists(monkeypatch):
+def test_group_and_transaction_coordinators_do_no_periodic_work_until_their_internal_topic_exists(monkeypatch):
     looks = []
     for kind in (Coordinator, TransactionCoordinator):
         monkeypatch.setattr(kind, "look", lambda self, look=kind.look: (looks.append(type(self)), look(self)))

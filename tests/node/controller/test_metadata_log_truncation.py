@@ -186,7 +186,7 @@ def test_node_whose_stored_metadata_was_deleted_rebuilds_it_from_its_peers(clust
     assert cluster.node_core(damaged).elections.started_over == 1
 
 
-def test_metadata_snapshot_bypasses_the_concurrency_and_disk_space_limits(cluster: Nodes) -> None:
+def test_metadata_snapshot_is_transferred_despite_a_full_disk_and_the_concurrent_transfer_limit(cluster: Nodes) -> None:
     leader = cluster.leader()
     down = cluster.others(leader)[0]
     cluster.cut_off(down)

@@ -45,7 +45,7 @@ def test_topic_created_with_a_node_down_gets_leaders_now_and_replicas_later():
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_new_topic_gets_no_quorum_critical_replica_on_a_node_that_is_down_but_not_yet_fenced(replicas):
+def test_topic_with_one_or_two_replicas_is_not_placed_on_a_node_that_has_just_gone_down(replicas):
     with running() as cluster:
         down = stop_a_follower(cluster, until_fenced=False)
         topic = cluster.create_topic("orders", partitions=3, replicas=replicas)

@@ -34,11 +34,11 @@ def ask(*, own: tuple[NodeId, Term] | None, told: int | None, error: type[Unavai
     return asked
 
 
-def test_raft_membership_query_prefers_the_leader_known_to_the_local_replica_to_an_announced_one() -> None:
+def test_raft_membership_query_goes_to_the_local_replicas_leader_rather_than_one_reported_by_peers() -> None:
     assert ask(own=(NodeId(3), Term(2)), told=4) == [3]
 
 
-def test_node_without_a_replica_sends_a_raft_membership_query_to_the_announced_leader() -> None:
+def test_node_without_a_replica_sends_a_raft_membership_query_to_the_leader_reported_by_peers() -> None:
     assert ask(own=None, told=4) == [4]
 
 

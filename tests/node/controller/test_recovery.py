@@ -108,7 +108,7 @@ def put_disk(cluster: Nodes, number: int, store: MemoryStore) -> None:
     node.boot()
 
 
-def test_disks_abandoned_by_a_recovery_halt_when_they_return(cluster: Nodes) -> None:
+def test_node_that_returns_with_its_old_disk_after_a_forced_quorum_recovery_halts_its_replicas(cluster: Nodes) -> None:
     """They are a majority of the old cluster, and would otherwise continue as that cluster."""
     topic = cluster.create_topic("orders")
     produce(cluster, 5)

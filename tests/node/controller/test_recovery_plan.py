@@ -43,7 +43,7 @@ def plan(
     return make_plan("cluster", [disk(number) for number in nodes], replicas, assigned or {}, {})
 
 
-def test_recovery_plan_skips_a_group_that_has_a_quorum() -> None:
+def test_quorum_recovery_plan_skips_a_raft_group_that_still_has_a_quorum() -> None:
     group = members(1, 2, 3)
     made = plan([1, 2], [survivor(1, group), survivor(2, group, (1, 12))])
     assert (made.id, made.given_up, made.groups) == ("", (), ())
@@ -99,7 +99,7 @@ def test_recovery_plan_lists_the_metadata_first_and_recreates_lost_partitions() 
     assert made.given_up == (disk(2), disk(3)), "a vacant seat has no disk"
 
 
-def test_recovery_plan_id_depends_on_the_surviving_logs_but_not_their_terms() -> None:
+def test_quorum_recovery_plan_id_changes_with_the_surviving_logs_but_not_with_the_current_raft_term() -> None:
     group = members(1, 2, 3)
     first = plan([1], [survivor(1, group)])
     assert plan([1], [survivor(1, group, term=99)]).id == first.id, "terms come and go while nobody is elected"

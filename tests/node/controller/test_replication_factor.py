@@ -87,7 +87,7 @@ def test_replication_factor_change_spreads_the_preferred_leaders_evenly_over_the
             check_groups(cluster, topic, factor)
 
 
-def test_topic_with_uneven_replica_counts_after_a_cancelled_change_is_not_deemed_user_configured(
+def test_half_applied_replication_factor_decrease_does_not_count_as_deliberately_low_redundancy(
     cluster: Nodes,
 ) -> None:
     before = cluster.create_topic("orders", partitions=2)

@@ -43,7 +43,7 @@ def expires_after_a_full_period(cluster: Nodes) -> bool:
     return UNUSED_S - 0.1 < seconds_until_deleted(cluster) < UNUSED_S + 1
 
 
-def test_produce_and_describe_do_not_keep_an_unused_topic_alive(cluster: Nodes) -> None:
+def test_produce_and_describe_calls_do_not_postpone_auto_deletion_of_an_unused_topic(cluster: Nodes) -> None:
     create(cluster)
     cluster.pass_time(3)
     call(cluster, 2, "Broker/Produce", PRODUCE)
@@ -57,7 +57,7 @@ def test_topic_with_a_1_ms_unused_timeout_is_deleted_within_a_second(cluster: No
 
 
 @pytest.mark.parametrize("way", ["fetch", "replica", "receive"])
-def test_long_poll_keeps_an_unused_topic_alive_until_it_returns(cluster: Nodes, way: str) -> None:
+def test_long_poll_postpones_auto_deletion_of_an_unused_topic_until_it_returns(cluster: Nodes, way: str) -> None:
     node = cluster.others(create(cluster))[-1]
     fetch = broker_pb2.FetchRequest(topic="t", partition=0, offset=0, any_replica=way == "replica")
     request = queue_pb2.ReceiveRequest(topic="t", group="work") if way == "receive" else fetch
@@ -66,7 +66,7 @@ def test_long_poll_keeps_an_unused_topic_alive_until_it_returns(cluster: Nodes, 
     assert expires_after_a_full_period(cluster)
 
 
-def test_lease_keeps_an_unused_topic_alive_until_it_is_settled(cluster: Nodes) -> None:
+def test_in_flight_message_postpones_auto_deletion_of_an_unused_topic_until_it_is_settled(cluster: Nodes) -> None:
     create(cluster)
     call(cluster, 1, "Broker/Produce", PRODUCE)
     receive = queue_pb2.ReceiveRequest(topic="t", group="work", max_wait={"seconds": 2})
@@ -97,7 +97,9 @@ def test_topic_keepalive_fails_with_unknown_topic_once_the_topics_auto_deletion_
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("returns", [False, True])
-def test_node_failure_restarts_the_unused_topic_timer(cluster: Nodes, node: int, returns: bool) -> None:
+def test_node_failure_resets_the_countdown_to_auto_deletion_of_an_unused_topic(
+    cluster: Nodes, node: int, returns: bool
+) -> None:
     create(cluster)
     cluster.pass_time(UNUSED_S - 1)
     (cluster.restart if returns else cluster.stop)(node)

@@ -84,7 +84,9 @@ def test_topic_retained_until_all_groups_consume_it_is_trimmed_only_up_to_the_co
     assert cluster.log_start() == 6
 
 
-def test_leader_cut_off_from_the_controller_removes_no_records(cluster: Cluster) -> None:
+def test_partition_leader_cut_off_from_the_controller_trims_no_consumed_records_until_it_reconnects(
+    cluster: Cluster,
+) -> None:
     leader = cluster.leader()
     wish = CreateTopic("orders", partitions=1, replication_factor=3)
     cluster.topic = cluster.do(leader, cluster.at(leader).create_topic(wish, 20_000))

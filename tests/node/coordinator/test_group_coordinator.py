@@ -145,7 +145,9 @@ async def test_consumer_heartbeat_fails_as_not_ready_while_its_session_expiry_is
     assert await setting.beat(AT, "a", 1, 0, 1) == (1, [0, 1])
 
 
-async def test_member_that_never_revokes_keeps_its_partitions_until_its_session_ends(setting: Setting) -> None:
+async def test_consumer_that_ignores_a_partition_revocation_keeps_the_partition_until_its_session_expires(
+    setting: Setting,
+) -> None:
     """Its partitions are not reassigned while it considers its session valid, and it gets no updates meanwhile."""
     await setting.beat(AT, "a")
     await setting.beat(AT, "b")
@@ -333,7 +335,7 @@ async def test_groups_do_not_expire_on_an_old_cluster_version_or_without_retenti
     assert setting.host.entries == entries
 
 
-async def test_empty_consumer_group_periodically_persists_how_much_of_its_offsets_retention_has_passed(
+async def test_empty_consumer_group_persists_its_offset_expiry_countdown_only_occasionally(
     setting: Setting,
 ) -> None:
     setting.image = setting.image.replay(ClusterVersionRaised(2))

@@ -84,7 +84,7 @@ def test_under_replicated_alert_counts_partitions_across_all_nodes() -> None:
     assert found.title == "5 partitions and 1 internal partition under-replicated"
 
 
-def test_abandoned_consumer_group_alert_shows_the_oldest_unread_records_age_but_no_alert_duration() -> None:
+def test_alert_for_an_abandoned_consumer_group_gives_its_time_lag_but_not_how_long_it_has_fired() -> None:
     group = wire.GroupActivity(group="new", lag=3, lag_time=LONG, progress=wire.GROUP_PROGRESS_ABANDONED)
     (found,) = alerts.of_groups([group])
     assert (found.HasField("lasting"), says(found.detail, "oldest-is-old", lag_ms="40 min")) == (False, True)

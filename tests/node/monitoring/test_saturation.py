@@ -95,7 +95,7 @@ async def test_saturation_report_omits_users_with_negligible_load() -> None:
     assert [one.user for one in report(scheduler, MemoryBudget(0)).users] == ["replay"]
 
 
-async def test_a_node_is_not_saturated_by_one_long_wait_or_after_the_load_has_gone() -> None:
+async def test_node_is_not_reported_as_overloaded_after_one_slow_request_or_once_the_load_has_gone() -> None:
     scheduler = Scheduler(lambda: 100.0)
     budget = MemoryBudget(0)
     scheduler.history.add(100.0, Client("replay", "kafka a:1"), WorkClass.NEW, 5.0, 1.0)
@@ -106,7 +106,7 @@ async def test_a_node_is_not_saturated_by_one_long_wait_or_after_the_load_has_go
     assert saturation(scheduler, budget) is None
 
 
-async def test_a_long_wait_for_memory_saturates_a_node_and_ranks_users_by_memory(
+async def test_long_wait_for_memory_marks_a_node_as_overloaded_and_ranks_its_users_by_memory_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -139,7 +139,7 @@ async def test_saturation_report_sanitizes_and_truncates_user_names(name: str) -
     assert not user.can_have_quota
 
 
-def test_a_saturated_node_degrades_the_status_and_raises_one_warning_with_its_users() -> None:
+def test_overloaded_node_degrades_cluster_health_and_raises_one_alert_naming_its_busiest_users() -> None:
     saturated = with_saturated_node(REPLAY, BACKGROUND)
     state = health(saturated)
     [alert] = alerts.of_nodes(saturated)
@@ -192,7 +192,7 @@ def test_overloaded_node_warning_suggests_a_quota_command_for_its_busiest_user(n
     assert command in health(with_saturated_node(user)).reasons[0]
 
 
-def test_overloaded_node_warning_suggests_a_default_quota_if_the_busiest_user_cannot_have_one() -> None:
+def test_overload_warning_suggests_a_default_quota_if_the_busiest_users_name_is_invalid_for_a_quota() -> None:
     command = suggested_commands(replace(REPLAY, user="Ada Lovelace", can_have_quota=False))[0]
     assert parameters(quota.app, command)["client"] is None
 

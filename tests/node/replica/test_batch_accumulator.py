@@ -200,7 +200,7 @@ def test_leader_does_not_linger_to_batch_only_a_few_produces(world: World) -> No
     assert all(few)
 
 
-def test_leader_lingers_to_batch_the_next_requests_of_producers_that_were_acked_together(world: World) -> None:
+def test_leader_waits_to_batch_the_next_requests_of_producers_it_just_acked_into_one_raft_entry(world: World) -> None:
     """They get their responses at the same moment. The first one to send again must not get an entry to itself."""
     leader = world.elect()
     commit_one_request(world, leader)

@@ -44,7 +44,7 @@ def test_lagging_follower_receives_and_applies_entries_in_bounded_steps():
     assert max(last - done for last, done in zip(received, applied, strict=True)) <= 2 * window
 
 
-def test_lagging_follower_still_applies_some_entries_when_the_node_wide_apply_limit_is_used_up(monkeypatch):
+def test_lagging_follower_keeps_applying_raft_entries_after_the_nodes_shared_work_budget_runs_out(monkeypatch):
     monkeypatch.setattr(RoundOutput, "_applies_left", 0)
     _, applied = catch_up()
     assert largest_step(applied) == APPLY_PER_REPLICA

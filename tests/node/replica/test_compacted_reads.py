@@ -108,7 +108,7 @@ def test_disabling_compaction_keeps_existing_records_until_retention(table: Tabl
     assert {table.group(number, GROUP).compaction_state.segment.records for number in table.nodes} == {0}  # type: ignore[union-attr]
 
 
-def test_compaction_does_not_pass_undelivered_queue_messages_but_passes_dead_letters() -> None:
+def test_log_compaction_stops_at_the_first_undelivered_queue_message_but_not_at_a_dead_letter() -> None:
     with formed(Queue()) as queue:
         leader, compact = queue.leader(), TopicSettings(cleanup_policy="compact")
         spec = CreateTopic("orders", partitions=1, replication_factor=3, settings=compact)

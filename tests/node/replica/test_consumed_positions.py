@@ -16,14 +16,14 @@ GROUP = GroupId(1)
 TOLD_AT = Tick(5_000)
 
 
-def test_consumer_offset_cached_for_retention_becomes_unknown_when_its_last_refresh_is_too_old() -> None:
+def test_cached_consumer_offset_is_not_trusted_for_log_trimming_once_it_is_stale() -> None:
     backlog = ConsumedPositions(lambda _: None)
     backlog.update({GROUP: Consumers(Offset(7), is_awaited=False)}, TOLD_AT, {})
     assert backlog.is_known(GROUP, Tick(TOLD_AT + FRESH_MS))
     assert not backlog.is_known(GROUP, Tick(TOLD_AT + FRESH_MS + 1))
 
 
-def test_consumer_offset_cached_for_retention_is_unknown_if_the_last_refresh_omitted_the_partition() -> None:
+def test_cached_consumer_offset_is_not_trusted_for_trimming_a_partition_missing_from_the_last_poll() -> None:
     backlog = ConsumedPositions(lambda _: None)
     backlog.update({}, TOLD_AT, {})
     assert not backlog.is_known(GROUP, TOLD_AT)
@@ -39,7 +39,7 @@ def test_only_a_partition_leader_reports_the_start_offset_for_new_consumer_group
     assert backlog.announce([GROUP], TOLD_AT) == {GROUP: (3, 0)}
 
 
-def test_consumer_offsets_cached_for_retention_count_as_known_on_a_node_that_never_polls_them() -> None:
+def test_consumer_offset_cache_is_never_considered_stale_on_a_node_that_does_not_poll_offsets() -> None:
     assert ConsumedPositions(lambda _: None).is_known(GROUP, Tick(10 * FRESH_MS))
 
 

@@ -167,7 +167,7 @@ def test_full_partition_rejects_produces_instead_of_dropping_while_consumer_offs
     assert full.admit(batch(), log_start=6) is None
 
 
-def test_drop_oldest_spares_records_that_a_queue_group_retains() -> None:
+def test_drop_oldest_overflow_rejects_a_produce_rather_than_drop_records_that_a_queue_still_needs() -> None:
     full = FullPartition(Overflow.DROP_OLDEST, max_records=8)
     full.room = replace(full.room, kept_from=Offset(2))
     with pytest.raises(QueueFull):
@@ -422,7 +422,9 @@ def test_producer_blocked_behind_another_times_out_with_queue_full(partition: Pa
     partition.pass_time(1)
 
 
-def test_duplicate_batch_does_not_wait_behind_blocked_producers(partition: Partition) -> None:
+def test_duplicate_produce_to_a_full_partition_is_acked_without_waiting_behind_blocked_producers(
+    partition: Partition,
+) -> None:
     """Otherwise it would be reported as not applied, although it is in the log."""
     limit = DepthLimit(max_records=1, overflow=Overflow.BLOCK)
     named = check_batch(make_batch([types_pb2.Record()], message_id="m"), max_batch_bytes=1 << 20)

@@ -180,7 +180,7 @@ def test_leadership_is_stable_while_all_event_loops_stall(seed: int) -> None:
     assert world.time.now - died < 2 * LEAST + 500, "in quiet times a silent leader is replaced as soon as ever"
 
 
-def test_leader_extends_its_check_quorum_timeout_only_if_it_or_its_quorum_is_cpu_starved() -> None:
+def test_leader_waits_longer_before_stepping_down_only_if_it_or_most_followers_are_cpu_starved() -> None:
     me, node = ReplicaId(NodeId(1), StoreId(1)), Node()
     timeout = node.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), node.heartbeats, me)
     node.hear(SLOW, 300)

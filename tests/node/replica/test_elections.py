@@ -64,7 +64,7 @@ def test_concurrent_elections_are_limited_and_every_group_gets_a_leader() -> Non
     assert all(world.group(1, group).node.term == 1 for group in MANY)
 
 
-def test_survivors_split_a_dead_nodes_groups_evenly_without_split_votes() -> None:
+def test_surviving_nodes_share_a_dead_nodes_raft_leaderships_evenly_without_split_votes() -> None:
     world = World()
     world.run(500)
     create(world, MANY, everyone(world))

@@ -124,7 +124,7 @@ class FakeReplica:
 SIZE = entries(1)[0].size + ENTRY_OVERHEAD_BYTES
 
 
-def test_single_group_may_use_the_whole_entry_cache_budget() -> None:
+def test_single_raft_group_may_use_the_whole_memory_budget_of_the_log_cache() -> None:
     budget, group = EntryCacheBudget(10 * SIZE), FakeReplica(1, 10)
     budget.used(group)
     assert group.tail.bytes == budget.total == 10 * SIZE

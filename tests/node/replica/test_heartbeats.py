@@ -42,7 +42,7 @@ def pair() -> tuple[Node, Node]:
     return leader, follower
 
 
-def test_node_heartbeat_lists_all_raft_groups_it_leads_once_and_then_only_changes() -> None:
+def test_first_node_heartbeat_lists_all_raft_groups_that_the_node_leads_and_later_ones_only_changes() -> None:
     leader, follower = pair()
     first, _ = exchange(leader, follower, 10)
     second, _ = exchange(leader, follower, 20)

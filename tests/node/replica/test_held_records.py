@@ -80,7 +80,7 @@ def test_many_leases_expiring_at_once_are_requeued_over_several_raft_entries(
     assert queue.machine.applied_index - applied >= 10
 
 
-def test_steadily_due_scheduled_messages_add_at_most_one_raft_entry_per_interval() -> None:
+def test_scheduled_messages_that_fall_due_continuously_are_batched_into_one_raft_entry_per_interval() -> None:
     """Entries must not follow back to back just because another message is due whenever one commits."""
     with formed(Queue()) as queue:
         queue.form(retention_bytes=1 << 30)
@@ -133,7 +133,7 @@ def test_delete_on_ack_keeps_messages_that_another_group_needs() -> None:
         assert _take(queue, "workers", 3) == 1
 
 
-def test_log_is_trimmed_to_a_delete_on_ack_groups_acks_even_if_another_group_has_not_read_it(queue: Queue) -> None:
+def test_delete_on_ack_queue_trims_acked_messages_even_if_another_queue_group_has_not_read_them(queue: Queue) -> None:
     """Otherwise an abandoned group would retain everything, just because another group uses delete_on_ack."""
     lead = queue.lead
     tidy = SetQueueGroup("orders", "tidy", QueueSettings(retention="delete_on_ack"))
@@ -146,7 +146,7 @@ def test_log_is_trimmed_to_a_delete_on_ack_groups_acks_even_if_another_group_has
     assert queue.machine.log_start_offset == 2
 
 
-def test_retention_stops_trimming_at_the_first_dead_letter_over_the_limit_for_retained_bytes(queue: Queue) -> None:
+def test_retention_stops_trimming_the_log_once_storage_for_preserved_dead_letters_is_full(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 300] * 5)
     queue.pass_time(TRIMMED_S)
@@ -155,7 +155,7 @@ def test_retention_stops_trimming_at_the_first_dead_letter_over_the_limit_for_re
     assert queue.machine.queues.held.bytes <= 1_000
 
 
-def test_retention_blocked_by_a_dead_letter_too_large_to_retain_resumes_once_it_is_acked(queue: Queue) -> None:
+def test_dead_letter_too_large_to_copy_out_of_the_log_blocks_retention_until_it_is_acked(queue: Queue) -> None:
     queue.limit(1_000)
     queue.park([b"x" * 2_000, b"y"])
     queue.produce(queue.lead, b"z")

@@ -40,7 +40,7 @@ def in_sync_set_of(voters: Voters, noop: int = 5) -> InSyncSet:
     return InSyncSet(ME, voters, Tick(0), LogIndex(noop), LAG)
 
 
-def test_voter_is_in_sync_in_a_new_term_once_it_has_the_noop() -> None:
+def test_replica_is_in_sync_in_a_new_raft_term_once_it_has_the_new_leaders_noop_entry() -> None:
     voters = Voters({ME: 5, B: 4, C: 5})
     assert in_sync_set_of(voters).members(Tick(1)) == [ME, C]
 
@@ -82,7 +82,7 @@ def test_follower_still_missing_old_entries_leaves_the_in_sync_set_at_the_next_a
     assert in_sync.members(Tick(9_100)) == [ME, B]
 
 
-def test_in_sync_set_stops_needing_periodic_checks_once_the_log_is_idle_for_the_maximum_lag() -> None:
+def test_in_sync_replica_set_needs_no_periodic_check_once_writes_stop_for_the_maximum_replica_lag() -> None:
     in_sync = in_sync_set_of(Voters({ME: 9, B: 5, C: 9}))
     rests = [in_sync.is_at_rest]
     in_sync.grew(Tick(100), LogIndex(9))
@@ -115,7 +115,7 @@ def test_leader_is_always_in_the_in_sync_set() -> None:
     assert in_sync_set_of(Voters({ME: 0, B: 0, C: 0})).members(Tick(10_000)) == [ME]
 
 
-def test_acks_all_waits_for_every_live_voter_early_in_a_term() -> None:
+def test_acks_all_waits_for_every_live_replica_until_the_maximum_lag_has_passed_since_the_election() -> None:
     voters = Voters({ME: 8, B: 0, C: 8})
     in_sync = in_sync_set_of(voters)
     assert in_sync.held_by_all(Tick(LAG - 1)) == 0

@@ -322,7 +322,7 @@ async def test_nothing_is_written_or_acked_after_a_failed_write_or_fsync(where: 
         assert bench.failures == [error], "told once"
 
 
-async def test_io_driver_makes_the_sync_checkpoint_durable_when_idle_after_an_fsync() -> None:
+async def test_idle_disk_writer_persists_the_checkpoint_of_how_far_the_wal_is_fsynced() -> None:
     async with running() as bench:
         await bench.put(1)
         await wait_for_event(bench.disk.settled)

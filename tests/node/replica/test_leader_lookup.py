@@ -29,11 +29,11 @@ def leader_of(*, own: Leader = None, term: int | None = None, told: Leader = Non
 
 
 @pytest.mark.parametrize("told", [None, (2, 1), (1, 3)])
-def test_leader_lookup_prefers_the_local_replica_to_an_older_leader_announcement(told: Leader) -> None:
+def test_leader_lookup_trusts_the_local_replica_over_a_peers_report_that_is_not_from_a_later_term(told: Leader) -> None:
     assert leader_of(own=(1, 3), term=3, told=told) == (1, 3)
 
 
-def test_leader_lookup_prefers_a_higher_term_announcement_to_a_stale_local_replica() -> None:
+def test_leader_lookup_trusts_a_peers_report_from_a_later_raft_term_over_the_local_replica() -> None:
     """A leader died while adding the replica, which therefore never campaigns.
 
     An operation that removes it must not keep asking the dead leader.

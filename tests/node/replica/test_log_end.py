@@ -39,7 +39,7 @@ def test_noop_and_membership_entries_keep_log_timestamps_monotonic() -> None:
     assert stamps == sorted(stamps) == [(0, 0), (0, 0), (10, 1_010), (10, 1_010), (20, 1_020)]
 
 
-def test_noop_entry_of_a_leader_deposed_at_once_gets_zero_offset_and_timestamps() -> None:
+def test_raft_noop_entry_gets_zero_offset_and_timestamps_if_its_leader_was_deposed_immediately() -> None:
     """A replica that is elected and deposed in one round never starts its clock, but the entry is still in its log."""
     sealed = LogEnd(Anchor(), None).seal(entry(1, EntryKind.NOOP))
     assert (sealed.base_offset, sealed.log_tick, sealed.wall_ms) == (0, 0, 0)

@@ -71,7 +71,7 @@ def leased() -> Iterator[LeaseQueue]:
 
 
 @pytest.mark.parametrize("disturb", [LeaseQueue.hand_over, LeaseQueue.kill_leader])
-def test_message_lease_expires_on_time_across_leader_changes_even_without_clock_checkpoints(
+def test_message_lease_expires_on_time_across_leader_changes_without_periodic_clock_entries_in_raft(
     leased: LeaseQueue, disturb: Callable[[LeaseQueue], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clock_checkpoints, "UNRECORDED_MIN_MS", 1 << 40)

@@ -10,7 +10,7 @@ from raftmq.node.replica.lost_markers import with_abort_markers
 from raftmq.v1 import types_pb2
 
 
-def test_placeholder_for_lost_records_is_split_at_the_offsets_of_transaction_abort_markers() -> None:
+def test_filler_batch_for_lost_records_keeps_transaction_abort_markers_at_their_original_offsets() -> None:
     lost = BatchRow.of(placeholder(7, 1, range(10, 20), 0, 0))
     aborted = [Aborted(1, 0, 19), Aborted(2, 3, 12), Aborted(3, 15, 25)]
     rows = with_abort_markers([lost], aborted)

@@ -70,7 +70,7 @@ def test_unreadable_entries_halt_only_the_affected_replica(world: World) -> None
     assert world.group(1, other).halted is None
 
 
-def test_removing_a_replica_deletes_all_its_rows(world: World) -> None:
+def test_removing_a_replica_deletes_its_record_and_its_log_entries_from_the_nodes_storage(world: World) -> None:
     leader = world.elect()
     world.produce(leader, b"a")
     world.run(1_000)
@@ -375,7 +375,7 @@ def test_follower_does_not_truncate_its_log_for_corrupt_entries(world: World) ->
 # -- terms that nobody can have come to --------------------------------------------------------------------------------
 
 
-def test_implausibly_high_term_is_dropped_and_a_plausible_one_is_adopted(world: World) -> None:
+def test_raft_message_with_an_implausibly_high_term_is_dropped_but_a_plausible_term_is_adopted(world: World) -> None:
     """One message must not exhaust the range of terms, or the group could never elect a leader again."""
     leader = world.elect()
     other = follower_of(leader)

@@ -87,7 +87,7 @@ def test_message_ids_expire_after_the_deduplication_window() -> None:
     assert not produced(world, b"a", "m").duplicate
 
 
-def test_stored_message_ids_match_those_in_memory() -> None:
+def test_deduplication_ids_on_each_replicas_disk_match_those_in_memory_after_old_ones_are_evicted() -> None:
     world = World().create_group()
     set_window(world, Window(2, 60_000))
     for number in range(5):

@@ -80,7 +80,7 @@ def test_ack_piggybacked_on_a_long_poll_commits_after_a_short_delay_if_no_record
         ({"max_depth_records": 1}, 30_000),
     ],
 )
-def test_piggybacked_ack_commits_at_once_if_the_lease_is_short_or_other_messages_may_wait_for_it(
+def test_ack_sent_with_a_long_poll_commits_at_once_if_its_lease_is_short_or_it_may_unblock_others(
     flow, settings, lease_ms
 ):
     flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.delete("orders", "workers", 10_000))

@@ -105,7 +105,7 @@ def test_replica_that_lost_a_dead_letter_kept_past_log_retention_is_rebuilt_and_
     assert redriven_values(cluster) == [b"id-%d" % number for number in range(COUNT)]
 
 
-def test_read_ahead_doubles_on_sequential_disk_reads_of_dead_letters_kept_past_log_retention(
+def test_read_ahead_size_doubles_while_stored_dead_letters_are_read_from_disk_in_order(
     cluster: LargeState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.park_ids(COUNT)
@@ -188,7 +188,9 @@ def test_memory_pressure_rejects_new_message_ids_until_old_ones_expire(
     assert cluster.send_ids(range(1_000, 1_001)).base_offset == 1_001
 
 
-def test_memory_pressure_rejects_new_producers_and_ordering_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_pressure_rejects_new_producers_and_writes_to_a_queue_with_many_ordering_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def send(producer: int, sequence: int = 0) -> None:
         batch = make_batch([types_pb2.Record(key=b"new")], producer_id=producer, first_sequence=sequence)
         cluster.do(cluster.lead, append(host, GROUP, check_batch(batch, max_batch_bytes=1 << 20)))

@@ -6,7 +6,7 @@ from raftmq.node.replica.queues.pending_receives import PendingReceive, PendingR
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 
 
-def test_requeued_long_poll_regains_its_place_and_counts_again_toward_the_messages_requested() -> None:
+def test_long_poll_put_back_on_the_wait_list_is_first_again_and_counts_toward_pending_demand() -> None:
     pending = PendingReceives()
     first, second = (
         PendingReceive(ReceiveRequest("worker", count, 1_000, 1_000), lambda _: None, 0, 0, 0, 0) for count in (1, 10)

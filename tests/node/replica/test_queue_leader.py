@@ -234,7 +234,7 @@ def test_pausing_a_queue_fails_waiting_receives():
 
 
 @pytest.mark.parametrize("error", [QueuePaused, UnknownQueueGroup])
-def test_in_flight_receive_that_leases_nothing_fails_if_its_group_was_paused_or_deleted(error):
+def test_pending_receive_fails_instead_of_returning_empty_if_its_queue_is_paused_or_deleted(error):
     partition = Partition(1)
     call = partition.receive()
     partition.run()

@@ -126,7 +126,7 @@ async def test_ack_reusing_another_messages_idempotency_key_always_reports_alrea
 
 
 @pytest.mark.parametrize(("end", "status"), [(AtEnd.PARK, Status.PARKED), (AtEnd.DROP, Status.DROPPED)])
-async def test_repeated_nack_at_the_attempt_limit_again_reports_dead_lettered_or_dropped(
+async def test_retried_nack_of_a_last_delivery_attempt_still_reports_the_message_dead_lettered_or_dropped(
     end: AtEnd, status: Status
 ) -> None:
     """Otherwise a worker that lost the first response would expect the message to be redelivered."""

@@ -177,7 +177,9 @@ def test_redrive_and_dead_letter_forwarding_ignore_offsets_that_are_not_dead_let
     assert list(queue.machine.queues.groups[group].parked.offsets) == [0]
 
 
-def test_command_to_keep_a_record_past_retention_is_rejected_if_no_queue_group_needs_it(queue: TwoMessageQueue) -> None:
+def test_raft_command_to_exempt_a_message_from_retention_is_rejected_if_no_queue_needs_the_message(
+    queue: TwoMessageQueue,
+) -> None:
     queue.rule(queue.take())
     for offset in (0, 7):
         leader = queue.run_there(queue.queues.group(GROUP, queue.known))

@@ -65,7 +65,7 @@ def test_retried_receive_returns_the_same_messages_with_the_remaining_lease(queu
     assert late.secret != first.secret, "what it got is not its own any more"
 
 
-def test_receive_acks_messages_in_the_entry_that_leases_the_next_ones(queue: RetryQueue) -> None:
+def test_receive_with_piggybacked_acks_commits_the_acks_and_the_new_lease_in_one_raft_entry(queue: RetryQueue) -> None:
     for value in (b"0", b"1", b"2"):
         queue.produce(queue.lead, value)
     first = queue.ask("a")

@@ -136,7 +136,7 @@ async def test_record_cache_is_shared_by_partitions_and_expires_idle_batches() -
     assert cache.total == 0
 
 
-async def test_queue_read_finds_a_retained_message_even_if_the_log_is_trimmed_past_it_mid_read() -> None:
+async def test_queue_read_falls_back_to_a_messages_saved_copy_if_retention_trims_the_log_mid_read() -> None:
     """Otherwise the worker would not get it, and the expiry of its lease would count as a failure."""
     batch = make_batch([types_pb2.Record(value=b"x")])
     held: dict[int, bytes] = {}
@@ -157,7 +157,7 @@ async def test_queue_read_finds_a_retained_message_even_if_the_log_is_trimmed_pa
         await Records(trimmed, held_in({}), RecordCache()).at(Offset(0))
 
 
-async def test_queue_record_read_returns_a_data_loss_error_instead_of_raising_but_raises_not_leader() -> None:
+async def test_queue_record_read_returns_data_loss_errors_as_values_but_raises_not_leader_errors() -> None:
     failure: RaftmqError = DataLoss("a checksum")
 
     async def read(_: Offset, __: int) -> list[BatchRow]:
@@ -170,7 +170,7 @@ async def test_queue_record_read_returns_a_data_loss_error_instead_of_raising_bu
         await records.attempt(Offset(0))
 
 
-async def test_queue_loads_a_record_once_if_it_is_both_in_the_log_and_saved_to_outlive_retention() -> None:
+async def test_message_that_is_both_in_the_log_and_in_a_copy_saved_from_retention_is_enqueued_only_once() -> None:
     """Another group still needs the held record, and its batch is still readable because the log is not trimmed yet.
     With one key hash too many, every replica would reject the entry."""
     batch = make_batch([types_pb2.Record(key=b"%d" % number, value=b"x", priority=1) for number in range(4)])

@@ -275,7 +275,7 @@ def test_skipping_a_lost_metadata_log_entry_logs_a_warning_instead_of_a_successf
     log.info.assert_not_called()
 
 
-def test_node_halted_by_a_lost_metadata_segment_shows_no_advice_to_join_the_cluster(cluster):
+def test_node_halted_by_a_lost_metadata_log_segment_does_not_tell_the_operator_to_add_it_again(cluster):
     generation = cluster.group(1).generation
     segments = cluster.nodes[1].logs.catalog.get(generation)
     for number in cluster.nodes:

@@ -45,12 +45,12 @@ def check_all(patterns):
             check(cluster, pattern)
 
 
-def test_damage_pattern_counts_match_the_protocol_aware_recovery_paper():
+def test_corruption_test_generates_the_4096_cases_of_the_protocol_aware_recovery_paper():
     assert (len(PATTERNS), sum(not any(map(all, pattern)) for pattern in PATTERNS)) == (4_096, 2_401)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_sampled_damage_patterns_lose_only_entries_without_an_intact_copy(seed):
+def test_log_repair_loses_only_entries_corrupt_on_all_replicas_in_a_sample_of_corruption_cases(seed):
     check_all(Random(seed).sample(PATTERNS, PER_CLUSTER))
 
 
@@ -61,5 +61,5 @@ def test_repair_finds_an_intact_entry_between_two_damaged_ones(first):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, len(PATTERNS), PER_CLUSTER))
-def test_every_damage_pattern_loses_only_entries_without_an_intact_copy(first):
+def test_log_repair_loses_only_entries_corrupt_on_all_replicas_in_every_corruption_case(first):
     check_all(PATTERNS[first : first + PER_CLUSTER])

@@ -219,7 +219,9 @@ def test_duplicate_older_than_the_sequence_window_still_waits_for_a_quorum(world
     assert again[0].outcome is Outcome.UNKNOWN
 
 
-def test_duplicate_older_than_the_sequence_window_is_acked_without_an_offset(world: World) -> None:
+def test_idempotent_retry_older_than_the_tracked_batches_is_acked_as_a_duplicate_without_an_offset(
+    world: World,
+) -> None:
     leader = world.elect()
     for sequence in range(WINDOW + 1):
         world.produce(leader, b"a", producer=(9, 0, sequence))

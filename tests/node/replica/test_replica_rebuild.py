@@ -111,7 +111,7 @@ def test_replica_rebuild_resumes_after_a_crash() -> None:
     assert world.run(30_000, until=lambda: is_repaired(world, follower)), world.describe()
 
 
-def test_damaged_majority_elects_no_leader_and_keeps_its_data() -> None:
+def test_raft_group_with_two_of_three_replicas_corrupt_elects_no_leader_and_deletes_no_data() -> None:
     world, _ = filled()
     olds = {}
     for number in (1, 2):
@@ -227,7 +227,7 @@ def test_replica_rebuild_waits_until_the_other_replicas_form_a_quorum(partition)
     partition.until(lambda: partition.group(damaged, GROUP) is not replica)
 
 
-def test_damaged_replica_of_two_keeps_its_data_until_an_operator_moves_it():
+def test_corrupt_replica_of_a_two_replica_partition_keeps_its_data_until_an_operator_moves_it():
     with formed(Partition()) as cluster:
         cluster.create_topic("orders", replicas=2)
         lead = cluster.lead

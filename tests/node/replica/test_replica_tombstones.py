@@ -52,7 +52,7 @@ def test_recreated_replica_counts_toward_the_quorum_after_catching_up() -> None:
     assert world.run(5_000, lambda: bool(answers)), "its word makes a majority"
 
 
-def test_replica_tombstone_is_kept_only_while_its_group_exists() -> None:
+def test_removed_replica_leaves_a_durable_tombstone_only_if_its_raft_group_still_exists() -> None:
     world = World().create_group()
     world.elect()
     first, second = world.nodes[NodeId(1)].replicas, world.nodes[NodeId(2)].replicas

@@ -120,12 +120,12 @@ def test_retention_plans_no_trim_when_the_log_holds_only_the_previous_trim_comma
     assert plan(entries, Retention(age_ms=1), now=20, log_start=1, raft_start=2) is None
 
 
-def test_retention_size_and_age_summary_is_the_same_with_or_without_entry_payloads() -> None:
+def test_log_statistics_used_for_retention_are_the_same_when_computed_from_entry_headers_alone() -> None:
     read = [decode(entry.row, None) for entry in FIVE]
     assert list(extents_of(read)) == list(extents_of(FIVE))
 
 
-def test_log_size_and_age_summaries_of_trimmed_entries_are_dropped() -> None:
+def test_log_statistics_used_for_retention_no_longer_include_trimmed_entries() -> None:
     extents = extents_of(FIVE)
     extents.drop_below(LogIndex(4))
     assert [extent.first_index for extent in extents] == [4, 5]

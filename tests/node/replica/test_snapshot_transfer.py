@@ -117,7 +117,7 @@ async def test_truncated_snapshot_stream_is_not_installed(behind: tuple[World, i
     assert world.group(down).machine.applied_index == before
 
 
-async def test_snapshot_receiver_with_a_hung_disk_releases_the_sender(
+async def test_snapshot_transfer_frees_the_senders_slot_if_the_receivers_disk_hangs(
     behind: tuple[World, int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, leader, down = behind
@@ -202,7 +202,7 @@ async def test_snapshot_parts_of_a_compacted_segment_are_bounded_in_records_and_
     assert [len(part.records) async for part in parts] == counts
 
 
-async def test_snapshot_sender_raises_unavailable_on_a_trim_and_data_loss_on_damage(
+async def test_snapshot_sender_raises_unavailable_if_its_log_is_trimmed_and_data_loss_if_it_is_corrupt(
     behind: tuple[World, int, int],
 ) -> None:
     world, leader, _ = behind
@@ -250,7 +250,7 @@ async def test_leader_that_finds_its_log_corrupt_while_sending_a_snapshot_steps_
     assert not world.group(down).row.suspect
 
 
-async def test_snapshot_sender_that_installs_a_snapshot_is_not_marked_damaged() -> None:
+async def test_replica_that_installs_a_snapshot_while_sending_one_aborts_the_send_and_stays_healthy() -> None:
     """The data that it was sending is gone from its disk, and the switch is not durable yet."""
     world, _leader, follower, snapshot = lagging(batches=5)
     sent = sender(world, follower).send(GROUP, LogIndex(0))

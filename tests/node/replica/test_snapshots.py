@@ -131,7 +131,7 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
             snapshot.take(SnapshotEnd(bytes(16)))
 
 
-def test_new_replica_storage_id_is_higher_than_one_used_by_an_unfinished_snapshot_install() -> None:
+def test_new_replica_does_not_reuse_the_storage_id_of_an_unfinished_snapshot_install() -> None:
     row = fresh_row(GROUP, Generation(3), Membership(frozenset()), None)
     assert next_generation([replace(row, installing=Generation(8))]) == 9
     assert next_generation([replace(row, generation=Generation(8), installing=Generation(3))]) == 9
@@ -221,7 +221,7 @@ def test_snapshot_fetch_restarts_if_its_resume_point_was_trimmed() -> None:
     assert world.group(down).generation > half
 
 
-def test_sole_voter_repeats_a_lost_snapshot_request_to_its_learner() -> None:
+def test_single_voter_leader_resends_install_snapshot_after_its_learner_crashes_mid_transfer() -> None:
     """It is the only voter, and has no other deadline."""
     world = World(nodes=2, seed=4, held_bytes_max=0)
     one, two = (world.nodes[NodeId(number)] for number in (1, 2))

@@ -202,7 +202,9 @@ def test_longest_event_loop_callback_of_each_operation_does_not_grow_with_state_
     assert 0 < large.lines <= GROWTH_MAX * small.lines, large.function
 
 
-def test_startup_loads_state_pages_without_decoding_their_items(steps: dict[int, dict[str, LongestStep]]) -> None:
+def test_node_startup_does_not_decode_each_stored_message_id_dead_letter_or_delayed_message(
+    steps: dict[int, dict[str, LongestStep]],
+) -> None:
     """A node loads its state on a thread, so only the total work matters."""
     items = 5 * (LARGE - SMALL)  # ids, dead letters, delayed messages, and the held records of the last two
     assert steps[LARGE]["start"].lines - steps[SMALL]["start"].lines < items

@@ -88,7 +88,7 @@ async def test_transactional_ack_raises_not_ready_unless_the_partition_joined_th
     setting.expect_well(closed=0, leased=3)
 
 
-async def test_rejected_transactional_ack_does_not_fail_others_in_its_entry() -> None:
+async def test_rejected_transactional_ack_does_not_fail_other_acks_batched_into_the_same_raft_entry() -> None:
     setting = LeasedPartition()
     enlistment = setting.leader.enlistments.begin(SHOP)
     first = asyncio.create_task(setting.reserve(0, 5, enlistment))

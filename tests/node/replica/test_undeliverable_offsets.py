@@ -49,7 +49,7 @@ def test_queue_group_depth_excludes_aborted_records() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_estimated_count_of_non_aborted_records_is_never_low_and_within_its_error_bound(
+def test_estimate_of_non_aborted_records_never_undercounts_and_overcounts_by_at_most_an_eighth(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(undeliverable_offsets, "MERGE_EVERY", 16)

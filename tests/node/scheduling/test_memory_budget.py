@@ -32,7 +32,7 @@ def test_memory_budget_rejects_calls_sooner_when_the_resident_set_size_is_high()
     budget.check(90 * MIB)
 
 
-def test_externally_held_bytes_count_toward_the_memory_budget() -> None:
+def test_memory_budget_counts_bytes_held_by_other_components_when_admitting_a_request() -> None:
     held = [0]
     budget = MemoryBudget(100 * MIB, lambda: held[0])
     budget.check(200 * MIB)
@@ -79,7 +79,7 @@ async def test_memory_monitor_returns_freed_memory_to_the_os_when_the_process_is
     resident=st.integers(0, 1 << 41),
     steps=st.lists(st.integers(0, 1 << 36), max_size=40),
 )
-def test_memory_budget_stays_within_its_limit_but_always_admits_one_call(
+def test_memory_budget_bounds_usage_but_admits_a_request_of_any_size_if_none_is_in_flight(
     limit: int, resident: int, steps: list[int]
 ) -> None:
     budget = MemoryBudget(limit)

@@ -36,7 +36,7 @@ def test_each_user_may_reserve_only_half_of_the_remaining_memory() -> None:
     assert budget.used == budget.by_purpose[Purpose.RESPONSES] == 224 * MB
 
 
-def test_memory_budget_shrinks_the_read_size_only_for_a_user_who_used_up_their_share() -> None:
+def test_memory_budget_reduces_the_fetch_size_only_for_a_user_who_used_up_their_memory_share() -> None:
     budget = unlimited()
     assert reservation(budget, "ann").affordable(8 * MB) == 8 * MB
     fill(budget, "ann")

@@ -73,7 +73,7 @@ async def test_idle_cpu_scheduler_runs_a_submitted_callback_synchronously(node: 
     assert not node.scheduler.is_busy
 
 
-async def test_scheduler_pass_stays_within_its_time_budget_with_many_clients(node: Node) -> None:
+async def test_cpu_scheduler_limits_its_work_per_event_loop_iteration_even_with_1000_busy_clients(node: Node) -> None:
     for number in range(1_000):
         node.keep_busy(node.flow(f"user-{number}"), "busy")
     for _ in range(200):
@@ -84,7 +84,7 @@ async def test_scheduler_pass_stays_within_its_time_budget_with_many_clients(nod
 
 
 @pytest.mark.parametrize(("connections", "tasks", "steps"), [(50, 1, 1), (1, 50, 1), (1, 10, 30)])
-async def test_user_gains_no_cpu_share_from_more_connections_tasks_or_longer_steps(
+async def test_user_gains_no_extra_cpu_share_from_more_connections_more_tasks_or_slower_callbacks(
     node: Node, connections: int, tasks: int, steps: int
 ) -> None:
     for number in range(connections):
@@ -183,7 +183,7 @@ async def test_cooperative_pause_yields_to_the_event_loop_only_when_the_time_sli
     assert 9 <= passes <= 13
 
 
-async def test_failing_step_does_not_stop_the_scheduler(node: Node) -> None:
+async def test_cpu_scheduler_reports_a_callbacks_exception_and_keeps_running(node: Node) -> None:
     errors, flow = [], node.flow("ann")
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
     flow.defer(lambda: 1 / 0)
@@ -192,7 +192,7 @@ async def test_failing_step_does_not_stop_the_scheduler(node: Node) -> None:
     assert [type(error) for error in errors] == [ZeroDivisionError]
 
 
-async def test_cpu_scheduler_rejects_only_the_client_that_overloads_the_node_and_ranks_it_top_in_usage(
+async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_the_top_cpu_user(
     node: Node,
 ) -> None:
     async def request(user: str) -> None:

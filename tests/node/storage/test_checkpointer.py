@@ -174,7 +174,7 @@ def test_disk_format_is_unchanged_until_the_cluster_version_allows_segments(old_
     assert old_node.store.database._database.get(Family.NODE, IDENTITY_KEY)[:2] == b"\0\2"
 
 
-def test_deleted_logs_free_their_space_before_the_segment_migration(old_node):
+def test_deleting_a_log_frees_disk_space_even_before_its_migration_from_rocksdb_to_segment_files(old_node):
     old_node.store.write([drop(generation, generation) for generation in (1, 2, 3)])
     old_node.checkpointer.work()
     assert old_node.size("*.blob") < MB
@@ -191,7 +191,7 @@ def test_segment_migration_needs_little_spare_space_and_leaves_no_old_copies(old
     old_node.expect_whole()
 
 
-def test_segment_migration_rewrites_small_entries_about_once(node):
+def test_migrating_small_log_entries_to_segment_files_has_write_amplification_below_1_5(node):
     node.is_upgraded = False
     for number in range(20_000):
         node.append(1 + number % 3, 900)

@@ -87,7 +87,7 @@ def test_key_range_of_one_kind_of_state_machine_row_contains_only_rows_of_that_k
 
 
 @given(U63)
-def test_group_keys_and_number_values_round_trip(number: int) -> None:
+def test_raft_group_id_storage_keys_and_stored_integers_decode_to_what_was_encoded(number: int) -> None:
     assert keys.key_group(keys.group_key(GroupId(number))) == number
     assert keys.value_number(keys.number_value(number)) == number
 
@@ -113,7 +113,7 @@ def test_node_key_rejects_empty_non_ascii_and_control_character_names(name: str)
         keys.node_key(name)
 
 
-def test_node_key_named_identity_does_not_collide_with_the_identity_key() -> None:
+def test_node_setting_named_identity_gets_a_different_storage_key_than_the_disk_identity() -> None:
     assert keys.node_key("identity") != keys.IDENTITY_KEY
 
 

@@ -138,7 +138,7 @@ def test_non_empty_directory_of_another_user_is_rejected(path: Path, owners: dic
     assert [child.name for child in path.iterdir()] == ["thesis.tex"]
 
 
-def test_data_directory_of_another_user_is_rejected_instead_of_bypassed(
+def test_data_directory_owned_by_another_user_is_rejected_without_creating_a_new_one_inside_it(
     path: Path, owners: dict[Path, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_once(path)
@@ -250,7 +250,7 @@ def test_database_without_a_node_identity_is_rejected(path: Path) -> None:
         RocksStore(path, node=NODE)
 
 
-def test_data_directory_with_a_wal_sync_position_file_but_no_database_is_rejected(path: Path, tmp_path: Path) -> None:
+def test_data_directory_with_a_sync_checkpoint_file_but_no_database_is_rejected(path: Path, tmp_path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "db").rename(tmp_path / "gone")
     with pytest.raises(StorageRefused, match=message("has-sync-checkpoint-file")):
@@ -317,7 +317,7 @@ def test_disk_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> N
     again.close()
 
 
-def test_partly_written_wal_sync_position_file_is_removed_when_the_store_opens(path: Path) -> None:
+def test_partly_written_sync_checkpoint_file_is_removed_when_the_store_opens(path: Path) -> None:
     RocksStore(path, node=NODE).close()
     (path / "marker.new").write_bytes(b"half")
     RocksStore(path, node=NODE).close()

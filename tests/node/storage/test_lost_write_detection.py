@@ -75,7 +75,7 @@ def assert_suspect(rows: list[ReplicaRow], term: int) -> None:
     "boot, sequence, lost",
     [(3, 100, False), (3, 101, False), (4, 100, False), (3, 99, True), (4, 99, True), (2, 100, True), (2, 500, True)],
 )
-def test_database_behind_its_recorded_wal_sync_position_or_boot_count_is_found_to_have_lost_writes(
+def test_lost_writes_are_detected_if_the_database_is_older_than_its_sync_checkpoint_file(
     boot: int, sequence: int, lost: bool
 ) -> None:
     mark = MarkerRecord(BootCount(3), 100, Term(1), 0)
@@ -93,7 +93,7 @@ def test_disk_that_lost_writes_raises_its_replicas_raft_term_above_every_recorde
     assert_suspect(list(suspect(rows, mark, before).rows), 21)
 
 
-def test_next_boot_count_exceeds_those_in_both_the_database_and_the_wal_sync_position_file() -> None:
+def test_node_boot_count_is_one_above_the_higher_of_those_in_the_database_and_the_sync_checkpoint() -> None:
     mark = MarkerRecord(BootCount(7), 9, Term(1), 0)
     assert next_boot(None, BootCount(3)) == 4
     assert next_boot(mark, BootCount(3)) == 8
@@ -159,7 +159,7 @@ def test_undamaged_disk_is_not_flagged_for_possible_data_loss_after_a_kill(path:
         lambda marker: marker.write_bytes(marker.read_bytes().replace(b"RMQM", b"RMQX")),
     ],
 )
-def test_missing_or_corrupt_wal_sync_position_file_flags_all_replicas_for_possible_data_loss(
+def test_missing_or_corrupt_sync_checkpoint_file_flags_all_replicas_for_possible_data_loss(
     path: Path, damage: Callable[[Path], None]
 ) -> None:
     log = write_and_kill(path)
@@ -178,7 +178,7 @@ def test_missing_or_corrupt_wal_sync_position_file_flags_all_replicas_for_possib
     again.close()
 
 
-def test_wal_sync_position_file_of_another_disk_flags_all_replicas_for_possible_data_loss(path: Path) -> None:
+def test_sync_checkpoint_file_of_another_disk_flags_all_replicas_for_possible_data_loss(path: Path) -> None:
     write_and_kill(path)
     _, mark = read_marker(path / "marker")
     Marker(path / "marker", StoreId(12345), mark).close()
@@ -202,7 +202,7 @@ def test_database_restored_from_an_old_copy_is_flagged_for_possible_data_loss(pa
     store.close()
 
 
-def test_store_that_lost_its_wal_remembers_the_affected_group_and_term_across_restarts(path: Path) -> None:
+def test_store_that_lost_its_wal_remembers_the_highest_affected_raft_group_and_term_after_a_restart(path: Path) -> None:
     write_and_kill(path)
     delete_the_log(path)
     store = RocksStore(path, node=NODE)
@@ -252,7 +252,7 @@ def crash_open_at(call: str, path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_replicas_stay_flagged_for_data_loss_after_a_crash_before_the_wal_sync_position_is_reset(
+def test_replicas_stay_flagged_for_data_loss_if_startup_crashes_before_the_sync_checkpoint_is_reset(
     path: Path, damage: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_and_kill(path)
@@ -269,7 +269,7 @@ def test_replicas_stay_flagged_for_data_loss_after_a_crash_before_the_wal_sync_p
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_lost_writes_are_detected_again_after_a_crash_before_marking_replicas(
+def test_lost_disk_writes_are_detected_again_if_startup_crashes_before_flagging_the_replicas(
     path: Path, damage: Callable[[Path], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_and_kill(path)
@@ -282,7 +282,7 @@ def test_lost_writes_are_detected_again_after_a_crash_before_marking_replicas(
     store.close()
 
 
-def test_recorded_wal_sync_position_is_never_ahead_of_the_write_ahead_log(path: Path) -> None:
+def test_sync_checkpoint_file_never_counts_writes_that_are_not_yet_in_the_write_ahead_log(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     log = LogBuilder()
     for _ in range(20):
@@ -295,7 +295,7 @@ def test_recorded_wal_sync_position_is_never_ahead_of_the_write_ahead_log(path: 
     assert mark.sequence > 0
 
 
-def test_new_raft_term_or_group_is_recorded_in_the_wal_sync_position_file_before_the_wal_is_synced(
+def test_new_raft_term_or_group_is_recorded_in_the_sync_checkpoint_file_before_the_wal_is_fsynced(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = RocksStore(path, node=NODE)
@@ -315,7 +315,7 @@ def test_new_raft_term_or_group_is_recorded_in_the_wal_sync_position_file_before
     store.close()
 
 
-def test_second_wal_loss_updates_the_stored_highest_affected_raft_group_and_term(path: Path) -> None:
+def test_losing_the_wal_a_second_time_updates_the_record_of_which_raft_groups_may_have_lost_data(path: Path) -> None:
     write_and_kill(path)
     cut_the_end(path)
     store = RocksStore(path, node=NODE)

@@ -104,7 +104,9 @@ def test_in_memory_store_keeps_all_of_200_synced_writes_after_a_simulated_crash(
     assert read_all(store.reopen()) == log.entries
 
 
-def test_in_memory_store_that_loses_synced_writes_flags_its_replicas_and_raises_their_term(store: MemoryStore) -> None:
+def test_simulated_disk_losing_fsynced_writes_flags_replicas_for_data_loss_and_raises_their_term(
+    store: MemoryStore,
+) -> None:
     log = LogBuilder()
     store.write([put_row(term=3)])
     for term in (3, 5, 8):
@@ -126,7 +128,9 @@ def test_in_memory_store_that_loses_synced_writes_flags_its_replicas_and_raises_
     assert later.replicas() == [row]
 
 
-def test_in_memory_store_detects_a_lost_last_sync_only_if_its_sync_position_was_persisted(store: MemoryStore) -> None:
+def test_simulated_disk_detects_the_loss_of_its_last_fsync_only_if_its_sync_checkpoint_is_durable(
+    store: MemoryStore,
+) -> None:
     log = LogBuilder()
     for settled in (False, True):
         append(store, log)
@@ -150,7 +154,9 @@ def test_in_memory_store_increments_its_boot_count_even_if_all_writes_of_the_las
     assert third.identity.boot_count == 3
 
 
-def test_memory_store_that_loses_synced_writes_reports_a_term_above_the_last_synced_one(store: MemoryStore) -> None:
+def test_simulated_disk_that_loses_fsynced_writes_restarts_with_a_raft_term_above_any_lost_one(
+    store: MemoryStore,
+) -> None:
     """A vote in the very last sync may have been sent, so the raised term must be above it."""
     store.write([put_row(term=3)])
     store.sync()
@@ -163,7 +169,7 @@ def test_memory_store_that_loses_synced_writes_reports_a_term_above_the_last_syn
     assert again.identity.lost.group == 9
 
 
-def test_in_memory_store_that_loses_all_syncs_still_reports_the_affected_raft_group_and_next_term(
+def test_simulated_disk_that_loses_all_writes_still_reports_the_affected_raft_group_and_a_new_term(
     store: MemoryStore,
 ) -> None:
     store.write([put_row(term=12)])
@@ -212,7 +218,9 @@ def test_memory_store_in_use_cannot_be_reopened(store: MemoryStore) -> None:
         store.reopen()
 
 
-def test_memory_store_that_loses_a_synced_write_reports_its_raft_group_and_the_next_term(store: MemoryStore) -> None:
+def test_simulated_disk_that_loses_one_fsynced_write_reports_the_affected_raft_group_and_a_new_term(
+    store: MemoryStore,
+) -> None:
     store.write([put_row(group=2, generation=3, term=4)])
     store.sync()
     store.settle()
@@ -223,7 +231,7 @@ def test_memory_store_that_loses_a_synced_write_reports_its_raft_group_and_the_n
     assert list(store.reopen().scan_headers(Generation(GENERATION), LogIndex(1))) == []
 
 
-def test_in_memory_store_reports_data_loss_only_for_writes_within_its_persisted_sync_position() -> None:
+def test_simulated_disk_detects_lost_writes_only_if_its_durable_sync_checkpoint_counted_them() -> None:
     for lost_behind in (0, 1):
         store = MemoryStore(node=NODE, store_id=StoreId(7))
         for number in range(5):

@@ -129,7 +129,7 @@ def test_enospc_during_a_sync_stops_the_store_and_a_reopen_recovers(
     again.close()
 
 
-def test_running_out_of_file_descriptors_is_not_mistaken_for_a_lost_wal_sync_position_file(tmp_path: Path) -> None:
+def test_running_out_of_file_descriptors_is_not_mistaken_for_a_missing_sync_checkpoint_file(tmp_path: Path) -> None:
     """A disk without a sync checkpoint has to catch up before it votes."""
     path = tmp_path / "data"
     RocksStore(path, node=NODE).close()

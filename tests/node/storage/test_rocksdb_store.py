@@ -127,7 +127,7 @@ def test_rocksdb_store_rejects_all_calls_after_a_failed_write(path: Path, monkey
     store.close()
 
 
-def test_failed_write_of_the_wal_sync_position_file_stops_the_store(path: Path) -> None:
+def test_failed_write_of_the_sync_checkpoint_file_stops_the_store(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     store.write([put_row(term=1)])
     store.sync()

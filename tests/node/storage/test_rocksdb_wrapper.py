@@ -184,7 +184,7 @@ def test_rocksdb_cursor_raises_on_a_key_outside_its_range(database: Database) ->
             cursor.next()
 
 
-def test_rocksdb_binding_treats_the_lower_bound_as_an_upper_bound(bare: Rdict) -> None:
+def test_rocksdb_python_binding_still_has_its_bug_of_using_an_iterators_lower_bound_as_upper_bound(bare: Rdict) -> None:
     for at in range(10):
         bare[number(at)] = b"value"
     options = ReadOptions()

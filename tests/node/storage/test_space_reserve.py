@@ -100,7 +100,9 @@ def test_space_reserve_is_skipped_where_fallocate_reserves_nothing(tmp_path: Pat
     assert [line["event"] for line in lines] == ["no disk space can be reserved"]
 
 
-def test_disk_reserve_releases_only_the_requested_space_even_if_unlink_frees_it_late(data: Path, monkeypatch) -> None:
+def test_emergency_disk_reserve_gives_up_only_what_is_needed_if_the_file_system_frees_space_lazily(
+    data: Path, monkeypatch
+) -> None:
     """XFS frees removed files in the background."""
     fill(data, monkeypatch)
     monkeypatch.setattr(Path, "unlink", lambda _: None)

@@ -39,7 +39,7 @@ def tear(path: Path, slot: int) -> None:
 
 
 @given(U64, U64, U64, U64, U64)
-def test_wal_sync_position_record_round_trips_through_its_encoding(
+def test_sync_checkpoint_record_round_trips_through_its_encoding(
     store: int, boot: int, sequence: int, term: int, groups: int
 ) -> None:
     mark = MarkerRecord(BootCount(boot), sequence, Term(term), groups)
@@ -47,13 +47,13 @@ def test_wal_sync_position_record_round_trips_through_its_encoding(
 
 
 @given(st.binary(max_size=80))
-def test_random_bytes_are_rejected_as_a_wal_sync_position_record(slot: bytes) -> None:
+def test_decoding_random_bytes_as_a_sync_checkpoint_record_raises_an_error(slot: bytes) -> None:
     with pytest.raises(MarkerLost):
         decode_mark(slot)
 
 
 @given(st.data())
-def test_flipped_bit_in_a_wal_sync_position_record_is_detected(data: st.DataObject) -> None:
+def test_flipped_bit_in_a_sync_checkpoint_record_is_detected(data: st.DataObject) -> None:
     slot = bytearray(encode_mark(STORE, mark(5)))
     bit = data.draw(st.integers(0, len(slot) * 8 - 1))
     slot[bit // 8] ^= 1 << bit % 8
@@ -61,7 +61,7 @@ def test_flipped_bit_in_a_wal_sync_position_record_is_detected(data: st.DataObje
         decode_mark(bytes(slot))
 
 
-def test_reading_the_wal_sync_position_file_returns_the_newest_record(path: Path) -> None:
+def test_reading_the_sync_checkpoint_file_returns_the_last_written_record(path: Path) -> None:
     marker = Marker(path, STORE, mark(0))
     for sequence in range(1, 8):
         marker.note(mark(sequence))
@@ -72,7 +72,7 @@ def test_reading_the_wal_sync_position_file_returns_the_newest_record(path: Path
 
 
 @pytest.mark.parametrize("settled", [1, 2, 3])
-def test_wal_sync_position_file_falls_back_to_the_last_fsynced_record_after_a_torn_write(
+def test_sync_checkpoint_file_falls_back_to_the_last_fsynced_record_after_a_torn_write(
     path: Path, settled: int
 ) -> None:
     marker = Marker(path, STORE, mark(0))
@@ -86,7 +86,7 @@ def test_wal_sync_position_file_falls_back_to_the_last_fsynced_record_after_a_to
     marker.close()
 
 
-def test_wal_sync_position_file_is_readable_with_one_of_its_two_copies_torn_but_not_both(path: Path) -> None:
+def test_sync_checkpoint_file_is_readable_with_one_of_its_two_copies_corrupt_but_not_both(path: Path) -> None:
     Marker(path, STORE, mark(3)).close()
     tear(path, 0)
     assert read_marker(path)[1] == mark(3)
@@ -95,14 +95,14 @@ def test_wal_sync_position_file_is_readable_with_one_of_its_two_copies_torn_but_
         read_marker(path)
 
 
-def test_wal_sync_position_records_are_ordered_by_boot_count_and_then_by_sequence_number(path: Path) -> None:
+def test_sync_checkpoint_from_a_later_boot_is_newer_even_with_a_lower_write_sequence_number(path: Path) -> None:
     Marker(path, STORE, mark(1000, boot=4)).close()
     Marker(path, STORE, mark(10, boot=5)).close()
     assert read_marker(path)[1] == mark(10, boot=5)
     assert mark(10, boot=5) > mark(1000, boot=4)
 
 
-def test_recording_an_earlier_wal_sync_position_term_or_boot_count_fails_an_assertion(path: Path) -> None:
+def test_lowering_the_sync_checkpoints_write_sequence_raft_term_or_boot_count_fails_an_assertion(path: Path) -> None:
     marker = Marker(path, STORE, mark(5, term=3))
     for earlier in (mark(4, term=3), mark(5, term=2), mark(9, boot=0)):
         with pytest.raises(AssertionError):
@@ -110,7 +110,7 @@ def test_recording_an_earlier_wal_sync_position_term_or_boot_count_fails_an_asse
     marker.close()
 
 
-def test_wal_sync_position_record_covers_raft_terms_and_group_ids_only_up_to_its_stored_maximums() -> None:
+def test_sync_checkpoint_is_outdated_by_a_raft_term_or_group_id_above_those_it_recorded() -> None:
     ceiling = MarkerRecord(BootCount(1), 5, Term(7), 3)
     assert ceiling.last_group == GroupId(2)
     assert mark(5).last_group is None
@@ -119,6 +119,6 @@ def test_wal_sync_position_record_covers_raft_terms_and_group_ids_only_up_to_its
     assert not ceiling.covers(Term(7), 4)
 
 
-def test_missing_wal_sync_position_file_is_reported_as_lost(path: Path) -> None:
+def test_reading_a_missing_sync_checkpoint_file_raises_an_error_that_says_it_is_missing(path: Path) -> None:
     with pytest.raises(MarkerLost, match="No such file"):
         read_marker(path)

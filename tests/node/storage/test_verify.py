@@ -248,7 +248,7 @@ def test_verify_detects_a_truncated_or_missing_write_ahead_log(killed: Path, tmp
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-*[0-9]", "marker"])
-def test_verify_detects_a_missing_rocksdb_current_or_manifest_file_or_wal_sync_position_file(
+def test_verify_command_detects_a_missing_rocksdb_current_or_manifest_file_or_sync_checkpoint_file(
     flushed: Path, tmp_path: Path, name: str
 ) -> None:
     path = copied(flushed, tmp_path)
@@ -258,7 +258,7 @@ def test_verify_detects_a_missing_rocksdb_current_or_manifest_file_or_wal_sync_p
     assert errors(report)[0].startswith("marker" if name == "marker" else "database")
 
 
-def test_verify_accepts_one_corrupt_copy_in_the_wal_sync_position_file_but_not_two(
+def test_verify_command_accepts_one_corrupt_copy_in_the_sync_checkpoint_file_but_not_two(
     flushed: Path, tmp_path: Path
 ) -> None:
     path = copied(flushed, tmp_path)
@@ -269,7 +269,7 @@ def test_verify_accepts_one_corrupt_copy_in_the_wal_sync_position_file_but_not_t
     assert any(says(error, "cannot-check-whether-synced-writes") for error in errors(verify(path)))
 
 
-def test_verify_detects_a_wal_sync_position_file_copied_from_another_disk(
+def test_verify_command_detects_a_sync_checkpoint_file_copied_from_another_disk(
     flushed: Path, killed: Path, tmp_path: Path
 ) -> None:
     path = copied(flushed, tmp_path)
@@ -355,7 +355,7 @@ def test_verify_detects_a_term_or_commit_index_that_contradicts_the_log(flushed:
     assert any(says(error, "entries-up-to-were-committed", commit_index=99, index=40) for error in found)
 
 
-def test_verify_reports_a_checksum_mismatch_if_a_trimmed_logs_start_record_is_wrong(
+def test_verify_command_reports_a_checksum_mismatch_if_a_trimmed_logs_starting_hash_is_wrong(
     flushed: Path, tmp_path: Path
 ) -> None:
     path = copied(flushed, tmp_path)

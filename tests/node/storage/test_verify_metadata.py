@@ -56,7 +56,7 @@ def test_verify_detects_lost_metadata_rows(tmp_path: Path, is_truncated: bool, l
     assert any(problem in error for error in errors(verify(path)))
 
 
-def test_replica_row_is_encoded_in_format_2_only_once_the_metadata_log_is_truncated() -> None:
+def test_stored_replica_state_keeps_the_old_format_until_the_metadata_log_is_first_truncated() -> None:
     truncated, _ = trimmed_row(ROW, entry(5, EntryKind.NOOP), Offset(0))
     formats = [storage_pb2.ReplicaRow.FromString(row_codec.encode_replica(row)).format for row in (ROW, truncated)]
     assert formats == [1, 2]

@@ -113,7 +113,7 @@ def test_tiered_storage_cleanup_skips_an_undeletable_object_and_retries_with_bac
     one.until(lambda: not one.segments, 2 * SWEEP_S)
 
 
-def test_tiered_object_deletion_stops_when_a_cloned_node_uses_the_bucket_until_an_operator_resumes(
+def test_tiered_storage_deletes_no_objects_while_a_cloned_node_also_claims_the_bucket(
     one: TieredCluster,
 ) -> None:
     before, (core,) = fill(one), one.cluster.assemblies
@@ -172,7 +172,9 @@ def test_tiered_storage_cleanup_deletes_nothing_if_another_cluster_claims_the_bu
 
 
 @pytest.mark.parametrize("boots", [(5, 6), (6, 6), (7, 6)])
-def test_neither_copy_of_a_cloned_disk_may_delete_tiered_objects(boots: tuple[int, int]) -> None:
+def test_cloning_a_nodes_disk_blocks_tiered_storage_deletion_on_both_the_original_and_the_clone(
+    boots: tuple[int, int],
+) -> None:
     async def run() -> None:
         store = SimObjectStore(Random(0))
         original = Ownership(store, "c", Claim(1, boots[0], "a" * 16), grace_s=0)
@@ -187,7 +189,7 @@ def test_neither_copy_of_a_cloned_disk_may_delete_tiered_objects(boots: tuple[in
 
 
 @pytest.mark.parametrize("log_start", [0, 10])
-def test_backup_has_tiered_records_and_its_restore_shares_the_bucket_safely(
+def test_backup_includes_tiered_records_and_the_restored_cluster_leaves_the_originals_objects_alone(
     one: TieredCluster, start, tmp_path: Path, log_start: int
 ) -> None:
     original = fill(one)

@@ -113,7 +113,7 @@ def test_backup_with_a_lost_tiered_object_restores_all_other_records(
     assert received == [*others, b"new"]
 
 
-def test_incremental_backup_stays_small_with_a_lost_tiered_object_and_adds_it_once_back(
+def test_incremental_backup_stays_small_if_a_tiered_object_is_missing_and_adds_it_when_it_reappears(
     filled: TieredCluster, tmp_path: Path
 ) -> None:
     bucket, (_, removed) = Bucket(tmp_path), lose(filled)
@@ -171,7 +171,7 @@ def test_full_backup_downloads_each_tiered_object_once(three: TieredCluster, tmp
     assert 0 < sum(core.tiering.bucket.read_bytes for core in three.cluster.assemblies) <= three.leader.remote_bytes
 
 
-def test_restore_with_a_lost_tiered_object_delivers_a_transaction_committed_mid_backup(
+def test_transaction_committed_during_a_backup_is_restored_even_if_a_tiered_object_is_missing(
     filled: TieredCluster, start, tmp_path: Path, monkeypatch
 ) -> None:
     """A transaction commits after the partition's state was read, so the backup needs the entries that follow it."""

@@ -78,7 +78,7 @@ def test_object_store_outage_uses_up_no_delivery_attempt(one: TieredCluster, fau
     assert draining.result() == [(value, 1) for value in VALUES]
 
 
-def test_leased_message_still_in_the_object_store_is_released_without_counting_a_delivery_attempt(
+def test_message_requeued_because_its_tiered_storage_download_is_slow_uses_up_no_delivery_attempt(
     one: TieredCluster,
 ) -> None:
     cold_queue(one, {"ordered_by_key": True}, lambda _: {"key": b"k"})

@@ -176,7 +176,7 @@ def test_tiered_uploads_and_reads_continue_after_the_leader_fails(three: TieredC
     three.until_evicted(2 * len(VALUES) - 8)
 
 
-def test_multi_process_nodes_tier_a_vhost_topic_without_a_bucket_ownership_conflict(start) -> None:
+def test_tiered_storage_serves_a_virtual_host_topic_on_multi_process_nodes_without_bucket_conflicts(start) -> None:
     several = start(new_cluster(3, processes=2), "shop~t")
     several.do(several.client.admin.create_virtual_host("shop"))
     several.create(partitions=2)

@@ -155,7 +155,7 @@ def test_peer_messages_with_only_zero_fields_round_trip() -> None:
     assert decoded(b"".join(piece.data for piece in encode_frame(frame))) == Decoded(frame)
 
 
-def test_peer_heartbeat_that_omits_its_set_of_led_groups_decodes_with_none_for_that_field() -> None:
+def test_peer_heartbeat_without_its_list_of_raft_groups_that_the_node_leads_round_trips() -> None:
     (piece,) = encode_frame(Frame(NodeHeartbeat(1, 5, None)))
     assert decoded(piece.data).frame.heartbeat == NodeHeartbeat(1, 5, None)
 

@@ -98,7 +98,7 @@ async def test_cancelled_call_ends_on_the_grpcio_server_and_keeps_the_connection
     assert (await one.transport.forward(TWO, request(b"x"), TIMEOUT_S)).response == b"x"
 
 
-async def test_stopped_grpcio_peer_is_lost_and_its_calls_have_unknown_outcomes(pair):
+async def test_stopping_a_grpcio_peer_reports_it_as_down_and_fails_in_flight_calls_with_unknown_outcome(pair):
     one, two = pair
     call = asyncio.create_task(one.transport.forward(TWO, request(b"hang"), TIMEOUT_S))
     await two.hangs.wait()
@@ -109,7 +109,7 @@ async def test_stopped_grpcio_peer_is_lost_and_its_calls_have_unknown_outcomes(p
     await one.recorder.until(lambda: one.recorder.losses == [(TWO, 7)])
 
 
-async def test_snapshot_stream_without_parts_from_a_grpcio_server_is_empty(pair):
+async def test_fetching_an_empty_snapshot_stream_from_a_grpcio_server_yields_no_chunks(pair):
     assert [part async for part in pair[0].transport.fetch_snapshot(TWO, GroupId(1), LogIndex(1))] == []
 
 

@@ -354,7 +354,7 @@ async def test_http2_connection_tolerates_more_missed_pings_under_overload_befor
     assert wire.connection.has_timed_out
 
 
-async def test_http2_ping_acks_no_longer_reset_the_timeout_once_application_keepalives_are_enabled():
+async def test_http2_connection_using_application_keepalives_times_out_if_it_gets_only_ping_acks():
     wire, sent = dialled(), []
     wire.connection._take_turn()  # This PING is still in flight when keepalives take over.
     wire.connection.use_keepalive(lambda: sent.append("keepalive"))

@@ -174,7 +174,7 @@ async def test_peer_is_not_reported_lost_when_the_proxy_cuts_its_stream(upstream
         await one.stop()
 
 
-async def test_peer_silent_behind_a_proxy_fails_calls_as_unknown_and_reconnects_when_it_is_back(
+async def test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome_and_later_reconnects(
     upstream: Upstream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("PINGS", "BULK_PINGS"):

@@ -125,7 +125,9 @@ async def test_forwarded_call_keeps_the_peers_error_outcome_and_is_unknown_witho
     await one.stop()
 
 
-async def test_peer_identify_rpc_returns_the_remote_nodes_id_and_seed_digest(pair: tuple[Node, Node]) -> None:
+async def test_peer_identify_rpc_returns_the_remote_nodes_id_and_its_initial_cluster_membership_hash(
+    pair: tuple[Node, Node],
+) -> None:
     one, two = pair
     request = peer_pb2.IdentifyRequest(cluster_name="any", seed_digest=b"digest")
     response = await one.transport.identify("127.0.0.1", two.port, request, TIMEOUT_S)

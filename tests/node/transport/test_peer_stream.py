@@ -184,7 +184,7 @@ def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
-async def test_one_way_black_hole_is_detected_and_spares_the_reverse_link(
+async def test_peer_link_reconnects_after_one_way_packet_loss_while_the_reverse_link_keeps_working(
     quick_pings: None, link: Link, direction: str
 ) -> None:
     """Only the unanswered ping reveals it. Node 2's own streams do not go through this relay."""
@@ -339,7 +339,9 @@ async def test_transport_close_does_not_wait_for_a_stalled_peer(link: Link) -> N
         await link.one.transport.close()
 
 
-async def test_raft_bulk_and_forwarded_calls_use_separate_connections(link: Link) -> None:
+async def test_raft_control_messages_bulk_data_and_forwarded_rpcs_use_three_separate_peer_connections(
+    link: Link,
+) -> None:
     """A snapshot or a forwarded call never delays a heartbeat."""
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER)
     await link.one.transport.forward(TWO, request, TIMEOUT_S)
@@ -356,7 +358,7 @@ async def test_link_stats_count_frames_messages_and_bytes(link: Link) -> None:
     assert (inbound.streams, inbound.messages, inbound.bytes) == (2, 2, stats.bytes)
 
 
-async def test_a_handshake_with_an_overloaded_peer_gets_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_handshake_timeout_is_extended_if_the_peer_is_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_stream, "HANDSHAKE_TIMEOUT_S", 1e-9)
     one, two = await Node(1).start(), await Node(2).start()
     one.transport.slack = lambda node: TIMEOUT_S * 1e9

@@ -97,7 +97,7 @@ def test_peer_send_queue_is_empty_after_its_frames_are_taken_or_cleared() -> Non
     assert (outbox.pieces, outbox.bytes, outbox.take()) == (0, 0, None)
 
 
-def test_send_queue_has_room_for_entries_only_below_a_fraction_of_its_limit() -> None:
+def test_peer_send_queue_signals_backpressure_for_log_entries_well_before_it_is_full() -> None:
     outbox = SendQueue(OutboxLimits(max_pieces=4, max_bytes=1_600))
     assert outbox.has_room(Channel.BULK, 99)
     assert not outbox.has_room(Channel.BULK, 100)

@@ -31,7 +31,7 @@ async def close_after_a_late_acknowledgement(cluster: FrontEndCluster) -> list[t
     return types
 
 
-def test_amqp_channel_close_after_a_late_ack_gets_connection_close_and_no_close_ok() -> None:
+def test_amqp_client_that_acks_too_late_and_closes_its_channel_gets_connection_close_not_close_ok() -> None:
     """pika would read a ``channel.close-ok`` behind ``connection.close``, and report a clean close."""
     with front_end_cluster() as cluster:
         assert cluster.run(close_after_a_late_acknowledgement(cluster)) == [Connection.Close]

@@ -116,7 +116,7 @@ def test_amqp_ack_is_committed_within_the_ack_interval_at_any_rate():
         cluster.run(scenario())
 
 
-def test_amqp_ack_is_committed_at_once_on_close_declare_purge_cancel_or_in_a_length_limited_queue():
+def test_amqp_ack_skips_batching_on_close_declare_purge_cancel_or_in_a_length_limited_queue():
     async def scenario():
         cases = {
             "close": ({}, Channel.Close(200, "", 0, 0)),
@@ -143,7 +143,7 @@ def test_amqp_ack_is_committed_at_once_on_close_declare_purge_cancel_or_in_a_len
 
 
 @pytest.mark.parametrize("retention", ["delete_on_ack", "all_groups"])
-def test_followers_learn_the_commit_index_after_a_delay_only_for_delete_on_ack_queues(retention):
+def test_leader_delays_commit_index_updates_to_followers_only_for_queues_that_delete_on_ack(retention):
     def have_followers_applied_all():
         leader = leading(cluster)[0]
         applied = {core.replicas.group(leader.id).machine.applied_index for core in cluster.sim.assemblies}
@@ -234,7 +234,7 @@ def test_leases_of_a_dead_node_expire_despite_overload(monkeypatch):
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_lease_grace_period_is_inferred_from_an_amqp_worker_name_only_on_an_older_cluster_version(
+def test_amqp_receive_without_the_lease_grace_flag_gets_extra_lease_time_only_before_the_upgrade(
     monkeypatch, is_upgraded
 ):
     monkeypatch.setattr(receive, "LEASE_GRACE_FLAG", CLUSTER_VERSION + (not is_upgraded))

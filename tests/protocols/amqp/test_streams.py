@@ -202,7 +202,9 @@ def test_unsupported_stream_arguments_and_operations_are_rejected(cluster: Front
     cluster.run(scenario())
 
 
-def test_stream_records_are_shared_by_all_protocols_and_never_consumed_away(cluster: FrontEndCluster) -> None:
+def test_amqp_stream_holds_records_from_all_protocols_and_keeps_them_after_they_are_consumed(
+    cluster: FrontEndCluster,
+) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client, cluster.sqs(3) as sqs:
             await amqp.declare("shared", **STREAM)
@@ -241,7 +243,9 @@ def test_deleting_a_stream_cancels_its_consumers_and_resets_its_offsets(cluster:
     cluster.run(scenario())
 
 
-def test_topic_declared_as_a_stream_survives_the_streams_deletion(cluster: FrontEndCluster) -> None:
+def test_existing_topic_declared_as_an_amqp_stream_keeps_its_records_when_the_stream_is_deleted(
+    cluster: FrontEndCluster,
+) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await client.policies.set("tiny", "^events$", {"max-length-bytes": 1}, apply_to="streams")

@@ -217,7 +217,7 @@ def test_fetch_session_rejects_another_principal_and_wraps_its_epoch_from_max_to
     ("age_s", "unused_s", "partitions", "is_evicted"),
     [(EVICTION_S, 0, 9, False), (EVICTION_S + 1, 0, 2, False), (EVICTION_S + 1, 0, 3, True), (200, 150, 1, True)],
 )
-def test_full_fetch_session_cache_evicts_an_idle_session_or_an_old_one_for_a_larger_one(
+def test_fetch_session_cache_when_full_evicts_an_idle_session_or_an_old_one_with_fewer_partitions(
     monkeypatch: pytest.MonkeyPatch, age_s: float, unused_s: float, partitions: int, is_evicted: bool
 ) -> None:
     monkeypatch.setattr(fetch_sessions, "SESSIONS_MAX", 1)

@@ -74,7 +74,7 @@ def test_pipelined_single_and_multi_partition_produces_get_offsets_in_request_or
     cluster.run(scenario())
 
 
-def test_kafka_batches_keep_their_order_if_the_first_goes_by_rpc_and_the_next_is_appended_directly(
+def test_kafka_batches_stay_in_order_if_one_takes_the_rpc_path_and_the_next_the_local_fast_path(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, begun = ClientContext.begin_append, count()
@@ -172,7 +172,7 @@ def test_throttled_kafka_batches_are_delayed_in_order(
     cluster.run(scenario())
 
 
-def test_direct_partition_append_stores_records_rejects_missing_keys_and_declines_unknown_topics(
+def test_local_produce_fast_path_appends_rejects_keyless_compacted_records_and_skips_unknown_topics(
     cluster: FrontEndCluster,
 ) -> None:
     core, counts = cluster.sim.assemblies[0], CallCounts()

@@ -402,7 +402,7 @@ async def test_compaction_hides_old_records_from_new_share_groups_but_keeps_dead
 
 @pytest.mark.parametrize("kind", ["queue", "share"])
 @simulated
-async def test_backlog_of_a_share_or_queue_group_counts_toward_the_topics_length_limit_and_is_listed(
+async def test_topic_rejects_produces_once_a_share_or_queue_groups_backlog_reaches_its_length_limit(
     cluster: FrontEndCluster, kind: str
 ) -> None:
     topic = await new_topic(cluster, 1, max_depth_records=2, overflow="reject")
@@ -427,7 +427,7 @@ async def described(kafka: Connection, group: str) -> list[str]:
 
 
 @simulated
-async def test_share_consumer_releases_dead_letter_a_record_at_the_queues_max_attempts(
+async def test_record_released_by_a_share_consumer_is_dead_lettered_after_the_queues_max_attempts(
     cluster: FrontEndCluster,
 ) -> None:
     topic = await new_topic(cluster, 1)
@@ -654,7 +654,7 @@ async def test_share_group_update_gets_a_version_conflict_if_its_backing_queue_w
             share_groups.set_share_group(image, group, group, [SetQueueGroup(member.topic, group.name)])
 
 
-def test_share_group_metadata_update_needs_its_cluster_version_and_rejects_stale_state() -> None:
+def test_share_group_update_is_gated_by_cluster_version_and_rejected_if_based_on_stale_metadata() -> None:
     blank, group = share_groups.ShareGroupSet("billing"), share_groups.ShareGroupSet("billing", exists=True)
     (event,) = share_groups.set_share_group(MetadataImage(), blank, group, [])
     assert needed_for(event) == SHARE_GROUPS
@@ -708,7 +708,7 @@ async def test_share_member_needs_read_permission_on_group_and_topic(
 
 
 @simulated
-async def test_share_group_dead_letter_topic_needs_write_acl_and_covers_only_readable_topics(
+async def test_share_group_dead_letter_topic_needs_a_write_acl_and_applies_only_to_readable_topics(
     cluster: FrontEndCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dead, readable, secret = [await new_topic(cluster, 1) for _ in range(3)]

@@ -18,7 +18,7 @@ def attempt(producers: UnknownProducers, *sequences: int, now_s: float = 0.0, ke
     return allowed
 
 
-def test_unknown_kafka_producer_is_accepted_mid_sequence_only_when_it_retries_its_oldest_batch() -> None:
+def test_kafka_producer_unknown_to_the_broker_may_resume_mid_sequence_only_at_its_oldest_batch() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 10, 11, 12) == [False, False, False]
     assert attempt(producers, 10, 11, 12) == [True, False, False]
@@ -26,14 +26,14 @@ def test_unknown_kafka_producer_is_accepted_mid_sequence_only_when_it_retries_it
     assert attempt(producers, 10) == [False]
 
 
-def test_unknown_kafka_producer_is_not_accepted_at_a_batch_that_overtook_an_earlier_one() -> None:
+def test_kafka_producer_unknown_to_the_broker_cannot_resume_at_a_batch_that_arrived_out_of_order() -> None:
     producers = UnknownProducers()
     assert attempt(producers, 11) == [False], "batch 10 went to the previous leader"
     assert attempt(producers, 10, 11) == [False, False]
     assert attempt(producers, 10, 11) == [True, False]
 
 
-def test_unknown_kafka_producer_is_accepted_at_a_later_batch_if_its_oldest_is_not_retried_in_time() -> None:
+def test_kafka_producer_unknown_to_the_broker_resumes_at_a_later_batch_if_it_abandons_its_oldest() -> None:
     producers = UnknownProducers()
     attempt(producers, 10)
     assert attempt(producers, 11, 11, now_s=ABANDONED_S - 1) == [False, False]

@@ -81,7 +81,7 @@ def test_returned_sqs_attributes_can_be_set_again(name: str, value: str, is_fifo
     assert with_attributes(told, is_fifo=is_fifo) == told
 
 
-def test_sqs_delay_seconds_survives_an_upgrade_and_becomes_a_queue_setting_when_set_again() -> None:
+def test_sqs_delay_seconds_set_before_an_upgrade_is_kept_and_moves_to_the_new_format_when_set_again() -> None:
     first = attributes.first_settings(is_fifo=True, is_own=True)
     settings, label = attributes.changed(first, Label(), {"DelaySeconds": "5"}, cluster_version=12)
     assert (QUEUE_GROUP_SETTINGS.since(settings), label.delay_s) == (11, 5)

@@ -131,7 +131,9 @@ async def test_keycloak_browser_login_requires_a_verified_email(
         await expect(page.get_by_role("heading", name="Nodes")).to_have_count(1 if user == "ada" else 0)
 
 
-async def test_keycloak_service_token_with_many_groups_is_named_by_client_id(home: Home) -> None:
+async def test_large_keycloak_client_credentials_token_authenticates_as_a_user_named_after_its_client_id(
+    home: Home,
+) -> None:
     token = await asyncio.to_thread(access_token, home, "shop", grant_type="client_credentials")
     assert len(token) > 16_000
     async with raftmq.connect(home.addresses[0], tls=home.folder / "certs" / "ca.pem", token=token) as client:

@@ -92,7 +92,7 @@ async def test_dead_letters_are_counted_by_cause_and_listed_in_pages(api: Api) -
     assert {(one["valueBytes"], one["message"]["record"]["value"]) for one in listed} == {(300_000, b64("xxx"))}
 
 
-async def test_applying_a_dry_run_drops_only_the_previewed_dead_letters_or_fails_as_outdated(
+async def test_confirming_a_previewed_dead_letter_drop_deletes_only_the_previewed_ones_or_fails_if_stale(
     cluster: LocalCluster, api: Api
 ) -> None:
     await api.topic("mails", *"0123")

@@ -76,7 +76,7 @@ def declared(file_format: FileFormat) -> set[Kind]:
     return {state.kind for state in STATES if file_format in state.files}
 
 
-async def test_definitions_file_and_rabbitmq_export_each_carry_exactly_their_supported_resource_kinds(
+async def test_definitions_apply_and_rabbitmq_export_import_each_transfer_exactly_the_declared_resources(
     tmp_path: Path,
 ) -> None:
     for name in ("east", "west"):

@@ -19,7 +19,7 @@ RULES = [
 ]
 
 
-def test_rabbitmq_permission_patterns_match_the_acls_of_their_vhost() -> None:
+def test_acls_shown_as_rabbitmq_permission_regexes_match_only_the_names_allowed_in_that_vhost() -> None:
     names = ["app.a", "appxa", "app.secret", "app.secrets", "amq.default", "shop", "shops", "orders"]
 
     def allowed(vhost: str) -> dict[str, list[str]]:

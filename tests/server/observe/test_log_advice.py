@@ -32,7 +32,7 @@ def _is_failure(call: ast.Attribute) -> bool:
     return told and call.attr in ("warning", "error", "critical", "exception")
 
 
-def test_every_logged_warning_and_error_has_advice() -> None:
+def test_every_warning_and_error_log_event_has_troubleshooting_advice_for_operators() -> None:
     found = list(failures())
     assert len(found) > 30
     assert [(where, event) for where, event in found if event not in ADVICE] == [], "say it in observe/log_advice.py"

@@ -149,7 +149,7 @@ def test_counter_metric_summed_over_replicas_never_drops_when_one_is_removed_or_
     assert [total.read(counted) for counted in readings] == [4, 5, 5, 8, 8]
 
 
-def test_queue_metrics_put_all_records_in_the_unseen_state_until_a_consumer_first_receives(cluster: Cluster) -> None:
+def test_queue_metrics_count_all_messages_as_unseen_before_any_consumer_has_polled(cluster: Cluster) -> None:
     async def produce(client: Client) -> None:
         async with client:
             await client.queues.set_group(TOPIC, GROUP)

@@ -64,7 +64,7 @@ def test_availability_check_counts_an_outage_only_during_the_fault() -> None:
     assert run("availability", *held, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 0
 
 
-def test_availability_check_flags_acks_during_an_expected_outage() -> None:
+def test_availability_check_fails_if_writes_keep_succeeding_when_the_experiment_expects_an_outage() -> None:
     parts = (*load(30 * SECOND), fault(5 * SECOND, 13 * SECOND))
     least = Bounds(unavailable_s_min=4)
     assert run("availability", *parts, bounds=least).violations == [
@@ -156,7 +156,7 @@ FIRED: dict[str, Any] = {
 @pytest.mark.parametrize(
     "plan", [one for one in SHIPPED if one.bounds.unavailable_s_max is not None], ids=lambda plan: plan.name
 )
-def test_shipped_experiments_fail_if_the_cluster_stalls_for_the_whole_fault(plan: Experiment) -> None:
+def test_bundled_chaos_experiments_fail_if_the_cluster_acks_nothing_for_the_whole_fault(plan: Experiment) -> None:
     assert shown(plan, held=False).level is Level.PASS
     found = shown(plan, held=True)
     assert found.level is Level.FAIL

@@ -32,7 +32,7 @@ def test_history_check_flags_a_fetch_below_the_log_start_that_did_not_get_offset
     assert (found.examined, found.count) == (1, violations)
 
 
-def test_metadata_check_flags_a_version_that_decreases_in_one_process() -> None:
+def test_history_check_flags_a_node_whose_metadata_version_decreases_without_a_restart() -> None:
     found = run("metadata-versions", metadata(1, 5, version=7), metadata(1, 6, version=6))
     assert found.violations == ["node 1 served metadata version 6 at 0.000 s, after version 7"]
 
@@ -97,7 +97,7 @@ def test_resource_leak_check_examines_nothing_if_a_process_has_only_one_sample()
     assert run("resources", resources(1, 5)).examined == 0
 
 
-def test_liveness_check_accepts_a_leader_observed_after_the_deadline_only_if_its_term_is_unchanged() -> None:
+def test_liveness_check_accepts_a_leader_seen_after_the_deadline_only_if_elected_before_the_fault() -> None:
     parts = (
         observe(1, 5, term=3), fault(10, 20), observe(1, 60 * SECOND, term=3), send(1, 10, t=30, until=40, offset=0),
     )  # fmt: skip

@@ -113,7 +113,7 @@ def test_consumer_group_history_check_flags_a_member_that_reads_a_partition_afte
     assert violations("group-owners", *taken, owns("a", 3, t=20), given("a", 0, 1, t=21)) == 0
 
 
-def test_group_checks_allow_an_initial_commit_before_assignment_but_flag_a_zombie_commit() -> None:
+def test_consumer_group_check_allows_a_commit_before_assignment_but_flags_one_by_a_fenced_member() -> None:
     begins = commit(1, "a", 1, 0, t=1, until=2)
     assert violations("group-owners", begins, owns("b", 2, t=3), given("b", 0, 1, t=4)) == 0
     late = commit(2, "a", 1, 1, t=9, until=10)

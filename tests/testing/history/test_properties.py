@@ -34,12 +34,12 @@ def test_every_check_accepts_a_valid_history(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*DEFAULT_CHECKS, "batch-atomicity"])
-def test_valid_sample_history_gives_every_default_history_check_something_to_examine(name: str) -> None:
+def test_every_default_history_check_examines_at_least_one_operation_of_a_valid_sample_history(name: str) -> None:
     assert run(name, *good()).examined > 0
 
 
 @pytest.mark.parametrize("name", properties.NAMES)
-def test_checks_examine_nothing_in_an_empty_history(name: str) -> None:
+def test_every_history_check_reports_zero_examined_operations_for_an_empty_history(name: str) -> None:
     assert run(name).examined == 0
 
 
@@ -212,7 +212,7 @@ def test_epoch_check_flags_two_leaders_in_one_epoch() -> None:
     assert run("epoch-order", observe(1, 5, term=7), observe(2, 6, term=8)).count == 0
 
 
-def test_epoch_check_lets_a_recreated_topic_restart_its_epochs() -> None:
+def test_history_check_allows_leader_epochs_to_start_over_in_a_recreated_topic() -> None:
     assert run("epoch-order", observe(1, 5, term=1, group=3), observe(2, 6, term=1, group=4)).count == 0
 
 
@@ -275,7 +275,7 @@ def test_history_check_flags_a_replica_whose_records_differ_from_the_log_read_at
     assert run("replicas-equal", final(*log), given(*log[:200])).count == 2, "too short, and the last fifty are missing"
 
 
-def test_replica_comparison_of_a_trimmed_log_may_skip_only_the_first_partial_block_of_records() -> None:
+def test_replica_equality_check_tolerates_only_a_small_difference_in_where_trimmed_logs_start() -> None:
     log = [*range(1, 251)]
     kept = final(*log[50:], offset=50, start=50)
     assert run("replicas-equal", kept, given(*log[100:], offset=100)).violations == []
@@ -293,7 +293,7 @@ def test_topic_check_allows_two_creates_with_a_delete_between() -> None:
         assert run("topics", *parts, topic(2, "delete", "x", t=3, until=4, outcome=outcome)).count == violations
 
 
-def test_topic_check_lets_a_delete_with_an_unknown_outcome_apply_late() -> None:
+def test_history_check_allows_a_topic_delete_with_an_unknown_outcome_to_take_effect_later() -> None:
     parts = (topic(1, "create", "x", t=5, until=6, x=1), topic(3, "create", "x", t=9, until=10, x=2))
     assert run("topics", *parts, topic(2, "delete", "x", t=3, until=4, outcome="info")).count == 0
 
@@ -327,7 +327,7 @@ def test_topic_check_flags_a_deleted_topic_that_reappears() -> None:
     assert run("topics", *parts, topic(3, "list", "", t=late, until=late + 1, x=1)).count == 1
 
 
-def test_topic_check_lets_a_create_with_an_unknown_outcome_apply_late() -> None:
+def test_history_check_allows_a_topic_create_with_an_unknown_outcome_to_take_effect_later() -> None:
     parts = (
         topic(1, "create", "x", t=1, until=2, outcome="info"),
         topic(2, "delete", "x", t=3, until=4),

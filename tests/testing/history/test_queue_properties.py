@@ -105,7 +105,7 @@ def test_queue_history_check_flags_two_deliveries_with_the_same_attempt_number()
     assert violations("queue-attempts", queue(), *again) == 1
 
 
-def test_queue_history_check_lets_only_share_groups_repeat_a_delivery_count_if_never_settled() -> None:
+def test_history_check_allows_a_repeated_delivery_count_only_for_unsettled_share_group_messages() -> None:
     shared = [queue(attempts_max=0)[0] | {"attempts_repeat": True, "expiry_fails": False}]
     first, again = deliver(0, 1, t=10, attempt=2), deliver(0, 2, t=13, attempt=2)
     assert violations("queue-attempts", shared, first, again) == 0
@@ -232,7 +232,7 @@ def test_key_order_check_lets_a_dead_letter_unblock_its_key() -> None:
 
 
 @pytest.mark.parametrize(("failures", "retried_at", "expected"), [(2, 11, 0), (2, 21, 1), (1, 11, 1)])
-def test_key_order_check_allows_the_next_message_once_the_previous_is_dead_lettered_but_acked_late(
+def test_key_order_check_allows_a_keys_next_message_only_after_the_previous_failed_its_last_attempt(
     failures, retried_at, expected
 ) -> None:
     failed = deliver(0, 1, t=10, failures=failures), say(2, "retry", 0, 1, t=retried_at, until=25)
@@ -347,7 +347,7 @@ def by_value(*more: Events) -> tuple[Events, ...]:
     return told, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more
 
 
-def test_queue_checks_find_loss_and_redelivery_when_messages_have_values_but_no_offsets() -> None:
+def test_queue_history_checks_detect_loss_and_redelivery_by_payload_if_clients_report_no_offsets() -> None:
     second = deliver(11, 1, t=20, value=11), deliver(11, 2, t=200, attempt=2, value=11)
     good = by_value(*second, say(3, "ack", 11, 2, t=210, until=220), counts(done=2, acked=2))
     assert [violations(name, *good) for name in QUEUE_CHECKS] == [0] * len(QUEUE_CHECKS)

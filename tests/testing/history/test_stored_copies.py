@@ -30,7 +30,7 @@ def only_violation(cluster: str, **changes: Any) -> str:
     return violation
 
 
-def test_retention_restore_and_promotion_checks_pass_when_all_clusters_hold_the_same_data() -> None:
+def test_retention_backup_restore_and_failover_checks_pass_when_all_clusters_hold_the_same_data() -> None:
     found = [(one.examined, one.violations, one.unclear) for one in check(SOURCE).values()]
     in_a_copy = len(RECORDS) + len(RETAINED) + len(STATE)
     assert found == [(len(RETAINED), [], []), (in_a_copy, [], []), (in_a_copy, [], [])]
@@ -50,7 +50,7 @@ def test_retention_restore_and_promotion_checks_flag_lost_changed_or_duplicated_
 
 @pytest.mark.parametrize("cluster", CHECKS)
 @pytest.mark.parametrize("more", [{1: 101}, {6: 106}], ids=["not-yet-trimmed", "not-acknowledged"])
-def test_retention_restore_and_promotion_checks_allow_untrimmed_or_unacked_records(
+def test_retention_backup_restore_and_failover_checks_allow_extra_untrimmed_or_unacked_records(
     cluster: str, more: dict[int, int]
 ) -> None:
     assert check(cluster, retained=RETAINED | more)[cluster].violations == []

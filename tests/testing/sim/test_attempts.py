@@ -27,7 +27,7 @@ async def work(client: Client, prefetch: int) -> list[int]:
 
 
 @pytest.mark.parametrize("prefetch", [1, 5])
-def test_prefetch_across_partitions_does_not_inflate_attempt_counts(prefetch: int) -> None:
+def test_queue_consumer_prefetching_from_many_partitions_gets_every_message_on_its_first_attempt(prefetch: int) -> None:
     with Cluster(seed=5) as cluster:
         cluster.create_topic("orders", partitions=PARTITIONS)
         assert cluster.run(work(cluster.client(), prefetch)) == [1] * MESSAGES

@@ -64,7 +64,7 @@ def test_simulation_with_a_consumer_group_is_deterministic() -> None:
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 
-def test_some_simulation_seeds_add_a_consumer_group_and_then_use_only_one_producer() -> None:
+def test_some_random_simulation_scenarios_have_a_consumer_group_and_those_have_one_producer() -> None:
     plans = [draw(seed) for seed in range(200)]
     assert 20 < sum(plan.group is not None for plan in plans) < 60
     assert all(len(plan.producers) == 1 and not plan.thin and not plan.published for plan in plans if plan.group)

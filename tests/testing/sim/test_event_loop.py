@@ -70,7 +70,7 @@ def test_simulated_loop_supports_timeouts_locks_gather_and_to_thread() -> None:
     assert task.result() == ["a", "b", "c", "thread"]
 
 
-def test_paused_process_resumes_late_and_a_killed_one_runs_no_cleanup() -> None:
+def test_simulated_process_runs_its_timers_late_after_a_pause_and_runs_no_cleanup_when_killed() -> None:
     agenda = Agenda()
     stopped, killed = process(agenda), process(agenda)
     happened: list[str] = []

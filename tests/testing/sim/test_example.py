@@ -45,7 +45,7 @@ def test_consumer_reads_each_record_once_across_leader_changes() -> None:
         assert cluster.wait(counting) == [b"order %d" % number for number in range(30)]
 
 
-def test_send_waits_without_a_quorum_and_succeeds_after_healing() -> None:
+def test_produce_waits_while_the_cluster_has_no_quorum_and_succeeds_once_the_network_heals() -> None:
     with Cluster(seed=1) as cluster:
         cluster.create_topic("orders")
         cluster.isolate(1)

@@ -99,7 +99,7 @@ def test_no_background_task_visits_an_idle_queue(costs: tuple[Cost, Cost]) -> No
     assert not {"QueueMaintenance._maintain", "Activity._read", "Queues.needed_from"} & called
 
 
-def test_metrics_scrape_stays_within_its_step_budget_per_queue(costs: tuple[Cost, Cost]) -> None:
+def test_metrics_scrape_executes_a_bounded_number_of_bytecode_instructions_per_queue(costs: tuple[Cost, Cost]) -> None:
     few, many = costs
     steps = (total_steps(many.scrape) - total_steps(few.scrape)) / (MANY - FEW)
     print(f"{steps:.0f} steps per queue, on all nodes together")

@@ -112,7 +112,9 @@ def test_redelivered_message_is_not_overtaken_within_its_key(cluster: Cluster, f
     assert handled(cluster, "aaaa", handle, lease_ms=2_000) == [(0, 1), (1, 1), (1, 2), (2, 1), (3, 1)]
 
 
-def test_same_key_batch_is_handled_once_in_order_despite_a_dead_lettered_or_slow_message(cluster: Cluster) -> None:
+def test_handler_gets_messages_of_one_key_once_and_in_order_even_if_one_is_dead_lettered_or_slow(
+    cluster: Cluster,
+) -> None:
     async def handle(message: raftmq.QueueMessage) -> None:
         if message.offset == 1:
             await message.park("as planned")
@@ -187,7 +189,9 @@ def test_queue_messages_stay_in_order_per_key_apart_from_redeliveries_while_node
         assert [offset for offset in last if offset % 2 == key] == list(range(key, len(keys), 2))
 
 
-def test_queue_receive_spans_partitions_and_late_acks_succeed_after_the_lease_expires(cluster: Cluster) -> None:
+def test_one_receive_returns_messages_of_several_partitions_that_can_be_acked_after_lease_expiry(
+    cluster: Cluster,
+) -> None:
     cluster.create_topic("wide", partitions=9)
 
     async def whole(client: Client) -> None:

@@ -13,7 +13,9 @@ from tests.core.partition.queues.build import GROUP, Partition
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_queue_model_records_transactional_acks_only_on_commit(is_committed: bool) -> None:
+def test_simulators_reference_queue_model_counts_transactional_acks_only_if_the_transaction_commits(
+    is_committed: bool,
+) -> None:
     partition, entries = Partition(), list[LogEntry]()
     apply = partition.machine.apply
     partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]

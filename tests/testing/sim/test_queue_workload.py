@@ -191,7 +191,7 @@ def expiring_plan(seed: int) -> Plan:
     return replace(plan, queues=queues, topics={**plan.topics, LETTERS: 1})
 
 
-def test_messages_expire_overflow_and_are_purged_as_configured() -> None:
+def test_simulation_with_queue_message_expiry_overflow_and_purges_violates_no_invariant() -> None:
     expect_clean(
         [run_plan(expiring_plan(seed)) for seed in range(2)],
         *(f"messages swept as {cause}" for cause in ("EXPIRED", "OVERFLOWED", "PURGED")),

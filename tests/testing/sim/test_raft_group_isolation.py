@@ -57,7 +57,7 @@ def test_slow_disk_on_one_node_causes_no_election() -> None:
 
 
 @pytest.mark.parametrize("partitions", [60, pytest.param(1_000, marks=(pytest.mark.slow, pytest.mark.timeout(0)))])
-def test_node_failure_causes_elections_only_in_raft_groups_it_led_at_most_two_on_average(partitions: int) -> None:
+def test_node_failure_causes_elections_only_in_raft_groups_it_led_and_few_need_a_second_round(partitions: int) -> None:
     with Cluster(seed=9) as cluster:
         cluster.create_topic("orders", partitions=partitions)
         simulated = cluster._cluster

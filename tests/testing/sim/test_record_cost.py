@@ -58,7 +58,7 @@ def test_one_record_stays_within_its_budget_of_bytecode_steps(monkeypatch) -> No
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_fast_path_for_replicating_to_all_followers_does_not_change_a_simulations_trace(
+def test_raft_replication_fast_path_gives_the_same_simulation_trace_as_the_general_path(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send_to_all, taken = Replication._send_to_all, set[bool]()

@@ -159,7 +159,9 @@ def test_resumed_seed_batch_reports_earlier_failures(file: Path, monkeypatch: py
     assert (code, told["failed"]) == (1, [{"seed": 1, "error": "R1 does not hold"}])
 
 
-def test_parallel_and_serial_seed_runs_give_the_same_digests(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_seeds_give_the_same_trace_hashes_when_run_in_parallel_or_serially(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(seed_runner, "SEEDS_A_PROCESS", 1)
     alone = {result.seed: result.digest for result, _ in run_batch(range(3), 1)}
     many = {result.seed: result.digest for result, _ in run_batch(range(3), 2)}

@@ -23,7 +23,9 @@ def test_simulated_cluster_keeps_all_invariants(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(FIRST, FIRST + 4))
-def test_invariants_hold_when_replicas_apply_in_small_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_violates_no_invariant_when_replicas_apply_only_a_few_raft_entries_at_a_time(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(wiring, "RaftConfig", partial(RaftConfig, max_inflight_entries=8))
     monkeypatch.setattr(io_rounds.RoundOutput, "_applies_left", 2)
     for module in (io_rounds, replica):

@@ -88,7 +88,7 @@ def test_simulation_with_transactions_is_deterministic() -> None:
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
 
 
-def test_some_simulation_seeds_use_transactions_and_then_have_one_topic_and_no_queues() -> None:
+def test_some_random_simulation_scenarios_use_transactions_and_those_have_one_topic_and_no_queues() -> None:
     plans = [draw(seed) for seed in range(300)]
     assert 20 < sum(plan.transactions is not None for plan in plans) < 80
     assert all(list(plan.topics) == [ORDERS] and not plan.queues for plan in plans if plan.transactions)

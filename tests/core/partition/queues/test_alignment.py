@@ -36,7 +36,7 @@ def bits(offsets: list[int]) -> int:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_applying_a_mirrored_queues_state_marks_each_record_acked_dead_lettered_or_ready(seed: int) -> None:
+def test_mirror_queue_copies_each_records_acked_dead_lettered_or_ready_status_from_its_source(seed: int) -> None:
     rng = Random(seed)
     ordering = Ordering.KEY if seed % 2 else Ordering.NONE
     settings = QueueSettings(ordering=ordering, is_fair=seed % 3 == 0, parks_expired=seed % 4 < 2, rules=DUE_RULES)

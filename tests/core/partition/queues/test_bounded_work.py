@@ -30,7 +30,7 @@ def scheduled(**times: int) -> Partition:
     return partition
 
 
-def test_scheduled_queue_records_due_together_become_ready_in_small_batches_per_raft_entry() -> None:
+def test_queue_activates_simultaneously_due_delayed_messages_a_few_per_raft_entry() -> None:
     partition = scheduled(deliver_at_ms=10)
     for ready in (3, 6, 9, 10):
         partition.wait(10)
@@ -59,7 +59,7 @@ def test_expired_lease_rejects_acks_before_its_records_are_requeued() -> None:
     assert partition.group.ready == 8
 
 
-def test_all_queue_groups_share_one_limit_on_scheduled_records_made_ready_per_raft_entry() -> None:
+def test_limit_on_delayed_messages_activated_per_raft_entry_is_shared_by_a_partitions_queue_groups() -> None:
     partition = scheduled(deliver_at_ms=10)
     other, due = QueueId(GROUP + 1), partition.log.wall + 10
     specials = [DeliveryOptions(Offset(at), deliver_at_ms=due) for at in range(10)]
@@ -84,7 +84,7 @@ def test_fair_queue_frees_the_state_of_tenants_whose_records_were_all_dropped() 
     assert partition.grant().offsets == [999]
 
 
-def test_queue_schedule_frees_obsolete_timers_while_an_earlier_timer_is_pending() -> None:
+def test_delayed_message_timer_index_frees_obsolete_timers_even_if_an_earlier_one_is_still_pending() -> None:
     """Otherwise one record that expires early would keep the timers of all records behind it until their times."""
     schedule = Schedule(lambda offset, time: offset == 0)
     schedule.add(5, 0)

@@ -122,7 +122,7 @@ def test_queue_seek_redelivers_from_the_target_offset_and_invalidates_earlier_le
     assert granted.lease > lease
 
 
-def test_retention_keeps_leased_delayed_or_dead_lettered_records_until_copied_out_of_the_log() -> None:
+def test_retention_deletes_in_flight_delayed_or_dead_lettered_records_only_after_saving_a_copy() -> None:
     partition = Partition(SETTINGS, 10)
     first, second = partition.grant(2), partition.grant(2)
     partition.ack(first.lease, 0)
@@ -143,7 +143,7 @@ def test_retention_keeps_leased_delayed_or_dead_lettered_records_until_copied_ou
     assert partition.machine.queues.held.bytes == 18
 
 
-def test_unacked_record_copied_out_of_the_log_for_retention_is_deleted_once_it_is_acked() -> None:
+def test_copy_of_an_unacked_record_saved_from_retention_is_deleted_when_the_record_is_acked() -> None:
     partition = Partition(SETTINGS, 2)
     other = QueueId(8)
     partition.ask(Configure(other, SETTINGS, Offset(0)))
@@ -155,7 +155,7 @@ def test_unacked_record_copied_out_of_the_log_for_retention_is_deleted_once_it_i
     assert not [key for key in partition.disk if key[0] is StateKind.QUEUE_HELD]
 
 
-def test_retention_keeps_records_a_queue_has_not_indexed_yet_and_those_scheduled_for_later() -> None:
+def test_retention_keeps_delayed_messages_and_records_that_the_queue_has_not_loaded_from_the_log() -> None:
     """A trim must not skip records that the group has not seen, because they may be scheduled."""
     partition = Partition(SETTINGS, 2)
     partition.publish(6)
@@ -182,7 +182,7 @@ def test_retention_keeps_a_scheduled_record_that_waits_behind_another_with_the_s
     assert list(partition.group.delayed) == [1]
 
 
-def test_retention_blocked_by_a_leased_record_still_drops_old_ready_records_from_the_queue() -> None:
+def test_queue_skips_undelivered_records_past_retention_even_if_a_leased_one_blocks_log_deletion() -> None:
     """Otherwise the worker would lease another old record each time that its last one is held."""
     partition = Partition(SETTINGS, 10)
     partition.grant(1)
@@ -192,7 +192,7 @@ def test_retention_blocked_by_a_leased_record_still_drops_old_ready_records_from
     assert partition.trim(8) == 8
 
 
-def test_deleting_records_to_free_disk_space_makes_a_queue_skip_those_it_has_not_indexed_yet() -> None:
+def test_queue_skips_records_deleted_to_free_disk_space_even_if_it_has_not_loaded_them_yet() -> None:
     partition = Partition(SETTINGS, 4)
     partition.publish(6)
     partition.trim(8, makes_room=True)
@@ -212,7 +212,7 @@ def test_log_of_a_delete_on_ack_queue_is_trimmed_only_up_to_the_first_unacked_re
     assert partition.machine.raft_start == 1
 
 
-def test_dead_letter_stays_marked_as_copied_to_the_dead_letter_topic_until_redriven() -> None:
+def test_dead_letter_needs_no_second_copy_to_the_dead_letter_topic_unless_redriven_and_failed_again() -> None:
     partition = Partition(QueueSettings(), 3)
     lease = partition.grant(3).lease
     partition.settle(lease, SettleKind.PARK, 0, 1, 2)
@@ -231,7 +231,7 @@ def test_dead_letter_stays_marked_as_copied_to_the_dead_letter_topic_until_redri
 
 
 @pytest.mark.parametrize("remove", [False, True])
-def test_late_confirmation_of_a_dead_letter_copy_is_ignored_if_the_record_was_dead_lettered_again(remove: bool) -> None:
+def test_stale_dead_letter_forwarding_ack_is_ignored_if_the_record_was_redriven_and_failed_again(remove: bool) -> None:
     partition = Partition(QueueSettings(), 2)
     partition.settle(partition.grant(2).lease, SettleKind.PARK, 0, 1, elapsed=5)
     first = partition.now.log_tick

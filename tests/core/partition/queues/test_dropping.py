@@ -32,7 +32,7 @@ def test_queue_overflow_drops_ready_records_but_not_leased_delayed_or_dead_lette
     assert partition.machine.log_start_offset == 0, "others have them still"
 
 
-def test_queue_overflow_drop_up_to_an_offset_past_the_log_end_drops_only_existing_records() -> None:
+def test_queue_overflow_asked_to_drop_past_the_log_end_drops_only_the_existing_records() -> None:
     partition = Partition(QueueSettings(), 4)
     assert partition.ask(Drop(GROUP, Offset(99))) == Overflowed(4)
     assert partition.group.frontier == 4

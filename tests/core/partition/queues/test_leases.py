@@ -153,7 +153,7 @@ def test_queue_group_start_offset_is_clamped_to_the_log() -> None:
         assert partition.machine.queues.groups[QueueId(group)].frontier == begins
 
 
-def test_queue_group_rejects_enqueuing_overlapping_gapped_or_uncommitted_offsets() -> None:
+def test_queue_loads_log_offsets_only_if_they_are_committed_and_directly_follow_those_it_has() -> None:
     partition = Partition(SETTINGS, 5)
     partition.publish(5)
     stale = Rejected(RejectReason.STALE)

@@ -222,7 +222,7 @@ def test_queue_rate_limit_split_across_partitions_adds_up_to_the_configured_rate
     assert seconds * rate - parts <= handed_out <= seconds * rate + 1
 
 
-def test_queue_rate_limit_can_be_split_over_more_partitions_but_not_over_fewer() -> None:
+def test_queue_rate_limit_update_is_rejected_as_stale_if_it_has_a_lower_partition_count() -> None:
     partition = Partition(QueueSettings(drain_per_s=10, drain_parts=2), 1)
     fewer, more = (QueueSettings(drain_per_s=10, drain_parts=parts) for parts in (1, 3))
     assert partition.ask(Configure(GROUP, fewer, Offset(0))) == Rejected(RejectReason.STALE)

@@ -103,7 +103,7 @@ def test_dead_letters_keep_the_old_storage_format_until_the_migration_command_is
 
 @pytest.mark.parametrize("is_paged", [False, True])
 @pytest.mark.parametrize("count", [300, 1_100])
-def test_queue_seek_deletes_stored_dead_letters_and_record_copies_no_other_group_needs(
+def test_queue_seek_deletes_dead_letters_and_saved_messages_except_those_another_group_needs(
     count: int, is_paged: bool
 ) -> None:
     partition = parked_and_held(count)
@@ -151,7 +151,7 @@ def test_scheduled_records_come_due_in_order_after_a_restart() -> None:
 
 
 @pytest.mark.parametrize("count", [1, SPARSE_MAX, SPARSE_MAX + 1, 256])
-def test_sparse_per_offset_array_keeps_its_values_and_uses_little_memory_for_few_of_them(count: int) -> None:
+def test_sparse_array_returns_its_stored_values_and_uses_little_memory_while_mostly_empty(count: int) -> None:
     column, loaded = Column("Q"), Column("Q")
     for offset in range(count):
         column[255 - offset] = offset + 1

@@ -38,7 +38,7 @@ def test_every_queue_operation_round_trips() -> None:
 
 
 @pytest.mark.parametrize("version", [commands.VERSION, commands.QUEUE_VERSION, commands.PARKINGS_VERSION])
-def test_timestamped_dead_letter_copy_command_fails_to_decode_with_any_other_format_version(version: int) -> None:
+def test_raft_command_confirming_dead_letter_forwarding_decodes_only_with_its_own_format_version(version: int) -> None:
     """An older node must report the version that it lacks, instead of marking another dead letter than the
     other nodes."""
     named = QueueCommand((Resume(GROUP), Routed(GROUP, (1, 2), True, (7, 9))))
@@ -54,7 +54,7 @@ def test_timestamped_dead_letter_copy_command_fails_to_decode_with_any_other_for
             commands.decode(plain, version)
 
 
-def test_queue_rate_limit_split_across_partitions_fails_to_decode_with_older_versions() -> None:
+def test_raft_command_with_a_multi_partition_queue_rate_limit_is_rejected_by_older_format_versions() -> None:
     shared = QueueCommand((Configure(GROUP, QueueSettings(drain_per_s=10, drain_parts=3), Offset(0)),))
     assert commands.version_of(shared) == commands.SHARES_VERSION
     assert commands.decode(commands.encode(shared), commands.SHARES_VERSION) == shared
@@ -63,7 +63,7 @@ def test_queue_rate_limit_split_across_partitions_fails_to_decode_with_older_ver
             commands.decode(commands.encode(shared), older)
 
 
-def test_queue_settings_that_select_newer_delivery_rules_fail_to_decode_with_older_versions() -> None:
+def test_raft_command_enabling_newer_queue_semantics_is_rejected_by_older_format_versions() -> None:
     """An older node must report the version that it lacks, instead of applying other rules than the other nodes."""
     ruled = QueueCommand((Configure(GROUP, QueueSettings(drain_parts=3, rules=RULES), Offset(0)),))
     assert commands.version_of(ruled) == commands.RULES_VERSION

@@ -54,7 +54,7 @@ def test_queue_index_rebuild_after_a_settings_change_finishes_before_the_next_lo
     assert partition.group.ready == RECORDS
 
 
-def test_lease_request_in_the_raft_entry_that_turns_off_key_ordering_gets_all_queued_records(
+def test_disabling_key_ordering_unblocks_all_messages_for_a_receive_in_the_same_raft_entry(
     partition: Partition,
 ) -> None:
     _, granted = partition.ask_all(UNORDERED, Grant(GROUP, "w", RECORDS, SECRET))

@@ -46,7 +46,7 @@ def test_unacked_records_block_retention_and_compaction_for_a_queue_but_not_for_
         (SHARE, QueueRetention.ALL_GROUPS, 2),
     ],
 )
-def test_share_group_delays_record_deletion_only_if_retention_waits_for_all_groups(
+def test_share_group_holds_back_deletion_of_acked_records_only_with_all_groups_retention(
     settings: QueueSettings, retention: QueueRetention, done_below: int
 ) -> None:
     partition = busy(settings)
@@ -64,7 +64,7 @@ def test_trimmed_share_group_record_can_be_acked_but_is_not_redelivered() -> Non
     assert [partition.group.counters[how] for how in (QueueCounter.ACKED, QueueCounter.SKIPPED)] == [1, 2]
 
 
-def test_share_group_dead_letter_blocks_trim_and_compaction_unless_already_compacted() -> None:
+def test_share_group_dead_letter_blocks_retention_and_compaction_unless_its_offset_was_compacted() -> None:
     partition = Partition(SHARE, 4)
     lease = partition.grant().lease
     assert compact(partition, 2) == 2
@@ -74,7 +74,7 @@ def test_share_group_dead_letter_blocks_trim_and_compaction_unless_already_compa
 
 
 @pytest.mark.parametrize(("settings", "start"), [(QUEUE, 4), (SHARE, 0)])
-def test_share_group_can_start_at_compacted_offsets_but_a_queue_group_starts_after_them(
+def test_new_share_group_can_start_in_the_compacted_log_range_but_a_work_queue_starts_after_it(
     settings: QueueSettings, start: int
 ) -> None:
     partition = Partition(records=6)

@@ -146,7 +146,7 @@ def test_trim_keeps_transactionally_acked_records_until_the_commit() -> None:
     assert partition.trim(3) == 3
 
 
-def test_queue_offsets_hidden_from_consumers_are_neither_delivered_nor_counted_as_processed() -> None:
+def test_queue_neither_delivers_invisible_transactional_offsets_nor_counts_them_as_processed() -> None:
     partition = Partition(PLAIN)
     partition.publish(6)
     partition.introduce(0, 6, hidden=(0, 2, 3, 5))

@@ -81,7 +81,7 @@ def test_invalid_target_membership_is_rejected(target: Membership) -> None:
     assert node.status() == before
 
 
-def test_raft_membership_change_to_the_same_members_updates_the_membership_log_index() -> None:
+def test_raft_accepts_a_membership_change_to_the_same_members_as_a_new_configuration_entry() -> None:
     node = Cluster(3).elect(1)
     index = node.change_membership(members(1, 2, 3))
     assert (node.status().membership_index, node.membership) == (index, members(1, 2, 3))

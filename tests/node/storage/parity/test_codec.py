@@ -42,7 +42,7 @@ def test_parity_repair_leaves_bytes_appended_after_the_parity_was_computed_uncha
     assert repaired(b"first and more", b"first") == (b"first and more", 0)
 
 
-def test_parity_repair_skips_two_bad_pages_that_share_a_parity_page_and_fixes_the_rest():
+def test_parity_repair_fixes_one_corrupt_page_per_parity_group_and_reports_two_as_unrepairable():
     original = Random(1).randbytes(3 * ROW_BYTES)
     beyond_repair = bytearray(original)
     beyond_repair[5] ^= 0xFF
@@ -62,7 +62,7 @@ def test_parity_record_with_a_flipped_bit_or_a_truncated_end_is_never_intact(len
 
 
 @given(st.integers(1, 3 * ROW_BYTES), st.integers(1, codec.FLIPS_MAX), st.integers(0))
-def test_parity_repairs_a_few_bit_flips_spread_over_a_parity_page_and_the_pages_it_covers(length, flips, seed):
+def test_parity_repairs_a_few_bit_flips_even_if_they_hit_several_data_pages_and_the_parity_itself(length, flips, seed):
     rng = Random(seed)
     original = rng.randbytes(length)
     record, stripe = codec.encode(original), original

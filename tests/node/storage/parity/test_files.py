@@ -112,7 +112,9 @@ def test_verify_names_a_file_that_parity_can_repair_and_does_not_advise_wiping_t
 
 
 @pytest.mark.parametrize("pattern", ["*.sst", "*.blob", "MANIFEST-*", "CURRENT"])
-def test_offline_backup_reads_all_rows_through_parity_without_modifying_the_corrupt_file(stopped, tmp_path, pattern):
+def test_offline_backup_corrects_a_corrupt_file_from_parity_in_memory_and_leaves_it_unchanged(
+    stopped, tmp_path, pattern
+):
     damaged_copy(stopped[0], path := tmp_path / "data", pattern)
     before = files_of(path)
 

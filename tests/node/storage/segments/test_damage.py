@@ -90,7 +90,7 @@ def test_appends_go_to_a_new_segment_file_if_the_active_segment_is_corrupt(disk,
 
 
 @pytest.mark.parametrize("value", [b"damaged", None])
-def test_segment_files_with_a_corrupt_catalog_row_are_kept_until_the_replica_is_deleted(disk, value):
+def test_segment_files_whose_metadata_is_corrupt_are_kept_until_their_replica_is_deleted(disk, value):
     files, key = disk.files, disk.store.catalog.get(GENERATION)[1].number.to_bytes(8)
     disk.store.write([PutState(GENERATION, LogRowKind.SEGMENT, key, value)])
     store = disk.restart()

@@ -209,7 +209,7 @@ def test_store_refuses_to_open_while_its_segment_directory_is_missing_or_empty(s
     store.close()
 
 
-def test_store_opens_without_its_segment_files_if_a_refetch_flag_file_exists_and_then_deletes_it(stopped, log):
+def test_refetch_marker_file_lets_the_store_open_with_missing_segments_and_is_removed_afterwards(stopped, log):
     disk, segments = stopped
     (file,) = segments.iterdir()
     file.unlink()
