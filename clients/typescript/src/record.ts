@@ -1,7 +1,6 @@
 import { create, toBinary } from "@bufbuild/protobuf";
 import { invalidArgument, messageOf } from "./errors.js";
-import { ProduceRequestSchema } from "./gen/raftmq/v1/broker_pb.js";
-import { RecordBatchSchema, RecordSchema, type Record as WireRecord } from "./gen/raftmq/v1/types_pb.js";
+import { RecordSchema, type Record as WireRecord } from "./gen/raftmq/v1/types_pb.js";
 
 /** Strings are encoded as UTF-8. */
 type Data = string | Uint8Array;
@@ -113,21 +112,9 @@ function encodeOtherFields({
   }
 }
 
-/** Encodes a ProduceRequest with one copy of the records. The general encoder would make four. */
-export function encodeProduceRequest(fields: object, header: object, records: Uint8Array[]): Buffer {
-  const batch = [toBinary(RecordBatchSchema, create(RecordBatchSchema, { header })), ...fieldOf(2, records)];
-  return Buffer.concat([toBinary(ProduceRequestSchema, create(ProduceRequestSchema, fields)), ...fieldOf(3, batch)]);
-}
-
 /** Returns the encoded size of a length-delimited field: its tag, its length as a varint, and its content. */
 function fieldSize(length: number | undefined): number {
   return length === undefined ? 0 : 1 + Math.ceil((32 - Math.clz32(length | 1)) / 7) + length;
-}
-
-/** Returns the pieces of a length-delimited field, without copying its content. */
-function fieldOf(field: number, content: Uint8Array[]): Uint8Array[] {
-  const [head, length] = [Buffer.allocUnsafe(6), content.reduce((sum, piece) => sum + piece.length, 0)];
-  return [head.subarray(0, writeFieldHead(head, 0, field, length)), ...content];
 }
 
 function writeFieldHead(data: Buffer, position: number, field: number, length: number): number {

@@ -3,7 +3,7 @@ import { status } from "@grpc/grpc-js";
 import type { RetryPolicy, Stub } from "./connection.js";
 import { deadlineExceeded, type RaftmqError } from "./errors.js";
 import type { Broker, ProduceResponse } from "./gen/raftmq/v1/broker_pb.js";
-import { type Entry, encodeProduceRequest } from "./record.js";
+import type { Entry } from "./record.js";
 import type { Scope } from "./signals.js";
 
 /** The memory that a buffered record takes besides its encoding. */
@@ -123,16 +123,14 @@ export class Sender {
     const { broker, topic, producerId, running } = this.#shared;
     const timeoutMs = Math.ceil(deadline - performance.now());
     if (timeoutMs <= 0) throw deadlineExceeded("NOT_APPLIED", []);
-    const records = entries.map((entry) => entry.data);
-    const rawSize = records.reduce((sum, data) => sum + data.length, 0);
+    const records = Buffer.concat(entries.map((entry) => entry.data));
     const priority = entries.reduce((highest, entry) => Math.max(highest, entry.priority), 0);
     const sequence = { producerId, producerEpoch: this.#epoch, firstSequence: this.#sequence };
-    const header = { count: entries.length, rawSize, priority, ...sequence };
+    const batch = { header: { count: entries.length, rawSize: records.length, priority, ...sequence }, records };
     const checkRecords = entries.some((entry) => entry.needsCheck);
-    const request = encodeProduceRequest({ topic, partition: this.#partition, checkRecords }, header, records);
     const alsoRetry = (error: RaftmqError) => this.#isFromDeposedLeader(error);
     const policy = { idempotent: true, signal: running.signal, timeoutMs, leader: this.#leader, alsoRetry };
-    return broker.produce(request as object, policy);
+    return broker.produce({ topic, partition: this.#partition, batch, checkRecords }, policy);
   }
 
   /**
