@@ -11,7 +11,7 @@ import asyncio
 import math
 from contextlib import suppress
 
-from raftmq.errors import Overloaded
+from raftmq.errors import Overloaded, ShuttingDown
 from raftmq.node.net.fair_semaphore import FairSemaphore
 from raftmq.node.net.request_admission import Budget
 
@@ -58,21 +58,33 @@ class CallSlots:
         self._by_user[user] = own + 1
         return True
 
-    async def wait(self, user: str) -> None:
-        """Wait for a slot after ``take`` has failed. Raises Overloaded."""
-        has_memory = self._budget is None or self._budget.allowed >= self._budget.capacity * FREE_MEMORY_MIN
-        if not self.may_reject() and has_memory and self._slots.waiting < WAITING_FACTOR * self._limit:
+    async def wait(self, user: str, method: str) -> None:
+        """Wait for a slot after ``take`` has failed. Raises Overloaded or ShuttingDown.
+
+        Methods take turns as users do, so that acknowledgements do not wait behind their own user's flood.
+        """
+        if self._budget is not None and self._budget.allowed < self._budget.capacity * FREE_MEMORY_MIN:
+            self._slots.reject(1, self._overloaded)  # so a flood that goes on frees the memory of those that wait
+        elif not self.may_reject() and self._slots.waiting < WAITING_FACTOR * self._limit:
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_MAX_S):
-                    await self._slots.acquire(user)
+                    await self._slots.acquire((user, method))
                 self._by_user[user] = self._by_user.get(user, 0) + 1
                 return
         raise self._overloaded()
 
-    def release(self, user: str) -> None:
+    def release(self, user: str, method: str) -> None:
         if left := self._by_user.pop(user) - 1:
             self._by_user[user] = left
-        self._slots.release()
+        # Other users' streams may hold all regular slots indefinitely.
+        has_few = left < self._limit // FEW_CALLS_DIVISOR
+        if not (self._slots.waiting and has_few and self._slots.hand_over((user, method))):
+            self._slots.release()
+
+    def end_waits(self) -> None:
+        self._slots.reject(
+            self._slots.waiting, lambda: ShuttingDown("this node is shutting down: connect to another node")
+        )
 
     def may_reject(self) -> bool:
         """Count a rejection, and return whether it is within `REJECTIONS_PER_S`."""

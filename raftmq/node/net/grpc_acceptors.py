@@ -19,6 +19,7 @@ from typing import Any
 
 from grpc import aio
 
+from raftmq.node.background_tasks import supervised
 from raftmq.node.net.interceptor import CallInterceptor, Handler
 
 ACCEPTORS = 32
@@ -49,7 +50,7 @@ class Acceptors:
         except (AttributeError, TypeError, ValueError):
             return
         if found == _PARAMETERS:
-            self._tasks |= {asyncio.create_task(self._accept(path, *details)) for path in [*handlers] * ACCEPTORS}
+            self._tasks |= {supervised(self._accept(path, *details), "acceptor") for path in [*handlers] * ACCEPTORS}
 
     def close(self) -> None:
         """Ask for no further calls. Call this before the server stops, which frees its core."""

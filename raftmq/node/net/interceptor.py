@@ -175,17 +175,17 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             finally:
                 self._unidentified -= 1
             if not slots.take(caller.user):
-                await slots.wait(caller.user)
+                await slots.wait(caller.user, method)
             try:
                 return await behaviour(caller, context)
             finally:
-                slots.release(caller.user)
+                slots.release(caller.user, method)
 
         return call
 
     def _one_request(self, method: str, behaviour: Behaviour, parse: Parse) -> _AdmittedBehaviour:
         async def call(caller: Admitted, context: Context) -> Any:
-            data = await self._arrivals.message(context, caller.user)
+            data = await self._arrivals.message(context, (caller.user, method))
             if data is None:
                 raise InvalidArgument("the call ended without a request")
             return await behaviour(self._parsed(method, data, parse), context)
@@ -196,14 +196,16 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         async def messages(caller: Admitted, context: Context) -> AsyncGenerator[Any, None]:
             """Yield the parsed requests. gRPC's own iterator would keep each message in memory until after the next
             arrives."""
-            data = await self._arrivals.message(context, caller.user)
+            data = await self._arrivals.message(context, (caller.user, method))
             while data is not None:
                 message = self._parsed(method, data, parse)
                 del data
                 yield message
                 del message
                 # The next message may take long. Only trusted callers are waited for without a timeout.
-                data = await (read(context) if caller.is_trusted else self._arrivals.message(context, caller.user))
+                data = await (
+                    read(context) if caller.is_trusted else self._arrivals.message(context, (caller.user, method))
+                )
 
         async def call(caller: Admitted, context: Context) -> Any:
             async with aclosing(messages(caller, context)) as requests:

@@ -7,12 +7,13 @@ reads no more requests at a time than would fit if all had the maximum size:
                                         └──> it is slow, and others wait: it counts at the maximum size and
                                              gives up its turn; if that does not fit, it is rejected
 
-Nearly all requests are small and arrive at once, so turns are short. Waiting users take them in rotation.
+Nearly all requests are small and arrive at once, so turns are short. Users and methods take them in rotation.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from grpc import aio
@@ -61,12 +62,12 @@ class Arrivals:
         if budget is not None and budget.limit:
             self._turns = FairSemaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
 
-    async def message(self, context: Context, user: str = "") -> bytes | None:
+    async def message(self, context: Context, lane: Hashable = "") -> bytes | None:
         """Return the next message, or None if the client has closed its side. Raises DeadlineExceeded or
         MemoryPressure."""
         arrival, turn = asyncio.timeout(self._within_s), None
         if self._turns is not None and self._budget is not None:
-            await self._turns.acquire(user)
+            await self._turns.acquire(lane)
             turn = _Turn(self._turns, self._budget, self._largest, arrival)
         try:
             async with arrival:

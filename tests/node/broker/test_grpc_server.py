@@ -21,7 +21,7 @@ from raftmq.errors import InternalError, MessageTooLarge, NotEnoughReplicas, Out
 from raftmq.node.broker import CallCounts, ClientServer
 from raftmq.node.broker.security.quotas import CLIENT_ID_METADATA
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.net.grpc_acceptors import ACCEPTORS
+from raftmq.node.net import call_slots, grpc_acceptors
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
@@ -140,6 +140,25 @@ async def test_client_at_the_concurrent_call_limit_does_not_lock_out_others(node
     await server.stop(0)
 
 
+async def test_grpc_calls_that_wait_for_a_slot_do_not_lock_out_another_user(node: Node, monkeypatch) -> None:
+    """gRPC's own limit counts the waiting calls too."""
+    monkeypatch.setattr(call_slots, "REJECTIONS_PER_S", 0)
+    monkeypatch.setattr(grpc_acceptors, "ACCEPTORS", 0)
+    server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES, max_concurrent_calls=32)
+    port = await server.start()
+    node.host.stuck = True
+    async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        broker, greedy = broker_pb2_grpc.BrokerStub(channel), [(CLIENT_ID_METADATA, "greedy")]
+        flood = [broker.Produce(produce(), metadata=greedy) for _ in range(32 * (1 + call_slots.WAITING_FACTOR) + 1)]
+        ends = [asyncio.ensure_future(call.code()) for call in flood]
+        (rejected,), _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        assert rejected.result() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        node.host.stuck = False
+        await broker.Produce(produce(), metadata=[(CLIENT_ID_METADATA, "quiet")])
+        await server.stop(0)
+        await asyncio.wait(ends)
+
+
 async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(node: Node) -> None:
     """They use private functions of gRPC, and do nothing if those have changed."""
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
@@ -149,10 +168,10 @@ async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(n
     entered = asyncio.Semaphore(0)
     node.host.on_leader_asked = lambda group: entered.release()
     async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        calls = [broker_pb2_grpc.BrokerStub(channel).Produce(produce()) for _ in range(ACCEPTORS)]
+        calls = [broker_pb2_grpc.BrokerStub(channel).Produce(produce()) for _ in range(grpc_acceptors.ACCEPTORS)]
         for _ in calls:
             await entered.acquire()
-        assert len(tasks) - idle >= ACCEPTORS // 2
+        assert len(tasks) - idle >= grpc_acceptors.ACCEPTORS // 2
         await server.stop(0)
     await asyncio.wait(tasks)
 

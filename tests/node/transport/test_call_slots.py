@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftmq.errors import Overloaded
+from raftmq.errors import Overloaded, ShuttingDown
 from raftmq.node.net.call_slots import REJECTIONS_PER_S, WAIT_MAX_S, WAITING_FACTOR, CallSlots
 from raftmq.node.net.fair_semaphore import FairSemaphore
 from raftmq.node.scheduling.memory_budget import MemoryBudget
@@ -25,7 +25,7 @@ async def flooded(budget=None):
     assert [slots.take("flood") for _ in range(LIMIT + 1)] == [True] * LIMIT + [False]
     for _ in range(REJECTIONS_PER_S):
         with pytest.raises(Overloaded):
-            await slots.wait("flood")
+            await slots.wait("flood", "Produce")
     return slots
 
 
@@ -56,11 +56,11 @@ async def test_fair_semaphore_passes_the_slot_of_a_cancelled_waiter_to_the_next(
 
 async def test_grpc_calls_beyond_the_rejection_rate_wait_for_a_slot_while_another_user_gets_one():
     slots = await flooded()
-    (waiting,) = await start(slots.wait("flood"))
+    (waiting,) = await start(slots.wait("flood", "Produce"))
     assert not waiting.done()
     assert slots.take("quiet")
-    slots.release("quiet")
-    slots.release("flood")
+    slots.release("quiet", "Produce")
+    slots.release("flood", "Produce")
     await waiting
     assert slots.used == LIMIT
 
@@ -68,7 +68,7 @@ async def test_grpc_calls_beyond_the_rejection_rate_wait_for_a_slot_while_anothe
 async def test_number_and_wait_of_grpc_calls_that_wait_for_a_slot_are_limited():
     clock = LoopClock()
     slots = await flooded()
-    *waiting, excess = await start(*(slots.wait("flood") for _ in range(WAITING_FACTOR * LIMIT + 1)))
+    *waiting, excess = await start(*(slots.wait("flood", "Produce") for _ in range(WAITING_FACTOR * LIMIT + 1)))
     assert isinstance(excess.exception(), Overloaded)
     assert not any(task.done() for task in waiting)
     clock.advance(WAIT_MAX_S + 1)
@@ -76,8 +76,31 @@ async def test_number_and_wait_of_grpc_calls_that_wait_for_a_slot_are_limited():
     assert slots.used == LIMIT
 
 
-async def test_grpc_call_does_not_wait_for_a_slot_when_memory_is_short():
+async def test_grpc_call_rejected_for_lack_of_memory_also_ends_a_waiting_call():
     budget = MemoryBudget(1_000_000)
+    slots = await flooded(budget)
+    (waiting,) = await start(slots.wait("flood", "Produce"))
     budget.observe(900_000)
-    with pytest.raises(Overloaded):
-        await (await flooded(budget)).wait("flood")
+    for call in (slots.wait("flood", "Produce"), waiting):
+        with pytest.raises(Overloaded):
+            await call
+
+
+async def test_acknowledgement_does_not_wait_behind_all_produce_calls_of_its_user():
+    slots = await flooded()
+    *produces, ack = await start(*(slots.wait("flood", method) for method in ["Produce"] * 9 + ["Ack"]))
+    for _ in range(2):
+        slots.release("flood", "Produce")
+    await ack
+    assert sum(task.done() for task in produces) == 1
+    slots.end_waits()
+    assert {type(error) for error in await asyncio.gather(*produces[1:], return_exceptions=True)} == {ShuttingDown}
+
+
+async def test_user_with_few_grpc_calls_makes_progress_while_another_holds_all_regular_slots():
+    slots = await flooded()
+    assert [slots.take("quiet") for _ in range(3)] == [True, True, False]
+    (waiting,) = await start(slots.wait("quiet", "Produce"))
+    slots.release("quiet", "Produce")
+    await waiting
+    assert slots.used == LIMIT + 2

@@ -26,6 +26,7 @@ from raftmq.node.broker.dispatch.overload import reject_if_overloaded, work_clas
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
+from raftmq.node.net.call_slots import WAITING_FACTOR
 from raftmq.node.net.grpc_acceptors import Acceptors
 from raftmq.node.net.interceptor import (
     ANONYMOUS,
@@ -200,7 +201,7 @@ class ClientServer:
             options=server_options(
                 self._limits.message_bytes, self._max_connections, has_memory_limit=self._budget.limit > 0
             ),
-            maximum_concurrent_rpcs=BARE_FACTOR * self._limits.calls,
+            maximum_concurrent_rpcs=(BARE_FACTOR + WAITING_FACTOR) * self._limits.calls,
         )
         registered = self._add_handlers(server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -229,6 +230,7 @@ class ClientServer:
         self._listener.close()
         if server is not None:
             self._acceptors.close()
+            self._interceptor.slots.end_waits()
             self._dispatcher.end_streams()
             await server.stop(grace_s)
 

@@ -6,6 +6,7 @@ import asyncio
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,9 @@ from raftmq.testing.chaos.application.process_runner import ApplicationProcess, 
 from raftmq.testing.chaos.application.schema import ApplicationPlan, arguments_of
 from raftmq.testing.chaos.topology import Topology
 from raftmq.testing.history.jsonl_recorder import Recorder
+
+OUTSIDE_CALLS_MIN = 2
+"""A single call may have an unknown owner because its client exited at once."""
 
 
 class ApplicationError(Exception):
@@ -47,6 +51,7 @@ class Application:
         self._client = client
         self._recorder = recorder
         self._kills: list[Kill] = []
+        self._setup_events = 0
         self.triggers = triggers.TriggerFiles(folder.resolve() / triggers.FOLDER)
         self.triggers.publish_ports({node: topology.dialed_ports(node) for node in topology.nodes})
         self.trigger_lock = asyncio.Lock()
@@ -93,9 +98,9 @@ class Application:
     def seems_detached(self, process: ApplicationProcess) -> bool:
         """Return whether a consumer command has received nothing while a client outside all commands has. Its work
         then probably runs in a container or a daemon, which signals do not reach."""
-        names = self.names
-        callers = {command_of(names[event.pid]) if event.pid in names else None for event in self.triggers.events()}
-        return process in self.consumers and None in callers and command_of(process.name) not in callers
+        names, events = self.names, self.triggers.events()[self._setup_events :]
+        calls = Counter(command_of(names[event.pid]) if event.pid in names else None for event in events)
+        return process in self.consumers and calls[None] >= OUTSIDE_CALLS_MIN and not calls[command_of(process.name)]
 
     @property
     def wait_limit_s(self) -> float:
@@ -118,6 +123,7 @@ class Application:
             status, output = await self._run_once("setup", self._plan.setup)
             if status:
                 raise ApplicationError(f"the application's setup exited with status {status}: {' | '.join(output)}")
+        self._setup_events = len(self.triggers.events())
         for plan in self._plan.processes:
             for instance in self.instances[plan.name]:
                 instance.start()

@@ -15,6 +15,8 @@ from pathlib import Path
 
 _TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 """gRPC connects to an IPv4 address through an IPv6 socket."""
+GROUPS_MAX = 1_000
+"""This ends the search in a session that keeps starting process groups."""
 
 
 @dataclass
@@ -67,14 +69,21 @@ def _holders(link: str) -> Iterator[tuple[Path, int]]:
 
 def signal_session(session: int, number: signal.Signals) -> None:
     """Send a signal to every process group of a session."""
-    groups = {session}
+    signalled: set[int] = set()
+    groups = {session}  # first, so that the command is hit at once and starts no further groups during the search
+    while groups:
+        for group in groups:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, number)
+        signalled |= groups
+        groups = set(_groups_of(session)) - signalled if len(signalled) < GROUPS_MAX else set()
+
+
+def _groups_of(session: int) -> Iterator[int]:
     for pid in _pids():
         with suppress(ProcessLookupError):
             if os.getsid(pid) == session:
-                groups.add(os.getpgid(pid))
-    for group in groups:
-        with suppress(ProcessLookupError):
-            os.killpg(group, number)
+                yield os.getpgid(pid)
 
 
 def _pids() -> list[int]:
