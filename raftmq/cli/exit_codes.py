@@ -81,7 +81,7 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     (errors.NotEnoughReplicas, _NODES_DOWN),
     (errors.TopicReadOnly, "write to the source cluster, or end the mirroring with 'raftmq mirror promote TOPIC'"),
     (errors.MirrorFenced, "'raftmq mirror status' shows the mirrored topics"),
-    (errors.MessageTooLarge, "send smaller batches, or raise limits.max_batch_bytes or the topic's max_batch_bytes"),
+    (errors.MessageTooLarge, "send smaller batches, or raise the topic's max_batch_bytes with 'raftmq topic alter'"),
     (
         errors.KeyRequired,
         "--key or --key-separator sets the key; 'raftmq topic settings NAME' shows the policy",
