@@ -26,8 +26,7 @@ LOADS = {100: 300_000, 10_000: 6_000}
 """The number of records for each size of value."""
 PASSES = 2
 """Each client sends its records twice. Only the second pass counts, because Node.js compiles during the first."""
-ROUNDS = {100: 5, 10_000: 15}
-"""With large values the nodes limit all clients, so the differences are small and need more rounds."""
+ROUNDS = 5
 
 
 async def seconds_of_python(bootstrap: str, topic: str, count: int, size: int) -> float:
@@ -66,7 +65,7 @@ async def compare(cluster: LocalCluster) -> None:
     async with raftmq.connect(cluster.bootstrap) as client:
         for size in LOADS:
             rates: dict[str, list[float]] = {language: [] for language in ("Python", *PROGRAMS)}
-            for turn in range(ROUNDS[size]):
+            for turn in range(ROUNDS):
                 for language, found in rates.items():
                     found.append(await rate(client, cluster.bootstrap, language, f"{language}-{size}-{turn}", size))
             for language, found in rates.items():
