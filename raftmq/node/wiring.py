@@ -63,7 +63,7 @@ from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.broker.group_admin import LagWatch
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.rate_sampler import Activity, Usage, stream_lags
-from raftmq.node.broker.monitoring.saturation import saturation
+from raftmq.node.broker.monitoring.saturation import is_saturated, saturation
 from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authentication_policy import Admission
@@ -386,6 +386,7 @@ class NodeCore(ReplicaEvents):
             forward=forward,
             clock=clock,
             session_timeout_ms=timeouts.session_timeout_ms,
+            is_saturated=lambda: is_saturated(self.scheduler, local_partitions.budget),
         )
         self.epochs = DiskEpochs(
             self.me,

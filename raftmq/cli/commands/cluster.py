@@ -80,7 +80,7 @@ async def transfer_leader(
     """Transfer the leadership of a partition, or of the controller, to another in-sync replica.
 
     The change is temporary: leadership of a partition returns to its first replica once that has been up for 30
-    seconds.
+    seconds, or sooner if the new leader is saturated.
     """
     async with target.client() as client:
         await client.cluster.transfer_leader(topic, partition, to)

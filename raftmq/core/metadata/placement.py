@@ -5,7 +5,7 @@ are in as many racks as possible; racks and nodes hold equally many replicas, co
 preferred leaders are spread evenly over the nodes. A node that is down gets a replica only if there are too few others.
 
 **Leadership** moves back to the preferred replica only if that replica is in sync, and its node is not fenced and has
-had an unbroken session for `SESSION_MIN_MS`.
+had an unbroken session for `SESSION_MIN_MS`. A saturated leader does not wait for that time.
 
 **Voters** of the controller's group are up to five nodes on distinct hosts; when their number grows, it grows to an odd
 number. All other nodes are learners. A node becomes a voter only after it has caught up with the metadata log. A voter

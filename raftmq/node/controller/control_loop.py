@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 import structlog
 
@@ -20,7 +21,7 @@ from raftmq.config import NodeConfig
 from raftmq.core.metadata.events import NodeRegistered
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.placement import Transfer, plan_transfers, plan_voters
+from raftmq.core.metadata.placement import SESSION_MIN_MS, Transfer, plan_transfers, plan_voters
 from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
 from raftmq.node.controller.controller import Controller
@@ -41,7 +42,7 @@ BALANCE_EVERY = 7
 RETURNED_AT_ONCE = PLACES
 """How many leaderships move back together. Each causes an election, and a node holds this many at once anyway."""
 TRANSFERS_AT_ONCE = 10
-"""How many leaderships leave a bad disk in one round."""
+"""How many leaderships leave a bad disk or a saturated node in one round."""
 REST_AFTER_TRANSFER_MS = 60_000
 """After a request to move a group's leader, the group is left alone for this long, whatever the result."""
 
@@ -61,8 +62,10 @@ class ControlLoop:
         forward: Forward,
         clock: Clock,
         session_timeout_ms: int,
+        is_saturated: Callable[[], bool] = lambda: False,
     ) -> None:
         self._controller = controller
+        self._is_saturated = is_saturated
         self._local_partitions = local_partitions
         self._me = me
         self._forward = forward
@@ -74,6 +77,7 @@ class ControlLoop:
         self._balanced: tuple[object, int] = None, 0
         """The topics and the value of ``leader_news`` when every partition last had its preferred leader."""
         self._yielded: dict[GroupId, int] = {}
+        self._returned: dict[tuple[GroupId, BootCount], int] = {}
         self._complained: str | None = None
         self._registered_in: MetadataImage | None = None
         """The last image that was found to contain this node's current registration."""
@@ -91,6 +95,8 @@ class ControlLoop:
             rounds += 1
             try:
                 self._leave_bad_disks()
+                if self._is_saturated():
+                    self._return_leaderships()
                 self._controller.upgrade.follow(self._clock.tick())
                 await self._register()
                 if self._leads():
@@ -176,6 +182,28 @@ class ControlLoop:
                 _log.info("leadership stays on a bad disk", group=group, disk=disk, reason=error.message)
             else:
                 _log.info("moving leadership off a bad disk", group=group, disk=disk, to=target)
+
+    def _return_leaderships(self) -> None:
+        """Give the partitions that this node leads in place of others back to them, however recently they restarted.
+
+        A node that cannot keep up harms its clients more than a second failover would. A process that has passed a
+        partition on again, as it does with a slow disk, gets it back only after the usual rest.
+        """
+        image, me, replicas = self._controller.image, self._controller.node_id, self._local_partitions.replicas
+        now = self._clock.tick()
+        self._returned = {key: until for key, until in self._returned.items() if until > now}
+        boots = {node_id: node.boot_count for node_id, node in image.nodes.items()}
+        preferred = {group: found[1].replicas[0].node for group in replicas.led if (found := image.partition(group))}
+        due = [group for group, to in preferred.items() if to != me and (group, boots.get(to)) not in self._returned]
+        if not due or replicas.elections.has_waiting:
+            return
+        in_sync = {group: self._local_partitions.in_sync(group) for group in due}
+        sessions = dict.fromkeys(image.nodes, SESSION_MIN_MS)
+        for transfer in plan_transfers(image, dict.fromkeys(due, me), in_sync, sessions, limit=TRANSFERS_AT_ONCE):
+            with suppress(RaftmqError):  # the replica has just fallen behind
+                self._local_partitions.transfer(transfer.group, transfer.target)
+                self._returned[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS
+                _log.info("moving leadership off a saturated node", group=transfer.group, to=transfer.target)
 
     def _lags(self, replica: Replica, now: Tick) -> bool:
         if not replica.is_leader:

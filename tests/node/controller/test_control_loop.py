@@ -88,6 +88,26 @@ def test_leadership_returns_to_the_preferred_replica_after_a_delay(cluster: Node
     )
 
 
+def test_only_a_saturated_leader_returns_leadership_to_a_restarted_node_at_once(
+    cluster: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = cluster.create_topic("orders", partitions=3)
+    (group,) = (partition.group for partition in topic.partitions if partition.replicas[0].node == 2)
+    cluster.stop(2)
+    substitute = cluster.leader(group)
+    cluster.nodes[2].boot()
+    cluster.pass_time(5)
+    assert cluster.leader(group) == substitute
+    history = cluster.node_core(substitute).scheduler.history
+    monkeypatch.setattr(history, "is_saturated", lambda _: True)
+    monkeypatch.setattr(history, "longest_wait_s", lambda _: 0.3)
+    cluster.pass_time(1)
+    assert cluster.leader(group) == 2
+    cluster.node_core(2).local_partitions.transfer(group, NodeId(substitute))
+    cluster.pass_time(12)
+    assert cluster.leader(group) == substitute, "a partition that was passed on again must not bounce"
+
+
 def test_stopping_node_does_not_get_leaderships_back(cluster: Nodes) -> None:
     """Finishing in-flight requests can take seconds, and any group that it led by then would need an election."""
     cluster.create_topic("orders", partitions=3)
