@@ -618,7 +618,7 @@ class Experiment(Model):
     def _lacks_topic(self, plan: Targeted) -> bool:
         """Return whether a fault targets a Raft role in the default topic although nothing uses that topic."""
         has_default = self.workloads or (self.application and self.application.queues)
-        return plan.role in ("leader", "follower", "majority") and not plan.topic and not has_default
+        return plan.has_raft_role and not plan.topic and not has_default
 
     def _problems_of_restart(self, plan: Rolling) -> Iterable[str]:
         yield from (f".nodes: there is no node {node}" for node in plan.nodes or () if node > self.cluster.nodes)

@@ -104,6 +104,11 @@ class Targeted(Timed):
             return None
         return self.target
 
+    @property
+    def has_raft_role(self) -> bool:
+        """Whether the target is found among the replicas of a partition."""
+        return self.role in ("leader", "follower", "majority")
+
 
 class Kill(Targeted):
     """Kills nodes with SIGKILL, and restarts them when healed."""

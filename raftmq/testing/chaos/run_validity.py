@@ -105,10 +105,10 @@ def _absent_targets(experiment: Experiment) -> Iterator[str]:
     cluster = experiment.cluster
     topics = {TOPIC: cluster.partitions} | experiment.separate_topics
     for number, plan in enumerate(() if experiment.application else experiment.faults):
-        if not isinstance(plan, Targeted) or plan.role not in ("leader", "follower", "majority"):
+        if not isinstance(plan, Targeted) or not plan.has_raft_role:
             continue
         if (topic := plan.topic or TOPIC) not in topics:
-            if topic not in (BULK_TOPIC, BURST_TOPIC) and not topic.startswith(("__", f"{TOPIC}-")):
+            if topic not in (BULK_TOPIC, BURST_TOPIC) and not topic.startswith(("__", "churn-", f"{TOPIC}-")):
                 yield f"faults[{number}] targets the topic '{topic}', but the workloads use {', '.join(topics)}"
         elif plan.partition >= topics[topic]:
             yield f"faults[{number}] targets partition {plan.partition}, but the last one is {topics[topic] - 1}"

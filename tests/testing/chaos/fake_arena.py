@@ -231,7 +231,7 @@ async def arena(
                     SimpleNamespace(
                         instances={"worker": [worker_processes.workers[WORKER]]},
                         note_kill=lambda _: None,
-                        seems_detached=lambda _: False,
+                        seem_detached=list,
                     ),
                 ),
             ),

@@ -141,5 +141,11 @@ def test_chaos_fault_whose_target_cannot_exist_is_reported_before_the_run(target
     assert named in reason
 
 
+def test_chaos_fault_may_target_a_topic_that_the_churn_workload_creates():
+    workloads = "workloads: [{workload: produce}, {workload: consume}, {workload: latest}, {workload: churn}]"
+    text = f"name: x\nshows: y\n{workloads}\nfaults: [{{fault: kill, at: 1, topic: churn-0-1}}]"
+    assert why_pointless(parse(text, source="x")) == []
+
+
 def test_every_bundled_chaos_experiment_defines_the_workloads_and_thresholds_that_its_checks_need() -> None:
     assert [name for name, path in experiment.available().items() if why_pointless(experiment.load(path))] == []

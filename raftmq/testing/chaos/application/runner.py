@@ -95,12 +95,13 @@ class Application:
         active = {command_of(names[event.pid]) for event in self.triggers.events() if anyone.matches(event)}
         return [plan.name for plan in self._plan.processes if plan.role == "consumer" and plan.name in active]
 
-    def seems_detached(self, process: ApplicationProcess) -> bool:
-        """Return whether a consumer command has received nothing while a client outside all commands has. Its work
+    def seem_detached(self) -> list[ApplicationProcess]:
+        """Return the consumers whose command has received nothing while a client outside all commands has. Their work
         then probably runs in a container or a daemon, which signals do not reach."""
         names, events = self.names, self.triggers.events()[self._setup_events :]
         calls = Counter(command_of(names[event.pid]) if event.pid in names else None for event in events)
-        return process in self.consumers and calls[None] >= OUTSIDE_CALLS_MIN and not calls[command_of(process.name)]
+        silent = [process for process in self.consumers if not calls[command_of(process.name)]]
+        return silent if calls[None] >= OUTSIDE_CALLS_MIN else []
 
     @property
     def wait_limit_s(self) -> float:

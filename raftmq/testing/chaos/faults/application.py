@@ -70,7 +70,7 @@ class StrikeApplicationFault(ClientProcessFault[StrikeApplication]):
         await self._hit(running[: self.plan.count])
 
     def _check_reachable(self, processes: list[ApplicationProcess]) -> None:
-        if process := next(filter(self._application.seems_detached, processes), None):
+        if process := next(filter(processes.__contains__, self._application.seem_detached()), None):
             raise NotAsPlanned(
                 f"{process.name} has received no messages, but a process outside the application has; signals do not "
                 "reach a worker that runs in a container, as a daemon or with setsid"
