@@ -1,24 +1,11 @@
 import { Readable, type Writable } from "node:stream";
 import type { SecureContext } from "node:tls";
-import {
-  type DescMethod,
-  type DescService,
-  fromBinary,
-  type Message,
-  type MessageInitShape,
-  type MessageShape,
-} from "@bufbuild/protobuf";
+import type { DescMethod, DescService, Message, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
+import { fromBinary } from "@bufbuild/protobuf";
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import * as grpc from "@grpc/grpc-js";
-import {
-  cancelled,
-  checkPositive,
-  deadlineExceeded,
-  errorFromStatus,
-  messageOf,
-  type Outcome,
-  RaftmqError,
-} from "./errors.js";
+import type { Outcome } from "./errors.js";
+import { cancelled, checkPositive, deadlineExceeded, errorFromStatus, messageOf, RaftmqError } from "./errors.js";
 import { Login } from "./login.js";
 import { Node, pathOf, serialize, unary } from "./node.js";
 import type { ConnectOptions } from "./options.js";
@@ -52,6 +39,8 @@ export interface RetryPolicy extends CallOptions {
   leader?: number;
   /** Accepts errors that the node does not call retriable. */
   alsoRetry?: (error: RaftmqError) => boolean;
+  /** The outcome of earlier calls with the same request. */
+  outcome?: Outcome;
 }
 
 /** The methods of a service. A stream that fails is not resumed; open a new one, which goes to another node. */
@@ -60,21 +49,14 @@ export type Stub<Service extends DescService, Options = CallOptions> = {
 };
 
 type Call<Method extends DescMethod, Options> = Method["methodKind"] extends "unary"
-  ? (request: MessageInitShape<Method["input"]>, options?: Options) => Promise<MessageShape<Method["output"]>>
-  : (
-      requests: Requests<MessageInitShape<Method["input"]>>,
-      options?: Options,
-    ) => AsyncIterable<MessageShape<Method["output"]>>;
+  ? (request: Input<Method>, options?: Options) => Promise<MessageShape<Method["output"]>>
+  : (requests: Requests<Input<Method>>, options?: Options) => AsyncIterable<MessageShape<Method["output"]>>;
 
+type Input<Method extends DescMethod> = MessageInitShape<Method["input"]>;
 type Requests<Request> = Iterable<Request> | AsyncIterable<Request>;
 
 /** What an attempt is made with. */
-interface Route {
-  node: Node;
-  client: grpc.Client;
-  credentials: Promise<grpc.Metadata>;
-  metadata: grpc.Metadata;
-}
+type Route = { node: Node; client: grpc.Client; credentials: Promise<grpc.Metadata>; metadata: grpc.Metadata };
 type Attempt<Result> = (route: Route, signal: AbortSignal) => Promise<Result>;
 
 /** Gives up on a silent node early enough to renew a lease or session through another one. */
@@ -118,11 +100,7 @@ export class Connection {
     return Object.fromEntries(entries);
   }
 
-  async #call(
-    method: DescMethod,
-    request: { maxWait?: Partial<Duration> },
-    policy: RetryPolicy = {},
-  ): Promise<Message> {
+  async #call(method: DescMethod, request: { maxWait?: Partial<Duration> }, policy: RetryPolicy = {}) {
     const bytes = serialize(method, request);
     const waitMs = Number(request.maxWait?.seconds ?? 0) * 1e3 + (request.maxWait?.nanos ?? 0) / 1e6;
     const deadline = this.#deadline(policy, waitMs);
@@ -177,7 +155,7 @@ export class Connection {
     const { signal } = scope;
     const timeUp = Symbol();
     const timer = setTimeout(() => scope.abort(timeUp), deadline - performance.now());
-    let outcome: Outcome = "NOT_APPLIED";
+    let outcome = policy.outcome ?? "NOT_APPLIED";
     let recent: RaftmqError[] = []; // one for each node, because a node that is down says nothing about the others
     let rejectedSince: number | undefined;
     try {
@@ -188,10 +166,10 @@ export class Connection {
           const route = await abortable<Route | undefined>(connect(node, credentials), signal, () => undefined);
           if (route && !signal.aborted) return await attempt(route, signal);
           if (signal.reason === timeUp) this.#login.reject(credentials); // the secret's function may hang
-        } catch (error) {
-          if (!(error instanceof RaftmqError)) throw error;
-          if (outcome !== "APPLIED" && error.outcome !== "NOT_APPLIED") outcome = error.outcome;
-          error.outcome = outcome;
+        } catch (thrown) {
+          if (!(thrown instanceof RaftmqError)) throw thrown;
+          if (outcome !== "APPLIED" && thrown.outcome !== "NOT_APPLIED") outcome = thrown.outcome;
+          const error = thrown.withOutcome(outcome); // other calls may have waited for the same connection
           if (!signal.aborted || signal.reason === timeUp) this.#learn(error, node, credentials);
           if (signal.aborted) break; // the attempt was cut short, so its error says nothing new
           rejectedSince = error.reason === "UNAUTHENTICATED" ? (rejectedSince ?? performance.now()) : undefined;

@@ -16,6 +16,7 @@ const COMMIT_INTERVAL_MS = 1_000;
 /** How long a handler may hold a partition that is due to another member. */
 const REBALANCE_TIMEOUT_MS = 3_600_000;
 const LEAVE_TIMEOUT_MS = 5_000;
+const LEAVE_POLICY = { ...keepAlivePolicy(LEAVE_TIMEOUT_MS), timeoutMs: LEAVE_TIMEOUT_MS };
 const EVICTIONS = ["UNKNOWN_MEMBER", "STALE_MEMBER"];
 
 export interface ConsumerOptions {
@@ -55,10 +56,7 @@ export async function consume(connection: Connection, options: ConsumerOptions, 
     sendHeartbeats().finally(() => running.abort()),
   ]);
   await groups
-    .heartbeat(
-      { ...current.member, leave: true },
-      { ...keepAlivePolicy(LEAVE_TIMEOUT_MS), timeoutMs: LEAVE_TIMEOUT_MS },
-    )
+    .heartbeat({ ...current.member, leave: true }, LEAVE_POLICY)
     .catch((error) => isRetriable(error) && warn("the member could not leave before its session ends", error));
   for (const result of results) if (result.status === "rejected") throw result.reason;
 
@@ -75,17 +73,11 @@ export async function consume(connection: Connection, options: ConsumerOptions, 
       const { member, partitions, scope, session } = current;
       try {
         const request = { ...member, ...settings, owned: [...partitions, ...polled.partitions] };
-        const { memberEpoch, assigned } = await groups.heartbeat(
-          request,
-          keepAlivePolicy(sessionTimeoutMs, beating.signal),
-        );
+        const policy = keepAlivePolicy(sessionTimeoutMs, beating.signal);
+        const { memberEpoch, assigned } = await groups.heartbeat(request, policy);
         if (memberEpoch === member.memberEpoch && isDeepStrictEqual(assigned, partitions)) continue;
-        current = {
-          member: { ...member, memberEpoch },
-          partitions: assigned,
-          scope: new Scope(running.signal),
-          session,
-        };
+        const renewed = { ...member, memberEpoch };
+        current = { member: renewed, partitions: assigned, scope: new Scope(running.signal), session };
         scope.abort();
       } catch (error) {
         if (beating.signal.aborted) return;
@@ -120,12 +112,10 @@ export async function consume(connection: Connection, options: ConsumerOptions, 
     const { scope, session } = polled;
     let handled = 0;
     let due = performance.now() + COMMIT_INTERVAL_MS;
+    const offsets = () => [{ ...next, offset: records[handled]?.offset ?? next.offset }];
     const commit = () =>
       groups
-        .commitOffsets(
-          { ...polled.member, offsets: [{ ...next, offset: records[handled]?.offset ?? next.offset }] },
-          { idempotent: true },
-        )
+        .commitOffsets({ ...polled.member, offsets: offsets() }, { idempotent: true })
         .catch((error) => tolerate("records may be delivered again", error));
     try {
       for (const stored of records) {

@@ -35,6 +35,12 @@ export class RaftmqError extends Error {
     this.retryAfterMs = details.retryAfterMs ?? 0;
     this.metadata = details.metadata ?? {};
   }
+
+  /** Returns a copy with another outcome. */
+  withOutcome(outcome: Outcome): RaftmqError {
+    const details = { ...this, ...("cause" in this && { cause: this.cause }), outcome };
+    return new RaftmqError(this.reason, this.code, this.message.slice(`${this.reason}: `.length), details);
+  }
 }
 
 /** Converts an error inside a response, such as one of the failures of an Ack. */
@@ -68,21 +74,13 @@ export function errorFromStatus({ code, details, metadata }: ServiceError): Raft
 
 function transportError(code: status, message: string): RaftmqError {
   const transient = { outcome: "UNKNOWN", retriable: true } as const;
-  switch (code) {
-    case status.UNAVAILABLE:
-    case status.CANCELLED:
-    case status.INTERNAL:
-    case status.UNKNOWN:
-      return new RaftmqError("UNAVAILABLE", status.UNAVAILABLE, message, transient);
-    case status.DEADLINE_EXCEEDED:
-      return new RaftmqError("DEADLINE_EXCEEDED", code, message, transient);
-    case status.RESOURCE_EXHAUSTED: // only the text tells a large message from too many calls
-      return message.includes("larger than max")
-        ? new RaftmqError("MESSAGE_TOO_LARGE", code, message, { outcome: "UNKNOWN" })
-        : new RaftmqError("OVERLOADED", code, message, transient);
-    default:
-      return new RaftmqError(status[code], code, message, { outcome: "UNKNOWN" });
-  }
+  if ([status.UNAVAILABLE, status.CANCELLED, status.INTERNAL, status.UNKNOWN].includes(code))
+    return new RaftmqError("UNAVAILABLE", status.UNAVAILABLE, message, transient);
+  if (code === status.DEADLINE_EXCEEDED) return new RaftmqError("DEADLINE_EXCEEDED", code, message, transient);
+  if (code !== status.RESOURCE_EXHAUSTED) return new RaftmqError(status[code], code, message, { outcome: "UNKNOWN" });
+  return message.includes("larger than max") // only the text tells a large message from too many calls
+    ? new RaftmqError("MESSAGE_TOO_LARGE", code, message, { outcome: "UNKNOWN" })
+    : new RaftmqError("OVERLOADED", code, message, transient);
 }
 
 function toOutcome(name: string | undefined): Outcome {

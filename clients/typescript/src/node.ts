@@ -4,6 +4,7 @@ import { create, type DescMethod, fromBinary, type Message, toBinary } from "@bu
 import * as grpc from "@grpc/grpc-js";
 import { errorFromStatus, invalidArgument, messageOf, type RaftmqError } from "./errors.js";
 import { Broker, type GetServerInfoResponse } from "./gen/raftmq/v1/broker_pb.js";
+import { toBuffer } from "./record.js";
 import { onAbort } from "./signals.js";
 
 const CONNECT_TIMEOUT_MS = 3_000;
@@ -12,6 +13,7 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.keepalive_time_ms": 10_000,
   "grpc.keepalive_timeout_ms": 60_000, // on a slow link, the reply to a ping waits behind data
   "grpc.enable_retries": 0,
+  "grpc.enable_channelz": 0,
   "grpc.enable_http_proxy": 0,
   "grpc.service_config_disable_resolution": 1,
   "grpc.use_local_subchannel_pool": 1,
@@ -22,9 +24,9 @@ export function pathOf(method: DescMethod): string {
 }
 
 export function serialize(method: DescMethod, request: object): Buffer {
+  if (Buffer.isBuffer(request)) return request; // the producer's is encoded already
   try {
-    const bytes = toBinary(method.input, create(method.input, request as Record<string, unknown>));
-    return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
+    return toBuffer(toBinary(method.input, create(method.input, request as Record<string, unknown>)));
   } catch (error) {
     throw invalidArgument("request", messageOf(error));
   }

@@ -143,9 +143,8 @@ export class Producer {
 
   async #describeTopic(connection: Connection): Promise<void> {
     const shared = this.#shared;
-    const { topic } = await connection
-      .stub(Admin)
-      .describeTopic({ name: shared.topic }, { signal: shared.running.signal });
+    const { signal } = shared.running;
+    const { topic } = await connection.stub(Admin).describeTopic({ name: shared.topic }, { signal });
     shared.partitions = topic?.partitions.length ?? 0;
     shared.batchBytes = Math.min(topic?.maxBatchBytes ?? 0, MAX_BATCH_BYTES) - BATCH_HEADER_BYTES;
     while (this.#senders.length < shared.partitions) this.#senders.push(new Sender(shared, this.#senders.length));

@@ -1,6 +1,7 @@
 import { create, toBinary } from "@bufbuild/protobuf";
 import { invalidArgument, messageOf } from "./errors.js";
-import { RecordSchema, type Record as WireRecord } from "./gen/raftmq/v1/types_pb.js";
+import { ProduceRequestSchema } from "./gen/raftmq/v1/broker_pb.js";
+import { RecordBatchSchema, RecordSchema, type Record as WireRecord } from "./gen/raftmq/v1/types_pb.js";
 
 /** Strings are encoded as UTF-8. */
 type Data = string | Uint8Array;
@@ -42,11 +43,9 @@ export interface Message {
  */
 export type Handler = (message: Message, signal: AbortSignal) => unknown;
 
-export function toMessage(
-  topic: string,
-  partition: number,
-  stored: { offset: bigint; appendTimeMs: bigint; record?: WireRecord; attempt?: number },
-): Message {
+type Stored = { offset: bigint; appendTimeMs: bigint; record?: WireRecord; attempt?: number };
+
+export function toMessage(topic: string, partition: number, stored: Stored): Message {
   const { key, value, headers = [], timestampMs = 0n } = stored.record ?? {};
   return {
     topic,
@@ -90,13 +89,8 @@ export function encode(record: NewRecord, key: Buffer | undefined): Entry {
   return { data, priority: record.priority ?? 0, needsCheck: rest !== undefined };
 }
 
-function encodeOtherFields({
-  headers,
-  timestampMs,
-  deliverAtMs,
-  expiresAtMs,
-  priority,
-}: NewRecord): Uint8Array | undefined {
+function encodeOtherFields(record: NewRecord): Uint8Array | undefined {
+  const { headers, timestampMs, deliverAtMs, expiresAtMs, priority } = record;
   if ((headers ?? timestampMs ?? deliverAtMs ?? expiresAtMs ?? priority) === undefined) return;
   try {
     const fields = create(RecordSchema, {
@@ -112,9 +106,21 @@ function encodeOtherFields({
   }
 }
 
+/** Encodes a ProduceRequest with one copy of the records. The general encoder would make four. */
+export function encodeProduceRequest(fields: object, header: object, records: Uint8Array[]): Buffer {
+  const batch = [toBinary(RecordBatchSchema, create(RecordBatchSchema, { header })), ...fieldOf(2, records)];
+  return Buffer.concat([toBinary(ProduceRequestSchema, create(ProduceRequestSchema, fields)), ...fieldOf(3, batch)]);
+}
+
 /** Returns the encoded size of a length-delimited field: its tag, its length as a varint, and its content. */
 function fieldSize(length: number | undefined): number {
   return length === undefined ? 0 : 1 + Math.ceil((32 - Math.clz32(length | 1)) / 7) + length;
+}
+
+/** Returns the pieces of a length-delimited field, without copying its content. */
+function fieldOf(field: number, content: Uint8Array[]): Uint8Array[] {
+  const [head, length] = [Buffer.allocUnsafe(6), content.reduce((sum, piece) => sum + piece.length, 0)];
+  return [head.subarray(0, writeFieldHead(head, 0, field, length)), ...content];
 }
 
 function writeFieldHead(data: Buffer, position: number, field: number, length: number): number {

@@ -1,14 +1,16 @@
 import { setImmediate } from "node:timers/promises";
 import { status } from "@grpc/grpc-js";
 import type { RetryPolicy, Stub } from "./connection.js";
-import { deadlineExceeded, type RaftmqError } from "./errors.js";
+import { deadlineExceeded, type Outcome, type RaftmqError } from "./errors.js";
 import type { Broker, ProduceResponse } from "./gen/raftmq/v1/broker_pb.js";
-import type { Entry } from "./record.js";
+import { type Entry, encodeProduceRequest } from "./record.js";
 import type { Scope } from "./signals.js";
 
 /** The memory that a buffered record takes besides its encoding. */
 export const RECORD_OVERHEAD_BYTES = 200;
 const MAX_BATCH_RECORDS = 10_000;
+/** A batch is sent early only after one was stored within this time. On a slow link, two at once would time out. */
+const FAST_MS = 1_000;
 
 /** Says where a record is stored. */
 export type Receipt = { partition: number; offset: bigint };
@@ -35,11 +37,14 @@ export interface Shared {
 
 /** The result of `count` consecutive records of a batch. */
 type Part = { count: number; baseOffset: bigint; error?: RaftmqError };
-type Batch = { entries: Entry[]; size: number };
+type Batch = { entries: Entry[]; size: number; deadline: number; next?: Batch; early?: Early };
+/** The call of a batch whose predecessor was still in flight. If it fails, it sets `error` instead of rejecting. */
+type Early = { epoch: number; sequence: bigint; stored?: Promise<ProduceResponse | undefined>; error?: RaftmqError };
 
 /**
- * Delivers the records of one partition, with one batch in flight. The next batch grows meanwhile, so an idle producer
- * sends at once and a busy one sends full batches.
+ * Delivers the records of one partition. The next batch grows while one is in flight, so an idle producer sends at once
+ * and a busy one sends full batches. A full batch is sent one turn early, with the numbers that follow its
+ * predecessor's. It can therefore be stored only after that one, and otherwise it is sent again in its own turn.
  *
  * The partition recognizes a retry by its sequence number. A number that may have been used is never given to other
  * records: the sender moves to the next epoch instead, which also fences the attempts that are still on their way.
@@ -51,6 +56,7 @@ export class Sender {
   #epoch = 0;
   #sequence = 0n;
   #leader = 0;
+  #isFast = false;
   /** The leader epoch of the last acknowledgement. */
   #leaderEpoch = 0n;
   /** The result of the newest batch. It never rejects. */
@@ -62,15 +68,14 @@ export class Sender {
   }
 
   add(entry: Entry): Delivery {
+    const { batchBytes, deliveryTimeoutMs } = this.#shared;
     let batch = this.#open;
-    if (
-      !batch ||
-      batch.size + entry.data.length > this.#shared.batchBytes ||
-      batch.entries.length === MAX_BATCH_RECORDS
-    ) {
+    if (!batch || batch.size + entry.data.length > batchBytes || batch.entries.length === MAX_BATCH_RECORDS) {
+      const next = { entries: [], size: 0, deadline: performance.now() + deliveryTimeoutMs };
+      if (batch) batch.next = next;
       this.#seal();
-      batch = this.#open = { entries: [], size: 0 };
-      this.finished = this.#send(batch, this.finished, performance.now() + this.#shared.deliveryTimeoutMs);
+      batch = this.#open = next;
+      this.finished = this.#send(batch, this.finished);
     }
     batch.size += entry.data.length;
     return { receipt: receiptOf.bind(undefined, this.finished, this.#partition, batch.entries.push(entry) - 1) };
@@ -81,22 +86,42 @@ export class Sender {
     this.#open = undefined;
   }
 
-  async #send(batch: Batch, previous: Promise<unknown>, deadline: number): Promise<Part[]> {
+  async #send(batch: Batch, previous: Promise<unknown>): Promise<Part[]> {
     await previous;
     await setImmediate(); // lets the callers that are ready join the batch
     if (this.#open === batch) this.#seal();
-    const parts = await this.#deliver(batch.entries, deadline);
-    const bytes = batch.size + batch.entries.length * RECORD_OVERHEAD_BYTES;
-    this.#shared.onFinished(bytes, parts.find((part) => part.error)?.error);
+    const began = performance.now();
+    const delivered = this.#deliver(batch.entries, batch.deadline, batch.early);
+    // After a failed early call, the next batch would overtake this one again.
+    if (batch.next && this.#isFast && !batch.early?.error) this.#sendEarly(batch.next, batch);
+    const parts = await delivered;
+    const error = parts.find((part) => part.error)?.error;
+    this.#isFast = !error && performance.now() - began < FAST_MS;
+    this.#shared.onFinished(batch.size + batch.entries.length * RECORD_OVERHEAD_BYTES, error);
     return parts;
   }
 
-  async #deliver(entries: Entry[], deadline: number): Promise<Part[]> {
+  #sendEarly(batch: Batch, previous: Batch): void {
+    if (batch === this.#open) return;
+    const early: Early = { epoch: this.#epoch, sequence: this.#sequence + BigInt(previous.entries.length) };
+    const call = this.#produce(batch.entries, batch.deadline, early.sequence, "NOT_APPLIED");
+    early.stored = call.catch((error): undefined => {
+      early.error = error;
+    });
+    batch.early = early;
+  }
+
+  async #deliver(entries: Entry[], deadline: number, early?: Early): Promise<Part[]> {
     const count = entries.length;
     const describeTopic = () => this.#shared.describeTopic().catch(() => {}); // the next batch tries again
     try {
-      const { header, receipt } = await this.#produce(entries, deadline);
-      this.#sequence += BigInt(count);
+      const stored = early && (await early.stored);
+      const isInPlace = early?.epoch === this.#epoch && early.sequence === this.#sequence;
+      const outcome = early?.error?.outcome ?? "NOT_APPLIED";
+      if (outcome !== "NOT_APPLIED" && !isInPlace) throw early?.error; // with other numbers, it could be stored twice
+      if (early?.error?.reason === "OVERFLOW_DROPPED") throw early.error; // a second call would bypass the policy
+      const { header, receipt } = stored ?? (await this.#produce(entries, deadline, this.#sequence, outcome));
+      if (!stored || isInPlace) this.#sequence += BigInt(count);
       this.#leader = header?.leaderNodeId ?? 0;
       this.#leaderEpoch = receipt?.leaderEpoch ?? 0n;
       if ((header?.topicPartitions ?? 0) > this.#shared.partitions) await describeTopic();
@@ -119,18 +144,24 @@ export class Sender {
     }
   }
 
-  async #produce(entries: Entry[], deadline: number): Promise<ProduceResponse> {
+  async #produce(
+    entries: Entry[],
+    deadline: number,
+    firstSequence: bigint,
+    outcome: Outcome,
+  ): Promise<ProduceResponse> {
     const { broker, topic, producerId, running } = this.#shared;
     const timeoutMs = Math.ceil(deadline - performance.now());
-    if (timeoutMs <= 0) throw deadlineExceeded("NOT_APPLIED", []);
-    const records = Buffer.concat(entries.map((entry) => entry.data));
+    if (timeoutMs <= 0) throw deadlineExceeded(outcome, []);
+    const records = entries.map((entry) => entry.data);
+    const rawSize = records.reduce((sum, data) => sum + data.length, 0);
     const priority = entries.reduce((highest, entry) => Math.max(highest, entry.priority), 0);
-    const sequence = { producerId, producerEpoch: this.#epoch, firstSequence: this.#sequence };
-    const batch = { header: { count: entries.length, rawSize: records.length, priority, ...sequence }, records };
+    const header = { count: entries.length, rawSize, priority, producerId, producerEpoch: this.#epoch, firstSequence };
     const checkRecords = entries.some((entry) => entry.needsCheck);
+    const request = encodeProduceRequest({ topic, partition: this.#partition, checkRecords }, header, records);
     const alsoRetry = (error: RaftmqError) => this.#isFromDeposedLeader(error);
-    const policy = { idempotent: true, signal: running.signal, timeoutMs, leader: this.#leader, alsoRetry };
-    return broker.produce({ topic, partition: this.#partition, batch, checkRecords }, policy);
+    const policy = { idempotent: true, signal: running.signal, timeoutMs, leader: this.#leader, alsoRetry, outcome };
+    return broker.produce(request as object, policy);
   }
 
   /**

@@ -29,15 +29,11 @@ export async function sleep(ms: number, signal: AbortSignal): Promise<void> {
   clearTimeout(timer);
 }
 
-/** Waits for `promise`. If `signal` is aborted first, it returns or throws what `instead` does. */
-export function abortable<T>(
-  promise: Promise<T>,
-  signal: AbortSignal | undefined,
-  instead: (signal: AbortSignal) => T,
-) {
-  if (!signal) return promise;
+/** Waits for `work`. If `signal` is aborted first, it returns or throws what `instead` does. */
+export function abortable<T>(work: Promise<T>, signal: AbortSignal | undefined, instead: (signal: AbortSignal) => T) {
+  if (!signal) return work;
   return new Promise<T>((resolve, reject) => {
     const forget = onAbort(signal, () => resolve(Promise.resolve(signal).then(instead)));
-    promise.then(resolve, reject).finally(forget);
+    work.then(resolve, reject).finally(forget);
   });
 }

@@ -61,6 +61,58 @@ test("a producer stores a record once after a lost response", needsCluster, asyn
   assert.deepEqual(await stored(direct, topic), ["a", "b"]);
 });
 
+/** Returns values of which a topic with batches of 2,048 bytes takes one per batch. */
+function fullBatches(count: number): string[] {
+  return Array.from({ length: count }, (_, n) => String(n).padEnd(1_500));
+}
+
+test("a producer stores two batches in flight once and in order after lost responses", needsCluster, async (t) => {
+  const [direct, link] = [await open(t), await proxy(t)];
+  const topic = await createTopic(direct, { partitions: 1, maxBatchBytes: 2048 });
+  const producer = await (await open(t, link)).producer(topic);
+  const values = fullBatches(9);
+  for (const value of values.slice(0, 3)) await producer.send({ value });
+  link.discards = true;
+  void stored(direct, topic, { count: 4n }).then(link.reset);
+  const receipts = await Promise.all(values.slice(3).map((value) => producer.send({ value })));
+  assert.equal(receipts.map(({ offset }) => offset).join(), "3,4,5,6,7,8");
+  assert.deepEqual(await stored(direct, topic), values);
+});
+
+test("a producer stores the batches in flight behind a rejected one in order", needsCluster, async (t) => {
+  const client = await open(t);
+  const topic = await createTopic(client, { partitions: 1, maxBatchBytes: 2048 });
+  const producer = await client.producer(topic);
+  const values = fullBatches(30);
+  const isValid = (n: number) => n % 4 !== 3;
+  const sends = values.map((value, n) => producer.send({ value, deliverAtMs: isValid(n) ? 0 : 1_800_000_000 }));
+  const results = (await Promise.allSettled(sends)).map(({ status }) => status === "fulfilled");
+  assert.deepEqual(results, [...values.keys()].map(isValid));
+  assert.deepEqual(
+    await stored(client, topic),
+    values.filter((_, n) => isValid(n)),
+  );
+});
+
+test("a call that was never sent does not get the outcome of a concurrent call", needsCluster, async (t) => {
+  const [direct, link] = [await open(t), await proxy(t)];
+  const topic = await fill(direct, "a");
+  const broker = (await open(t, link)).stub(Broker);
+  const signal = new AbortController();
+  const produce = () => broker.produce({ topic, records: [{}] }, { idempotent: true, signal: signal.signal });
+  link.discards = true;
+  const sent = assert.rejects(produce(), { outcome: "UNKNOWN" });
+  await stored(direct, topic, { count: 2n });
+  link.close();
+  const probe = () => broker.getServerInfo({}, { timeoutMs: 100 }).catch((error) => error.metadata.last_reason);
+  while ((await probe()) !== "UNAVAILABLE"); // until the client has seen the connection break
+  const options = { idempotent: true, timeoutMs: 1_000 };
+  const unsent = Array.from({ length: 200 }, () => broker.produce({ topic, records: [{}] }, options));
+  await Promise.all(unsent.map((call) => assert.rejects(call, { outcome: "NOT_APPLIED" })));
+  signal.abort();
+  await sent;
+});
+
 test("a producer stores the next record after an unknown outcome", needsCluster, async (t) => {
   const [direct, link] = [await open(t), await proxy(t)];
   const topic = await fill(direct, "a");
