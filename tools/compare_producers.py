@@ -26,7 +26,7 @@ LOADS = {100: 300_000, 10_000: 6_000}
 """The number of records for each size of value."""
 PASSES = 2
 """Each client sends its records twice. Only the second pass counts, because Node.js compiles during the first."""
-ROUNDS = 5
+ROUNDS = 9
 
 
 async def seconds_of_python(bootstrap: str, topic: str, count: int, size: int) -> float:
