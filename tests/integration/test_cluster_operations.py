@@ -167,10 +167,12 @@ async def test_node_with_a_wiped_disk_rejoins_only_after_repair_node(cluster: Lo
         assert refused.value.field == "node_id"  # nothing is lost
         await cluster.kill(NodeId(3))
         shutil.rmtree(cluster.config.node(3).data_directory)
+        log = cluster.log_file(NodeId(3))
+        log.write_text("")  # a node that starts before there is a controller leader gives similar advice
         await cluster.start(NodeId(3))
 
         async def says_why() -> bool:
-            return "repair-node 3" in cluster.log_file(NodeId(3)).read_text()
+            return "repair-node 3" in log.read_text()
 
         await until(says_why)
         await load.more()

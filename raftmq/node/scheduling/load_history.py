@@ -75,6 +75,8 @@ class LoadHistory:
         return longest.longest_wait_s
 
     def is_saturated(self, now_s: float) -> bool:
+        if self.longest_wait_s(now_s) < SATURATED_WAIT_S:
+            return False
         return sum(second.longest_wait_s >= SATURATED_WAIT_S for second in self._recent(now_s)) >= SATURATED_SECONDS
 
     def used_s(self, now_s: float) -> dict[Client, float]:
