@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Callable
 from typing import Self
 
@@ -15,6 +16,7 @@ from aiohttp.typedefs import Handler
 from raftmq.common.auth.sessions import TOKEN_BYTES_MAX
 from raftmq.errors import MessageTooLarge
 from raftmq.protocols.listener import ConnectionRegistry, peer_of
+from raftmq.server.observe.health import HealthReport
 
 _log = structlog.get_logger(__name__)
 _silent_log = logging.Logger("http", logging.CRITICAL + 1)
@@ -61,12 +63,32 @@ async def _name_server(_request: web.Request, response: web.StreamResponse) -> N
 
 _HEALTH_CHECKS = frozenset({"/healthz", "/readyz"})
 """These take no time, and must not fail because the console or the management API is busy."""
+_LIVENESS_PROBE = re.compile(rb"GET /healthz HTTP/1\.1\r\n(?:[\w-]+:[\t -~]*\r\n)+\r\n")
+_LIVE = (
+    b"HTTP/1.1 200 OK\r\nServer: raftmq\r\nCache-Control: no-store\r\nContent-Type: text/plain; charset=utf-8\r\n"
+    b"Content-Length: %d\r\nConnection: close\r\n\r\n%s"
+)
+
+
+def _is_liveness_probe(data: bytes) -> bool:
+    """Return whether `data` is a whole request for /healthz, and the last of its connection."""
+    return (
+        len(data) <= REQUEST_BYTES_MAX
+        and _LIVENESS_PROBE.fullmatch(data) is not None
+        and b"\r\nconnection: close\r\n" in data.lower()
+    )
 
 
 class Connection(web.RequestHandler):
-    """One HTTP connection. It is closed if its first request does not arrive in time."""
+    """One HTTP connection. It is closed if its first request does not arrive in time.
 
-    def __init__(self, server: web.Server, registry: ConnectionRegistry[Connection]) -> None:
+    A healthy node answers a liveness probe as soon as it arrives. aiohttp would need four more passes of the event
+    loop, and those are long on a saturated node.
+    """
+
+    def __init__(
+        self, server: web.Server, registry: ConnectionRegistry[Connection], liveness: Callable[[], HealthReport]
+    ) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
@@ -77,6 +99,7 @@ class Connection(web.RequestHandler):
             max_field_size=HEADER_BYTES_MAX,
         )
         self._registry = registry
+        self._liveness = liveness
         self._first_request: asyncio.TimerHandle | None = None
         self._body: StreamReader | None = None
         self._head_bytes = 0
@@ -93,12 +116,23 @@ class Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        is_first = self._body is None and not self._head_bytes
+        if is_first and _is_liveness_probe(data) and (report := self._liveness()).is_well:
+            self._answer_live(str(report).encode())
+            return
         if self._body is None or self._body.is_eof():
             self._head_bytes += len(data)
         if self._head_bytes > HEAD_BYTES_MAX:
             self.abort()
         else:
             super().data_received(data)
+
+    def _answer_live(self, text: bytes) -> None:
+        if (transport := self.transport) is not None:
+            transport.write(_LIVE % (len(text), text))
+            if transport.can_write_eof():
+                transport.write_eof()  # closing takes two more passes
+            transport.close()
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -142,9 +176,9 @@ class HttpServer:
         await server._runner.setup()
         return server
 
-    def accept(self) -> Connection:
+    def accept(self, liveness: Callable[[], HealthReport]) -> Connection:
         assert self._runner.server is not None, "``create`` has set it up"
-        return Connection(self._runner.server, self._connections)
+        return Connection(self._runner.server, self._connections, liveness)
 
     async def close(self) -> None:
         """Close all connections. This is idempotent."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
+from raftmq.server.observe import health
 from raftmq.server.observe.node_components import NodeParts
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class HttpFrontEnd(FrontEnd):
 
     def accept(self) -> asyncio.BaseProtocol:
         assert self._server is not None, "it is loaded before the first connection"
-        return self._server.accept()
+        return self._server.accept(lambda: health.live(self._observed.state()))
 
     async def close(self, grace_s: float) -> None:
         """Close all connections without waiting: the node has stopped by now, so it cannot answer anything."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -172,6 +173,39 @@ async def test_http_request_above_the_concurrency_limit_gets_503(monkeypatch: py
     may_answer.set()
     assert (await first).endswith(b"late\n")
     await server.close(0)
+
+
+async def test_liveness_probe_gets_the_usual_response_without_a_handler(
+    server: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = await server.start("127.0.0.1", 0)
+    usual = await ask(port, get("/healthz?query"))
+    monkeypatch.delattr(http.Connection, "begin")  # every handler fails now
+    prompt = await ask(port, get("/healthz"))
+    assert prompt.startswith(b"HTTP/1.1 200 OK\r\n")
+    assert set(prompt.splitlines()) == {line for line in usual.splitlines() if not line.startswith(b"Date: ")}
+
+
+@pytest.mark.parametrize(
+    ("parts", "statuses"),
+    [
+        ([b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n", get("/healthz")], [b"200", b"200"]),
+        ([b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n" + get("/none")], [b"200", b"404"]),
+        ([b"GET /none?", get("/healthz")], [b"400"]),
+        ([get("/healthz")[:-2], b"\r\n"], [b"200"]),
+    ],
+    ids=["kept alive", "pipelined", "inside another request", "in two parts"],
+)
+async def test_requests_that_resemble_a_liveness_probe_are_parsed_as_usual(
+    server: Listener, parts: list[bytes], statuses: list[bytes]
+) -> None:
+    port = await server.start("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    for part in parts:
+        writer.write(part)
+        await ask(port, get("/page"))  # the server has read the part by then
+    assert re.findall(rb"HTTP/1\.. (\d+) ", await reader.read()) == statuses
+    writer.close()
 
 
 async def test_http_listener_close_drops_connections_and_frees_the_port(server: Listener) -> None:
