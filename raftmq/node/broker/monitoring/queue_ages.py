@@ -15,6 +15,7 @@ from raftmq.node.broker.monitoring.queue_trends import Key
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.partition_reader import Visibility
 from raftmq.node.replica.queues.record_cache import is_scheduled_at
+from raftmq.node.scheduling.scheduler import pause
 
 READERS = 4
 
@@ -64,9 +65,10 @@ class QueueAges:
                     self._known[key] = _Oldest(oldest[key], max(appended_ms, now.due_ms), wall_ms, is_scheduled)
 
         if missing:
+            flow = self._local_partitions.scheduler.background  # a batch may have to be decompressed
             with suppress(TimeoutError):
                 async with asyncio.timeout(INTERVAL_MS / 2000):
-                    await asyncio.gather(*(read() for _ in range(READERS)))
+                    await asyncio.gather(*(flow.task(read()) for _ in range(READERS)))
 
     async def _read(self, group: GroupId, offset: int, is_unread: bool) -> tuple[int, bool]:
         """Return the append time of a message, or 0 if it cannot be read. For one that retention has moved out of the
@@ -87,4 +89,5 @@ class QueueAges:
             return 0, False
         if not fetched.batches:
             return 0, False
+        await pause()
         return fetched.batches[0].wall_ms, is_unread and is_scheduled_at(fetched.batches[0], first)
