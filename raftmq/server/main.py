@@ -619,7 +619,7 @@ def _tune_garbage_collector() -> None:
     reference cycles. The middle generation is kept small, because its collection is a single pause."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000, 5, 80)
+    gc.set_threshold(20_000, 2, 160)
 
 
 def _end_failed(error: BaseException, sink: LogSink) -> None:

@@ -300,7 +300,7 @@ def plan_transfers(
     image: MetadataImage,
     leaders: Mapping[GroupId, NodeId],
     in_sync: Mapping[GroupId, Collection[NodeId]],
-    session_ms: Mapping[NodeId, int],
+    session_ms: Mapping[NodeId, int] | None,
     *,
     limit: int,
     resting: Collection[GroupId] = (),
@@ -308,8 +308,8 @@ def plan_transfers(
     """Plan at most `limit` leadership transfers to preferred leaders, sorted by Raft group id.
 
     `leaders` has the known leaders, and `in_sync` the nodes whose replicas are in sync. A group that is missing from
-    either gets no transfer. `session_ms` is the age of each node's session. The groups in `resting` get no transfer
-    now, because one is in progress or has just failed.
+    either gets no transfer. `session_ms` is the age of each node's session, or None if any age will do. The groups
+    in `resting` get no transfer now, because one is in progress or has just failed.
     """
     transfers: list[Transfer] = []
     for group in sorted(image.groups):
@@ -323,7 +323,8 @@ def plan_transfers(
         node = image.nodes.get(preferred.node)
         if leader == preferred.node or node is None or node.id != preferred:
             continue
-        if node.fenced or node.leaving or session_ms.get(preferred.node, 0) < SESSION_MIN_MS:
+        is_new = session_ms is not None and session_ms.get(preferred.node, 0) < SESSION_MIN_MS
+        if node.fenced or node.leaving or is_new:
             continue
         if preferred.node in in_sync.get(group, ()):
             transfers.append(Transfer(group, leader, preferred.node))

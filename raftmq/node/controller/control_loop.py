@@ -21,7 +21,7 @@ from raftmq.config import NodeConfig
 from raftmq.core.metadata.events import NodeRegistered
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.metadata.placement import SESSION_MIN_MS, Transfer, plan_transfers, plan_voters
+from raftmq.core.metadata.placement import Transfer, plan_transfers, plan_voters
 from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
 from raftmq.node.controller.controller import Controller
@@ -167,12 +167,13 @@ class ControlLoop:
 
     def _leave_bad_disks(self) -> None:
         """Move leaderships off this node while its disk is low on space or too slow."""
-        now = self._clock.tick()
-        self._yielded = {group: until for group, until in self._yielded.items() if until > now}
-        is_short = self._local_partitions.replicas.heartbeats.disk is not DiskLevel.AMPLE
-        replicas, resting = self._local_partitions.replicas, {CONTROLLER_GROUP, *self._yielded}
+        now, replicas = self._clock.tick(), self._local_partitions.replicas
+        is_short = replicas.heartbeats.disk is not DiskLevel.AMPLE
         bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
-        candidates = sorted(group for group in bad if group not in resting)
+        if not bad:
+            return
+        self._yielded = {group: until for group, until in self._yielded.items() if until > now}
+        candidates = sorted(group for group in bad if group != CONTROLLER_GROUP and group not in self._yielded)
         for group in candidates[:TRANSFERS_AT_ONCE]:
             self._yielded[group] = now + REST_AFTER_YIELD_MS
             disk = "low" if is_short else "slow"
@@ -198,8 +199,7 @@ class ControlLoop:
         if not due or replicas.elections.has_waiting:
             return
         in_sync = {group: self._local_partitions.in_sync(group) for group in due}
-        sessions = dict.fromkeys(image.nodes, SESSION_MIN_MS)
-        for transfer in plan_transfers(image, dict.fromkeys(due, me), in_sync, sessions, limit=TRANSFERS_AT_ONCE):
+        for transfer in plan_transfers(image, dict.fromkeys(due, me), in_sync, None, limit=TRANSFERS_AT_ONCE):
             with suppress(RaftmqError):  # the replica has just fallen behind
                 self._local_partitions.transfer(transfer.group, transfer.target)
                 self._returned[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS

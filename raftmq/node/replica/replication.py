@@ -17,8 +17,9 @@ from raftmq.node.replica.resource_limits import needs_room
 
 READ_BYTES = 256 * 1024
 """How much is read at a time, for each follower that is behind in each group."""
-LARGE_BYTES = 2 * 1024 * 1024
-"""A larger append takes the BULK channel. On the other one, heartbeats and all other groups would wait behind it."""
+LARGE_BYTES = 320 * 1024
+"""A larger append takes the BULK channel. On the other one, heartbeats and all other groups would wait behind it. Only
+a single large entry exceeds this, because appends are filled up to ``RaftConfig.max_append_bytes``."""
 
 Prepared = dict[tuple[LogIndex, LogIndex, int], tuple[tuple[Entry, ...], int]]
 """The cached entries of one round's appends and their size, by first index, last index and size limit. Followers that

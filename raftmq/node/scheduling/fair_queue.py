@@ -42,6 +42,10 @@ class _Level(Generic[MemberT]):
         self._now = 0.0
         self._count = 0
 
+    @property
+    def is_next_ahead(self) -> bool:
+        return self.heap[0][0] > self._now
+
     def add(self, member: MemberT) -> None:
         member.tag = max(member.tag, self._now - CREDIT_S)
         member.is_listed = True
@@ -52,9 +56,9 @@ class _Level(Generic[MemberT]):
         """Charge a step to a member that was taken from the heap.
 
         Virtual time advances by each member's share of the step, whoever was served. So a stream of new members, which
-        all have credit, cannot starve the old ones.
+        all have credit, cannot starve the old ones. A long step counts only in part, which leaves its member ahead.
         """
-        self._now = max(self._now + cost_s / (len(self.heap) + 1), member.tag)
+        self._now = max(self._now + min(cost_s, CREDIT_S) / (len(self.heap) + 1), member.tag)
         member.tag += cost_s
         member.is_listed = False
         if has_more:
@@ -103,6 +107,11 @@ class FairQueue(Generic[StepT]):
         user.lanes.add(lane)
         if not user.is_listed:
             self._waiting.add(user)
+
+    @property
+    def is_next_ahead(self) -> bool:
+        """Whether even the next user has had more than its share. The queue must not be empty."""
+        return self._waiting.is_next_ahead
 
     def take(self) -> tuple[Lane[StepT], StepT]:
         self.size -= 1

@@ -200,9 +200,11 @@ class MemoryBudget:
 
     def longest_wait_s(self) -> float:
         """Return how long the oldest of the waiting reservations has waited, or 0 if none waits."""
+        if not self._waiting and not self._polling_since_s:
+            return 0.0
         now_s = asyncio.get_running_loop().time()
         firsts = [waiters[0].since_s for waiters in self._waiting.values()]
-        return now_s - min([*firsts, *self._polling_since_s.values()], default=now_s)
+        return now_s - min([*firsts, *self._polling_since_s.values()])
 
     @contextmanager
     def waiting(self) -> Iterator[None]:

@@ -36,6 +36,14 @@ BUDGET_S = 0.005
 """The time for clients' work in one pass. A step that has begun is finished, or reaches a ``pause``."""
 LONG_BUDGET_S = 3 * BUDGET_S
 """The budget grows to this when the rest of a pass takes long. Replication then has larger and fewer rounds."""
+SLOW_PASS_S = 2 * LONG_BUDGET_S
+"""The budget shrinks to keep the rest of a pass within this time. That is mostly the replication of earlier budgets'
+work, and every request waits for it about ten times."""
+LEAST_SHARE = 1 / 16
+"""The budget does not shrink below this part of the rest of a pass."""
+REST_PASSES, REST_PAUSE_S = 6, 0.001
+"""After a step has exceeded the budget by over `SLOW_PASS_S`, users that have had their share sit out these passes.
+Another user's request needs several passes and a sync, and would otherwise wait for a long step in each."""
 NEW_SHARE = 1 / 8
 """The part of the budget that new work gets in any case, so that nothing can starve it."""
 PASS_MAX_S = 0.1
@@ -113,6 +121,7 @@ class Scheduler:
         self._spent_s = 0.0
         """The time that steps have taken since `_window_began_s`, which is on the event loop's clock."""
         self._window_began_s = self._loaded_until_s = -math.inf
+        self._rests_left = 0
         self._context = contextvars.Context()
 
     def start(self) -> None:
@@ -145,7 +154,7 @@ class Scheduler:
         self.age_s += min(now_s - self._dispatched_s, PASS_MAX_S)
         self._dispatched_s = now_s
         self._measure_load()
-        budget_s = self._budget_s = self.left_s = min(max(BUDGET_S, now_s - self._ended_s), LONG_BUDGET_S)
+        budget_s = self._budget_s = self.left_s = _next_budget_s(self._budget_s, now_s - self._ended_s)
         releasing, new = self._queues
         try:
             self._serve(WorkClass.RELEASING, budget_s * NEW_SHARE)
@@ -155,8 +164,19 @@ class Scheduler:
             self._ended_s = self.clock()
             self.is_busy = bool(releasing.size or new.size or self.left_s <= 0)
             if self.is_busy:
-                self.left_s = 0.0
-                asyncio.get_running_loop().call_soon(self._dispatch, context=self._context)
+                self._dispatch_again()
+
+    def _dispatch_again(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._rests_left:
+            self._rests_left -= 1  # a rest is never extended, so that it cannot starve anyone
+        elif self.left_s < -SLOW_PASS_S:
+            self._rests_left = REST_PASSES
+        if self._rests_left and self.left_s > 0:
+            loop.call_later(REST_PAUSE_S, self._dispatch, context=self._context)
+        else:
+            loop.call_soon(self._dispatch, context=self._context)
+        self.left_s = 0.0
 
     def _measure_load(self) -> None:
         now_s = asyncio.get_running_loop().time()
@@ -168,7 +188,7 @@ class Scheduler:
 
     def _serve(self, work_class: WorkClass, until_left_s: float) -> None:
         queue = self._queues[work_class]
-        while queue.size and self.left_s > until_left_s:
+        while queue.size and self.left_s > until_left_s and not (self._rests_left and queue.is_next_ahead):
             lane, (flow, step, since_s) = queue.take()
             before_s = self.left_s
             try:
@@ -177,6 +197,13 @@ class Scheduler:
                 cost_s = before_s - self.left_s
                 queue.served(lane, cost_s)
                 self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, cost_s)
+
+
+def _next_budget_s(budget_s: float, other_s: float) -> float:
+    """Return the budget of a pass, given the previous budget and the time that unscheduled work has taken since."""
+    if other_s <= BUDGET_S:
+        return BUDGET_S
+    return min(other_s, LONG_BUDGET_S, max(other_s * LEAST_SHARE, budget_s * SLOW_PASS_S / other_s))
 
 
 class _Step:

@@ -75,7 +75,7 @@ async def encode_paced(fetched: Fetched, max_bytes: int, memory: Reservation, *,
             fetched = replace(fetched, batches=fetched.batches[: len(encoded)], next_offset=row.base_offset)
             break
         encoded.append(_encode(row, header, by_log))
-        converted += len(encoded[-1][0])
+        converted += sum(map(len, encoded[-1]))
     sent = sum(len(piece) for pieces in encoded for piece in pieces)
     memory.resize(sent + (stored if converted else 0))
     return Readout(fetched, encoded)
@@ -106,4 +106,4 @@ def _encode(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool) -> Piece
         header=header,
         records=row.payload if record_set is None else b"",
     )
-    return (kafka_batch.write_batch(stored, record_set, by_log=by_log),)
+    return kafka_batch.write_parts(stored, record_set, by_log=by_log)

@@ -154,7 +154,7 @@ class ChannelRecordingWorld(World):
 def test_large_raft_entry_is_sent_on_the_bulk_connection_and_small_ones_on_the_raft_connection() -> None:
     world = ChannelRecordingWorld()
     world.channels.clear()
-    for size in (KIB, 4 * 1024 * KIB, KIB):
+    for size in (200 * KIB, 900 * KIB, KIB):
         world.commit(GROUPS[0], size)
     assert world.channels == [Channel.RAFT, Channel.BULK, Channel.RAFT]
 

@@ -16,6 +16,7 @@ from raftmq.node.scheduling.scheduler import (
     LOADED_FOR_S,
     LOADED_SHARE,
     NEW_SHARE,
+    SLOW_PASS_S,
     Flow,
     Scheduler,
     WorkClass,
@@ -120,6 +121,35 @@ async def test_scheduler_does_not_queue_a_quiet_client_behind_busy_ones(node: No
     began_s = node.now_s
     await asyncio.create_task(node.flow("quiet").task(request()))
     assert node.now_s - began_s <= 15 * BUDGET_S
+
+
+@pytest.mark.parametrize("users", [1, 3])
+async def test_quiet_request_of_several_passes_waits_for_at_most_two_long_steps(node: Node, users: int) -> None:
+    long_steps = round(4 * SLOW_PASS_S / STEP_S)
+    for number in range(6):
+        node.keep_busy(node.flow(f"heavy-{number % users}"), "heavy", steps=long_steps)
+    await node.run_for(2)
+
+    async def request() -> None:
+        for _ in range(4):
+            node.spend("quiet")
+            await asyncio.sleep(0)
+
+    before = node.used["heavy"]
+    await asyncio.create_task(node.flow("quiet").task(request()))
+    assert node.used["heavy"] - before <= 2 * long_steps
+
+
+async def test_scheduler_admits_less_work_while_its_replication_makes_passes_slow(node: Node) -> None:
+    for _ in range(100):
+        node.keep_busy(node.flow("ann"), "ann")
+    replicated, rests_s = 0, []
+    for _ in range(50):
+        await asyncio.sleep(0)
+        rests_s.append(10 * (node.used["ann"] - replicated) * STEP_S)
+        node.now_s += rests_s[-1]
+        replicated = node.used["ann"]
+    assert max(rests_s[10:]) < 1.5 * SLOW_PASS_S
 
 
 async def test_scheduler_prefers_acks_without_starving_new_work(node: Node) -> None:
