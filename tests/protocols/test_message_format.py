@@ -43,7 +43,9 @@ def record_of(message: Message) -> types_pb2.Record:
 
 
 def through_kafka(record: types_pb2.Record) -> types_pb2.Record:
-    written = kafka_batch.write_batch(types_pb2.StoredBatch(append_time_ms=1), types_pb2.RecordSet(records=[record]))
+    written = b"".join(
+        kafka_batch.write_batch(types_pb2.StoredBatch(append_time_ms=1), types_pb2.RecordSet(records=[record]))
+    )
     return kafka_batch.record_set(kafka_batch.read_batch(written).records, 1).records[0]
 
 

@@ -304,19 +304,14 @@ def _inflate(codec: int, data: bytes) -> bytes:
 # -- for Kafka's clients ---------------------------------------------------------------------------------------------
 
 
-def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | None, *, by_log: bool = False) -> bytes:
-    """Encode a stored batch for Kafka clients.
+def write_batch(
+    stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | None, *, by_log: bool = False
+) -> tuple[bytes, bytes]:
+    """Encode a stored batch for Kafka clients. Return its prefix and its payload, because joining them is a copy.
 
     `records` holds its records, or is None if the batch is already in Kafka's format. `by_log` stamps the records with
     LogAppendTime instead of the producer's time.
     """
-    return b"".join(write_parts(stored, records, by_log=by_log))
-
-
-def write_parts(
-    stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | None, *, by_log: bool
-) -> tuple[bytes, bytes]:
-    """Return the prefix and the payload of what ``write_batch`` returns, without the copy that joins them."""
     payload = stored.records if records is None else _payload(stored, records)
     if by_log:
         payload = _stamped(payload, stored.append_time_ms)

@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import islice
+from operator import itemgetter
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, Term
@@ -48,18 +49,21 @@ class LinkFlowControl:
         self._is_backlogged = is_backlogged
         self._taken: defaultdict[tuple[NodeId, Channel], int] = defaultdict(int)
         """Bytes that this round is going to send."""
-        self._waiting: dict[tuple[NodeId, Channel], dict[GroupId, None]] = {}
-        """The groups that are waiting for each link, in order of arrival."""
+        self._waiting: dict[tuple[NodeId, Channel, bool], dict[GroupId, None]] = {}
+        """The groups that are waiting for each link, in order of arrival. The urgent ones have a list of their own."""
 
-    def takes(self, group: GroupId, node: NodeId, channel: Channel, size: int = SMALL_APPEND_BYTES + 1) -> bool:
+    def takes(
+        self, group: GroupId, node: NodeId, channel: Channel, size: int = SMALL_APPEND_BYTES + 1, urgent: bool = False
+    ) -> bool:
         """Return whether the link to `node` has capacity for `size` more bytes of log entries. If not, the Raft group
-        `group` is put on a waiting list, and ``next`` returns it once there is capacity.
+        `group` is put on a waiting list, and ``next`` returns it once there is capacity. An `urgent` group, whose
+        producers wait for the follower, goes before those that are catching up.
         """
         if self._has_room(node, channel, self._taken[node, channel]) and (
             size <= SMALL_APPEND_BYTES or not self._is_backlogged(node)
         ):
             return True
-        self._waiting.setdefault((node, channel), {})[group] = None
+        self._waiting.setdefault((node, channel, urgent), {})[group] = None
         return False
 
     def fill(self, node: NodeId, channel: Channel, size: int) -> None:
@@ -79,7 +83,8 @@ class LinkFlowControl:
         if not self._waiting:
             return []
         found: list[GroupId] = []
-        for link in [link for link in self._waiting if self._has_room(*link, 0) and not self._is_backlogged(link[0])]:
+        free = [link for link in self._waiting if self._has_room(*link[:2], 0) and not self._is_backlogged(link[0])]
+        for link in sorted(free, key=itemgetter(2), reverse=True):
             waiting = self._waiting[link]
             first = list(islice(waiting, AT_ONCE))
             for group in first:

@@ -20,6 +20,8 @@ READ_BYTES = 256 * 1024
 LARGE_BYTES = 320 * 1024
 """A larger append takes the BULK channel. On the other one, heartbeats and all other groups would wait behind it. Only
 a single large entry exceeds this, because appends are filled up to ``RaftConfig.max_append_bytes``."""
+OVERTAKING_BYTES = 2 * 1024 * 1024
+"""Only a larger append changes channels while others are in flight. If it overtakes them, it has to be sent again."""
 
 Prepared = dict[tuple[LogIndex, LogIndex, int], tuple[tuple[Entry, ...], int]]
 """The cached entries of one round's appends and their size, by first index, last index and size limit. Followers that
@@ -108,8 +110,8 @@ class ReadBack:
 
 
 class Replication:
-    """Sends a leader's entries to its followers: on the RAFT channel to followers that are nearly caught up, and on the
-    BULK channel to the others.
+    """Sends a leader's entries to its followers: on the BULK channel if they are large or come from the disk, and
+    otherwise on the RAFT channel.
 
     ``takes_records`` returns whether a node's disk has space for records. A node without space would discard them.
     """
@@ -189,8 +191,10 @@ class Replication:
             if key not in prepared:
                 prepared[key] = _for_core(self._tail.range(*key))
             entries, size = prepared[key]
-        channel = Channel.RAFT if is_cached and size <= LARGE_BYTES and not self._is_on_bulk(target) else Channel.BULK
-        if not links.takes(group, node, channel, size):
+        is_large = is_cached and size > LARGE_BYTES
+        moves = is_large and (size > OVERTAKING_BYTES or self._node.match_index(target) >= order.prev_index)
+        channel = Channel.BULK if moves or not is_cached or self._is_on_bulk(target) else Channel.RAFT
+        if not links.takes(group, node, channel, size, urgent=is_large):
             return self._send_empty(group, self._node.next_append(target, bare=True), outbox)
         if not is_cached:
             entries, size = _for_core(self._from_disk(order, most, outbox))

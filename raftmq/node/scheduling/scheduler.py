@@ -39,7 +39,7 @@ LONG_BUDGET_S = 3 * BUDGET_S
 SLOW_PASS_S = 2 * LONG_BUDGET_S
 """The budget shrinks to keep the rest of a pass within this time. That is mostly the replication of earlier budgets'
 work, and every request waits for it about ten times."""
-LEAST_SHARE = 1 / 16
+LEAST_SHARE = 1 / 8
 """The budget does not shrink below this part of the rest of a pass."""
 REST_PASSES, REST_PAUSE_S = 6, 0.001
 """After a step has exceeded the budget by over `SLOW_PASS_S`, users that have had their share sit out these passes.
@@ -165,6 +165,8 @@ class Scheduler:
             self.is_busy = bool(releasing.size or new.size or self.left_s <= 0)
             if self.is_busy:
                 self._dispatch_again()
+            else:
+                self._rests_left = 0
 
     def _dispatch_again(self) -> None:
         loop = asyncio.get_running_loop()

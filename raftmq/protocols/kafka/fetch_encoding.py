@@ -106,4 +106,4 @@ def _encode(row: BatchRow, header: types_pb2.BatchHeader, by_log: bool) -> Piece
         header=header,
         records=row.payload if record_set is None else b"",
     )
-    return kafka_batch.write_parts(stored, record_set, by_log=by_log)
+    return kafka_batch.write_batch(stored, record_set, by_log=by_log)

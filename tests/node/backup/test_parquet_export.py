@@ -81,7 +81,9 @@ def test_parquet_export_keeps_headers_nulls_and_timestamps_of_both_batch_formats
         records=[{"key": b"k", "headers": headers, "timestamp_ms": 1_234}, {"value": b"", "timestamp_ms": 5_678}]
     )
     native = make_batch(records.records)
-    kafka = kafka_batch.read_batch(kafka_batch.write_batch(types_pb2.StoredBatch(header=native.header), records))
+    kafka = kafka_batch.read_batch(
+        b"".join(kafka_batch.write_batch(types_pb2.StoredBatch(header=native.header), records))
+    )
     kafka.header.keeps_nulls = True
 
     async def fill(client: Client) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from raftmq.common.ids import GroupId, NodeId, Tick
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch
@@ -120,6 +122,15 @@ def test_raft_groups_blocked_by_a_full_peer_link_resume_in_order_a_few_at_a_time
     assert links.takes(groups[1], DOWN, Channel.BULK)
 
 
+def test_new_large_entry_gets_a_full_link_before_the_groups_that_catch_up() -> None:
+    full = {DOWN}
+    links = LinkFlowControl(lambda node, channel, more: node not in full)
+    *behind, urgent = GROUPS
+    assert not any(links.takes(group, DOWN, Channel.BULK, urgent=group == urgent) for group in GROUPS)
+    full.clear()
+    assert links.next() == [urgent, *behind[:AT_ONCE]]
+
+
 class ChannelRecordingWorld(World):
     """Records the channels on which the first node sends entries to the third."""
 
@@ -141,14 +152,15 @@ class ChannelRecordingWorld(World):
         leader = self.group(LEADER, group)
         return leader.can_serve() and self.group(DOWN, group).node.last_index == leader.node.last_index
 
-    def commit(self, group: GroupId, size: int) -> None:
-        batch = check_batch(make_batch([types_pb2.Record(value=bytes(size))]), max_batch_bytes=8 * 1024 * KIB)
+    def commit(self, group: GroupId, *sizes: int) -> None:
         replicas, now, answers = self.nodes[LEADER].replicas, self.time.tick(), []
-        append = PendingAppend(request(batch, Acks.QUORUM), now, Tick(now + 10_000), answers.append)
-        replicas.leadership(group).append(append, now, self.time.wall_ms())
+        for size in sizes:
+            batch = check_batch(make_batch([types_pb2.Record(value=bytes(size))]), max_batch_bytes=8 * 1024 * KIB)
+            append = PendingAppend(request(batch, Acks.QUORUM), now, Tick(now + 10_000), answers.append)
+            replicas.leadership(group).append(append, now, self.time.wall_ms())
         replicas.touch(group)
         self.run(500)
-        assert [type(answer) for answer in answers] == [Ack]
+        assert [type(answer) for answer in answers] == [Ack] * len(sizes)
 
 
 def test_large_raft_entry_is_sent_on_the_bulk_connection_and_small_ones_on_the_raft_connection() -> None:
@@ -157,6 +169,16 @@ def test_large_raft_entry_is_sent_on_the_bulk_connection_and_small_ones_on_the_r
     for size in (200 * KIB, 900 * KIB, KIB):
         world.commit(GROUPS[0], size)
     assert world.channels == [Channel.RAFT, Channel.BULK, Channel.RAFT]
+
+
+@pytest.mark.parametrize(
+    ("sizes_kib", "channel"), [((200, 900, 900), Channel.RAFT), ((900, 200, 900), Channel.BULK)], ids=["small", "large"]
+)
+def test_appends_in_flight_together_take_the_connection_of_the_first(sizes_kib, channel) -> None:
+    world = ChannelRecordingWorld()
+    world.channels.clear()
+    world.commit(GROUPS[0], *(size * KIB for size in sizes_kib))
+    assert set(world.channels) == {channel}
 
 
 def test_follower_with_a_write_backlog_gets_only_small_appends_until_it_drains() -> None:

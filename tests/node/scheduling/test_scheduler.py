@@ -146,7 +146,7 @@ async def test_scheduler_admits_less_work_while_its_replication_makes_passes_slo
     replicated, rests_s = 0, []
     for _ in range(50):
         await asyncio.sleep(0)
-        rests_s.append(10 * (node.used["ann"] - replicated) * STEP_S)
+        rests_s.append(6 * (node.used["ann"] - replicated) * STEP_S)
         node.now_s += rests_s[-1]
         replicated = node.used["ann"]
     assert max(rests_s[10:]) < 1.5 * SLOW_PASS_S

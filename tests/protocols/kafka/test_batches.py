@@ -52,7 +52,7 @@ def test_kafka_batch_is_stored_unchanged_and_readable_by_kafka_and_grpc(codec):
     sent = batch_of(codec)
     kept = stored(kafka_batch.read_batch(sent), base_offset=5)
     assert kept.records == sent[kafka_batch.PREFIX_BYTES :]
-    assert read_by_kafka(kafka_batch.write_batch(kept, None)) == EXPECTED
+    assert read_by_kafka(b"".join(kafka_batch.write_batch(kept, None))) == EXPECTED
     found = decode_records(kept.header, kept.records)
     for record, (_, at_ms, key, value, headers) in zip(found, EXPECTED, strict=True):
         assert (record.key if record.HasField("key") else None) == key
@@ -87,7 +87,7 @@ def test_grpc_batch_is_readable_by_a_kafka_client():
     )
     kept = stored(made, base_offset=5)
     record_set = types_pb2.RecordSet(records=decode_records(kept.header, kept.records))
-    assert read_by_kafka(kafka_batch.write_batch(kept, record_set)) == EXPECTED
+    assert read_by_kafka(b"".join(kafka_batch.write_batch(kept, record_set))) == EXPECTED
 
 
 def test_kafka_batch_header_keeps_producer_id_epoch_and_sequence():
@@ -100,7 +100,7 @@ def test_transaction_marker_is_a_valid_kafka_control_batch(commit):
     end = transaction_end(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
     found = types_pb2.StoredBatch(base_offset=9, leader_epoch=3, append_time_ms=1, records=end.payload)
     merge_header(end.header_bytes, into=found.header)
-    batch = MemoryRecords(kafka_batch.write_batch(found, None)).next_batch()
+    batch = MemoryRecords(b"".join(kafka_batch.write_batch(found, None))).next_batch()
     assert batch.validate_crc()
     assert (batch.is_control_batch, batch.is_transactional, batch.producer_id, batch.producer_epoch) == (
         True, True, 7, 3,
@@ -172,5 +172,5 @@ def test_log_append_time_replaces_record_timestamps():
         records = (
             None if batch.header.codec == types_pb2.CODEC_KAFKA else open_record_set(batch.header, batch.records)[0]
         )
-        written = kafka_batch.write_batch(found, records, by_log=True)
+        written = b"".join(kafka_batch.write_batch(found, records, by_log=True))
         assert {record[1] for record in read_by_kafka(written)} == {found.append_time_ms}

@@ -46,7 +46,7 @@ class QueueAges:
         return key in self._known and self._known[key].is_scheduled
 
     async def refresh(self, backlogs: Mapping[Key, Backlog], wall_ms: int) -> None:
-        """Read the append times that are missing, for at most half an interval. The others are tried next time."""
+        """Read the append times that are missing, for at most half an interval. The others are first next time."""
         oldest = {key: now.oldest for key, now in backlogs.items() if now.oldest is not None}
         self._known = {
             key: known._replace(sampled_ms=wall_ms) if known.offset == oldest[key] else known
@@ -65,6 +65,7 @@ class QueueAges:
                     self._known[key] = _Oldest(oldest[key], max(appended_ms, now.due_ms), wall_ms, is_scheduled)
 
         if missing:
+            missing.sort(key=lambda key: self._known[key].sampled_ms if key in self._known else 0, reverse=True)
             flow = self._local_partitions.scheduler.background  # a batch may have to be decompressed
             with suppress(TimeoutError):
                 async with asyncio.timeout(INTERVAL_MS / 2000):
