@@ -34,15 +34,13 @@ T = TypeVar("T")
 
 BUDGET_S = 0.005
 """The time for clients' work in one pass. A step that has begun is finished, or reaches a ``pause``."""
+RENEW_BELOW_S = 0.8 * BUDGET_S
+"""A smaller remainder is renewed in the next pass. Renewing in every pass would cost a callback each time. Renewing
+only an empty budget would split requests that arrive together, which then need two rounds of replication."""
 LONG_BUDGET_S = 3 * BUDGET_S
 """The budget grows to this when the rest of a pass takes long. Replication then has larger and fewer rounds."""
-SLOW_PASS_S = 2 * LONG_BUDGET_S
-"""The budget shrinks to keep the rest of a pass within this time. That is mostly the replication of earlier budgets'
-work, and every request waits for it about ten times."""
-LEAST_SHARE = 1 / 8
-"""The budget does not shrink below this part of the rest of a pass."""
-REST_PASSES, REST_PAUSE_S = 6, 0.001
-"""After a step has exceeded the budget by over `SLOW_PASS_S`, users that have had their share sit out these passes.
+OVERRUN_S, REST_PASSES, REST_PAUSE_S = 0.03, 6, 0.001
+"""After a step has exceeded the budget by over `OVERRUN_S`, users that have had their share sit out these passes.
 Another user's request needs several passes and a sync, and would otherwise wait for a long step in each."""
 NEW_SHARE = 1 / 8
 """The part of the budget that new work gets in any case, so that nothing can starve it."""
@@ -111,8 +109,9 @@ class Scheduler:
         self.is_busy = False
         """Whether steps have to wait. ``_dispatch`` is then due or running."""
         self.left_s = BUDGET_S
-        """What is left of the budget. It is renewed only when it has run out, so an idle node needs no callback in each
-        pass."""
+        """What is left of the budget."""
+        self.low_s = RENEW_BELOW_S
+        """A step that leaves no more than this calls ``run_low``. It is 0 while a renewal is due."""
         self.age_s = 0.0
         """A clock that runs while the scheduler is busy. It measures the waits."""
         self._queues: tuple[FairQueue[_Waiting], FairQueue[_Waiting]] = (FairQueue(), FairQueue())
@@ -148,13 +147,26 @@ class Scheduler:
             self._dispatched_s = self._ended_s = self.clock()
             asyncio.get_running_loop().call_soon(self._dispatch, context=self._context)
 
+    def run_low(self) -> None:
+        if self.left_s <= 0:
+            self.become_busy()
+        elif not self.is_busy:
+            self.low_s = 0.0
+            asyncio.get_running_loop().call_soon(self._renew, context=self._context)
+
+    def _renew(self) -> None:
+        self.low_s = RENEW_BELOW_S
+        if not self.is_busy:
+            self._measure_load()
+            self._budget_s = self.left_s = BUDGET_S
+
     def _dispatch(self) -> None:
         """Run waiting steps for one budget."""
         now_s = self.clock()
         self.age_s += min(now_s - self._dispatched_s, PASS_MAX_S)
         self._dispatched_s = now_s
         self._measure_load()
-        budget_s = self._budget_s = self.left_s = _next_budget_s(self._budget_s, now_s - self._ended_s)
+        budget_s = self._budget_s = self.left_s = min(max(BUDGET_S, now_s - self._ended_s), LONG_BUDGET_S)
         releasing, new = self._queues
         try:
             self._serve(WorkClass.RELEASING, budget_s * NEW_SHARE)
@@ -172,7 +184,7 @@ class Scheduler:
         loop = asyncio.get_running_loop()
         if self._rests_left:
             self._rests_left -= 1  # a rest is never extended, so that it cannot starve anyone
-        elif self.left_s < -SLOW_PASS_S:
+        elif self.left_s < -OVERRUN_S:
             self._rests_left = REST_PASSES
         if self._rests_left and self.left_s > 0:
             loop.call_later(REST_PAUSE_S, self._dispatch, context=self._context)
@@ -201,13 +213,6 @@ class Scheduler:
                 self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, cost_s)
 
 
-def _next_budget_s(budget_s: float, other_s: float) -> float:
-    """Return the budget of a pass, given the previous budget and the time that unscheduled work has taken since."""
-    if other_s <= BUDGET_S:
-        return BUDGET_S
-    return min(other_s, LONG_BUDGET_S, max(other_s * LEAST_SHARE, budget_s * SLOW_PASS_S / other_s))
-
-
 class _Step:
     """What the running code is charged to."""
 
@@ -229,8 +234,8 @@ class _Step:
         finally:
             _running.step = None
             scheduler.left_s -= scheduler.clock() - self.began_s
-            if scheduler.left_s <= 0:
-                scheduler.become_busy()
+            if scheduler.left_s <= scheduler.low_s:
+                scheduler.run_low()
 
 
 class _Running(threading.local):

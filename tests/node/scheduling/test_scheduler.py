@@ -16,7 +16,7 @@ from raftmq.node.scheduling.scheduler import (
     LOADED_FOR_S,
     LOADED_SHARE,
     NEW_SHARE,
-    SLOW_PASS_S,
+    OVERRUN_S,
     Flow,
     Scheduler,
     WorkClass,
@@ -125,7 +125,7 @@ async def test_scheduler_does_not_queue_a_quiet_client_behind_busy_ones(node: No
 
 @pytest.mark.parametrize("users", [1, 3])
 async def test_quiet_request_of_several_passes_waits_for_at_most_two_long_steps(node: Node, users: int) -> None:
-    long_steps = round(4 * SLOW_PASS_S / STEP_S)
+    long_steps = round(4 * OVERRUN_S / STEP_S)
     for number in range(6):
         node.keep_busy(node.flow(f"heavy-{number % users}"), "heavy", steps=long_steps)
     await node.run_for(2)
@@ -140,16 +140,13 @@ async def test_quiet_request_of_several_passes_waits_for_at_most_two_long_steps(
     assert node.used["heavy"] - before <= 2 * long_steps
 
 
-async def test_scheduler_admits_less_work_while_its_replication_makes_passes_slow(node: Node) -> None:
-    for _ in range(100):
-        node.keep_busy(node.flow("ann"), "ann")
-    replicated, rests_s = 0, []
-    for _ in range(50):
+async def test_requests_that_arrive_together_and_fit_the_budget_never_wait(node: Node) -> None:
+    flow = node.flow("ann")
+    for group in range(1, 20):
+        for _ in range(7):
+            flow.call(lambda: node.spend("ann"))
+        assert node.used["ann"] == 7 * group
         await asyncio.sleep(0)
-        rests_s.append(6 * (node.used["ann"] - replicated) * STEP_S)
-        node.now_s += rests_s[-1]
-        replicated = node.used["ann"]
-    assert max(rests_s[10:]) < 1.5 * SLOW_PASS_S
 
 
 async def test_scheduler_prefers_acks_without_starving_new_work(node: Node) -> None:
