@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 BUDGET_S = 0.005
 """The time for clients' work in one pass. A step that has begun is finished, or reaches a ``pause``."""
-RENEW_BELOW_S = 0.8 * BUDGET_S
+RENEW_BELOW_S = 0.6 * BUDGET_S
 """A smaller remainder is renewed in the next pass. Renewing in every pass would cost a callback each time. Renewing
 only an empty budget would split requests that arrive together, which then need two rounds of replication."""
 LONG_BUDGET_S = 3 * BUDGET_S

@@ -103,16 +103,16 @@ def encode_frame(frame: Frame) -> list[Piece]:
         ack = peer_pb2.Frame()
         _encode_heartbeat_ack(frame.heartbeat_ack, ack.heartbeat_ack)
         pieces.append(Piece(ack.SerializeToString(), Lane.HEARTBEAT_ACK))
-    if not frame.messages and not frame.notices:
-        return pieces
-    control = peer_pb2.Frame()
+    control = None
     data: list[Piece] = []
     for item in frame.messages:
         if isinstance(item.message, AppendEntries):
             data.append(Piece(encode_message(item), Lane.DATA))
         else:
+            control = control or peer_pb2.Frame()
             _encode_message(item, control.messages.add())
     for notice in frame.notices:
+        control = control or peer_pb2.Frame()
         control.notices.add(
             group=notice.group,
             term=notice.term,
@@ -120,7 +120,7 @@ def encode_frame(frame: Frame) -> list[Piece]:
             in_sync=notice.in_sync,
             sequence=notice.sequence,
         )
-    if control.messages or control.notices:
+    if control:
         pieces.append(Piece(control.SerializeToString(), Lane.CONTROL))
     return pieces + data
 
