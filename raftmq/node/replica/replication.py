@@ -20,8 +20,6 @@ READ_BYTES = 256 * 1024
 LARGE_BYTES = 320 * 1024
 """A larger append takes the BULK channel. On the other one, heartbeats and all other groups would wait behind it. Only
 a single large entry exceeds this, because appends are filled up to ``RaftConfig.max_append_bytes``."""
-OVERTAKING_BYTES = 2 * 1024 * 1024
-"""Only a larger append changes channels while others are in flight. If it overtakes them, it has to be sent again."""
 
 Prepared = dict[tuple[LogIndex, LogIndex, int], tuple[tuple[Entry, ...], int]]
 """The cached entries of one round's appends and their size, by first index, last index and size limit. Followers that
@@ -191,10 +189,11 @@ class Replication:
             if key not in prepared:
                 prepared[key] = _for_core(self._tail.range(*key))
             entries, size = prepared[key]
-        is_large = is_cached and size > LARGE_BYTES
-        moves = is_large and (size > OVERTAKING_BYTES or self._node.match_index(target) >= order.prev_index)
-        channel = Channel.BULK if moves or not is_cached or self._is_on_bulk(target) else Channel.RAFT
-        if not links.takes(group, node, channel, size, urgent=is_large):
+        is_large, is_on_bulk = is_cached and size > LARGE_BYTES, self._is_on_bulk(target)
+        channel = Channel.BULK if is_large or is_on_bulk or not is_cached else Channel.RAFT
+        # An append that overtook earlier ones would be rejected. Their replies lead to another attempt.
+        could_overtake = is_large and not is_on_bulk and self._node.match_index(target) < order.prev_index
+        if could_overtake or not links.takes(group, node, channel, size, urgent=is_large):
             return self._send_empty(group, self._node.next_append(target, bare=True), outbox)
         if not is_cached:
             entries, size = _for_core(self._from_disk(order, most, outbox))

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import pytest
-
 from raftmq.common.ids import GroupId, NodeId, Tick
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch
@@ -171,14 +169,27 @@ def test_large_raft_entry_is_sent_on_the_bulk_connection_and_small_ones_on_the_r
     assert world.channels == [Channel.RAFT, Channel.BULK, Channel.RAFT]
 
 
-@pytest.mark.parametrize(
-    ("sizes_kib", "channel"), [((200, 900, 900), Channel.RAFT), ((900, 200, 900), Channel.BULK)], ids=["small", "large"]
-)
-def test_appends_in_flight_together_take_the_connection_of_the_first(sizes_kib, channel) -> None:
+def test_small_append_follows_a_large_one_on_the_bulk_connection() -> None:
     world = ChannelRecordingWorld()
     world.channels.clear()
-    world.commit(GROUPS[0], *(size * KIB for size in sizes_kib))
-    assert set(world.channels) == {channel}
+    world.commit(GROUPS[0], 900 * KIB, 200 * KIB)
+    assert set(world.channels) == {Channel.BULK}
+
+
+def test_large_append_waits_until_the_small_one_before_it_has_arrived(monkeypatch) -> None:
+    world = ChannelRecordingWorld()
+    follower, send = world.group(DOWN, GROUPS[0]).node, world.send
+    first, arrived = follower.last_index, {}
+
+    def recording(source: NodeId, target: NodeId, channel: Channel, frame: Frame) -> None:
+        if target == DOWN:
+            arrived.setdefault(channel, follower.last_index - first)
+        send(source, target, channel, frame)
+
+    monkeypatch.setattr(world, "send", recording)
+    world.commit(GROUPS[0], 200 * KIB, 900 * KIB)
+    assert arrived == {Channel.RAFT: 0, Channel.BULK: 1}
+    assert world.is_level(GROUPS[0])
 
 
 def test_follower_with_a_write_backlog_gets_only_small_appends_until_it_drains() -> None:
