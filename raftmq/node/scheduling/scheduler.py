@@ -46,9 +46,10 @@ NEW_SHARE = 1 / 8
 """The part of the budget that new work gets in any case, so that nothing can starve it."""
 PASS_MAX_S = 0.1
 """A longer pass adds only this much to the waits. A process that was frozen has not been overloaded."""
-LOADED_SHARE, LOAD_WINDOW_S = 0.15, 0.5
+LOADED_SHARE, LOAD_WINDOW_S = 0.15, 0.1
 """A node is *loaded* while clients' steps take this share of its time, measured over this long."""
 LOADED_FOR_S = 2.0
+"""It stays loaded for this long, except while it is idle: a whole window has not needed a new budget."""
 RIDE_ALONG_MS = 2_000
 """On a loaded node, work that nobody waits for may wait this long to ride along with other work."""
 OVERLOADED_S = 1.0
@@ -119,7 +120,7 @@ class Scheduler:
         self._budget_s = BUDGET_S
         self._spent_s = 0.0
         """The time that steps have taken since `_window_began_s`, which is on the event loop's clock."""
-        self._window_began_s = self._loaded_until_s = -math.inf
+        self._window_began_s = self._loaded_until_s = self._idle_from_s = -math.inf
         self._rests_left = 0
         self._context = contextvars.Context()
 
@@ -130,7 +131,12 @@ class Scheduler:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether the least urgent work, such as acknowledgements and commit notices, should wait for other work."""
+        """Whether the least urgent work, such as acknowledgements, should wait for other work or for a pause."""
+        return asyncio.get_running_loop().time() < min(self._loaded_until_s, self._idle_from_s)
+
+    @property
+    def was_loaded(self) -> bool:
+        """Like ``is_loaded``, but also true in the pauses between bursts."""
         return asyncio.get_running_loop().time() < self._loaded_until_s
 
     def waiting_ms(self) -> int:
@@ -195,6 +201,7 @@ class Scheduler:
     def _measure_load(self) -> None:
         now_s = asyncio.get_running_loop().time()
         self._spent_s += self._budget_s - self.left_s
+        self._idle_from_s = now_s + LOAD_WINDOW_S
         if (window_s := now_s - self._window_began_s) >= LOAD_WINDOW_S:
             if self._spent_s >= LOADED_SHARE * window_s:
                 self._loaded_until_s = now_s + LOADED_FOR_S

@@ -50,7 +50,7 @@ GATHER_S = 0.01
 FLOW_MS = 100
 """While messages arrive at least this often, acknowledgements wait this long for the next receive call to carry them,
 and that call waits as long for a message. The source then commits them together with that message. On a loaded
-node, both waits are ``RIDE_ALONG_MS``."""
+node, both waits are up to ``RIDE_ALONG_MS``."""
 ACK_INTERVAL_MS = 250
 """Otherwise, acknowledgements that nobody waits for are sent at multiples of this interval on the node's clock. Those
 of all queues then reach their leaders together, and share a write and a sync."""
@@ -432,17 +432,25 @@ class LeasedQueue(Queue):
     def _start_ack_timer(self) -> asyncio.TimerHandle:
         loop, interval_s = asyncio.get_running_loop(), ACK_INTERVAL_MS / 1000
         now = self._delayed_since_s = loop.time()
-        if self._is_flowing:
-            due = now + (RIDE_ALONG_MS if self._is_loaded else FLOW_MS) / 1000
+        if self._is_flowing and not self._is_loaded:
+            due = now + FLOW_MS / 1000
         elif self._expects_get:
             due = now + GATHER_S
         else:
             due = (now // interval_s + 1) * interval_s
-        return loop.call_at(due, self._end_ack_wait)
+        return loop.call_at(due, self._end_ack_wait, due)
 
-    def _end_ack_wait(self) -> None:
+    def _end_ack_wait(self, due_s: float) -> None:
+        """Send the delayed acknowledgements, or wait for one more interval if the node is loaded.
+
+        One long wait would end in the next burst if bursts came at just that interval, and delay its messages.
+        """
         self._expects_get, self._ack_timer = False, None
-        self._send_settlements()
+        next_s = min(due_s + ACK_INTERVAL_MS / 1000, self._delayed_since_s + RIDE_ALONG_MS / 1000)
+        if next_s > due_s and self._may_delay_acks and self._context.calls.scheduler.is_loaded:
+            self._ack_timer = asyncio.get_running_loop().call_at(next_s, self._end_ack_wait, next_s)
+        else:
+            self._send_settlements()
 
     def _stop_ack_timer(self) -> None:
         if self._ack_timer is not None:

@@ -260,5 +260,7 @@ async def test_cpu_scheduler_reports_loaded_only_while_utilization_exceeds_its_t
             node.now_s += STEP_S / share - STEP_S
             await asyncio.sleep(0)
         assert node.scheduler.is_loaded == is_loaded
+        node.now_s += LOAD_WINDOW_S
+        assert (node.scheduler.is_loaded, node.scheduler.was_loaded) == (False, is_loaded)
         node.now_s += LOADED_FOR_S
-        assert not node.scheduler.is_loaded
+        assert not node.scheduler.was_loaded

@@ -269,6 +269,7 @@ def test_amqp_receive_without_the_lease_grace_flag_gets_extra_lease_time_only_be
 @pytest.fixture
 def loaded(monkeypatch):
     monkeypatch.setattr(Scheduler, "is_loaded", True)
+    monkeypatch.setattr(Scheduler, "was_loaded", True)
 
 
 async def flow_slowly(amqp, count, queue="jobs", pause_s=0.4):
@@ -292,6 +293,21 @@ def test_slow_amqp_queue_on_a_busy_node_costs_two_raft_entries_per_message(pause
             await flow_slowly(amqp, 19, pause_s=pause_s)
             trims = 20 * pause_s / 5
             assert leading(cluster)[0].node.last_index - first_index <= 2 * 20 + 2 + trims
+
+    with front_end_cluster() as cluster:
+        cluster.run(scenario())
+
+
+@pytest.mark.usefixtures("loaded")
+def test_amqp_ack_deferred_during_a_burst_commits_as_soon_as_the_node_is_idle(monkeypatch):
+    async def scenario():
+        async with cluster.amqp(1) as amqp:
+            amqp.send(Basic.Ack(await deliver_slowly(amqp)))
+            await asyncio.sleep(2 * ACK_INTERVAL_MS / 1000)
+            assert acked(cluster) == 0
+            monkeypatch.setattr(Scheduler, "is_loaded", False)
+            await asyncio.sleep(ACK_INTERVAL_MS / 1000 + 0.03)
+            assert acked(cluster) == 1
 
     with front_end_cluster() as cluster:
         cluster.run(scenario())

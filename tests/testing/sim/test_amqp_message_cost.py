@@ -58,6 +58,7 @@ def test_one_amqp_message_stays_within_its_budget_of_bytecode_steps_disk_writes_
 ) -> None:
     if is_loaded:
         monkeypatch.setattr(Scheduler, "is_loaded", True)
+        monkeypatch.setattr(Scheduler, "was_loaded", True)
     monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)  # other tests' import turns tracing on
     disk = Counter[str]()
 

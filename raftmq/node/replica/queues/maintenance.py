@@ -150,7 +150,7 @@ class QueueMaintenance:
             return
         wait_ms: int | None = 0
         if replica.can_serve():
-            delay_ms = RIDE_ALONG_MS if self._queues.flow.scheduler.is_loaded else COMMIT_NOTICE_MS
+            delay_ms = RIDE_ALONG_MS if self._queues.flow.scheduler.was_loaded else COMMIT_NOTICE_MS
             replica.node.delay_commit_notices(delay_ms if replica.machine.queues.deletes_on_ack() else 0)
             wait_ms = self._maintain(partition, replica.machine, replica.extents)
         self._deadlines.set(replica, wait_ms, clock.tick(), clock.wall_ms())
