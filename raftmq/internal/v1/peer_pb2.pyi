@@ -31,7 +31,7 @@ class _ChannelEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Channel.Value
     CHANNEL_RAFT: _Channel.ValueType  # 1
     """Heartbeats, votes, answers and appends at the tail of the log."""
     CHANNEL_BULK: _Channel.ValueType  # 2
-    """Catching up: appends read back from disk."""
+    """Large appends, and appends read back from disk."""
 
 class Channel(_Channel, metaclass=_ChannelEnumTypeWrapper): ...
 
@@ -39,7 +39,7 @@ CHANNEL_UNSPECIFIED: Channel.ValueType  # 0
 CHANNEL_RAFT: Channel.ValueType  # 1
 """Heartbeats, votes, answers and appends at the tail of the log."""
 CHANNEL_BULK: Channel.ValueType  # 2
-"""Catching up: appends read back from disk."""
+"""Large appends, and appends read back from disk."""
 Global___Channel: _TypeAlias = Channel  # noqa: Y015
 
 @_typing.final

@@ -7,7 +7,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import islice
-from operator import itemgetter
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, ReplicaId, Term
@@ -51,16 +50,20 @@ class LinkFlowControl:
         """Bytes that this round is going to send."""
         self._waiting: dict[tuple[NodeId, Channel, bool], dict[GroupId, None]] = {}
         """The groups that are waiting for each link, in order of arrival. The urgent ones have a list of their own."""
+        self._turns: dict[tuple[NodeId, Channel], bool] = {}
+        """The links that serve a waiting list in this round, and whether it is the urgent one."""
 
     def takes(
         self, group: GroupId, node: NodeId, channel: Channel, size: int = SMALL_APPEND_BYTES + 1, urgent: bool = False
     ) -> bool:
         """Return whether the link to `node` has capacity for `size` more bytes of log entries. If not, the Raft group
-        `group` is put on a waiting list, and ``next`` returns it once there is capacity. An `urgent` group, whose
-        producers wait for the follower, goes before those that are catching up.
+        `group` is put on a waiting list, and ``begin`` returns it once there is capacity. The `urgent` groups, whose
+        producers may wait for the follower, take turns with those that are catching up, so that neither kind starves.
         """
-        if self._has_room(node, channel, self._taken[node, channel]) and (
-            size <= SMALL_APPEND_BYTES or not self._is_backlogged(node)
+        if (
+            self._has_room(node, channel, self._taken[node, channel])
+            and (size <= SMALL_APPEND_BYTES or not self._is_backlogged(node))
+            and (not self._turns or urgent or not self._turns.get((node, channel)))
         ):
             return True
         self._waiting.setdefault((node, channel, urgent), {})[group] = None
@@ -70,28 +73,32 @@ class LinkFlowControl:
         """Count `size` bytes that are about to be sent to `node` against the capacity of its link."""
         self._taken[node, channel] += size
 
-    def begin(self) -> None:
-        """Reset the counts of bytes sent to each peer at the start of a pass over the replicas. The bytes of the
+    @property
+    def can_resume(self) -> bool:
+        """Whether a group waits for a link that has capacity again."""
+        return bool(self._waiting and self._free())
+
+    def _free(self) -> list[tuple[NodeId, Channel, bool]]:
+        return [key for key in self._waiting if self._has_room(*key[:2], 0) and not self._is_backlogged(key[0])]
+
+    def begin(self) -> list[GroupId]:
+        """Begin a pass over the replicas, and return the waiting Raft groups whose turn it is. The bytes of the
         previous pass are in the send queues by now.
         """
         self._taken.clear()
-
-    def next(self) -> list[GroupId]:
-        """Return the Raft groups that were waiting to send entries and whose link has capacity again. Call this in
-        every pass over the replicas, and at every heartbeat because nothing else may trigger a pass.
-        """
+        self._turns = {}
         if not self._waiting:
             return []
         found: list[GroupId] = []
-        free = [link for link in self._waiting if self._has_room(*link[:2], 0) and not self._is_backlogged(link[0])]
-        for link in sorted(free, key=itemgetter(2), reverse=True):
-            waiting = self._waiting[link]
-            first = list(islice(waiting, AT_ONCE))
-            for group in first:
-                del waiting[group]
-            if not waiting:
-                del self._waiting[link]
-            found += first
+        for node, channel, urgent in self._free():
+            if self._turns.setdefault((node, channel), urgent) is urgent:
+                waiting = self._waiting.pop((node, channel, urgent))
+                first = list(islice(waiting, AT_ONCE))
+                for group in first:
+                    del waiting[group]
+                if waiting:
+                    self._waiting[node, channel, urgent] = waiting  # behind the link's other list
+                found += first
         return found
 
 

@@ -334,8 +334,7 @@ class ReplicaManager:
         outbox, links = self._outbox, self._links
         made = outbox.round
         self._outbox = RoundOutput(made.number + 1, links)
-        links.begin()
-        if waited := self.elections.hold_next(now) + links.next():
+        if waited := self.elections.hold_next(now) + links.begin():
             self._dirty.extend(waited)
         scheduled = filter(None, map(self._hosted.get, self._dirty.take()))
         advanced = [(group, group.advance(now, outbox)) for group in scheduled]
@@ -463,7 +462,9 @@ class ReplicaManager:
             if group.leadership is None or group.leadership.settled():
                 self._watched.discard(group_id)
             self._refresh(group, now)
-        self._dirty.extend(self.elections.ask_again(now) + self._links.next())
+        self._dirty.extend(self.elections.ask_again(now))
+        if self._links.can_resume:  # nothing else may trigger a round
+            self._wake()
 
     # -- other nodes -----------------------------------------------------------------------------------------------
 

@@ -193,7 +193,7 @@ class Replication:
         channel = Channel.BULK if is_large or is_on_bulk or not is_cached else Channel.RAFT
         # An append that overtook earlier ones would be rejected. Their replies lead to another attempt.
         could_overtake = is_large and not is_on_bulk and self._node.match_index(target) < order.prev_index
-        if could_overtake or not links.takes(group, node, channel, size, urgent=is_large):
+        if could_overtake or not links.takes(group, node, channel, size, urgent=is_cached and channel is Channel.BULK):
             return self._send_empty(group, self._node.next_append(target, bare=True), outbox)
         if not is_cached:
             entries, size = _for_core(self._from_disk(order, most, outbox))

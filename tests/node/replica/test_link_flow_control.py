@@ -61,23 +61,23 @@ class SlowLink(World):
 
         self._at(len(data) // BYTES_PER_MS + 1, self.nodes[LEADER], arrive)
 
-    def behind(self) -> None:
-        """Let one node lead all groups, and let another miss 150 KiB of each."""
+    def behind(self, groups: list[GroupId] = GROUPS, batches: int = 3) -> None:
+        """Let one node lead all groups, and let another miss batches of 50 KiB in each of `groups`."""
         members = Membership(frozenset(node.replica for node in self.nodes.values()))
         for group in GROUPS:
             for node in self.nodes.values():
                 node.replicas.create(group, members, eager=node.number == LEADER)
         assert self.run(20_000, lambda: all(self.group(LEADER, group).can_serve() for group in GROUPS))
         self.cut_off(DOWN)
-        for _ in range(3):
+        for _ in range(batches):
             answers: list[object] = []
-            for group in GROUPS:
-                self._append(group, answers)
-            assert self.run(10_000, lambda answers=answers: len(answers) == len(GROUPS))  # type: ignore[misc]
+            for group in groups:
+                self.append(group, answers)
+            assert self.run(10_000, lambda answers=answers: len(answers) == len(groups))  # type: ignore[misc]
             assert all(isinstance(answer, Ack) for answer in answers)
 
-    def _append(self, group: GroupId, answers: list[object]) -> None:
-        batch = check_batch(make_batch([types_pb2.Record(value=bytes(50 * KIB))]), max_batch_bytes=1024 * KIB)
+    def append(self, group: GroupId, answers: list[object], size: int = 50 * KIB) -> None:
+        batch = check_batch(make_batch([types_pb2.Record(value=bytes(size))]), max_batch_bytes=1024 * KIB)
         replicas, now = self.nodes[LEADER].replicas, self.time.tick()
         leadership = replicas.leadership(group)
         assert leadership is not None
@@ -85,8 +85,8 @@ class SlowLink(World):
         leadership.append(append, now, self.time.wall_ms())
         replicas.touch(group)
 
-    def is_level(self) -> bool:
-        return all(self.group(DOWN, g).node.last_index == self.group(LEADER, g).node.last_index for g in GROUPS)
+    def is_level(self, groups: list[GroupId] = GROUPS) -> bool:
+        return all(self.group(DOWN, g).node.last_index == self.group(LEADER, g).node.last_index for g in groups)
 
 
 def test_node_lagging_in_many_raft_groups_catches_up_at_link_speed_without_send_buffer_overflow() -> None:
@@ -107,11 +107,11 @@ def test_raft_groups_blocked_by_a_full_peer_link_resume_in_order_a_few_at_a_time
     links = LinkFlowControl(lambda node, channel, more: node not in full and more < 1_000)
     groups = [GroupId(number) for number in range(AT_ONCE + 3, 0, -1)]
     assert not any(links.takes(group, DOWN, Channel.BULK) for group in groups)
-    assert links.next() == [], "there is no room yet"
+    assert links.begin() == [], "there is no room yet"
     full.clear()
-    assert links.next() == groups[:AT_ONCE]
-    assert links.next() == groups[AT_ONCE:]
-    assert links.next() == []
+    assert links.begin() == groups[:AT_ONCE]
+    assert links.begin() == groups[AT_ONCE:]
+    assert links.begin() == []
     assert links.takes(groups[0], DOWN, Channel.BULK)
     links.fill(DOWN, Channel.BULK, 1_000)
     assert not links.takes(groups[1], DOWN, Channel.BULK), "what this round sends counts, too"
@@ -120,13 +120,28 @@ def test_raft_groups_blocked_by_a_full_peer_link_resume_in_order_a_few_at_a_time
     assert links.takes(groups[1], DOWN, Channel.BULK)
 
 
-def test_new_large_entry_gets_a_full_link_before_the_groups_that_catch_up() -> None:
-    full = {DOWN}
-    links = LinkFlowControl(lambda node, channel, more: node not in full)
-    *behind, urgent = GROUPS
-    assert not any(links.takes(group, DOWN, Channel.BULK, urgent=group == urgent) for group in GROUPS)
-    full.clear()
-    assert links.next() == [urgent, *behind[:AT_ONCE]]
+def test_new_large_entry_reaches_a_follower_while_other_groups_still_catch_up() -> None:
+    world = SlowLink(512 * KIB)
+    *behind, busy = GROUPS[:9]
+    world.behind(behind, batches=40)
+    world.heal()
+    assert world.run(5_000, lambda: world.bytes > 1024 * KIB)
+    world.append(busy, [], 400 * KIB)
+    world.bytes = 0
+    assert world.run(60_000, lambda: world.bytes > 400 * KIB and world.is_level([busy]))
+    assert world.bytes < 2 * 1024 * KIB, "the other groups lack 15 MB"
+
+
+def test_groups_with_new_entries_and_groups_that_catch_up_take_turns_on_a_full_link() -> None:
+    links, served = LinkFlowControl(lambda node, channel, more: more == 0), []
+    behind, busy = GROUPS[:2]
+    for _ in range(5):
+        links.begin()
+        for group in (behind, behind, busy, busy):
+            if links.takes(group, DOWN, Channel.BULK, urgent=group == busy):
+                links.fill(DOWN, Channel.BULK, KIB)
+                served.append(group)
+    assert served[1:] == [behind, busy, behind, busy]
 
 
 class ChannelRecordingWorld(World):
