@@ -119,6 +119,7 @@ export class Sender {
       const isInPlace = early?.epoch === this.#epoch && early.sequence === this.#sequence;
       const outcome = early?.error?.outcome ?? "NOT_APPLIED";
       if (outcome !== "NOT_APPLIED" && !isInPlace) throw early?.error; // with other numbers, it could be stored twice
+      if (early?.error?.reason === "DEADLINE_EXCEEDED") throw early.error; // it names the cause
       if (early?.error?.reason === "OVERFLOW_DROPPED") throw early.error; // a second call would bypass the policy
       const { header, receipt } = stored ?? (await this.#produce(entries, deadline, this.#sequence, outcome));
       if (!stored || isInPlace) this.#sequence += BigInt(count);
