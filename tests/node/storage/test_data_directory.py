@@ -227,7 +227,7 @@ def test_data_directory_with_a_newer_format_is_rejected(path: Path) -> None:
         RocksStore(path, node=NODE)
 
 
-def test_unreadable_replica_row_prevents_startup(path: Path) -> None:
+def test_corrupt_replica_metadata_prevents_startup(path: Path) -> None:
     """The error names the group and the remedy. Nothing is changed, so the row can still be repaired."""
     store = RocksStore(path, node=NODE)
     store.write([PutReplica(row())])

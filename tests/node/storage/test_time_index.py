@@ -66,7 +66,7 @@ def test_time_index_is_correct_after_appends_and_truncations_in_one_batch(store:
     assert rows(store) == expected(log) == [(5, 0), (8, 6)]
 
 
-def test_time_index_does_not_overwrite_its_newest_second_after_a_restart(path: Path) -> None:
+def test_time_index_keeps_the_first_offset_of_each_second_across_a_restart(path: Path) -> None:
     store = RocksStore(path, node=NODE)
     log = timed(5000)
     store.write([put(log.entries)])

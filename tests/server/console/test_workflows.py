@@ -277,7 +277,9 @@ async def test_console_starts_and_cancels_a_node_drain(chromium: str, tmp_path: 
 
 
 @pytest.mark.slow
-async def test_console_password_login_and_logout(home: Home, chromium: str) -> None:
+async def test_console_accepts_only_the_right_password_and_logout_shows_the_login_form(
+    home: Home, chromium: str
+) -> None:
     async with window(chromium, f"https://127.0.0.1:{home.config.node(1).http_bind.port}") as page:
         user = Visitor(page)
         await page.goto("/#/nodes/2")

@@ -92,7 +92,7 @@ def test_election_check_accepts_a_stable_leader() -> None:
     assert (found.examined, found.violations) == (1, [])
 
 
-def test_election_check_ignores_elections_outside_the_faults() -> None:
+def test_history_check_ignores_elections_before_and_after_an_injected_fault() -> None:
     parts = (observe(1, SECOND, term=1), observe(2, 4 * SECOND, term=2), observe(1, 11 * SECOND, term=3))
     assert run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).count == 0
 

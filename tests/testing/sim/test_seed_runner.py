@@ -125,7 +125,7 @@ def _sim(monkeypatch: pytest.MonkeyPatch, seeds: Seeds, *arguments: str) -> tupl
     return done.exit_code, json.loads(done.stdout)
 
 
-def test_interrupted_seed_batch_resumes_where_it_stopped(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_simulator_resumes_with_the_remaining_seeds(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = signal.getsignal(signal.SIGINT)
     first, second, third = Seeds(at=3), Seeds(), Seeds()
     arguments = "--seeds", "10", "--resume", "--results", str(file)
