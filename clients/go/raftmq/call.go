@@ -1,6 +1,7 @@
 package raftmq
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"math/rand/v2"
@@ -58,12 +59,10 @@ func (c *Client) Invoke(ctx context.Context, method string, request, response an
 		ctx, cancel = context.WithTimeout(ctx, wait+c.callTimeout)
 		defer cancel()
 	}
-	timeout := attemptTimeout
+	timeout := cmp.Or(policy.attemptTimeout, attemptTimeout)
 	if !policy.idempotent {
 		deadline, _ := ctx.Deadline()
 		timeout = time.Until(deadline) // an attempt that timed out could not be repeated
-	} else if policy.attemptTimeout > 0 {
-		timeout = policy.attemptTimeout
 	}
 	timeouts := 0
 	return c.retry(ctx, policy, func(n *node) *Error {
@@ -106,9 +105,7 @@ func (c *Client) retry(ctx context.Context, policy retryPolicy, attempt func(*no
 		}
 		mayRetry := failure.Retriable || policy.alsoRetry != nil && policy.alsoRetry(failure)
 		if failure.Reason == ErrUnauthenticated {
-			if firstRejected.IsZero() {
-				firstRejected = time.Now()
-			}
+			firstRejected = cmp.Or(firstRejected, time.Now())
 			// Credentials that have never worked are simply wrong.
 			mayRetry = c.login.secret != nil && c.login.wasAccepted.Load() && time.Since(firstRejected) < loginPatience
 		} else {

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -43,24 +44,24 @@ type ConsumerConfig struct {
 // the record that failed.
 func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Handler) error {
 	config.SessionTimeout = cmp.Or(config.SessionTimeout, 30*time.Second)
-	ctx, stop := context.WithCancel(ctx)
-	defer stop()
+	heartbeats, ctx := errgroup.WithContext(ctx)
 	m := &member{config: config, groups: pb.NewGroupsClient(c), logger: c.logger.With("group", config.Group), running: ctx}
 	m.join()
+	defer m.leave()
 	beating, stopBeating := context.WithCancel(context.WithoutCancel(ctx))
-	heartbeatErr := make(chan error, 1)
-	go func() {
-		defer stop()
-		heartbeatErr <- m.sendHeartbeats(beating)
-	}()
+	heartbeats.Go(func() error {
+		defer stopBeating()
+		return m.sendHeartbeats(beating)
+	})
 	var err error
 	for err == nil && ctx.Err() == nil {
 		err = m.poll(handle)
 	}
+	if m.polled.epoch == 0 {
+		sleep(beating, time.Second) // or the leave could overtake the join
+	}
 	stopBeating()
-	err = cmp.Or(err, <-heartbeatErr)
-	m.leave()
-	return err
+	return cmp.Or(err, heartbeats.Wait())
 }
 
 // assignment is an immutable view of a membership.
@@ -70,7 +71,7 @@ type assignment struct {
 	partitions []*pb.TopicPartitions
 	ctx        context.Context // ends when the assignment is replaced, or the consumer stops
 	end        context.CancelFunc
-	session    context.Context // ends when the member is evicted
+	session    context.Context // ends when the member is evicted, or its heartbeats fail for good
 	endSession context.CancelFunc
 }
 
@@ -84,7 +85,7 @@ type member struct {
 
 	mu      sync.Mutex
 	current *assignment // only the heartbeats replace it
-	polled  []*pb.TopicPartitions
+	polled  assignment  // only the polling replaces it
 }
 
 func (m *member) join() {
@@ -110,7 +111,7 @@ func (m *member) sendHeartbeats(ctx context.Context) error {
 		a := *m.current
 		request := &pb.HeartbeatRequest{
 			Group: m.config.Group, MemberId: a.memberID, MemberEpoch: a.epoch, Topics: m.config.Topics, ClientId: processName(),
-			Owned: slices.Concat(a.partitions, m.polled), MaxWait: durationpb.New(heartbeatWait),
+			Owned: slices.Concat(a.partitions, m.polled.partitions), MaxWait: durationpb.New(heartbeatWait),
 			SessionTimeout: durationpb.New(m.config.SessionTimeout), RebalanceTimeout: durationpb.New(rebalanceTimeout),
 		}
 		m.mu.Unlock()
@@ -125,6 +126,7 @@ func (m *member) sendHeartbeats(ctx context.Context) error {
 		case isRetriable(err):
 			m.logger.Warn("raftmq: no heartbeat was answered", "error", err)
 		case err != nil:
+			a.endSession()
 			return err
 		case response.MemberEpoch != a.epoch || !proto.Equal(
 			&pb.HeartbeatResponse{Assigned: response.Assigned}, &pb.HeartbeatResponse{Assigned: a.partitions}):
@@ -147,7 +149,7 @@ func (m *member) leave() {
 func (m *member) poll(handle Handler) error {
 	m.mu.Lock()
 	a := m.current
-	m.polled = a.partitions
+	m.polled = *a
 	m.mu.Unlock()
 	if len(a.partitions) == 0 {
 		<-a.ctx.Done()

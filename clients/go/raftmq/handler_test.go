@@ -87,3 +87,35 @@ func TestConsumeResumesAtTheRecordWhoseHandlerFailed(t *testing.T) {
 		t.Errorf("got %q", seen)
 	}
 }
+
+func TestConsumeEndsTheHandlersContextWhenTheClientIsClosed(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a")
+	err := client.Consume(t.Context(), raftmq.ConsumerConfig{Topics: []string{topic}, Group: topic}, func(session context.Context, _ *raftmq.Message) error {
+		client.Close()
+		<-session.Done()
+		return session.Err()
+	})
+	if !errors.Is(err, raftmq.ErrCancelled) {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestConsumeLeavesNoMemberBehindIfItStopsWhileJoining(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a")
+	config := raftmq.ConsumerConfig{Topics: []string{topic}, Group: topic}
+	failure := errors.New("the group exists now")
+	if err := client.Consume(t.Context(), config, func(context.Context, *raftmq.Message) error { return failure }); err != failure {
+		t.Fatalf("got %v", err)
+	}
+	for _, microseconds := range []time.Duration{300, 600, 1000, 1500, 2000} {
+		ctx, stop := context.WithTimeout(t.Context(), microseconds*time.Microsecond)
+		must(0, client.Consume(ctx, config, func(context.Context, *raftmq.Message) error { return nil }))
+		stop()
+	}
+	group := must(pb.NewGroupsClient(client).DescribeConsumerGroup(t.Context(), &pb.DescribeConsumerGroupRequest{Group: topic}))
+	if len(group.Members) > 0 {
+		t.Errorf("got %v", group.Members)
+	}
+}

@@ -34,7 +34,7 @@ interface Assignment {
   partitions: TopicPartitions[];
   /** Ends when the assignment is replaced, or the consumer stops. */
   scope: Scope;
-  /** Ends when the member is evicted. */
+  /** Ends when the member is evicted, or its heartbeats fail for good. */
   session: Scope;
 }
 
@@ -81,12 +81,12 @@ export async function consume(connection: Connection, options: ConsumerOptions, 
         scope.abort();
       } catch (error) {
         if (beating.signal.aborted) return;
+        if (!isRetriable(error)) session.abort(error);
         if (!isRetriable(error) && !hasReason(error, ...EVICTIONS)) throw error;
         warn(isRetriable(error) ? "no heartbeat was answered" : "the member was evicted, and joins again", error);
         if (isRetriable(error)) continue;
         current = newMember();
         scope.abort();
-        session.abort(error);
       }
     }
   }
@@ -105,6 +105,7 @@ export async function consume(connection: Connection, options: ConsumerOptions, 
       if (batch?.missed) warn(`${batch.missed} records of ${batch.next?.topic} were removed unread`);
       if (batch?.next) await handleAll(batch.records, batch.next);
     }
+    if (!current.member.memberEpoch) await sleep(1_000, current.session.signal); // or the leave could overtake the join
   }
 
   /** Handles records until the batch ends, the handler fails or the assignment changes, and commits them. */

@@ -110,9 +110,8 @@ export function invalidArgument(field: string, problem: string): RaftmqError {
 /** Throws unless each of the options is undefined, or a whole number that a timer can hold. */
 export function checkPositive(options: Record<string, number | undefined>, max = 2 ** 31 - 1): void {
   for (const [name, value] of Object.entries(options)) {
-    if (value !== undefined && !(Number.isInteger(value) && value >= 1 && value <= max)) {
+    if (value !== undefined && !(Number.isInteger(value) && value >= 1 && value <= max))
       throw invalidArgument(name, `must be a whole number from 1 to ${max}`);
-    }
   }
 }
 

@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
+import { Groups } from "../src/gen/raftmq/v1/groups_pb.js";
 import { Queue } from "../src/gen/raftmq/v1/queue_pb.js";
 import { DeadLetter } from "../src/index.js";
 import { fill, needsCluster, open, testFile } from "./cluster.js";
@@ -49,4 +50,24 @@ test("consume resumes at the record whose handler failed", needsCluster, async (
     await assert.rejects(consuming, failure);
   }
   assert.deepEqual(seen, ["a", "b", "b", "c"]);
+});
+
+test("consume aborts the handler's signal when the client is closed", needsCluster, async (t) => {
+  const client = await open(t);
+  const topic = await fill(client, "a");
+  const consuming = client.consume({ topics: [topic], group: topic }, async (_, session) => {
+    await Promise.all([once(session, "abort"), client.close()]);
+  });
+  await assert.rejects(consuming, { reason: "CANCELLED" });
+});
+
+test("consume leaves no member behind if it stops while joining", needsCluster, async (t) => {
+  const client = await open(t);
+  const topic = await fill(client, "a");
+  const [options, first] = [{ topics: [topic], group: topic }, new AbortController()];
+  await client.consume({ ...options, signal: first.signal }, () => first.abort());
+  for (let attempt = 0; attempt < 5; attempt++) {
+    await client.consume({ ...options, signal: AbortSignal.timeout(attempt % 2) }, () => {});
+  }
+  assert.deepEqual((await client.stub(Groups).describeConsumerGroup({ group: topic })).members, []);
 });
