@@ -15,7 +15,7 @@ from raftmq.health.types import (
 from raftmq.node.broker.monitoring import diagnostics
 from raftmq.node.broker.monitoring.diagnostics import Explanation, duration
 from raftmq.node.broker.monitoring.group_diagnostics import explain_group, explain_queue
-from raftmq.v1 import groups_pb2, queue_pb2
+from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 from tests.support.messages import says
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
 
@@ -220,3 +220,11 @@ def test_durations_are_formatted_in_readable_units() -> None:
         "2 h",
         "2 days",
     ]
+
+
+def test_queue_is_diagnosed_as_healthy_while_a_policy_forwards_its_dead_letter() -> None:
+    described = queue_pb2.DescribeGroupResponse(partitions=[queue_pb2.QueueCounts(parked=1)])
+    described.group.effective_settings.dead_letter_topic = "sink"
+    described.group.effective_settings.dead_letter_remove = True
+    activity = monitoring_pb2.QueueActivity(parked=1, forwarding=1)
+    assert explain_queue(described, activity=activity).level is Level.HEALTHY

@@ -151,7 +151,8 @@ def explain_queue(
     unacknowledged message, and `activity` is its row in the list of queues. `failures` is how often one of its delayed
     messages has failed.
     """
-    topic, name, settings = group.group.topic, group.group.group, group.group.settings
+    topic, name = group.group.topic, group.group.group
+    settings = group.group.effective_settings if group.group.HasField("effective_settings") else group.group.settings
 
     def total(column: str) -> int:
         return sum(getattr(part, column) for part in group.partitions)
