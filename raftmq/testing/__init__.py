@@ -2,6 +2,7 @@
 
 sim/                 the deterministic simulator
 chaos/               experiments with faults on real processes
+clients/             the behaviour of the test clients that both of them run
 history/             histories of client operations, and the properties that they must have
 load/                load generators in processes of their own
 cluster_launcher.py  starts clusters of real nodes on free ports of this machine

@@ -17,6 +17,7 @@ from raftmq.client.types import Acks, ConsumedRecord, PartitionOffsets, RecordRe
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError
+from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.history import NEVER, History, Latest, Queue, Replica, TopicOperation, Transaction
 from raftmq.testing.history.history import Outcome as Sure
 from raftmq.testing.history.properties.log_integrity import fingerprints
@@ -38,6 +39,10 @@ class Answer(Enum):
     OK = "ok"
     FAILED = "failed"
     UNKNOWN = "unknown"
+
+    @classmethod
+    def of(cls, error: BaseException) -> Answer:
+        return cls.FAILED if outcome_of(error) is Sure.FAIL else cls.UNKNOWN
 
 
 @dataclass(slots=True)
@@ -207,8 +212,7 @@ class Oracle:
 
     def unsent(self, send: Send, error: BaseException) -> None:
         """Record that a send returned an error, as either a certain failure or an unknown outcome."""
-        surely = isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
-        send.answer, send.returned = Answer.FAILED if surely else Answer.UNKNOWN, self.new_time()
+        send.answer, send.returned = Answer.of(error), self.new_time()
         send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
         send.reason = error.reason if isinstance(error, RaftmqError) else repr(error)
         self.counts[f"records {send.answer.value}"] += 1
@@ -294,10 +298,9 @@ class Oracle:
 
     def unchanged(self, change: TopicChange, error: RaftmqError) -> None:
         """Record that a topic change failed, as far as its client knows."""
-        surely = error.outcome is Outcome.NOT_APPLIED
-        change.answer = Answer.FAILED if surely else Answer.UNKNOWN
+        change.answer = Answer.of(error)
         self.counts[f"topics {error.reason}"] += 1
-        change.told.returned, change.told.outcome = self.new_time(), Sure.FAIL if surely else Sure.INFO
+        change.told.returned, change.told.outcome = self.new_time(), outcome_of(error)
         self._heard(change)
 
     # -- all of it ---------------------------------------------------------------------------------------------------

@@ -12,10 +12,12 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
 
+from raftmq.client.transactions import Transaction
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.node.wiring import NodeCore
+from raftmq.testing.clients.producer import run_transaction
 from raftmq.testing.sim.client_history import Keyed, KeyedRead
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.client import SimChannel
@@ -102,7 +104,7 @@ class CompactionWorkload:
     async def write(self, task: Task) -> None:
         """Write updates and tombstones to the compacted topic until the run is over."""
         while not task.stopping():
-            with suppress(RaftmqError, _GivenUp):
+            with suppress(RaftmqError):
                 await (self._transact(task) if self._plan.in_transactions else self._send(task))
             await self._rest(task)
 
@@ -117,12 +119,17 @@ class CompactionWorkload:
 
     async def _transact(self, task: Task) -> None:
         records = self._records(task.rng)
-        async with task.client.transaction(PRICES, timeout_ms=3_000) as transaction:
+        offsets: list[int | None] = []
+
+        async def work(transaction: Transaction) -> bool:
             receipts = await asyncio.gather(*[await transaction.send(PRICES, value, key) for key, value in records])
-            if task.rng.random() < 0.3:
+            offsets.extend(receipt.offset for receipt in receipts)
+            if aborts := task.rng.random() < 0.3:
                 await self._rest(task)
-                raise _GivenUp
-        self._acknowledged(records, [receipt.offset for receipt in receipts])
+            return not aborts
+
+        if await run_transaction(task.client.transaction(PRICES, timeout_ms=3_000), work):
+            self._acknowledged(records, offsets)
 
     def _records(self, rng: Random) -> list[tuple[bytes, bytes | None]]:
         records: list[tuple[bytes, bytes | None]] = []
@@ -204,7 +211,3 @@ class CompactionWorkload:
             at = answer.next_offset
             if at >= answer.last_stable_offset:
                 return found
-
-
-class _GivenUp(Exception):
-    """An application error that aborts its transaction."""

@@ -9,15 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from raftmq.client._consume.membership import CoordinatorCalls
 from raftmq.client._consume.membership import Partition as Position
-from raftmq.client.client import Client
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.types import ConsumedRecord
 from raftmq.common.rpc import AnyMethod
@@ -27,11 +25,10 @@ from raftmq.errors import (
     FencedMember,
     NotFound,
     RaftmqError,
-    StaleMember,
     UnknownGroup,
-    UnknownMember,
 )
 from raftmq.errors import Outcome as Applied
+from raftmq.testing.clients.group_member import OffsetCommit, RecordedCalls, oversleep, try_commit, use_member_ids
 from raftmq.testing.history.history import Commit, Given, Group, Outcome, Ownership, Read
 from raftmq.testing.sim.client_history import Answer, Partition, named
 from raftmq.testing.sim.consumer_group_scenario import GroupPlan, Life, rack_of
@@ -130,17 +127,14 @@ class GroupHistory:
 RETRY_S = 0.2
 
 
-class _Calls(CoordinatorCalls):
+class _Calls(RecordedCalls):
     """Records every offset commit and offset fetch of one member."""
 
-    def __init__(self, client: Client, history: GroupHistory, consumer: GroupConsumer) -> None:
-        super().__init__(client._router, history.told.name)
-        self._consumer = consumer
+    def __init__(self, consumer: GroupConsumer, history: GroupHistory) -> None:
+        super().__init__(consumer)
         self._history = history
 
     async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
-        if isinstance(request, groups_pb2.CommitOffsetsRequest):
-            return await self._commit(method, request, **options)
         if isinstance(request, groups_pb2.FetchOffsetsRequest):
             question = self._history.asking()
             answer = await super().call(method, request, **options)
@@ -150,27 +144,25 @@ class _Calls(CoordinatorCalls):
             return answer
         return await super().call(method, request, **options)
 
-    async def _commit(self, method: AnyMethod, request: groups_pb2.CommitOffsetsRequest, **options: Any) -> Any:
-        history = self._history
-        offsets = {Partition(committed.topic, committed.partition): committed.offset for committed in request.offsets}
-        starts = {Partition(*key) for key in self._consumer._taking if key not in self._consumer._commits.committed}
-        commits = history.committing(request.member_id, request.member_epoch, offsets, starts)
+    @contextmanager
+    def recording(self, commit: OffsetCommit) -> Iterator[None]:
+        offsets = {Partition(*key): offset for key, offset in commit.offsets.items()}
+        starts = {Partition(*key) for key in commit.starts}
+        commits = self._history.committing(commit.member_id, commit.epoch, offsets, starts)
         try:
-            answer = await super().call(method, request, **options)
+            yield
         except RaftmqError as error:
             self._ended(commits, _answer_of(error), error.reason)
             raise
         except asyncio.CancelledError:
             self._ended(commits, Answer.UNKNOWN, "CANCELLED")
             raise
-        doubtful = options["doubt"].is_there
-        refused = {f"{error.topic}/{error.partition}": error.error.reason for error in answer.refused}
-        for commit in commits:
-            if (reason := refused.get(commit.partition)) is None:
-                history.committed(commit, Answer.OK)
+        refused = {named(Partition(*key)): reason for key, reason in commit.refused.items()}
+        for one in commits:
+            if (reason := refused.get(one.partition)) is None:
+                self._history.committed(one, Answer.OK)
             else:
-                history.committed(commit, Answer.UNKNOWN if doubtful else Answer.FAILED, reason)
-        return answer
+                self._history.committed(one, Answer.UNKNOWN if commit.is_doubtful else Answer.FAILED, reason)
 
     def _ended(self, commits: Sequence[Commit], answer: Answer, reason: str) -> None:
         for commit in commits:
@@ -240,10 +232,8 @@ class Member:
             on_lost=self._lost,
             rack=rack_of(self._group.cluster.plan, self.life.at),
         )
-        membership = consumer._membership
-        membership.new_id = self._new_id
-        membership.member_id = self._new_id()
-        consumer._commits._calls = _Calls(self._client, self._history, consumer)
+        use_member_ids(consumer, self._new_id)
+        _Calls(consumer, self._history).install()
         return consumer
 
     def _took_up(self, partitions: Sequence[Position]) -> None:
@@ -321,29 +311,12 @@ class Member:
         for record in records:
             history.processed(member, key, record.offset)
         if self._oversleeps and not self._group.is_over:
-            await self._oversleep(consumer)
+            length, self._oversleeps = self._oversleeps, 0
+            history.counts["members overslept"] += 1
+            await oversleep(consumer, lambda: asyncio.sleep(length / 1_000_000))
         elif plan.commit == "manual" and (self._group.is_over or rng.random() < 0.5):
-            await self._commit(consumer)
+            await try_commit(consumer)
         self._is_working = False
-
-    async def _oversleep(self, consumer: GroupConsumer) -> None:
-        """Imitate a stuck application, which sends no heartbeats and notices its expired session only after acting."""
-        length, self._oversleeps = self._oversleeps, 0
-        self._history.counts["members overslept"] += 1
-        membership = consumer._membership
-        await membership.stop()
-        await asyncio.sleep(length / 1_000_000)
-        await self._commit(consumer)
-        membership.start()
-
-    async def _commit(self, consumer: GroupConsumer) -> None:
-        try:
-            await consumer.commit()
-        except (UnknownMember, StaleMember, FencedMember):
-            return  # the next heartbeat brings the rest
-        except RaftmqError as error:
-            if not error.retriable:
-                raise
 
 
 class Memberships:

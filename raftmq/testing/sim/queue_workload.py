@@ -21,23 +21,25 @@ from raftmq.client.queue_admin import QueueSettings
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.types import ConsumedRecord
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.errors import Outcome as Applied
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
-from raftmq.testing.history.history import FOREIGN, Delivery, Outcome, Queue, Settlement
+from raftmq.testing.clients.outcomes import outcome_of
+from raftmq.testing.clients.queue_worker import Action, ErraticWorker, Kind, Timing
+from raftmq.testing.history.history import FOREIGN, Delivery, Outcome, Queue
 from raftmq.testing.sim.ack_publish_workload import ResultPlan, ResultPublisher, draw_results, is_result, settlement
 from raftmq.testing.sim.client_history import Partition, named
 from raftmq.testing.sim.workload import Task, until_done
 
 SHARE = 0.22
 """The share of seeds with queue groups, among those without a consumer group."""
-WORDS = (
-    ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
+ACTIONS: Sequence[tuple[Action, int]] = (
+    ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("slow", 6), ("late", 5), ("contradict", 5),
     ("forget", 4), ("longer", 3), ("shorter", 3),
 )  # fmt: skip
 """The actions that a worker takes on a message, with their weights in percent."""
-OWN_WORDS = (*WORDS, ("longer", 9), ("shorter", 22))
+OWN_LEASE_ACTIONS: Sequence[tuple[Action, int]] = (*ACTIONS, ("longer", 9), ("shorter", 22))
 """The same actions for groups that use per-message leases."""
+TIMING = Timing(late_ms=(1, 60), short_leases_ms=(0, 10, 50), short_work_ms=50, retry_delays_ms=(None, 0, 30))
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
 """The actions of operators."""
 TIMEOUT_MS = 4_000
@@ -266,10 +268,11 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
         await until_done(partial(task.client.exchanges.bind, DEAD, topic=LETTERS, timeout_ms=10_000))
 
 
-class Worker:
+class Worker(ErraticWorker):
     """One worker of a work queue. ``now`` returns the global virtual time in microseconds."""
 
     def __init__(self, task: Task, plan: QueuePlan, now: Callable[[], int]) -> None:
+        super().__init__(task.rng, plan.settings.lease_ms, TIMING)
         self._task = task
         self._plan = plan
         self._now = now
@@ -351,42 +354,17 @@ class Worker:
         elif self._task.stopping() and self._publisher.wants(message):
             await self._acknowledge_together(message, TOGETHER_AT_LAST)
         elif self._task.stopping():
-            await self._say(message, "ack")
+            await self.settle(message, "ack")
         else:
             await self._work()
-            await self._decide(message, OWN_WORDS if self._plan.own_leases else WORDS)
+            await self._decide(message, OWN_LEASE_ACTIONS if self._plan.own_leases else ACTIONS)
 
-    async def _decide(self, message: QueueMessage, choices: Sequence[tuple[str, int]]) -> None:
-        words, weights = zip(*choices, strict=True)
-        (word,) = self._task.rng.choices(words, weights)
-        match word:
-            case "late":
-                await asyncio.sleep((message.lease_left_ms + self._task.rng.randint(1, 60)) / 1000)
-                await self._say(message, "ack")
-            case "extend":
-                await self._say(message, "extend")
-                await asyncio.sleep(self._task.rng.random() * self._plan.settings.lease_ms / 1000)
-                await self._say(message, "ack")
-            case "longer":
-                await self._say(message, "extend", alone_ms=2 * self._plan.settings.lease_ms)
-                await asyncio.sleep(self._task.rng.uniform(0.5, 2) * self._plan.settings.lease_ms / 1000)
-                await self._say(message, "ack")
-            case "shorter":
-                await self._say(message, "extend", alone_ms=self._task.rng.choice((0, 10, 50)))
-                await asyncio.sleep(self._task.rng.random() * 0.05)
-                await self._say(message, "ack")
-            case "contradict":
-                # Send two different settlements for one delivery, and the first one twice. The second must not count.
-                first, second = self._task.rng.sample(("ack", "release", "retry", "park"), 2)
-                await self._say(message, first)
-                await self._say(message, first)
-                await self._say(message, second)
-            case "forget":
-                message.settled()
-            case "ack" if self._task.rng.random() < 0.4 and self._publisher.wants(message):
-                await self._acknowledge_together(message, self._task.rng.choice((2, 2, 4)))
-            case _:
-                await self._say(message, word)
+    async def _decide(self, message: QueueMessage, weights: Sequence[tuple[Action, int]]) -> None:
+        action = self.choose(weights)
+        if action == "ack" and self._rng.random() < 0.4 and self._publisher.wants(message):
+            await self._acknowledge_together(message, self._rng.choice((2, 2, 4)))
+        else:
+            await self.act(message, action)
 
     async def _acknowledge_together(self, message: QueueMessage, most: int) -> None:
         """Receive more messages, up to `most` in total, and acknowledge them and publish their output in one atomic
@@ -406,9 +384,9 @@ class Worker:
             (together if fits else apart).append(other)
         if len(together) == 1:
             apart, together = together + apart, []
-        await asyncio.gather(*(self._say(message, "ack") for message in apart))
+        await asyncio.gather(*(self.settle(message, "ack") for message in apart))
         if together and not await self._publisher.several(self._worker, together):
-            await asyncio.gather(*(self._say(message, "release") for message in together))
+            await asyncio.gather(*(self.settle(message, "release") for message in together))
 
     def _note(self, message: QueueMessage) -> None:
         partition = Partition(message.topic, message.partition)
@@ -426,12 +404,10 @@ class Worker:
             )
         )  # fmt: skip
 
-    async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
-        """Acknowledge, release, retry or dead-letter a message, or extend its lease, and record the outcome in the
-        history.
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
-        `alone_ms` is the length of a lease extension that applies to this message only.
-        """
+    async def settle(self, message: QueueMessage, kind: Kind, alone_ms: int | None = None) -> None:
         if kind == "ack" and self._publisher.wants(message):
             assert self._worker is not None
             if await self._publisher.one(self._worker, message):
@@ -440,35 +416,21 @@ class Worker:
         said = settlement(message, kind, self._now())
         said.alone_us = None if alone_ms is None else 1000 * alone_ms
         self._history.settlements.append(said)
-        counts = self._task.oracle.counts
+        counts, key = self._task.oracle.counts, b""
+        if kind == "ack":
+            key = self._publisher.key(message) or b"%d" % message.offset
+            key = key if self._rng.random() < 0.2 else b""
         try:
-            await self._settle(message, kind, said, alone_ms)
+            said.at_end = await self._call(message, kind, alone_ms, key)
         except RaftmqError as error:
-            surely_not = error.outcome is Applied.NOT_APPLIED
-            said.outcome = Outcome.FAIL if surely_not else Outcome.INFO
-            counts[f"settlement {error.reason}" + ("" if surely_not else " or not")] += 1
+            said.outcome = outcome_of(error)
+            counts[f"settlement {error.reason}" + ("" if said.outcome is Outcome.FAIL else " or not")] += 1
         else:
             said.outcome = Outcome.OK
+            if kind == "extend" and (left_ms := message.lease_left_ms):  # 0 may be stale if this process was paused
+                said.until = self._now() + left_ms * 1000
             counts[f"settlement {kind} taken"] += 1
         said.returned = self._now()
-
-    async def _settle(self, message: QueueMessage, kind: str, said: Settlement, alone_ms: int | None) -> None:
-        rng = self._task.rng
-        match kind:
-            case "ack":
-                key = self._publisher.key(message) or b"%d" % message.offset
-                await message.ack(processed_key=key if rng.random() < 0.2 else b"")
-            case "release":
-                await message.release()
-            case "retry":
-                said.at_end = not await message.retry(delay_ms=rng.choice((None, 0, 30)), error="as planned")
-            case "park":
-                await message.park("planned")
-            case _:
-                lease_ms = self._plan.settings.lease_ms if alone_ms is None else alone_ms
-                await message.extend(lease_ms, alone=alone_ms is not None)
-                if left_ms := message.lease_left_ms:  # 0 may be stale if this process was paused
-                    said.until = self._now() + left_ms * 1000
 
 
 async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from raftmq.client.client import Client
 from raftmq.client.producer import Producer
-from raftmq.client.types import Acks, RecordReceipt
+from raftmq.client.types import Acks
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, OffsetOutOfRange, Outcome, RaftmqError
-from raftmq.testing.sim.client_history import Oracle, Partition, Send
+from raftmq.testing.clients.producer import track_send
+from raftmq.testing.sim.client_history import Oracle, Partition
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.scenario_generator import Plan
@@ -113,22 +114,10 @@ async def _bursts(task: Task, plan: ProducerPlan, producer: Producer, number: in
             number += 1
             value = f"{task.name}:{number}".encode() + b"." * rng.choice((0, 0, 0, 200))
             send = task.oracle.sending(value, partition, plan.acks, client)
-            try:
-                future = await producer.enqueue(value, partition=partition.number, **dress(rng))
-            except RaftmqError as error:
-                task.oracle.unsent(send, error)
-                raise
-            future.add_done_callback(partial(_ended, task.oracle, send))
+            enqueue = producer.enqueue(value, partition=partition.number, **dress(rng))
+            await track_send(enqueue, partial(task.oracle.sent, send), partial(task.oracle.unsent, send))
         await task.rest(rng.expovariate(1.0) * plan.pause_ms / 1000)
     return number
-
-
-def _ended(oracle: Oracle, send: Send, future: asyncio.Future[RecordReceipt]) -> None:
-    error = asyncio.CancelledError() if future.cancelled() else future.exception()
-    if error is not None:
-        oracle.unsent(send, error)
-    else:
-        oracle.sent(send, future.result())
 
 
 async def consume(task: Task, topic: str, partition: int, max_bytes: int, pause_ms: float = 0.0) -> None:

@@ -15,7 +15,7 @@ from functools import partial
 from raftmq.client import Client, Producer, RecordReceipt
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import BULK_TOPIC, StoragePlan
-from raftmq.testing.chaos.workloads.shared_state import Load, outcome_of
+from raftmq.testing.chaos.workloads.shared_state import Load, outcome_name
 from raftmq.testing.history.history import FOREIGN
 
 TOPIC = BULK_TOPIC
@@ -85,6 +85,6 @@ class BulkTopic:
 
     def _settled(self, partition: int, value: int, done: asyncio.Future[RecordReceipt]) -> None:
         error = asyncio.CancelledError() if done.cancelled() else done.exception()
-        self._load.recorder.counts[f"bulk {outcome_of(error) if error else 'ok'}"] += 1
+        self._load.recorder.counts[f"bulk {outcome_name(error) if error else 'ok'}"] += 1
         if error is None and (offset := done.result().offset) is not None:
             self._load.recorder.write("bulk", partition=f"{TOPIC}/{partition}", offset=offset, value=value)

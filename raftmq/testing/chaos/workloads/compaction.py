@@ -8,7 +8,7 @@ import random
 from raftmq.client import Client, Producer
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import NewestOfEachKey
-from raftmq.testing.chaos.workloads.shared_state import Load, outcome_of
+from raftmq.testing.chaos.workloads.shared_state import Load, outcome_name
 
 REQUEST_TIMEOUT_MS = 3_000
 
@@ -48,8 +48,8 @@ class Keys:
         try:
             await producer.send(value, key)
         except RaftmqError as error:
-            counts[f"newest {outcome_of(error)}"] += 1
-            if outcome_of(error) != "fail":
+            counts[f"newest {outcome_name(error)}"] += 1
+            if outcome_name(error) != "fail":
                 self._possible.setdefault(key, {None}).add(value)
         else:
             counts["newest ok"] += 1

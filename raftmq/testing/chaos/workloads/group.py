@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
 from raftmq.client import Client, GroupConsumer
-from raftmq.client._consume.membership import CoordinatorCalls, Partition
+from raftmq.client._consume.membership import Partition
 from raftmq.client.groups import CommittedOffset
-from raftmq.common.rpc import AnyMethod
-from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownGroup, UnknownMember
+from raftmq.errors import RaftmqError, UnknownGroup
 from raftmq.testing.chaos.experiment import ConsumerGroup
 from raftmq.testing.chaos.workloads.shared_state import Load, lag_of
-from raftmq.v1 import groups_pb2
+from raftmq.testing.clients.group_member import OffsetCommit, RecordedCalls, oversleep, try_commit
 
 ASK_EVERY_S = 0.3
 ASK_TIMEOUT_MS = 5_000
@@ -92,36 +91,27 @@ class CommittedOffsets:
         await self._ask(client, READ_TIMEOUT_MS)
 
 
-class _Calls(CoordinatorCalls):
-    """Wraps a consumer's calls to record every offset commit with its member id and epoch."""
-
-    def __init__(self, load: Load, client: Client, group: str, consumer: GroupConsumer) -> None:
-        super().__init__(client._router, group)
-        self._consumer = consumer
+class _Calls(RecordedCalls):
+    def __init__(self, consumer: GroupConsumer, load: Load) -> None:
+        super().__init__(consumer)
         self._load = load
 
-    async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
-        if not isinstance(request, groups_pb2.CommitOffsetsRequest):
-            return await super().call(method, request, **options)
-        load = self._load
-        offsets = {load.partition_name(committed.partition): committed.offset for committed in request.offsets}
-        uncommitted = self._consumer._taking.keys() - self._consumer._commits.committed.keys()
-        begins = {load.partition_name(number) for _, number in uncommitted} & offsets.keys()
-        with load.operation(
+    @contextmanager
+    def recording(self, commit: OffsetCommit) -> Iterator[None]:
+        name = self._load.partition_name
+        with self._load.operation(
             "commit",
             group=self.group,
-            member=request.member_id,
-            epoch=request.member_epoch,
-            offsets=offsets,
-            begins=sorted(begins),
-        ) as said:
-            answer = await super().call(method, request, **options)
-            refused = {load.partition_name(error.partition): error.error.reason for error in answer.refused}
-            if refused and options["doubt"].is_there:
-                said["error"] = "REFUSED"  # an earlier attempt may have taken effect
+            member=commit.member_id,
+            epoch=commit.epoch,
+            offsets={name(number): offset for (_, number), offset in commit.offsets.items()},
+            begins=sorted(name(number) for _, number in commit.starts),
+        ) as response:
+            yield
+            if commit.refused and commit.is_doubtful:
+                response["error"] = "REFUSED"
             else:
-                said["refused"] = refused
-        return answer
+                response["refused"] = {name(number): reason for (_, number), reason in commit.refused.items()}
 
 
 @dataclass
@@ -159,7 +149,7 @@ class _Member:
             on_revoked=lambda _: None,
             on_lost=lambda _: None,
         )
-        consumer._commits._calls = _Calls(self.load, client, self.group, consumer)
+        _Calls(consumer, self.load).install()
         self.consumer = consumer
         async with consumer:
             reading = asyncio.create_task(self._read(consumer), name=f"read-{self.name}")
@@ -198,24 +188,7 @@ class _Member:
                 next=batch.next_offset,
             )
             if self.is_zombie and not load.stopping.is_set() and self.rng.random() < FREEZES:
-                await self._freeze(consumer)
-                continue
-            await self._commit(consumer)
-
-    async def _commit(self, consumer: GroupConsumer) -> None:
-        try:
-            await consumer.commit()
-        except (UnknownMember, StaleMember, FencedMember):
-            return  # its next heartbeat brings the new assignment
-        except RaftmqError as error:
-            if not error.retriable:
-                raise
-
-    async def _freeze(self, consumer: GroupConsumer) -> None:
-        """Imitate a paused process, which sends no heartbeats and notices its expired session only after acting."""
-        membership = consumer._membership
-        await membership.stop()
-        self.load.recorder.counts["freezes"] += 1
-        await self.load.pause(self.plan.session_timeout_ms / 1000 + OVERSLEPT_S)
-        await self._commit(consumer)
-        membership.start()
+                load.recorder.counts["freezes"] += 1
+                await oversleep(consumer, lambda: load.pause(self.plan.session_timeout_ms / 1000 + OVERSLEPT_S))
+            else:
+                await try_commit(consumer)

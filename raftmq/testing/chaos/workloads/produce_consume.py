@@ -26,7 +26,9 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.chaos.experiment import AskLatest, Churn, Produce, Zombie
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
-from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode, outcome_of, reason_of
+from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode, outcome_name
+from raftmq.testing.clients.outcomes import reason_of
+from raftmq.testing.clients.producer import track_send
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 
 T = TypeVar("T")
@@ -96,31 +98,21 @@ class ProducerLoop:
             due = {"due": recorder.now_us + plan.deliver_after_ms * 1000}
             at_ms = time.time_ns() // 1_000_000 + 1 + plan.deliver_after_ms  # round up, so that it is not before `due`
         op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=values, **due)
-        try:
-            if plan.batch == 1:
-                record = await producer.enqueue(
-                    encode(values[0], plan.value_bytes), key, partition, deliver_at_ms=at_ms
-                )
-                record.add_done_callback(partial(self._settled, op, partition))
-            else:
-                records = [NewRecord(encode(value, plan.value_bytes), key, deliver_at_ms=at_ms) for value in values]
-                batch = await producer.enqueue_batch(records, partition)
-                batch.add_done_callback(partial(self._settled, op, partition))
-        except RaftmqError as error:
-            recorder.settle("send", op, outcome_of(error), error=reason_of(error))
-            raise
+        callbacks = partial(self._succeeded, op, partition), partial(self._failed, op, partition)
         self.in_flight[partition] += 1
+        if plan.batch == 1:
+            value = encode(values[0], plan.value_bytes)
+            await track_send(producer.enqueue(value, key, partition, deliver_at_ms=at_ms), *callbacks)
+        else:
+            records = [NewRecord(encode(value, plan.value_bytes), key, deliver_at_ms=at_ms) for value in values]
+            await track_send(producer.enqueue_batch(records, partition), *callbacks)
 
-    def _settled(
-        self, op: int, partition: int, done: asyncio.Future[RecordReceipt] | asyncio.Future[BatchReceipt]
-    ) -> None:
+    def _failed(self, op: int, partition: int, error: BaseException) -> None:
         self.in_flight[partition] -= 1
-        error = asyncio.CancelledError() if done.cancelled() else done.exception()
-        if error is not None:
-            reason, message = reason_of(error), str(error)[:200]
-            self.load.recorder.settle("send", op, outcome_of(error), error=reason, message=message)
-            return
-        receipt = done.result()
+        self.load.recorder.settle("send", op, outcome_name(error), error=reason_of(error), message=str(error)[:200])
+
+    def _succeeded(self, op: int, partition: int, receipt: RecordReceipt | BatchReceipt) -> None:
+        self.in_flight[partition] -= 1
         if isinstance(receipt, RecordReceipt):
             batch, offset = receipt.batch, receipt.offset
         else:
@@ -265,7 +257,7 @@ class Succession:
             try:
                 receipt = (await self._produce(batch)).receipt
             except RaftmqError as error:
-                doubtful = doubtful or outcome_of(error) == "info"
+                doubtful = doubtful or outcome_name(error) == "info"
                 if error.retriable and not load.stopping.is_set():
                     await load.pause(BACK_OFF_S)
                     continue

@@ -12,10 +12,11 @@ from typing import Any
 
 from raftmq.client import Client, RetryPolicy, connect
 from raftmq.core.records.batch import partition_for_key
-from raftmq.errors import Outcome, RaftmqError
+from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import WorkloadPlan
 from raftmq.testing.chaos.worker_supervisor import Task, WorkerProcesses
 from raftmq.testing.chaos.workloads.measured_rate import MeasuredRate
+from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.jsonl_recorder import Recorder
 
 BACK_OFF_S = 0.2
@@ -109,7 +110,7 @@ class Load:
         try:
             yield answer
         except RaftmqError as error:
-            self.recorder.settle(f, op, outcome_of(error), error=error.reason)
+            self.recorder.settle(f, op, outcome_name(error), error=error.reason)
             raise
         except asyncio.CancelledError:
             self.recorder.settle(f, op, "info", error="CANCELLED")
@@ -177,16 +178,9 @@ async def lag_of(client: Client, topic: str, positions: Mapping[int, int]) -> in
     return 0
 
 
-def outcome_of(error: BaseException) -> str:
-    """Map an error to ``fail`` if the operation was certainly not applied, or else to ``info`` (outcome unknown).
-
-    An operation that was applied at an unknown offset is also ``info``.
-    """
-    return "fail" if isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED else "info"
-
-
-def reason_of(error: BaseException) -> str:
-    return error.reason if isinstance(error, RaftmqError) else type(error).__name__
+def outcome_name(error: BaseException) -> str:
+    """Return ``fail`` or ``info``, as a history file names the outcome."""
+    return outcome_of(error).name.lower()
 
 
 def encode(value: int, size: int) -> bytes:

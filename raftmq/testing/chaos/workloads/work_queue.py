@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 from raftmq.client import Client, NewRecord
@@ -21,18 +20,20 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
 from raftmq.testing.chaos.experiment import WorkQueue
 from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode
+from raftmq.testing.clients.queue_worker import Action, ErraticWorker, Kind, Timing
 
 UNAVAILABLE_TIMEOUT_MS = 20_000
 READ_TIMEOUT_MS = 30_000
 BACKOFF_FIRST_MS, BACKOFF_MAX_MS = 200, 1_500
 HANDS = 6
 """The number of messages that an ordinary worker processes concurrently."""
-WORDS = (("ack", 78), ("retry", 8), ("release", 5), ("park", 1), ("extend", 4), ("contradict", 4))
+ACTIONS: Sequence[tuple[Action, int]] = (
+    ("ack", 78), ("retry", 8), ("release", 5), ("park", 1), ("extend", 4), ("contradict", 4),
+)  # fmt: skip
 """The actions that an ordinary worker takes on a message, with their weights in percent."""
-OWN_WORDS = (*WORDS, ("longer", 4), ("shorter", 8), ("at once", 8))
+OWN_LEASE_ACTIONS: Sequence[tuple[Action, int]] = (*ACTIONS, ("longer", 4), ("shorter", 16))
 """The same actions, and those that change the lease of a single message."""
-SHORT_MS = 200
-LATE_S = 0.7
+TIMING = Timing(late_ms=(700, 700), short_leases_ms=(0, 200), short_work_ms=400, retry_delays_ms=(None,))
 REST_S = 1.0
 RESULT = ("result", b"")
 """The header that marks a result. Results produce no further results."""
@@ -164,16 +165,12 @@ class WatchedQueue:
             offset = following
 
 
-@dataclass
-class _Worker:
+class _Worker(ErraticWorker):
     """One worker with its own client. After the load ends, every kind of worker behaves like an ordinary one."""
 
-    plan: WorkQueue
-    load: Load
-    group: str
-    name: str
-    kind: str
-    rng: random.Random
+    def __init__(self, plan: WorkQueue, load: Load, group: str, name: str, kind: str, rng: random.Random) -> None:
+        super().__init__(rng, plan.lease_ms, TIMING)
+        self.plan, self.load, self.group, self.name, self.kind = plan, load, group, name, kind
 
     async def run(self) -> None:
         load = self.load
@@ -199,40 +196,17 @@ class _Worker:
         async for message in worker:
             self._note(message)
             if self.load.stopping.is_set():
-                await self._say(message, "ack")
+                await self.act(message, "ack")
             elif self.kind == "late":
-                await self.load.pause(message.lease_left_ms / 1000 + LATE_S)
-                await self._say(message, "ack")
+                await self.act(message, "late")
             elif self.kind == "deserter":
-                message.settled()
-                await self.load.pause(REST_S)
+                await self.act(message, "forget")
+                await self.sleep(REST_S)
             else:
-                await self._work(message)
+                await self.act(message, self.choose(OWN_LEASE_ACTIONS if self.plan.own_leases else ACTIONS))
 
-    async def _work(self, message: QueueMessage) -> None:
-        words, weights = zip(*(OWN_WORDS if self.plan.own_leases else WORDS), strict=True)
-        (word,) = self.rng.choices(words, weights)
-        match word:
-            case "extend":
-                await self._say(message, "extend")
-                await self._say(message, "ack")
-            case "longer":
-                # Extend the lease, and work past its original end.
-                await self._say(message, "extend", 2 * self.plan.lease_ms)
-                await self.load.pause(1.3 * self.plan.lease_ms / 1000)
-                await self._say(message, "ack")
-            case "shorter" | "at once":
-                await self._say(message, "extend", SHORT_MS if word == "shorter" else 0)
-                await self.load.pause(self.rng.uniform(0, 2 * SHORT_MS) / 1000)
-                await self._say(message, "ack")
-            case "contradict":
-                # Send two different settlements for one delivery, and the first one twice. The second must not count.
-                first, second = self.rng.sample(("ack", "release", "retry"), 2)
-                await self._say(message, first)
-                await self._say(message, first)
-                await self._say(message, second)
-            case _:
-                await self._say(message, word)
+    async def sleep(self, seconds: float) -> None:
+        await self.load.pause(seconds)
 
     def _note(self, message: QueueMessage) -> None:
         recorder = self.load.recorder
@@ -260,31 +234,19 @@ class _Worker:
             "lease": unpack_token(message.token).lease,
         }
 
-    async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
-        """Acknowledge, release, retry or dead-letter the message, or extend its lease, and record the call in the
-        history.
-
-        `alone_ms` sets a lease for this message only.
-        """
+    async def settle(self, message: QueueMessage, kind: Kind, alone_ms: int | None = None) -> None:
         recorder = self.load.recorder
-        publishes = settlement == "ack" and self.plan.ack_and_publish and RESULT not in message.headers
+        publishes = kind == "ack" and self.plan.ack_and_publish and RESULT not in message.headers
         # A repeated acknowledgement has a new result, and only one of the two may be published.
         results = [recorder.new_value()] if publishes else []
         alone = {} if alone_ms is None else {"alone": 1000 * alone_ms}
-        said = self.load.operation("verdict", **self._about(message), verdict=settlement, results=results, **alone)
+        said = self.load.operation("verdict", **self._about(message), verdict=kind, results=results, **alone)
         with suppress(RaftmqError), said as answer:
             if results:
                 await self._hand_over(message, results)
-            elif settlement == "ack":
-                await message.ack()
-            elif settlement == "release":
-                await message.release()
-            elif settlement == "retry":
-                answer["at_end"] = not await message.retry(error="as planned")
-            elif settlement == "park":
-                await message.park("planned")
             else:
-                await message.extend(self.plan.lease_ms if alone_ms is None else alone_ms, alone=bool(alone))
+                answer["at_end"] = await self._call(message, kind, alone_ms)
+            if kind == "extend":
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 
     async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:

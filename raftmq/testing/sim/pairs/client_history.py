@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
 from raftmq import errors
+from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.history import NEVER, Outcome
 
 ID_HEADER = "id"
@@ -49,8 +50,7 @@ class Request:
         self.returned, self.outcome = now, Outcome.OK
 
     def failed(self, now: int, error: errors.RaftmqError) -> None:
-        self.returned = now
-        self.outcome = Outcome.FAIL if error.outcome is errors.Outcome.NOT_APPLIED else Outcome.INFO
+        self.returned, self.outcome = now, outcome_of(error)
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

@@ -17,6 +17,7 @@ from raftmq.client.transactions import Transaction
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.errors import RaftmqError
+from raftmq.testing.clients.group_member import use_member_ids
 from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Message, OwnLease, id_in
 from raftmq.testing.sim.pairs.feature_catalog import MESSAGE_LEASES, TRANSACTIONS
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
@@ -173,14 +174,11 @@ class Member:
             await asyncio.sleep(RETRY_PAUSE_S)
 
     def _consumer(self) -> GroupConsumer:
-        """Return a consumer whose member ids come from the seed, so that the run can be repeated."""
         task = self._task
         consumer = task.client.group_consumer(
             TOPIC, CONSUMER_GROUP_NAME, commit="manual", client_id=task.name, session_timeout_ms=1_500
         )
-        membership = consumer._membership
-        membership.new_id = lambda: task.rng.randbytes(16).hex()
-        membership.member_id = membership.new_id()
+        use_member_ids(consumer, lambda: task.rng.randbytes(16).hex())
         return consumer
 
     async def _handle(self, consumer: GroupConsumer, record: ConsumedRecord, asked: int) -> None:

@@ -11,6 +11,7 @@ from raftmq.client.producer import Producer
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
+from raftmq.testing.clients.producer import run_transaction, track_send
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.pairs.client_history import Position, Request, Write
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
@@ -28,10 +29,6 @@ RESULT_KEY = b"result"
 
 Body = Callable[[Transaction, int], Awaitable[None]]
 """The work of a transaction. It is called with the transaction and its index in the request history."""
-
-
-class _Abort(Exception):
-    """Raised inside a transaction's block to abort the transaction."""
 
 
 class Writer:
@@ -99,20 +96,18 @@ class Writer:
         # The client would count `deliver_after_ms` by the real clock, and the run could not be repeated.
         at_ms = self._context.wall_ms() + rng.choice((50, 300, 1_000)) if is_scheduled else 0
         enqueue = sender.enqueue if isinstance(sender, Producer) else partial(sender.send, TOPIC)
-        receipt = await enqueue(write.value, write.key, partition, write.headers, deliver_at_ms=at_ms)
-        receipt.add_done_callback(partial(self._answered, write))
-        return receipt
+        call = enqueue(write.value, write.key, partition, write.headers, deliver_at_ms=at_ms)
+        return await track_send(call, partial(self._succeeded, write), partial(self._failed, write))
 
-    def _answered(self, write: Write, future: asyncio.Future[RecordReceipt]) -> None:
-        if future.cancelled():
-            return
-        error = future.exception()
+    def _succeeded(self, write: Write, receipt: RecordReceipt) -> None:
+        write.succeeded(self._context.now())
+        write.receipt = Position(receipt.batch.topic_id, receipt.partition, receipt.offset)
+
+    def _failed(self, write: Write, error: BaseException) -> None:
         if isinstance(error, RaftmqError):
             write.failed(self._context.now(), error)
-        else:
-            write.succeeded(self._context.now())
-            receipt = future.result()
-            write.receipt = Position(receipt.batch.topic_id, receipt.partition, receipt.offset)
+        elif not isinstance(error, asyncio.CancelledError):
+            raise error
 
     async def transaction(self, body: Body, *, commits: bool, consumer: GroupConsumer | None = None) -> bool:
         """Run `body` in a transaction, and add the outcome to the request history. Returns whether it began."""
@@ -120,19 +115,22 @@ class Writer:
         request, number = Request(invoked=context.now()), len(context.journal.transactions)
         context.journal.transactions.append(request)
         name = f"{self._task.name}-{self._generation}"
+
+        async def work(transaction: Transaction) -> bool:
+            nonlocal has_begun
+            has_begun = True
+            await body(transaction, number)
+            return commits
+
         try:
-            async with self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS) as transaction:
-                has_begun = True
-                await body(transaction, number)
-                if not commits:
-                    raise _Abort
-        except _Abort:
-            request.outcome = Outcome.FAIL
+            block = self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS)
+            if await run_transaction(block, work):
+                request.succeeded(context.now())
+            else:
+                request.outcome = Outcome.FAIL
         except RaftmqError as error:
             request.failed(context.now(), error)
             self._generation += isinstance(error, FencedProducer)
-        else:
-            request.succeeded(context.now())
         return has_begun
 
     async def send_result(self, transaction: Transaction, number: int) -> None:
