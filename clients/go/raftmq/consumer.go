@@ -42,7 +42,7 @@ type ConsumerConfig struct {
 // Consume outlasts any outage. It returns nil once ctx has ended and the member has left the group. It also leaves at
 // an error that no retry can fix, or at the handler's first error, and returns that. The next member then starts with
 // the record that failed.
-func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Handler) error {
+func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Handler) (err error) {
 	config.SessionTimeout = cmp.Or(config.SessionTimeout, 30*time.Second)
 	heartbeats, ctx := errgroup.WithContext(ctx)
 	m := &member{config: config, groups: pb.NewGroupsClient(c), logger: c.logger.With("group", config.Group), running: ctx}
@@ -53,15 +53,15 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Hand
 		defer stopBeating()
 		return m.sendHeartbeats(beating)
 	})
-	var err error
+	// The heartbeats end before the leave even if the handler panics, or they would join the group again.
+	defer func() { stopBeating(); err = cmp.Or(err, heartbeats.Wait()) }()
 	for err == nil && ctx.Err() == nil {
 		err = m.poll(handle)
 	}
 	if m.polled.epoch == 0 {
 		sleep(beating, time.Second) // or the leave could overtake the join
 	}
-	stopBeating()
-	return cmp.Or(err, heartbeats.Wait())
+	return err
 }
 
 // assignment is an immutable view of a membership.

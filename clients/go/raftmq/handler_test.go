@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime/pprof"
 	"slices"
 	"strings"
 	"testing"
@@ -118,4 +119,25 @@ func TestConsumeLeavesNoMemberBehindIfItStopsWhileJoining(t *testing.T) {
 	if len(group.Members) > 0 {
 		t.Errorf("got %v", group.Members)
 	}
+}
+
+func TestConsumeStopsItsHeartbeatsAndLeavesIfTheHandlerPanics(t *testing.T) {
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a")
+	defer func() {
+		if got := recover(); got != "a bug" {
+			t.Errorf("got %v", got)
+		}
+		var stacks strings.Builder
+		must(0, pprof.Lookup("goroutine").WriteTo(&stacks, 1))
+		if strings.Contains(stacks.String(), "sendHeartbeats") {
+			t.Error("the heartbeats go on")
+		}
+		group := must(pb.NewGroupsClient(client).DescribeConsumerGroup(t.Context(), &pb.DescribeConsumerGroupRequest{Group: topic}))
+		if len(group.Members) > 0 {
+			t.Errorf("got %v", group.Members)
+		}
+	}()
+	config := raftmq.ConsumerConfig{Topics: []string{topic}, Group: topic}
+	must(0, client.Consume(t.Context(), config, func(context.Context, *raftmq.Message) error { panic("a bug") }))
 }
