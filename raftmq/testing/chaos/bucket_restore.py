@@ -28,6 +28,7 @@ from raftmq.client import Client, connect
 from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError
 from raftmq.testing import seaweedfs
+from raftmq.testing.clients.producer import Abort
 from raftmq.testing.cluster_launcher import PORTS, Processes, addresses, configuration, free_ports, started
 
 TOPIC, QUEUE_GROUP = "payments", "booking"
@@ -37,10 +38,6 @@ INTERVAL_S = 3
 URL = f"s3://{seaweedfs.BUCKET}/backups"
 LIMIT_S = 300.0
 """The time after which a run that has not finished fails."""
-
-
-class _Abort(Exception):
-    """Aborts a transaction on purpose."""
 
 
 class CommandFailed(Exception):
@@ -212,14 +209,14 @@ async def _await_points(output: asyncio.StreamReader, number: int) -> None:
 async def _produce(client: Client, history: History) -> None:
     """Write transactions to all partitions, and abort every third."""
     for number in count():
-        with suppress(RaftmqError, _Abort):
+        with suppress(RaftmqError, Abort):
             async with client.transaction("producer") as transaction:
                 for position in range(RECORDS_PER_TRANSACTION):
                     sent = await transaction.send(TOPIC, b"%d.%d" % (number, position), partition=position % PARTITIONS)
                 await sent
                 if number % 3 == 1:
                     history.aborted.add(number)
-                    raise _Abort
+                    raise Abort
             history.committed[number] = time.monotonic()
         await asyncio.sleep(0.02)
 

@@ -27,6 +27,7 @@ from raftmq.errors import RaftmqError
 from raftmq.mirror.destination import Destination
 from raftmq.testing.chaos import failover_routing
 from raftmq.testing.chaos.proxies import Proxies, Toxic
+from raftmq.testing.clients.producer import Abort
 from raftmq.testing.cluster_launcher import HOST, Processes, entry, free_ports, started, with_nodes
 
 TOPIC, CONSUMER_GROUP, QUEUE_GROUP = "orders", "billing", "shipping"
@@ -41,10 +42,6 @@ LIMIT_S = 300.0
 
 Place = tuple[int, int]
 """A partition and an offset."""
-
-
-class _Abort(Exception):
-    """Aborts a transaction on purpose, which leaves a gap in the topic."""
 
 
 @dataclass(slots=True)
@@ -238,14 +235,14 @@ async def _produce(client: Client, history: History) -> None:
     """Write transactions, and abort every third."""
     for number in count():
         values = [b"%d.%d" % (number, position) for position in range(10)]
-        with suppress(RaftmqError, _Abort):
+        with suppress(RaftmqError, Abort):
             async with client.transaction("producer") as transaction:
                 for position, value in enumerate(values):
                     await transaction.send(TOPIC, value, partition=position % PARTITIONS)
                 await asyncio.sleep(0.05)
                 if number % 3 == 1:
                     history.aborted.update(values)
-                    raise _Abort
+                    raise Abort
             history.committed.update(values)
 
 

@@ -13,7 +13,7 @@ from raftmq.errors import RaftmqError
 Receipt = TypeVar("Receipt")
 
 
-class _Abort(Exception):
+class Abort(Exception):
     """Raised inside a transaction's block to abort the transaction."""
 
 
@@ -49,7 +49,7 @@ async def run_transaction(
     try:
         async with block as transaction:
             if not await work(transaction):
-                raise _Abort
-    except _Abort:
+                raise Abort
+    except Abort:
         return False
     return True

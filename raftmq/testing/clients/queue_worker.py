@@ -17,10 +17,12 @@ _FINAL: tuple[Kind, ...] = "ack", "release", "retry", "park"
 
 
 class Timing(NamedTuple):
-    """The times that must suit the network, which is faster in a simulation. All are in milliseconds."""
+    """The times that must suit the network, which is faster in a simulation."""
 
     late_ms: tuple[int, int]
     """The shortest and the longest time by which a late worker exceeds its lease."""
+    long_work: tuple[float, float]
+    """The range of the time that a worker takes after it has doubled a lease, in multiples of the original lease."""
     short_leases_ms: tuple[int, ...]
     short_work_ms: int
     """The longest time that a worker takes after it has shortened a lease."""
@@ -52,7 +54,7 @@ class ErraticWorker(ABC):
                 await self._ack_after(message, rng.random() * lease_ms)
             case "longer":
                 await self.settle(message, "extend", alone_ms=2 * lease_ms)
-                await self._ack_after(message, rng.uniform(0.5, 2) * lease_ms)
+                await self._ack_after(message, rng.uniform(*timing.long_work) * lease_ms)
             case "shorter":
                 await self.settle(message, "extend", alone_ms=rng.choice(timing.short_leases_ms))
                 await self._ack_after(message, rng.random() * timing.short_work_ms)

@@ -18,9 +18,9 @@ from raftmq.client.queue import QueueWorker
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.types import Acks, BatchReceipt, NewRecord, RecordReceipt
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.errors import Outcome as Applied
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.queues.receive import unpack_token
+from raftmq.testing.clients.outcomes import outcome_of
 from raftmq.testing.history.history import Outcome, Queue, Settlement
 from raftmq.testing.sim.client_history import Answer, Partition, PublishedResults, Send, named
 
@@ -149,7 +149,7 @@ class ResultPublisher:
                 attempt.messages, attempt.records, processed_keys=attempt.keys, acks=attempt.acks
             )
         except RaftmqError as error:
-            attempt.in_doubt = doubtful or error.outcome is not Applied.NOT_APPLIED
+            attempt.in_doubt = doubtful or outcome_of(error) is Outcome.INFO
             return self._refused(attempt, settlements, error)
         attempt.in_doubt = doubtful and answer.receipt is None
         if answer.receipt is None:
@@ -177,14 +177,14 @@ class ResultPublisher:
         oracle.counts["publications told as duplicates"] += receipt.duplicate
 
     def _refused(self, attempt: _Attempt, settlements: Sequence[Settlement], error: RaftmqError) -> bool:
-        oracle, surely_not = self._task.oracle, error.outcome is Applied.NOT_APPLIED
+        oracle, surely_not = self._task.oracle, outcome_of(error) is Outcome.FAIL
         oracle.counts[f"publication {error.reason}" + ("" if surely_not else " or not")] += 1
         oracle.counts["publications with other records refused"] += error.field == "records"
         if not (surely_not and attempt.in_doubt):  # otherwise an earlier call may have been applied
             for send in attempt.sends:
                 if send.answer is not Answer.OK:
                     oracle.unsent(send, error)
-        self._end(settlements, Outcome.FAIL if surely_not else Outcome.INFO)
+        self._end(settlements, outcome_of(error))
         return not surely_not
 
     def _handle_duplicate(self, attempt: _Attempt, settlements: Sequence[Settlement], known: Sequence[int]) -> bool:

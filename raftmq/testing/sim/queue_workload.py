@@ -39,7 +39,9 @@ ACTIONS: Sequence[tuple[Action, int]] = (
 """The actions that a worker takes on a message, with their weights in percent."""
 OWN_LEASE_ACTIONS: Sequence[tuple[Action, int]] = (*ACTIONS, ("longer", 9), ("shorter", 22))
 """The same actions for groups that use per-message leases."""
-TIMING = Timing(late_ms=(1, 60), short_leases_ms=(0, 10, 50), short_work_ms=50, retry_delays_ms=(None, 0, 30))
+TIMING = Timing(
+    late_ms=(1, 60), long_work=(0.5, 2), short_leases_ms=(0, 10, 50), short_work_ms=50, retry_delays_ms=(None, 0, 30)
+)
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
 """The actions of operators."""
 TIMEOUT_MS = 4_000

@@ -5,7 +5,6 @@ It has its own topic, because the checks of queues and transactions need every r
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import random
 from collections import Counter
@@ -16,6 +15,7 @@ from raftmq.client import Client, Producer, RecordReceipt
 from raftmq.errors import RaftmqError
 from raftmq.testing.chaos.experiment import BULK_TOPIC, StoragePlan
 from raftmq.testing.chaos.workloads.shared_state import Load, outcome_name
+from raftmq.testing.clients.producer import track_send
 from raftmq.testing.history.history import FOREIGN
 
 TOPIC = BULK_TOPIC
@@ -80,11 +80,13 @@ class BulkTopic:
         partition = next(self._partitions)
         self.next_value += records
         for value in range(self.next_value - records, self.next_value):
-            receipt = await producer.enqueue(encode(value), None, partition)
-            receipt.add_done_callback(partial(self._settled, partition, value))
+            enqueue = producer.enqueue(encode(value), None, partition)
+            await track_send(enqueue, partial(self._succeeded, partition, value), self._failed)
 
-    def _settled(self, partition: int, value: int, done: asyncio.Future[RecordReceipt]) -> None:
-        error = asyncio.CancelledError() if done.cancelled() else done.exception()
-        self._load.recorder.counts[f"bulk {outcome_name(error) if error else 'ok'}"] += 1
-        if error is None and (offset := done.result().offset) is not None:
+    def _failed(self, error: BaseException) -> None:
+        self._load.recorder.counts[f"bulk {outcome_name(error)}"] += 1
+
+    def _succeeded(self, partition: int, value: int, receipt: RecordReceipt) -> None:
+        self._load.recorder.counts["bulk ok"] += 1
+        if (offset := receipt.offset) is not None:
             self._load.recorder.write("bulk", partition=f"{TOPIC}/{partition}", offset=offset, value=value)

@@ -33,7 +33,9 @@ ACTIONS: Sequence[tuple[Action, int]] = (
 """The actions that an ordinary worker takes on a message, with their weights in percent."""
 OWN_LEASE_ACTIONS: Sequence[tuple[Action, int]] = (*ACTIONS, ("longer", 4), ("shorter", 16))
 """The same actions, and those that change the lease of a single message."""
-TIMING = Timing(late_ms=(700, 700), short_leases_ms=(0, 200), short_work_ms=400, retry_delays_ms=(None,))
+TIMING = Timing(
+    late_ms=(700, 700), long_work=(1.3, 1.3), short_leases_ms=(0, 200), short_work_ms=400, retry_delays_ms=(None,)
+)
 REST_S = 1.0
 RESULT = ("result", b"")
 """The header that marks a result. Results produce no further results."""
