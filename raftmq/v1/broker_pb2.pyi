@@ -328,6 +328,7 @@ class ProduceStreamRequest(_message.Message):
     CORRELATION_ID_FIELD_NUMBER: _builtins.int
     PRODUCE_FIELD_NUMBER: _builtins.int
     JOIN_RESULTS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
     """An opaque client value that is echoed in the result."""
     join_results: _builtins.bool
@@ -341,20 +342,53 @@ class ProduceStreamRequest(_message.Message):
         lead the partition, order is guaranteed only for an idempotent producer.
         """
 
+    @_builtins.property
+    def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___JoinedProduceRequest]:
+        """Further requests, which are handled as if each followed in a message of its own. A busy node
+        reads few messages per second, however small they are. Such a message may have 128 requests
+        and 64 KiB. Wait for `ProduceStreamResponse.accepts_more`, because older nodes ignore these.
+        """
+
     def __init__(
         self,
         *,
         correlation_id: _builtins.int = ...,
         produce: Global___ProduceRequest | None = ...,
         join_results: _builtins.bool = ...,
+        more: _abc.Iterable[Global___JoinedProduceRequest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["produce", b"produce"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "join_results", b"join_results", "produce", b"produce"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "join_results", b"join_results", "more", b"more", "produce", b"produce"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ProduceStreamRequest: _TypeAlias = ProduceStreamRequest  # noqa: Y015
+
+@_typing.final
+class JoinedProduceRequest(_message.Message):
+    """The fields are those of ProduceStreamRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CORRELATION_ID_FIELD_NUMBER: _builtins.int
+    PRODUCE_FIELD_NUMBER: _builtins.int
+    correlation_id: _builtins.int
+    @_builtins.property
+    def produce(self) -> Global___ProduceRequest: ...
+    def __init__(
+        self,
+        *,
+        correlation_id: _builtins.int = ...,
+        produce: Global___ProduceRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["produce", b"produce"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "produce", b"produce"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___JoinedProduceRequest: _TypeAlias = JoinedProduceRequest  # noqa: Y015
 
 @_typing.final
 class ProduceStreamResponse(_message.Message):
@@ -364,7 +398,10 @@ class ProduceStreamResponse(_message.Message):
     RESPONSE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    ACCEPTS_MORE_FIELD_NUMBER: _builtins.int
     correlation_id: _builtins.int
+    accepts_more: _builtins.bool
+    """Set in a stream's first message if the node reads `ProduceStreamRequest.more`."""
     @_builtins.property
     def response(self) -> Global___ProduceResponse: ...
     @_builtins.property
@@ -382,10 +419,11 @@ class ProduceStreamResponse(_message.Message):
         response: Global___ProduceResponse | None = ...,
         error: _types_pb2.Error | None = ...,
         more: _abc.Iterable[Global___ProduceStreamResponse] | None = ...,
+        accepts_more: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "response", b"response", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["correlation_id", b"correlation_id", "error", b"error", "more", b"more", "response", b"response", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_more", b"accepts_more", "correlation_id", b"correlation_id", "error", b"error", "more", b"more", "response", b"response", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["response", "error"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015

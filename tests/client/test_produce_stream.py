@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, cast
+from unittest.mock import patch
 
 import grpc.aio
 import pytest
@@ -13,15 +14,16 @@ import raftmq
 from raftmq import errors
 from raftmq.client import Client, NewRecord
 from raftmq.client._net.connection import Address, NodeChannel
-from raftmq.client._produce.produce_stream import WINDOW, WINDOW_BYTES, ProduceStream
+from raftmq.client._produce.produce_stream import COLLECT_MAX_S, WINDOW, WINDOW_BYTES, ProduceStream
 from raftmq.client._produce.sender import LOAD_BYTES
 from raftmq.common import grpc_status
 from raftmq.core.records.batch import seal_batch
 from raftmq.core.records.protobuf_wire import encode_record
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
+from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, JOINED_BYTES_MAX
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
+from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 
 if TYPE_CHECKING:
@@ -397,3 +399,90 @@ async def test_grpc_produce_stream_aborted_as_unauthenticated_fails_requests_wit
         await stream.close()
         await channel.close()
         await server.stop(None)
+
+
+class SlowReader(StuckCall):
+    """A node that takes `read_s` for each message, while gRPC buffers the others. Partition 9 does not respond."""
+
+    def __init__(self, read_s: float, *, accepts_more: bool = True) -> None:
+        self.messages: list[broker_pb2.ProduceStreamRequest] = []
+        self._read_s, self._accepts_more = read_s, accepts_more
+        self._buffer: asyncio.Queue[broker_pb2.ProduceStreamRequest] = asyncio.Queue()
+
+    async def write(self, message: broker_pb2.ProduceStreamRequest) -> None:
+        self.messages.append(message)
+        self._buffer.put_nowait(message)
+
+    async def __aiter__(self) -> AsyncIterator[broker_pb2.ProduceStreamResponse]:
+        while message := await self._buffer.get():
+            await asyncio.sleep(self._read_s)
+            for one in (message, *message.more):
+                if one.produce.partition != 9:
+                    yield broker_pb2.ProduceStreamResponse(
+                        correlation_id=one.correlation_id, accepts_more=self._accepts_more
+                    )
+
+
+async def longest_wait_s(node: SlowReader, partitions: list[int], size: int = 1) -> float:
+    """Send a request to each of `partitions`, 100 per second of virtual time, and return the longest latency."""
+    stream, loop = ProduceStream(lambda: cast("Call", node), never), asyncio.get_running_loop()
+
+    async def timed(partition: int) -> float:
+        began = loop.time()
+        await begin(stream, partition, size)
+        return loop.time() - began
+
+    with patch.object(loop, "time", return_value=loop.time()), LoopClock().hurried():
+        sends = []
+        for partition in partitions:
+            sends.append(asyncio.create_task(timed(partition)))
+            await asyncio.sleep(0.01)
+        waits = [await send for send, partition in zip(sends, partitions, strict=True) if partition != 9]
+        await stream.close()
+        await asyncio.gather(*sends, return_exceptions=True)
+    return max(waits)
+
+
+async def test_producer_keeps_up_with_a_node_that_reads_ten_stream_messages_a_second() -> None:
+    node = SlowReader(0.1)
+    assert await longest_wait_s(node, [0, 1] * 500) < 2  # without joining, the last would wait for 90 s
+    sent = [one for message in node.messages for one in (message, *message.more)]
+    assert [one.correlation_id for one in sent if one.produce.partition == 0] == [*range(1, 1000, 2)]
+
+
+async def test_produce_requests_are_not_joined_for_an_older_node() -> None:
+    node = SlowReader(0.1, accepts_more=False)
+    await longest_wait_s(node, [0] * 200)
+    assert len(node.messages) == 200
+
+
+async def test_produce_requests_are_not_delayed_while_the_node_keeps_up() -> None:
+    assert await longest_wait_s(SlowReader(0.005), [0] * 200) == pytest.approx(0.005)
+
+
+@pytest.mark.parametrize("size", [400, 10_000, 29_000])
+async def test_joined_produce_messages_stay_within_the_size_limit_of_a_node(size: int) -> None:
+    node = SlowReader(0.5)
+    await longest_wait_s(node, [*range(8)] * 50, size)
+    assert any(message.more for message in node.messages)
+    assert max(message.ByteSize() for message in node.messages) <= JOINED_BYTES_MAX
+
+
+async def test_stuck_partition_delays_another_by_at_most_one_wait_for_requests_to_join() -> None:
+    assert await longest_wait_s(SlowReader(0), [0, *[9] * 60, 0]) <= COLLECT_MAX_S
+
+
+@pytest.mark.parametrize(("size", "timeout_ms"), [(JOINED_BYTES_MAX, 60_000), (1, 60)])
+async def test_large_or_urgent_request_ends_the_wait_for_requests_to_join(size: int, timeout_ms: int) -> None:
+    stream, loop = ProduceStream(lambda: cast("Call", SlowReader(0)), never), asyncio.get_running_loop()
+    with patch.object(loop, "time", return_value=loop.time()), LoopClock().hurried():
+        await begin(stream, 0)
+        stuck = []
+        for pause_s in (1, 1, 1, 0.01, 0.01):
+            stuck.append(begin(stream, 9))
+            await asyncio.sleep(pause_s)
+        began = loop.time()
+        await stream.produce(request(bytes(size)), timeout_ms=timeout_ms)
+        assert loop.time() - began < 0.006
+        await stream.close()
+        await asyncio.gather(*stuck, return_exceptions=True)

@@ -537,7 +537,11 @@ type ProduceStreamRequest struct {
 	Produce *ProduceRequest `protobuf:"bytes,2,opt,name=produce,proto3" json:"produce,omitempty"`
 	// From this request on, allow several results per message (`ProduceStreamResponse.more`), which
 	// is cheaper for both sides.
-	JoinResults   bool `protobuf:"varint,3,opt,name=join_results,json=joinResults,proto3" json:"join_results,omitempty"`
+	JoinResults bool `protobuf:"varint,3,opt,name=join_results,json=joinResults,proto3" json:"join_results,omitempty"`
+	// Further requests, which are handled as if each followed in a message of its own. A busy node
+	// reads few messages per second, however small they are. Such a message may have 128 requests
+	// and 64 KiB. Wait for `ProduceStreamResponse.accepts_more`, because older nodes ignore these.
+	More          []*JoinedProduceRequest `protobuf:"bytes,4,rep,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -593,6 +597,66 @@ func (x *ProduceStreamRequest) GetJoinResults() bool {
 	return false
 }
 
+func (x *ProduceStreamRequest) GetMore() []*JoinedProduceRequest {
+	if x != nil {
+		return x.More
+	}
+	return nil
+}
+
+// The fields are those of ProduceStreamRequest.
+type JoinedProduceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	CorrelationId uint64                 `protobuf:"varint,1,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
+	Produce       *ProduceRequest        `protobuf:"bytes,2,opt,name=produce,proto3" json:"produce,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JoinedProduceRequest) Reset() {
+	*x = JoinedProduceRequest{}
+	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JoinedProduceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JoinedProduceRequest) ProtoMessage() {}
+
+func (x *JoinedProduceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JoinedProduceRequest.ProtoReflect.Descriptor instead.
+func (*JoinedProduceRequest) Descriptor() ([]byte, []int) {
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *JoinedProduceRequest) GetCorrelationId() uint64 {
+	if x != nil {
+		return x.CorrelationId
+	}
+	return 0
+}
+
+func (x *JoinedProduceRequest) GetProduce() *ProduceRequest {
+	if x != nil {
+		return x.Produce
+	}
+	return nil
+}
+
 type ProduceStreamResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	CorrelationId uint64                 `protobuf:"varint,1,opt,name=correlation_id,json=correlationId,proto3" json:"correlation_id,omitempty"`
@@ -602,14 +666,16 @@ type ProduceStreamResponse struct {
 	//	*ProduceStreamResponse_Error
 	Result isProduceStreamResponse_Result `protobuf_oneof:"result"`
 	// Further results, if the client set `join_results`. These are not nested any deeper.
-	More          []*ProduceStreamResponse `protobuf:"bytes,4,rep,name=more,proto3" json:"more,omitempty"`
+	More []*ProduceStreamResponse `protobuf:"bytes,4,rep,name=more,proto3" json:"more,omitempty"`
+	// Set in a stream's first message if the node reads `ProduceStreamRequest.more`.
+	AcceptsMore   bool `protobuf:"varint,5,opt,name=accepts_more,json=acceptsMore,proto3" json:"accepts_more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ProduceStreamResponse) Reset() {
 	*x = ProduceStreamResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -621,7 +687,7 @@ func (x *ProduceStreamResponse) String() string {
 func (*ProduceStreamResponse) ProtoMessage() {}
 
 func (x *ProduceStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[4]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -634,7 +700,7 @@ func (x *ProduceStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceStreamResponse.ProtoReflect.Descriptor instead.
 func (*ProduceStreamResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{4}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ProduceStreamResponse) GetCorrelationId() uint64 {
@@ -674,6 +740,13 @@ func (x *ProduceStreamResponse) GetMore() []*ProduceStreamResponse {
 		return x.More
 	}
 	return nil
+}
+
+func (x *ProduceStreamResponse) GetAcceptsMore() bool {
+	if x != nil {
+		return x.AcceptsMore
+	}
+	return false
 }
 
 type isProduceStreamResponse_Result interface {
@@ -717,7 +790,7 @@ type Subscription struct {
 
 func (x *Subscription) Reset() {
 	*x = Subscription{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +802,7 @@ func (x *Subscription) String() string {
 func (*Subscription) ProtoMessage() {}
 
 func (x *Subscription) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[5]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +815,7 @@ func (x *Subscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscription.ProtoReflect.Descriptor instead.
 func (*Subscription) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{5}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Subscription) GetTopic() string {
@@ -811,7 +884,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -823,7 +896,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[6]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -836,7 +909,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{6}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubscribeRequest) GetSubscription() *Subscription {
@@ -877,7 +950,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -889,7 +962,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[7]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -902,7 +975,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{7}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SubscribeResponse) GetHeader() *ResponseHeader {
@@ -993,7 +1066,7 @@ type FetchRequest struct {
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1005,7 +1078,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[8]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1018,7 +1091,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{8}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FetchRequest) GetTopic() string {
@@ -1131,7 +1204,7 @@ type AbortedTransaction struct {
 
 func (x *AbortedTransaction) Reset() {
 	*x = AbortedTransaction{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1143,7 +1216,7 @@ func (x *AbortedTransaction) String() string {
 func (*AbortedTransaction) ProtoMessage() {}
 
 func (x *AbortedTransaction) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[9]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1156,7 +1229,7 @@ func (x *AbortedTransaction) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortedTransaction.ProtoReflect.Descriptor instead.
 func (*AbortedTransaction) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{9}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AbortedTransaction) GetProducerId() uint64 {
@@ -1198,7 +1271,7 @@ type FetchResponse struct {
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1210,7 +1283,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[10]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1223,7 +1296,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{10}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FetchResponse) GetHeader() *ResponseHeader {
@@ -1303,7 +1376,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1315,7 +1388,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[11]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1328,7 +1401,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{11}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -1396,7 +1469,7 @@ type PartitionOffsets struct {
 
 func (x *PartitionOffsets) Reset() {
 	*x = PartitionOffsets{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1481,7 @@ func (x *PartitionOffsets) String() string {
 func (*PartitionOffsets) ProtoMessage() {}
 
 func (x *PartitionOffsets) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[12]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1494,7 @@ func (x *PartitionOffsets) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffsets.ProtoReflect.Descriptor instead.
 func (*PartitionOffsets) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{12}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PartitionOffsets) GetPartition() uint32 {
@@ -1490,7 +1563,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1502,7 +1575,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[13]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1515,7 +1588,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{13}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListOffsetsResponse) GetHeader() *ResponseHeader {
@@ -1546,7 +1619,7 @@ type InitProducerRequest struct {
 
 func (x *InitProducerRequest) Reset() {
 	*x = InitProducerRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1558,7 +1631,7 @@ func (x *InitProducerRequest) String() string {
 func (*InitProducerRequest) ProtoMessage() {}
 
 func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[14]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1571,7 +1644,7 @@ func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerRequest.ProtoReflect.Descriptor instead.
 func (*InitProducerRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{14}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *InitProducerRequest) GetProducerId() uint64 {
@@ -1609,7 +1682,7 @@ type InitProducerResponse struct {
 
 func (x *InitProducerResponse) Reset() {
 	*x = InitProducerResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1621,7 +1694,7 @@ func (x *InitProducerResponse) String() string {
 func (*InitProducerResponse) ProtoMessage() {}
 
 func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[15]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1634,7 +1707,7 @@ func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerResponse.ProtoReflect.Descriptor instead.
 func (*InitProducerResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{15}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *InitProducerResponse) GetHeader() *ResponseHeader {
@@ -1683,7 +1756,7 @@ type DescribeProducersRequest struct {
 
 func (x *DescribeProducersRequest) Reset() {
 	*x = DescribeProducersRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1768,7 @@ func (x *DescribeProducersRequest) String() string {
 func (*DescribeProducersRequest) ProtoMessage() {}
 
 func (x *DescribeProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[16]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1781,7 @@ func (x *DescribeProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeProducersRequest.ProtoReflect.Descriptor instead.
 func (*DescribeProducersRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{16}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DescribeProducersRequest) GetTopic() string {
@@ -1757,7 +1830,7 @@ type ProducerPosition struct {
 
 func (x *ProducerPosition) Reset() {
 	*x = ProducerPosition{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1769,7 +1842,7 @@ func (x *ProducerPosition) String() string {
 func (*ProducerPosition) ProtoMessage() {}
 
 func (x *ProducerPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[17]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1782,7 +1855,7 @@ func (x *ProducerPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerPosition.ProtoReflect.Descriptor instead.
 func (*ProducerPosition) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{17}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ProducerPosition) GetPartition() uint32 {
@@ -1823,7 +1896,7 @@ type ProducerInfo struct {
 
 func (x *ProducerInfo) Reset() {
 	*x = ProducerInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1835,7 +1908,7 @@ func (x *ProducerInfo) String() string {
 func (*ProducerInfo) ProtoMessage() {}
 
 func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[18]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1848,7 +1921,7 @@ func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerInfo.ProtoReflect.Descriptor instead.
 func (*ProducerInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{18}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ProducerInfo) GetProducerId() uint64 {
@@ -1919,7 +1992,7 @@ type PartitionProducers struct {
 
 func (x *PartitionProducers) Reset() {
 	*x = PartitionProducers{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1931,7 +2004,7 @@ func (x *PartitionProducers) String() string {
 func (*PartitionProducers) ProtoMessage() {}
 
 func (x *PartitionProducers) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[19]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1944,7 +2017,7 @@ func (x *PartitionProducers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionProducers.ProtoReflect.Descriptor instead.
 func (*PartitionProducers) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{19}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PartitionProducers) GetPartition() uint32 {
@@ -1981,7 +2054,7 @@ type DescribeProducersResponse struct {
 
 func (x *DescribeProducersResponse) Reset() {
 	*x = DescribeProducersResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2066,7 @@ func (x *DescribeProducersResponse) String() string {
 func (*DescribeProducersResponse) ProtoMessage() {}
 
 func (x *DescribeProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[20]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2079,7 @@ func (x *DescribeProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeProducersResponse.ProtoReflect.Descriptor instead.
 func (*DescribeProducersResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{20}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DescribeProducersResponse) GetHeader() *ResponseHeader {
@@ -2041,7 +2114,7 @@ type GetMetadataRequest struct {
 
 func (x *GetMetadataRequest) Reset() {
 	*x = GetMetadataRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2053,7 +2126,7 @@ func (x *GetMetadataRequest) String() string {
 func (*GetMetadataRequest) ProtoMessage() {}
 
 func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[21]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2066,7 +2139,7 @@ func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataRequest.ProtoReflect.Descriptor instead.
 func (*GetMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{21}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetMetadataRequest) GetTopics() []string {
@@ -2093,7 +2166,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2105,7 +2178,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[22]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2118,7 +2191,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{22}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *NodeInfo) GetNodeId() uint32 {
@@ -2181,7 +2254,7 @@ type PartitionInfo struct {
 
 func (x *PartitionInfo) Reset() {
 	*x = PartitionInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2193,7 +2266,7 @@ func (x *PartitionInfo) String() string {
 func (*PartitionInfo) ProtoMessage() {}
 
 func (x *PartitionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[23]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2206,7 +2279,7 @@ func (x *PartitionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionInfo.ProtoReflect.Descriptor instead.
 func (*PartitionInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{23}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PartitionInfo) GetPartition() uint32 {
@@ -2311,7 +2384,7 @@ type TopicInfo struct {
 
 func (x *TopicInfo) Reset() {
 	*x = TopicInfo{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2323,7 +2396,7 @@ func (x *TopicInfo) String() string {
 func (*TopicInfo) ProtoMessage() {}
 
 func (x *TopicInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[24]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2336,7 +2409,7 @@ func (x *TopicInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicInfo.ProtoReflect.Descriptor instead.
 func (*TopicInfo) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{24}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TopicInfo) GetName() string {
@@ -2556,7 +2629,7 @@ type DepthLimit struct {
 
 func (x *DepthLimit) Reset() {
 	*x = DepthLimit{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2568,7 +2641,7 @@ func (x *DepthLimit) String() string {
 func (*DepthLimit) ProtoMessage() {}
 
 func (x *DepthLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[25]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2581,7 +2654,7 @@ func (x *DepthLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DepthLimit.ProtoReflect.Descriptor instead.
 func (*DepthLimit) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{25}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DepthLimit) GetMaxRecords() uint64 {
@@ -2637,7 +2710,7 @@ type GetMetadataResponse struct {
 
 func (x *GetMetadataResponse) Reset() {
 	*x = GetMetadataResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2722,7 @@ func (x *GetMetadataResponse) String() string {
 func (*GetMetadataResponse) ProtoMessage() {}
 
 func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[26]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2735,7 @@ func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataResponse.ProtoReflect.Descriptor instead.
 func (*GetMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{26}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *GetMetadataResponse) GetHeader() *ResponseHeader {
@@ -2715,7 +2788,7 @@ type GetServerInfoRequest struct {
 
 func (x *GetServerInfoRequest) Reset() {
 	*x = GetServerInfoRequest{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +2800,7 @@ func (x *GetServerInfoRequest) String() string {
 func (*GetServerInfoRequest) ProtoMessage() {}
 
 func (x *GetServerInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[27]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +2813,7 @@ func (x *GetServerInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetServerInfoRequest.ProtoReflect.Descriptor instead.
 func (*GetServerInfoRequest) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{27}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{28}
 }
 
 type GetServerInfoResponse struct {
@@ -2765,7 +2838,7 @@ type GetServerInfoResponse struct {
 
 func (x *GetServerInfoResponse) Reset() {
 	*x = GetServerInfoResponse{}
-	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2777,7 +2850,7 @@ func (x *GetServerInfoResponse) String() string {
 func (*GetServerInfoResponse) ProtoMessage() {}
 
 func (x *GetServerInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_raftmq_v1_broker_proto_msgTypes[28]
+	mi := &file_raftmq_v1_broker_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2790,7 +2863,7 @@ func (x *GetServerInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetServerInfoResponse.ProtoReflect.Descriptor instead.
 func (*GetServerInfoResponse) Descriptor() ([]byte, []int) {
-	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{28}
+	return file_raftmq_v1_broker_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetServerInfoResponse) GetHeader() *ResponseHeader {
@@ -2881,16 +2954,21 @@ const file_raftmq_v1_broker_proto_rawDesc = "" +
 	"\areceipt\x18\x03 \x01(\v2\x12.raftmq.v1.ReceiptH\x00R\areceipt\x12(\n" +
 	"\x05error\x18\x04 \x01(\v2\x10.raftmq.v1.ErrorH\x00R\x05error\x12%\n" +
 	"\x0ehigh_watermark\x18\x05 \x01(\x04R\rhighWatermarkB\b\n" +
-	"\x06result\"\x95\x01\n" +
+	"\x06result\"\xca\x01\n" +
 	"\x14ProduceStreamRequest\x12%\n" +
 	"\x0ecorrelation_id\x18\x01 \x01(\x04R\rcorrelationId\x123\n" +
 	"\aproduce\x18\x02 \x01(\v2\x19.raftmq.v1.ProduceRequestR\aproduce\x12!\n" +
-	"\fjoin_results\x18\x03 \x01(\bR\vjoinResults\"\xe2\x01\n" +
+	"\fjoin_results\x18\x03 \x01(\bR\vjoinResults\x123\n" +
+	"\x04more\x18\x04 \x03(\v2\x1f.raftmq.v1.JoinedProduceRequestR\x04more\"r\n" +
+	"\x14JoinedProduceRequest\x12%\n" +
+	"\x0ecorrelation_id\x18\x01 \x01(\x04R\rcorrelationId\x123\n" +
+	"\aproduce\x18\x02 \x01(\v2\x19.raftmq.v1.ProduceRequestR\aproduce\"\x85\x02\n" +
 	"\x15ProduceStreamResponse\x12%\n" +
 	"\x0ecorrelation_id\x18\x01 \x01(\x04R\rcorrelationId\x128\n" +
 	"\bresponse\x18\x02 \x01(\v2\x1a.raftmq.v1.ProduceResponseH\x00R\bresponse\x12(\n" +
 	"\x05error\x18\x03 \x01(\v2\x10.raftmq.v1.ErrorH\x00R\x05error\x124\n" +
-	"\x04more\x18\x04 \x03(\v2 .raftmq.v1.ProduceStreamResponseR\x04moreB\b\n" +
+	"\x04more\x18\x04 \x03(\v2 .raftmq.v1.ProduceStreamResponseR\x04more\x12!\n" +
+	"\faccepts_more\x18\x05 \x01(\bR\vacceptsMoreB\b\n" +
 	"\x06result\"\x9b\x02\n" +
 	"\fSubscription\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12!\n" +
@@ -3145,7 +3223,7 @@ func file_raftmq_v1_broker_proto_rawDescGZIP() []byte {
 }
 
 var file_raftmq_v1_broker_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_raftmq_v1_broker_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_raftmq_v1_broker_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_raftmq_v1_broker_proto_goTypes = []any{
 	(CleanupPolicy)(0),                // 0: raftmq.v1.CleanupPolicy
 	(OverflowPolicy)(0),               // 1: raftmq.v1.OverflowPolicy
@@ -3153,120 +3231,123 @@ var file_raftmq_v1_broker_proto_goTypes = []any{
 	(*ProduceResponse)(nil),           // 3: raftmq.v1.ProduceResponse
 	(*PartitionResult)(nil),           // 4: raftmq.v1.PartitionResult
 	(*ProduceStreamRequest)(nil),      // 5: raftmq.v1.ProduceStreamRequest
-	(*ProduceStreamResponse)(nil),     // 6: raftmq.v1.ProduceStreamResponse
-	(*Subscription)(nil),              // 7: raftmq.v1.Subscription
-	(*SubscribeRequest)(nil),          // 8: raftmq.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),         // 9: raftmq.v1.SubscribeResponse
-	(*FetchRequest)(nil),              // 10: raftmq.v1.FetchRequest
-	(*AbortedTransaction)(nil),        // 11: raftmq.v1.AbortedTransaction
-	(*FetchResponse)(nil),             // 12: raftmq.v1.FetchResponse
-	(*ListOffsetsRequest)(nil),        // 13: raftmq.v1.ListOffsetsRequest
-	(*PartitionOffsets)(nil),          // 14: raftmq.v1.PartitionOffsets
-	(*ListOffsetsResponse)(nil),       // 15: raftmq.v1.ListOffsetsResponse
-	(*InitProducerRequest)(nil),       // 16: raftmq.v1.InitProducerRequest
-	(*InitProducerResponse)(nil),      // 17: raftmq.v1.InitProducerResponse
-	(*DescribeProducersRequest)(nil),  // 18: raftmq.v1.DescribeProducersRequest
-	(*ProducerPosition)(nil),          // 19: raftmq.v1.ProducerPosition
-	(*ProducerInfo)(nil),              // 20: raftmq.v1.ProducerInfo
-	(*PartitionProducers)(nil),        // 21: raftmq.v1.PartitionProducers
-	(*DescribeProducersResponse)(nil), // 22: raftmq.v1.DescribeProducersResponse
-	(*GetMetadataRequest)(nil),        // 23: raftmq.v1.GetMetadataRequest
-	(*NodeInfo)(nil),                  // 24: raftmq.v1.NodeInfo
-	(*PartitionInfo)(nil),             // 25: raftmq.v1.PartitionInfo
-	(*TopicInfo)(nil),                 // 26: raftmq.v1.TopicInfo
-	(*DepthLimit)(nil),                // 27: raftmq.v1.DepthLimit
-	(*GetMetadataResponse)(nil),       // 28: raftmq.v1.GetMetadataResponse
-	(*GetServerInfoRequest)(nil),      // 29: raftmq.v1.GetServerInfoRequest
-	(*GetServerInfoResponse)(nil),     // 30: raftmq.v1.GetServerInfoResponse
-	(*RecordBatch)(nil),               // 31: raftmq.v1.RecordBatch
-	(*Record)(nil),                    // 32: raftmq.v1.Record
-	(Acks)(0),                         // 33: raftmq.v1.Acks
-	(*durationpb.Duration)(nil),       // 34: google.protobuf.Duration
-	(*Transaction)(nil),               // 35: raftmq.v1.Transaction
-	(*ResponseHeader)(nil),            // 36: raftmq.v1.ResponseHeader
-	(*Receipt)(nil),                   // 37: raftmq.v1.Receipt
-	(*Error)(nil),                     // 38: raftmq.v1.Error
-	(IsolationLevel)(0),               // 39: raftmq.v1.IsolationLevel
-	(*StoredBatch)(nil),               // 40: raftmq.v1.StoredBatch
-	(*StoredRecord)(nil),              // 41: raftmq.v1.StoredRecord
-	(*timestamppb.Timestamp)(nil),     // 42: google.protobuf.Timestamp
+	(*JoinedProduceRequest)(nil),      // 6: raftmq.v1.JoinedProduceRequest
+	(*ProduceStreamResponse)(nil),     // 7: raftmq.v1.ProduceStreamResponse
+	(*Subscription)(nil),              // 8: raftmq.v1.Subscription
+	(*SubscribeRequest)(nil),          // 9: raftmq.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),         // 10: raftmq.v1.SubscribeResponse
+	(*FetchRequest)(nil),              // 11: raftmq.v1.FetchRequest
+	(*AbortedTransaction)(nil),        // 12: raftmq.v1.AbortedTransaction
+	(*FetchResponse)(nil),             // 13: raftmq.v1.FetchResponse
+	(*ListOffsetsRequest)(nil),        // 14: raftmq.v1.ListOffsetsRequest
+	(*PartitionOffsets)(nil),          // 15: raftmq.v1.PartitionOffsets
+	(*ListOffsetsResponse)(nil),       // 16: raftmq.v1.ListOffsetsResponse
+	(*InitProducerRequest)(nil),       // 17: raftmq.v1.InitProducerRequest
+	(*InitProducerResponse)(nil),      // 18: raftmq.v1.InitProducerResponse
+	(*DescribeProducersRequest)(nil),  // 19: raftmq.v1.DescribeProducersRequest
+	(*ProducerPosition)(nil),          // 20: raftmq.v1.ProducerPosition
+	(*ProducerInfo)(nil),              // 21: raftmq.v1.ProducerInfo
+	(*PartitionProducers)(nil),        // 22: raftmq.v1.PartitionProducers
+	(*DescribeProducersResponse)(nil), // 23: raftmq.v1.DescribeProducersResponse
+	(*GetMetadataRequest)(nil),        // 24: raftmq.v1.GetMetadataRequest
+	(*NodeInfo)(nil),                  // 25: raftmq.v1.NodeInfo
+	(*PartitionInfo)(nil),             // 26: raftmq.v1.PartitionInfo
+	(*TopicInfo)(nil),                 // 27: raftmq.v1.TopicInfo
+	(*DepthLimit)(nil),                // 28: raftmq.v1.DepthLimit
+	(*GetMetadataResponse)(nil),       // 29: raftmq.v1.GetMetadataResponse
+	(*GetServerInfoRequest)(nil),      // 30: raftmq.v1.GetServerInfoRequest
+	(*GetServerInfoResponse)(nil),     // 31: raftmq.v1.GetServerInfoResponse
+	(*RecordBatch)(nil),               // 32: raftmq.v1.RecordBatch
+	(*Record)(nil),                    // 33: raftmq.v1.Record
+	(Acks)(0),                         // 34: raftmq.v1.Acks
+	(*durationpb.Duration)(nil),       // 35: google.protobuf.Duration
+	(*Transaction)(nil),               // 36: raftmq.v1.Transaction
+	(*ResponseHeader)(nil),            // 37: raftmq.v1.ResponseHeader
+	(*Receipt)(nil),                   // 38: raftmq.v1.Receipt
+	(*Error)(nil),                     // 39: raftmq.v1.Error
+	(IsolationLevel)(0),               // 40: raftmq.v1.IsolationLevel
+	(*StoredBatch)(nil),               // 41: raftmq.v1.StoredBatch
+	(*StoredRecord)(nil),              // 42: raftmq.v1.StoredRecord
+	(*timestamppb.Timestamp)(nil),     // 43: google.protobuf.Timestamp
 }
 var file_raftmq_v1_broker_proto_depIdxs = []int32{
-	31, // 0: raftmq.v1.ProduceRequest.batch:type_name -> raftmq.v1.RecordBatch
-	32, // 1: raftmq.v1.ProduceRequest.records:type_name -> raftmq.v1.Record
-	33, // 2: raftmq.v1.ProduceRequest.acks:type_name -> raftmq.v1.Acks
-	34, // 3: raftmq.v1.ProduceRequest.timeout:type_name -> google.protobuf.Duration
-	35, // 4: raftmq.v1.ProduceRequest.transaction:type_name -> raftmq.v1.Transaction
-	36, // 5: raftmq.v1.ProduceResponse.header:type_name -> raftmq.v1.ResponseHeader
-	37, // 6: raftmq.v1.ProduceResponse.receipt:type_name -> raftmq.v1.Receipt
+	32, // 0: raftmq.v1.ProduceRequest.batch:type_name -> raftmq.v1.RecordBatch
+	33, // 1: raftmq.v1.ProduceRequest.records:type_name -> raftmq.v1.Record
+	34, // 2: raftmq.v1.ProduceRequest.acks:type_name -> raftmq.v1.Acks
+	35, // 3: raftmq.v1.ProduceRequest.timeout:type_name -> google.protobuf.Duration
+	36, // 4: raftmq.v1.ProduceRequest.transaction:type_name -> raftmq.v1.Transaction
+	37, // 5: raftmq.v1.ProduceResponse.header:type_name -> raftmq.v1.ResponseHeader
+	38, // 6: raftmq.v1.ProduceResponse.receipt:type_name -> raftmq.v1.Receipt
 	4,  // 7: raftmq.v1.ProduceResponse.results:type_name -> raftmq.v1.PartitionResult
-	37, // 8: raftmq.v1.PartitionResult.receipt:type_name -> raftmq.v1.Receipt
-	38, // 9: raftmq.v1.PartitionResult.error:type_name -> raftmq.v1.Error
+	38, // 8: raftmq.v1.PartitionResult.receipt:type_name -> raftmq.v1.Receipt
+	39, // 9: raftmq.v1.PartitionResult.error:type_name -> raftmq.v1.Error
 	2,  // 10: raftmq.v1.ProduceStreamRequest.produce:type_name -> raftmq.v1.ProduceRequest
-	3,  // 11: raftmq.v1.ProduceStreamResponse.response:type_name -> raftmq.v1.ProduceResponse
-	38, // 12: raftmq.v1.ProduceStreamResponse.error:type_name -> raftmq.v1.Error
-	6,  // 13: raftmq.v1.ProduceStreamResponse.more:type_name -> raftmq.v1.ProduceStreamResponse
-	39, // 14: raftmq.v1.Subscription.isolation:type_name -> raftmq.v1.IsolationLevel
-	7,  // 15: raftmq.v1.SubscribeRequest.subscription:type_name -> raftmq.v1.Subscription
-	36, // 16: raftmq.v1.SubscribeResponse.header:type_name -> raftmq.v1.ResponseHeader
-	40, // 17: raftmq.v1.SubscribeResponse.batches:type_name -> raftmq.v1.StoredBatch
-	34, // 18: raftmq.v1.FetchRequest.max_wait:type_name -> google.protobuf.Duration
-	39, // 19: raftmq.v1.FetchRequest.isolation:type_name -> raftmq.v1.IsolationLevel
-	36, // 20: raftmq.v1.FetchResponse.header:type_name -> raftmq.v1.ResponseHeader
-	40, // 21: raftmq.v1.FetchResponse.batches:type_name -> raftmq.v1.StoredBatch
-	41, // 22: raftmq.v1.FetchResponse.records:type_name -> raftmq.v1.StoredRecord
-	11, // 23: raftmq.v1.FetchResponse.aborted:type_name -> raftmq.v1.AbortedTransaction
-	42, // 24: raftmq.v1.ListOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
-	42, // 25: raftmq.v1.PartitionOffsets.position_appended_at:type_name -> google.protobuf.Timestamp
-	36, // 26: raftmq.v1.ListOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	14, // 27: raftmq.v1.ListOffsetsResponse.partitions:type_name -> raftmq.v1.PartitionOffsets
-	36, // 28: raftmq.v1.InitProducerResponse.header:type_name -> raftmq.v1.ResponseHeader
-	19, // 29: raftmq.v1.DescribeProducersRequest.after:type_name -> raftmq.v1.ProducerPosition
-	42, // 30: raftmq.v1.ProducerInfo.last_appended:type_name -> google.protobuf.Timestamp
-	34, // 31: raftmq.v1.ProducerInfo.expires_in:type_name -> google.protobuf.Duration
-	20, // 32: raftmq.v1.PartitionProducers.producers:type_name -> raftmq.v1.ProducerInfo
-	36, // 33: raftmq.v1.DescribeProducersResponse.header:type_name -> raftmq.v1.ResponseHeader
-	21, // 34: raftmq.v1.DescribeProducersResponse.partitions:type_name -> raftmq.v1.PartitionProducers
-	19, // 35: raftmq.v1.DescribeProducersResponse.next:type_name -> raftmq.v1.ProducerPosition
-	25, // 36: raftmq.v1.TopicInfo.partitions:type_name -> raftmq.v1.PartitionInfo
-	34, // 37: raftmq.v1.TopicInfo.retention:type_name -> google.protobuf.Duration
-	34, // 38: raftmq.v1.TopicInfo.message_id_window:type_name -> google.protobuf.Duration
-	0,  // 39: raftmq.v1.TopicInfo.cleanup_policy:type_name -> raftmq.v1.CleanupPolicy
-	34, // 40: raftmq.v1.TopicInfo.delete_retention:type_name -> google.protobuf.Duration
-	34, // 41: raftmq.v1.TopicInfo.min_compaction_lag:type_name -> google.protobuf.Duration
-	34, // 42: raftmq.v1.TopicInfo.max_compaction_lag:type_name -> google.protobuf.Duration
-	27, // 43: raftmq.v1.TopicInfo.depth:type_name -> raftmq.v1.DepthLimit
-	34, // 44: raftmq.v1.TopicInfo.unused:type_name -> google.protobuf.Duration
-	34, // 45: raftmq.v1.TopicInfo.local_retention:type_name -> google.protobuf.Duration
-	34, // 46: raftmq.v1.DepthLimit.max_age:type_name -> google.protobuf.Duration
-	1,  // 47: raftmq.v1.DepthLimit.overflow:type_name -> raftmq.v1.OverflowPolicy
-	36, // 48: raftmq.v1.GetMetadataResponse.header:type_name -> raftmq.v1.ResponseHeader
-	24, // 49: raftmq.v1.GetMetadataResponse.nodes:type_name -> raftmq.v1.NodeInfo
-	26, // 50: raftmq.v1.GetMetadataResponse.topics:type_name -> raftmq.v1.TopicInfo
-	36, // 51: raftmq.v1.GetServerInfoResponse.header:type_name -> raftmq.v1.ResponseHeader
-	2,  // 52: raftmq.v1.Broker.Produce:input_type -> raftmq.v1.ProduceRequest
-	10, // 53: raftmq.v1.Broker.Fetch:input_type -> raftmq.v1.FetchRequest
-	5,  // 54: raftmq.v1.Broker.ProduceStream:input_type -> raftmq.v1.ProduceStreamRequest
-	8,  // 55: raftmq.v1.Broker.Subscribe:input_type -> raftmq.v1.SubscribeRequest
-	13, // 56: raftmq.v1.Broker.ListOffsets:input_type -> raftmq.v1.ListOffsetsRequest
-	16, // 57: raftmq.v1.Broker.InitProducer:input_type -> raftmq.v1.InitProducerRequest
-	18, // 58: raftmq.v1.Broker.DescribeProducers:input_type -> raftmq.v1.DescribeProducersRequest
-	23, // 59: raftmq.v1.Broker.GetMetadata:input_type -> raftmq.v1.GetMetadataRequest
-	29, // 60: raftmq.v1.Broker.GetServerInfo:input_type -> raftmq.v1.GetServerInfoRequest
-	3,  // 61: raftmq.v1.Broker.Produce:output_type -> raftmq.v1.ProduceResponse
-	12, // 62: raftmq.v1.Broker.Fetch:output_type -> raftmq.v1.FetchResponse
-	6,  // 63: raftmq.v1.Broker.ProduceStream:output_type -> raftmq.v1.ProduceStreamResponse
-	9,  // 64: raftmq.v1.Broker.Subscribe:output_type -> raftmq.v1.SubscribeResponse
-	15, // 65: raftmq.v1.Broker.ListOffsets:output_type -> raftmq.v1.ListOffsetsResponse
-	17, // 66: raftmq.v1.Broker.InitProducer:output_type -> raftmq.v1.InitProducerResponse
-	22, // 67: raftmq.v1.Broker.DescribeProducers:output_type -> raftmq.v1.DescribeProducersResponse
-	28, // 68: raftmq.v1.Broker.GetMetadata:output_type -> raftmq.v1.GetMetadataResponse
-	30, // 69: raftmq.v1.Broker.GetServerInfo:output_type -> raftmq.v1.GetServerInfoResponse
-	61, // [61:70] is the sub-list for method output_type
-	52, // [52:61] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	6,  // 11: raftmq.v1.ProduceStreamRequest.more:type_name -> raftmq.v1.JoinedProduceRequest
+	2,  // 12: raftmq.v1.JoinedProduceRequest.produce:type_name -> raftmq.v1.ProduceRequest
+	3,  // 13: raftmq.v1.ProduceStreamResponse.response:type_name -> raftmq.v1.ProduceResponse
+	39, // 14: raftmq.v1.ProduceStreamResponse.error:type_name -> raftmq.v1.Error
+	7,  // 15: raftmq.v1.ProduceStreamResponse.more:type_name -> raftmq.v1.ProduceStreamResponse
+	40, // 16: raftmq.v1.Subscription.isolation:type_name -> raftmq.v1.IsolationLevel
+	8,  // 17: raftmq.v1.SubscribeRequest.subscription:type_name -> raftmq.v1.Subscription
+	37, // 18: raftmq.v1.SubscribeResponse.header:type_name -> raftmq.v1.ResponseHeader
+	41, // 19: raftmq.v1.SubscribeResponse.batches:type_name -> raftmq.v1.StoredBatch
+	35, // 20: raftmq.v1.FetchRequest.max_wait:type_name -> google.protobuf.Duration
+	40, // 21: raftmq.v1.FetchRequest.isolation:type_name -> raftmq.v1.IsolationLevel
+	37, // 22: raftmq.v1.FetchResponse.header:type_name -> raftmq.v1.ResponseHeader
+	41, // 23: raftmq.v1.FetchResponse.batches:type_name -> raftmq.v1.StoredBatch
+	42, // 24: raftmq.v1.FetchResponse.records:type_name -> raftmq.v1.StoredRecord
+	12, // 25: raftmq.v1.FetchResponse.aborted:type_name -> raftmq.v1.AbortedTransaction
+	43, // 26: raftmq.v1.ListOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
+	43, // 27: raftmq.v1.PartitionOffsets.position_appended_at:type_name -> google.protobuf.Timestamp
+	37, // 28: raftmq.v1.ListOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	15, // 29: raftmq.v1.ListOffsetsResponse.partitions:type_name -> raftmq.v1.PartitionOffsets
+	37, // 30: raftmq.v1.InitProducerResponse.header:type_name -> raftmq.v1.ResponseHeader
+	20, // 31: raftmq.v1.DescribeProducersRequest.after:type_name -> raftmq.v1.ProducerPosition
+	43, // 32: raftmq.v1.ProducerInfo.last_appended:type_name -> google.protobuf.Timestamp
+	35, // 33: raftmq.v1.ProducerInfo.expires_in:type_name -> google.protobuf.Duration
+	21, // 34: raftmq.v1.PartitionProducers.producers:type_name -> raftmq.v1.ProducerInfo
+	37, // 35: raftmq.v1.DescribeProducersResponse.header:type_name -> raftmq.v1.ResponseHeader
+	22, // 36: raftmq.v1.DescribeProducersResponse.partitions:type_name -> raftmq.v1.PartitionProducers
+	20, // 37: raftmq.v1.DescribeProducersResponse.next:type_name -> raftmq.v1.ProducerPosition
+	26, // 38: raftmq.v1.TopicInfo.partitions:type_name -> raftmq.v1.PartitionInfo
+	35, // 39: raftmq.v1.TopicInfo.retention:type_name -> google.protobuf.Duration
+	35, // 40: raftmq.v1.TopicInfo.message_id_window:type_name -> google.protobuf.Duration
+	0,  // 41: raftmq.v1.TopicInfo.cleanup_policy:type_name -> raftmq.v1.CleanupPolicy
+	35, // 42: raftmq.v1.TopicInfo.delete_retention:type_name -> google.protobuf.Duration
+	35, // 43: raftmq.v1.TopicInfo.min_compaction_lag:type_name -> google.protobuf.Duration
+	35, // 44: raftmq.v1.TopicInfo.max_compaction_lag:type_name -> google.protobuf.Duration
+	28, // 45: raftmq.v1.TopicInfo.depth:type_name -> raftmq.v1.DepthLimit
+	35, // 46: raftmq.v1.TopicInfo.unused:type_name -> google.protobuf.Duration
+	35, // 47: raftmq.v1.TopicInfo.local_retention:type_name -> google.protobuf.Duration
+	35, // 48: raftmq.v1.DepthLimit.max_age:type_name -> google.protobuf.Duration
+	1,  // 49: raftmq.v1.DepthLimit.overflow:type_name -> raftmq.v1.OverflowPolicy
+	37, // 50: raftmq.v1.GetMetadataResponse.header:type_name -> raftmq.v1.ResponseHeader
+	25, // 51: raftmq.v1.GetMetadataResponse.nodes:type_name -> raftmq.v1.NodeInfo
+	27, // 52: raftmq.v1.GetMetadataResponse.topics:type_name -> raftmq.v1.TopicInfo
+	37, // 53: raftmq.v1.GetServerInfoResponse.header:type_name -> raftmq.v1.ResponseHeader
+	2,  // 54: raftmq.v1.Broker.Produce:input_type -> raftmq.v1.ProduceRequest
+	11, // 55: raftmq.v1.Broker.Fetch:input_type -> raftmq.v1.FetchRequest
+	5,  // 56: raftmq.v1.Broker.ProduceStream:input_type -> raftmq.v1.ProduceStreamRequest
+	9,  // 57: raftmq.v1.Broker.Subscribe:input_type -> raftmq.v1.SubscribeRequest
+	14, // 58: raftmq.v1.Broker.ListOffsets:input_type -> raftmq.v1.ListOffsetsRequest
+	17, // 59: raftmq.v1.Broker.InitProducer:input_type -> raftmq.v1.InitProducerRequest
+	19, // 60: raftmq.v1.Broker.DescribeProducers:input_type -> raftmq.v1.DescribeProducersRequest
+	24, // 61: raftmq.v1.Broker.GetMetadata:input_type -> raftmq.v1.GetMetadataRequest
+	30, // 62: raftmq.v1.Broker.GetServerInfo:input_type -> raftmq.v1.GetServerInfoRequest
+	3,  // 63: raftmq.v1.Broker.Produce:output_type -> raftmq.v1.ProduceResponse
+	13, // 64: raftmq.v1.Broker.Fetch:output_type -> raftmq.v1.FetchResponse
+	7,  // 65: raftmq.v1.Broker.ProduceStream:output_type -> raftmq.v1.ProduceStreamResponse
+	10, // 66: raftmq.v1.Broker.Subscribe:output_type -> raftmq.v1.SubscribeResponse
+	16, // 67: raftmq.v1.Broker.ListOffsets:output_type -> raftmq.v1.ListOffsetsResponse
+	18, // 68: raftmq.v1.Broker.InitProducer:output_type -> raftmq.v1.InitProducerResponse
+	23, // 69: raftmq.v1.Broker.DescribeProducers:output_type -> raftmq.v1.DescribeProducersResponse
+	29, // 70: raftmq.v1.Broker.GetMetadata:output_type -> raftmq.v1.GetMetadataResponse
+	31, // 71: raftmq.v1.Broker.GetServerInfo:output_type -> raftmq.v1.GetServerInfoResponse
+	63, // [63:72] is the sub-list for method output_type
+	54, // [54:63] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_broker_proto_init() }
@@ -3280,23 +3361,23 @@ func file_raftmq_v1_broker_proto_init() {
 		(*PartitionResult_Receipt)(nil),
 		(*PartitionResult_Error)(nil),
 	}
-	file_raftmq_v1_broker_proto_msgTypes[4].OneofWrappers = []any{
+	file_raftmq_v1_broker_proto_msgTypes[5].OneofWrappers = []any{
 		(*ProduceStreamResponse_Response)(nil),
 		(*ProduceStreamResponse_Error)(nil),
 	}
-	file_raftmq_v1_broker_proto_msgTypes[5].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[8].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[12].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[18].OneofWrappers = []any{}
-	file_raftmq_v1_broker_proto_msgTypes[24].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[6].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[9].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[13].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[19].OneofWrappers = []any{}
 	file_raftmq_v1_broker_proto_msgTypes[25].OneofWrappers = []any{}
+	file_raftmq_v1_broker_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_raftmq_v1_broker_proto_rawDesc), len(file_raftmq_v1_broker_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -12,6 +12,10 @@ queue, where one unresponsive partition would soon block all others. So the clie
 to wait there, and a partition never has more in flight than the window has free. One stuck partition leaves half of the
 window free, two leave a third, and n leave 1/(n + 1) (A. K. Choudhury and E. L. Hahne, "Dynamic queue length thresholds
 for shared-memory packet switches", 1998).
+
+gRPC gives a node one message of a stream in several passes of its event loop, so a busy node may read only ten a
+second. Small requests that are ready together therefore share a message, and `_Pacer` collects them while the node is
+behind.
 """
 
 from __future__ import annotations
@@ -43,6 +47,14 @@ T = TypeVar("T")
 WINDOW = 128
 WINDOW_BYTES = 16 * 1024 * 1024
 """How much a node accepts on a stream before it stops reading: 128 requests, or 16 MiB."""
+JOINED_BYTES = 60 * 1024
+"""The requests of one message stay below this, which leaves room for their framing in the node's limit of 64 KiB."""
+BEHIND_MESSAGES, BEHIND_S = 4, 0.1
+"""A node is behind if it may not have read this many messages, which were sent over at least this time."""
+TIMER_STEP_S = 0.001
+COLLECT_MAX_S = 0.25
+COLLECT_SHARE_MAX = 1 / 12
+"""Of a request's timeout. It is below the tenth that the node does not get, so the node's error still arrives first."""
 
 Partition = tuple[str, int]
 Done = Callable[[broker_pb2.ProduceResponse | RaftmqError], None]
@@ -107,7 +119,7 @@ def _complete(future: asyncio.Future[T], result: T) -> None:
 class _PendingRequest:
     """A request that has no result yet. `deadline` is in seconds of event loop time."""
 
-    __slots__ = ("deadline", "done", "is_sent", "message", "partition", "size")
+    __slots__ = ("deadline", "done", "is_sent", "message", "partition", "sent_s", "size")
 
     def __init__(
         self, message: broker_pb2.ProduceStreamRequest, partition: Partition, deadline: float, done: Done
@@ -118,6 +130,7 @@ class _PendingRequest:
         self.deadline = deadline
         self.done = done
         self.is_sent = False
+        self.sent_s = -math.inf
 
 
 class _Window:
@@ -157,6 +170,41 @@ class _Window:
         self._bytes -= waiting.size
 
 
+class _Pacer:
+    """Spaces small messages out while the node is behind, so that about `BEHIND_MESSAGES` are unread.
+
+    Only a result shows that a message was read, so a distant node or a stuck partition can look the same. That is why
+    the wait is a fraction of the node's delay, and ends even without a result.
+    """
+
+    def __init__(self) -> None:
+        self._unread: deque[float] = deque(maxlen=WINDOW)
+        """When the messages were sent that follow the newest one with a result."""
+        self._send_by_s = math.inf
+        self._new_bytes = 0
+
+    def queued(self, size: int, send_by_s: float) -> None:
+        self._new_bytes += size
+        self._send_by_s = min(self._send_by_s, send_by_s) if self._new_bytes < JOINED_BYTES else -math.inf
+
+    def sent(self, now_s: float, *, is_full: bool) -> None:
+        """Count a message. If it was full, the requests that it has left behind follow at once."""
+        self._unread.append(now_s)
+        self._send_by_s, self._new_bytes = -math.inf if is_full else math.inf, 0
+
+    def answered(self, sent_s: float) -> None:
+        while self._unread and self._unread[0] <= sent_s:
+            self._unread.popleft()
+
+    def wait_s(self, now_s: float) -> float:
+        """Return how long to collect requests for the next message."""
+        unread = self._unread
+        if len(unread) < BEHIND_MESSAGES or (behind_s := unread[-1] - unread[0]) < BEHIND_S:
+            return 0.0
+        due_s = unread[-1] + min(behind_s / BEHIND_MESSAGES, COLLECT_MAX_S)
+        return max(0.0, min(due_s, self._send_by_s) - now_s)
+
+
 class _Session:
     """The state of a single ProduceStream gRPC call, from when it is opened until it ends."""
 
@@ -169,6 +217,8 @@ class _Session:
         self._queues: dict[Partition, deque[_PendingRequest]] = {}
         """The unsent requests by partition. No queue is empty, and the first partition is served next."""
         self._window = _Window()
+        self._pacer = _Pacer()
+        self._may_join = False
         self._can_write = Wakeup()
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -182,9 +232,11 @@ class _Session:
         number = next(self._numbers)
         set_duration(request.timeout, timeout_ms * 9 // 10 or 1)
         message = broker_pb2.ProduceStreamRequest(correlation_id=number, produce=request, join_results=True)
-        partition, deadline = (request.topic, request.partition), self._loop.time() + (timeout_ms + more_ms) / 1000
+        now_s = self._loop.time()
+        partition, deadline = (request.topic, request.partition), now_s + (timeout_ms + more_ms) / 1000
         waiting = self.waiting[number] = _PendingRequest(message, partition, deadline, done)
         self._queues.setdefault(partition, deque()).append(waiting)
+        self._pacer.queued(waiting.size, now_s + timeout_ms / 1000 * COLLECT_SHARE_MAX)
         self._can_write.wake()
         if deadline < self._timer_at:
             self._set_timer(deadline)
@@ -265,6 +317,7 @@ class _Session:
         """Pass results to the waiting requests until the stream ends. Returns the reason of its end."""
         try:
             async for message in call:
+                self._may_join = self._may_join or message.accepts_more
                 self._settle(message)
                 for result in message.more:
                     self._settle(result)
@@ -277,26 +330,44 @@ class _Session:
         return grpc_status.stream_closed()
 
     def _settle(self, result: broker_pb2.ProduceStreamResponse) -> None:
+        if (waiting := self.waiting.get(result.correlation_id)) is not None:
+            self._pacer.answered(waiting.sent_s)
         is_error = result.HasField("error")
         self._finish(result.correlation_id, grpc_status.from_message(result.error) if is_error else result.response)
 
     async def _write(self, call: Call) -> None:
         while True:
-            waiting = self._next() if self._queues else None
-            if waiting is None:
+            if self._queues and self._may_join and (wait_s := self._pacer.wait_s(self._loop.time())) > TIMER_STEP_S:
+                timer = self._loop.call_later(wait_s, self._can_write.wake)
                 await self._can_write.wait()
+                timer.cancel()
+            elif self._queues and (first := self._next()) is not None:
+                await call.write(self._message_from(first))
             else:
-                waiting.is_sent = True
-                self._window.add(waiting)
-                await call.write(waiting.message)
+                await self._can_write.wait()
+
+    def _message_from(self, first: _PendingRequest) -> broker_pb2.ProduceStreamRequest:
+        """Return the message of `first` with the further requests that it can hold, and count them all as sent."""
+        now_s, size = self._loop.time(), first.size
+        self._take(first, now_s)
+        while self._may_join and (waiting := self._next()) is not None and (size := size + waiting.size) < JOINED_BYTES:
+            self._take(waiting, now_s)
+            first.message.more.add(correlation_id=waiting.message.correlation_id, produce=waiting.message.produce)
+        self._pacer.sent(now_s, is_full=size >= JOINED_BYTES)
+        return first.message
 
     def _next(self) -> _PendingRequest | None:
-        """Return the next request that fits the window, serving partitions round-robin."""
-        for partition, queue in self._queues.items():
+        """Return the next request that fits the window."""
+        for queue in self._queues.values():
             if self._window.fits(queue[0]):
-                del self._queues[partition]
-                waiting = queue.popleft()
-                if queue:
-                    self._queues[partition] = queue
-                return waiting
+                return queue[0]
         return None
+
+    def _take(self, waiting: _PendingRequest, now_s: float) -> None:
+        """Count the first request of a partition as sent, and serve that partition last."""
+        queue = self._queues.pop(waiting.partition)
+        queue.popleft()
+        if queue:
+            self._queues[waiting.partition] = queue
+        waiting.is_sent, waiting.sent_s = True, now_s
+        self._window.add(waiting)

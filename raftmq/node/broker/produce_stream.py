@@ -8,7 +8,7 @@ batches reach a partition that this node leads in the order in which they were s
 for a leader, and no batch takes the fast path while a task is running. Batches for other leaders are forwarded
 concurrently, and one that arrives out of order is resent after its predecessor. Batches for an unknown topic wait for
 the metadata in order, without blocking other topics. Results that are ready at the same time are sent in one message,
-if the client supports that.
+if the client supports that, and a client may likewise join its requests.
 """
 
 from __future__ import annotations
@@ -21,17 +21,21 @@ from typing import NoReturn
 
 from raftmq.common import rpc_methods
 from raftmq.common.wakeup_event import Wakeup
-from raftmq.errors import NotReady, OutOfOrderSequence, UnknownProducer, UnknownTopic
+from raftmq.errors import MessageTooLarge, NotReady, OutOfOrderSequence, UnknownProducer, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
+from raftmq.node.scheduling.scheduler import must_pause, pause
 from raftmq.v1 import broker_pb2
 
 IN_FLIGHT_MAX = 128
 """Maximum number of batches per stream with undelivered results. At the limit, the next request is not read."""
 IN_FLIGHT_BYTES_MAX = 16 * 1024 * 1024
+JOINED_BYTES_MAX = 64 * 1024
+"""The largest message with several requests."""
 
+Request = broker_pb2.ProduceStreamRequest | broker_pb2.JoinedProduceRequest
 Place = tuple[str, int]
 """Topic and partition."""
 Outcome = Callable[[], broker_pb2.ProduceResponse]
@@ -76,21 +80,23 @@ class _Pipeline:
         self._has_results = Wakeup()
 
     async def read(self) -> None:
-        """Read requests until the stream ends. Raises InvalidArgument for a malformed one."""
-        async for request in self._stream.requests():
-            size = request.ByteSize()
-            while not self._fits(size):
-                await self._has_room.wait()
-            self._count += 1
-            self._bytes += size
-            self._joins = self._joins or request.join_results
-            self._start(request, size)
+        """Read requests until the stream ends. Raises InvalidArgument or MessageTooLarge for a malformed message."""
+        async for message in self._stream.requests():
+            self._joins = self._joins or message.join_results
+            for request, size in _split(message) if message.more else ((message, message.ByteSize()),):
+                if request is not message and must_pause():
+                    await pause()
+                while not self._fits(size):
+                    await self._has_room.wait()
+                self._count += 1
+                self._bytes += size
+                self._start(request, size)
 
     def _fits(self, size: int) -> bool:
         """Return whether a request fits the in-flight limits. An oversized request fits if it is alone."""
         return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
 
-    def _start(self, request: broker_pb2.ProduceStreamRequest, size: int) -> None:
+    def _start(self, request: Request, size: int) -> None:
         context = CallContext.starting(CALL_MAX_MS, self._stream.caller, wait_for_leader=False)
 
         taken = 0
@@ -176,7 +182,7 @@ class _Pipeline:
         has finished and no request is in flight.
         """
         reader.add_done_callback(lambda _: self._has_results.wake())
-        results = self._results
+        results, is_first = self._results, True
         while self._count or not reader.done():
             if not results:
                 await self._has_results.wait()
@@ -187,6 +193,8 @@ class _Pipeline:
                 correlation_id, outcome, its_size, its_taken = results.popleft()
                 message.more.append(self._told(correlation_id, outcome))
                 count, size, taken = count + 1, size + its_size, taken + its_taken
+            if is_first:
+                message.accepts_more, is_first = True, False
             await self._stream.send(message)
             self._count -= count
             self._bytes -= size
@@ -205,6 +213,23 @@ class _Pipeline:
             task.cancel()
         if self._tasks:
             await asyncio.wait(set(self._tasks))
+
+
+def _split(message: broker_pb2.ProduceStreamRequest) -> list[tuple[Request, int]]:
+    """Return the requests of a joined message with their sizes. Raises MessageTooLarge.
+
+    They are copies, so that a request in flight does not keep the memory of the others.
+    """
+    count, size = 1 + len(message.more), message.ByteSize()
+    if count > IN_FLIGHT_MAX or size > JOINED_BYTES_MAX:
+        raise MessageTooLarge(
+            f"the message joins {count} requests in {size} bytes, but the limits are {IN_FLIGHT_MAX} requests and "
+            f"{JOINED_BYTES_MAX} bytes",
+            field="more",
+        )
+    joined: list[Request] = [message, *message.more]
+    copies = [broker_pb2.JoinedProduceRequest(correlation_id=one.correlation_id, produce=one.produce) for one in joined]
+    return [(copy, copy.ByteSize()) for copy in copies]
 
 
 def _raise(error: Exception) -> NoReturn:

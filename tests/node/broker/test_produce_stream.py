@@ -18,6 +18,7 @@ from raftmq.core.records.batch import CheckedBatch, make_batch
 from raftmq.errors import (
     InvalidArgument,
     MemoryPressure,
+    MessageTooLarge,
     NoLeader,
     NotEnoughReplicas,
     NotLeader,
@@ -33,7 +34,7 @@ from raftmq.errors import (
 from raftmq.node.broker import ClientServer
 from raftmq.node.broker.dispatch import dispatcher
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
-from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
+from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, JOINED_BYTES_MAX
 from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
@@ -475,3 +476,26 @@ def test_unknown_error_reason_falls_back_to_the_class_of_its_status_code() -> No
     told = grpc_status.from_message(later)
     assert (type(told), told.outcome, told.metadata) == (Unavailable, Outcome.UNKNOWN, {"reason": "TOO_MUCH_RAIN"})
     assert type(grpc_status.from_message(types_pb2.Error(code=9999, reason="X"))) is RaftmqError
+
+
+def joined(*produces: broker_pb2.ProduceRequest) -> Request:
+    first, *others = requests(*produces)
+    for other in others:
+        first.more.add(correlation_id=other.correlation_id, produce=other.produce)
+    return first
+
+
+async def test_joined_produce_requests_are_appended_in_order_and_fail_separately(node: Node) -> None:
+    found = await results(node, [joined(produce(partition=99), *(produce() for _ in range(IN_FLIGHT_MAX - 1)))])
+    assert next(iter(found.values())).accepts_more
+    assert type(error_in(found.pop(100))) is UnknownPartition
+    assert [found[number].response.receipt.base_offset for number in sorted(found)] == [*range(IN_FLIGHT_MAX - 1)]
+
+
+@pytest.mark.parametrize(("count", "size"), [(IN_FLIGHT_MAX + 1, 1), (2, JOINED_BYTES_MAX // 2)])
+async def test_joined_produce_message_beyond_its_limits_ends_the_stream_and_stores_nothing(
+    node: Node, count: int, size: int
+) -> None:
+    error = await rejection(results(node, [joined(*(produce(bytes(size)) for _ in range(count)))]))
+    assert (type(error), error.field) == (MessageTooLarge, "more")
+    assert (await node.broker.Produce(produce())).receipt.base_offset == 0

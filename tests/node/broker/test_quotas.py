@@ -210,12 +210,14 @@ async def test_publish_to_several_topics_is_charged_once(node: Node) -> None:
     assert not node.calls.quotas.refused
 
 
-async def test_produce_stream_rejects_requests_over_the_quota(node: Node) -> None:
+@pytest.mark.parametrize("is_joined", [False, True])
+async def test_produce_stream_rejects_requests_over_the_quota(node: Node, is_joined: bool) -> None:
     """The client times each request. If it were delayed instead, it would be resent and charged again."""
     node.cluster.image = replace(node.cluster.image, quotas={"app": ClientQuotaSet("app", produce_bytes_per_s=1)})
     stream = cast(Any, node.broker).ProduceStream(metadata=metadata("app"))
-    for number in range(3):
-        await stream.write(broker_pb2.ProduceStreamRequest(correlation_id=number + 1, produce=produce()))
+    first, *others = ({"correlation_id": number, "produce": produce()} for number in (1, 2, 3))
+    for fields in [first | {"more": others}] if is_joined else [first, *others]:
+        await stream.write(broker_pb2.ProduceStreamRequest(**fields))
     await stream.done_writing()
     results = {result.correlation_id: result async for result in stream}
     assert results[1].HasField("response")

@@ -279,7 +279,7 @@ class Cluster:
         results: asyncio.Queue[bytes | grpc.StatusCode | None] = asyncio.Queue()
 
         async def answer(message: Any, fault: Fault | None) -> bool:
-            result = broker_pb2.ProduceStreamResponse(correlation_id=message.correlation_id)
+            result = broker_pb2.ProduceStreamResponse(correlation_id=message.correlation_id, accepts_more=True)
             try:
                 response = await self._intercept(node, rpc_methods.PRODUCE, message.produce, fault or Fault())
                 result.response.CopyFrom(response)
@@ -293,8 +293,8 @@ class Cluster:
 
         async def read() -> None:
             async with asyncio.TaskGroup() as held:
-                async for data in requests:
-                    message = broker_pb2.ProduceStreamRequest.FromString(data)
+                messages = (broker_pb2.ProduceStreamRequest.FromString(data) async for data in requests)
+                async for message in (one async for first in messages for one in (first, *first.more)):
                     of_stream, fault = self._arrived(node, "streamed"), self._arrived(node, "Produce")
                     if fault is not None and fault.gate is not None:
                         held.create_task(answer(message, fault))

@@ -22,6 +22,8 @@ SOURCES_MAX = 5_000
 """The maximum number of partitions and workers that are remembered per connection."""
 DELIVERING = frozenset({broker_pb2.FetchResponse, queue_pb2.ReceiveResponse, groups_pb2.PollResponse})
 """The unary responses that carry messages."""
+_JOINED_MAX = 128
+"""A message that joins more requests is about to be rejected, and must not take long to count."""
 _NAMES_MAX = 1_024
 _numbers = count(1)
 
@@ -127,6 +129,8 @@ class ClientActivity:
         Pass the result to ``end`` when the call or stream has ended.
         """
         if type(request) is broker_pb2.ProduceStreamRequest:
+            for joined in request.more[:_JOINED_MAX]:
+                self.begin(joined.produce)
             request = request.produce
         kind: type[Any] = type(request)
         if kind is broker_pb2.ProduceRequest or kind is exchanges_pb2.PublishRequest:

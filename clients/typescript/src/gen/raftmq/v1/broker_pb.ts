@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file raftmq/v1/broker.proto.
  */
 export const file_raftmq_v1_broker: GenFile = /*@__PURE__*/
-  fileDesc("ChZyYWZ0bXEvdjEvYnJva2VyLnByb3RvEglyYWZ0bXEudjEi0wMKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhYKCXBhcnRpdGlvbhgCIAEoDUgAiAEBEiUKBWJhdGNoGAMgASgLMhYucmFmdG1xLnYxLlJlY29yZEJhdGNoEiIKB3JlY29yZHMYBCADKAsyES5yYWZ0bXEudjEuUmVjb3JkEh0KBGFja3MYBSABKA4yDy5yYWZ0bXEudjEuQWNrcxIqCgd0aW1lb3V0GAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm5vX2ZvcndhcmQYByABKAgSHAoPZXhwZWN0ZWRfb2Zmc2V0GAggASgESAGIAQESEgoKbWVzc2FnZV9pZBgJIAEoCRIrCgt0cmFuc2FjdGlvbhgKIAEoCzIWLnJhZnRtcS52MS5UcmFuc2FjdGlvbhISCgpyZWNvcmRfaWRzGAsgAygJEhkKEWZvcm1lcl9yZWNvcmRfaWRzGAwgAygJEhcKD3Jlc3VtZV9zZXF1ZW5jZRgPIAEoCBIQCgh0b3BpY19pZBgQIAEoBBIVCg1jaGVja19yZWNvcmRzGBEgASgIQgwKCl9wYXJ0aXRpb25CEgoQX2V4cGVjdGVkX29mZnNldCKmAQoPUHJvZHVjZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIjCgdyZWNlaXB0GAIgASgLMhIucmFmdG1xLnYxLlJlY2VpcHQSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSKwoHcmVzdWx0cxgEIAMoCzIaLnJhZnRtcS52MS5QYXJ0aXRpb25SZXN1bHQiqgEKD1BhcnRpdGlvblJlc3VsdBIRCglwYXJ0aXRpb24YASABKA0SGAoQcmVjb3JkX3Bvc2l0aW9ucxgCIAMoDRIlCgdyZWNlaXB0GAMgASgLMhIucmFmdG1xLnYxLlJlY2VpcHRIABIhCgVlcnJvchgEIAEoCzIQLnJhZnRtcS52MS5FcnJvckgAEhYKDmhpZ2hfd2F0ZXJtYXJrGAUgASgEQggKBnJlc3VsdCJwChRQcm9kdWNlU3RyZWFtUmVxdWVzdBIWCg5jb3JyZWxhdGlvbl9pZBgBIAEoBBIqCgdwcm9kdWNlGAIgASgLMhkucmFmdG1xLnYxLlByb2R1Y2VSZXF1ZXN0EhQKDGpvaW5fcmVzdWx0cxgDIAEoCCK8AQoVUHJvZHVjZVN0cmVhbVJlc3BvbnNlEhYKDmNvcnJlbGF0aW9uX2lkGAEgASgEEi4KCHJlc3BvbnNlGAIgASgLMhoucmFmdG1xLnYxLlByb2R1Y2VSZXNwb25zZUgAEiEKBWVycm9yGAMgASgLMhAucmFmdG1xLnYxLkVycm9ySAASLgoEbW9yZRgEIAMoCzIgLnJhZnRtcS52MS5Qcm9kdWNlU3RyZWFtUmVzcG9uc2VCCAoGcmVzdWx0ItEBCgxTdWJzY3JpcHRpb24SDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESLAoJaXNvbGF0aW9uGAQgASgOMhkucmFmdG1xLnYxLklzb2xhdGlvbkxldmVsEhIKCm5vX2ZvcndhcmQYBSABKAgSEwoLYW55X3JlcGxpY2EYBiABKAgSFQoNa2Fma2FfYmF0Y2hlcxgHIAEoCEIMCgpfcGFydGl0aW9uQgkKB19vZmZzZXQiYQoQU3Vic2NyaWJlUmVxdWVzdBItCgxzdWJzY3JpcHRpb24YASABKAsyFy5yYWZ0bXEudjEuU3Vic2NyaXB0aW9uEg8KB3JlY29yZHMYAiABKAQSDQoFYnl0ZXMYAyABKAQi0AEKEVN1YnNjcmliZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCgdiYXRjaGVzGAIgAygLMhYucmFmdG1xLnYxLlN0b3JlZEJhdGNoEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgEIAEoBBIYChBsb2dfc3RhcnRfb2Zmc2V0GAUgASgEEhMKC25leHRfb2Zmc2V0GAYgASgESgQIBxAIIvcCCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESEQoJbWF4X2J5dGVzGAQgASgNEhEKCW1pbl9ieXRlcxgFIAEoDRIrCghtYXhfd2FpdBgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIsCglpc29sYXRpb24YByABKA4yGS5yYWZ0bXEudjEuSXNvbGF0aW9uTGV2ZWwSEgoKbm9fZm9yd2FyZBgIIAEoCBISCgptaW5fb2Zmc2V0GAkgASgEEhMKC2FueV9yZXBsaWNhGAogASgIEhUKDXBsYWluX3JlY29yZHMYCyABKAgSEAoIdG9waWNfaWQYDCABKAQSFQoNa2Fma2FfYmF0Y2hlcxgNIAEoCBIUCgx3aXRoX2Fib3J0ZWQYDiABKAhCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0Ij8KEkFib3J0ZWRUcmFuc2FjdGlvbhITCgtwcm9kdWNlcl9pZBgBIAEoBBIUCgxmaXJzdF9vZmZzZXQYAiABKAQioAIKDUZldGNoUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEicKB2JhdGNoZXMYAiADKAsyFi5yYWZ0bXEudjEuU3RvcmVkQmF0Y2gSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSGgoSbGFzdF9zdGFibGVfb2Zmc2V0GAQgASgEEhgKEGxvZ19zdGFydF9vZmZzZXQYBSABKAQSEwoLbmV4dF9vZmZzZXQYBiABKAQSKAoHcmVjb3JkcxgHIAMoCzIXLnJhZnRtcS52MS5TdG9yZWRSZWNvcmQSLgoHYWJvcnRlZBgIIAMoCzIdLnJhZnRtcS52MS5BYm9ydGVkVHJhbnNhY3Rpb24ipgEKEkxpc3RPZmZzZXRzUmVxdWVzdBINCgV0b3BpYxgBIAEoCRISCgpwYXJ0aXRpb25zGAIgAygNEi8KC2FwcGVuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCglwb3NpdGlvbnMYBCADKAQSEAoIdG9waWNfaWQYBSABKAQSFwoPYXNfZmFyX2FzX2tub3duGAYgASgIIpcCChBQYXJ0aXRpb25PZmZzZXRzEhEKCXBhcnRpdGlvbhgBIAEoDRIYChBsb2dfc3RhcnRfb2Zmc2V0GAIgASgEEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhQKDGxlYWRlcl9lcG9jaBgEIAEoBBIfChJvZmZzZXRfYXBwZW5kZWRfYXQYBSABKARIAIgBARI4ChRwb3NpdGlvbl9hcHBlbmRlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGgoSZ3JvdXBfc3RhcnRfb2Zmc2V0GAcgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgIIAEoBEIVChNfb2Zmc2V0X2FwcGVuZGVkX2F0InEKE0xpc3RPZmZzZXRzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEi8KCnBhcnRpdGlvbnMYAiADKAsyGy5yYWZ0bXEudjEuUGFydGl0aW9uT2Zmc2V0cyJRChNJbml0UHJvZHVjZXJSZXF1ZXN0EhMKC3Byb2R1Y2VyX2lkGAEgASgEEhYKDnByb2R1Y2VyX2Vwb2NoGAIgASgNEg0KBWNvdW50GAMgASgNIn0KFEluaXRQcm9kdWNlclJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchITCgtwcm9kdWNlcl9pZBgCIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgDIAEoDRINCgVjb3VudBgEIAEoDSKRAQoYRGVzY3JpYmVQcm9kdWNlcnNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhIKCnBhcnRpdGlvbnMYAiADKA0SEwoLcHJvZHVjZXJfaWQYAyABKAQSEQoJcGFnZV9zaXplGAQgASgNEioKBWFmdGVyGAUgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iOgoQUHJvZHVjZXJQb3NpdGlvbhIRCglwYXJ0aXRpb24YASABKA0SEwoLcHJvZHVjZXJfaWQYAiABKAQipQIKDFByb2R1Y2VySW5mbxITCgtwcm9kdWNlcl9pZBgBIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgCIAEoDRIWCg5maXJzdF9zZXF1ZW5jZRgDIAEoBBIVCg1sYXN0X3NlcXVlbmNlGAQgASgEEhMKC2xhc3Rfb2Zmc2V0GAUgASgEEjEKDWxhc3RfYXBwZW5kZWQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmV4cGlyZXNfaW4YByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SJQoYdHJhbnNhY3Rpb25fZmlyc3Rfb2Zmc2V0GAggASgESACIAQFCGwoZX3RyYW5zYWN0aW9uX2ZpcnN0X29mZnNldCJpChJQYXJ0aXRpb25Qcm9kdWNlcnMSEQoJcGFydGl0aW9uGAEgASgNEhQKDGxlYWRlcl9lcG9jaBgCIAEoBBIqCglwcm9kdWNlcnMYAyADKAsyFy5yYWZ0bXEudjEuUHJvZHVjZXJJbmZvIqQBChlEZXNjcmliZVByb2R1Y2Vyc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIxCgpwYXJ0aXRpb25zGAIgAygLMh0ucmFmdG1xLnYxLlBhcnRpdGlvblByb2R1Y2VycxIpCgRuZXh0GAMgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iJAoSR2V0TWV0YWRhdGFSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCSJtCghOb2RlSW5mbxIPCgdub2RlX2lkGAEgASgNEgwKBGhvc3QYAiABKAkSDAoEcG9ydBgDIAEoDRIMCgRyYWNrGAQgASgJEg4KBmZlbmNlZBgFIAEoCBIWCg5wYXJlbnRfbm9kZV9pZBg8IAEoDSKXAQoNUGFydGl0aW9uSW5mbxIRCglwYXJ0aXRpb24YASABKA0SEAoIZ3JvdXBfaWQYAiABKAQSFgoObGVhZGVyX25vZGVfaWQYAyABKA0SFAoMbGVhZGVyX2Vwb2NoGAQgASgEEhAKCHJlcGxpY2FzGAUgAygNEg8KB2luX3N5bmMYBiADKA0SEAoIaXNfYWRkZWQYByABKAgiuQcKCVRvcGljSW5mbxIMCgRuYW1lGAEgASgJEhAKCHRvcGljX2lkGAIgASgEEiwKCnBhcnRpdGlvbnMYAyADKAsyGC5yYWZ0bXEudjEuUGFydGl0aW9uSW5mbxIaChJyZXBsaWNhdGlvbl9mYWN0b3IYBCABKA0SGwoTaGFzX2Nob3Nlbl9yZXBsaWNhcxhuIAEoCBIcChRtaW5faW5fc3luY19yZXBsaWNhcxgFIAEoDRIXCg9tYXhfYmF0Y2hfYnl0ZXMYBiABKA0SEgoKaGFzaF9zbG90cxgHIAEoDRIsCglyZXRlbnRpb24YCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmV0ZW50aW9uX2J5dGVzGAkgASgEEjQKEW1lc3NhZ2VfaWRfd2luZG93GAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEh8KF21lc3NhZ2VfaWRfd2luZG93X2NvdW50GAsgASgEEg8KB3ZlcnNpb24YDCABKAQSFgoOa2Fma2Ffc2V0dGluZ3MYDSABKAkSMAoOY2xlYW51cF9wb2xpY3kYDiABKA4yGC5yYWZ0bXEudjEuQ2xlYW51cFBvbGljeRIzChBkZWxldGVfcmV0ZW50aW9uGA8gASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEm1pbl9jb21wYWN0aW9uX2xhZxgQIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhI1ChJtYXhfY29tcGFjdGlvbl9sYWcYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHgoRbWluX2RpcnR5X3BlcmNlbnQYEiABKA1IAIgBARIkCgVkZXB0aBgUIAEoCzIVLnJhZnRtcS52MS5EZXB0aExpbWl0EhAKCGludGVybmFsGBUgASgIEhUKDWFtcXBfc2V0dGluZ3MYFiABKAkSKQoGdW51c2VkGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDHNxc19zZXR0aW5ncxgYIAEoCRIVCg1taXJyb3Jfc291cmNlGFogASgJEg4KBnRpZXJlZBhkIAEoCBIyCg9sb2NhbF9yZXRlbnRpb24YZSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHQoVbG9jYWxfcmV0ZW50aW9uX2J5dGVzGGYgASgEQhQKEl9taW5fZGlydHlfcGVyY2VudCL1AQoKRGVwdGhMaW1pdBIYCgttYXhfcmVjb3JkcxgBIAEoBEgAiAEBEhYKCW1heF9ieXRlcxgCIAEoBEgBiAEBEioKB21heF9hZ2UYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMAoIb3ZlcmZsb3cYBCABKA4yGS5yYWZ0bXEudjEuT3ZlcmZsb3dQb2xpY3lIAogBARIaCg1zYW1wbGVfb25lX2luGAUgASgNSAOIAQFCDgoMX21heF9yZWNvcmRzQgwKCl9tYXhfYnl0ZXNCCwoJX292ZXJmbG93QhAKDl9zYW1wbGVfb25lX2luItEBChNHZXRNZXRhZGF0YVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIiCgVub2RlcxgCIAMoCzITLnJhZnRtcS52MS5Ob2RlSW5mbxIkCgZ0b3BpY3MYAyADKAsyFC5yYWZ0bXEudjEuVG9waWNJbmZvEhoKEmNvbnRyb2xsZXJfbm9kZV9pZBgEIAEoDRIYChBtZXRhZGF0YV92ZXJzaW9uGAUgASgEEg8KB3RpbWVfbXMYBiABKAMiFgoUR2V0U2VydmVySW5mb1JlcXVlc3QivwEKFUdldFNlcnZlckluZm9SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISDwoHdmVyc2lvbhgCIAEoCRIRCglhcGlfbGV2ZWwYAyABKA0SEgoKYm9vdF9jb3VudBgEIAEoBBIZChFtYXhfbWVzc2FnZV9ieXRlcxgFIAEoDRIXCg9tYXhfYmF0Y2hfYnl0ZXMYBiABKA0SDwoHdW5yZWFkeRgHIAMoCSqJAQoNQ2xlYW51cFBvbGljeRIeChpDTEVBTlVQX1BPTElDWV9VTlNQRUNJRklFRBAAEhkKFUNMRUFOVVBfUE9MSUNZX0RFTEVURRABEhoKFkNMRUFOVVBfUE9MSUNZX0NPTVBBQ1QQAhIhCh1DTEVBTlVQX1BPTElDWV9DT01QQUNUX0RFTEVURRADKs8BCg5PdmVyZmxvd1BvbGljeRIfChtPVkVSRkxPV19QT0xJQ1lfVU5TUEVDSUZJRUQQABIaChZPVkVSRkxPV19QT0xJQ1lfUkVKRUNUEAESGQoVT1ZFUkZMT1dfUE9MSUNZX0JMT0NLEAISHwobT1ZFUkZMT1dfUE9MSUNZX0RST1BfT0xERVNUEAMSGgoWT1ZFUkZMT1dfUE9MSUNZX1NBTVBMRRAEEigKJE9WRVJGTE9XX1BPTElDWV9EUk9QX0xPV0VTVF9QUklPUklUWRAFMssFCgZCcm9rZXISQAoHUHJvZHVjZRIZLnJhZnRtcS52MS5Qcm9kdWNlUmVxdWVzdBoaLnJhZnRtcS52MS5Qcm9kdWNlUmVzcG9uc2USOgoFRmV0Y2gSFy5yYWZ0bXEudjEuRmV0Y2hSZXF1ZXN0GhgucmFmdG1xLnYxLkZldGNoUmVzcG9uc2USVgoNUHJvZHVjZVN0cmVhbRIfLnJhZnRtcS52MS5Qcm9kdWNlU3RyZWFtUmVxdWVzdBogLnJhZnRtcS52MS5Qcm9kdWNlU3RyZWFtUmVzcG9uc2UoATABEkoKCVN1YnNjcmliZRIbLnJhZnRtcS52MS5TdWJzY3JpYmVSZXF1ZXN0GhwucmFmdG1xLnYxLlN1YnNjcmliZVJlc3BvbnNlKAEwARJMCgtMaXN0T2Zmc2V0cxIdLnJhZnRtcS52MS5MaXN0T2Zmc2V0c1JlcXVlc3QaHi5yYWZ0bXEudjEuTGlzdE9mZnNldHNSZXNwb25zZRJPCgxJbml0UHJvZHVjZXISHi5yYWZ0bXEudjEuSW5pdFByb2R1Y2VyUmVxdWVzdBofLnJhZnRtcS52MS5Jbml0UHJvZHVjZXJSZXNwb25zZRJeChFEZXNjcmliZVByb2R1Y2VycxIjLnJhZnRtcS52MS5EZXNjcmliZVByb2R1Y2Vyc1JlcXVlc3QaJC5yYWZ0bXEudjEuRGVzY3JpYmVQcm9kdWNlcnNSZXNwb25zZRJMCgtHZXRNZXRhZGF0YRIdLnJhZnRtcS52MS5HZXRNZXRhZGF0YVJlcXVlc3QaHi5yYWZ0bXEudjEuR2V0TWV0YWRhdGFSZXNwb25zZRJSCg1HZXRTZXJ2ZXJJbmZvEh8ucmFmdG1xLnYxLkdldFNlcnZlckluZm9SZXF1ZXN0GiAucmFmdG1xLnYxLkdldFNlcnZlckluZm9SZXNwb25zZWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_raftmq_v1_types]);
+  fileDesc("ChZyYWZ0bXEvdjEvYnJva2VyLnByb3RvEglyYWZ0bXEudjEi0wMKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhYKCXBhcnRpdGlvbhgCIAEoDUgAiAEBEiUKBWJhdGNoGAMgASgLMhYucmFmdG1xLnYxLlJlY29yZEJhdGNoEiIKB3JlY29yZHMYBCADKAsyES5yYWZ0bXEudjEuUmVjb3JkEh0KBGFja3MYBSABKA4yDy5yYWZ0bXEudjEuQWNrcxIqCgd0aW1lb3V0GAYgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhIKCm5vX2ZvcndhcmQYByABKAgSHAoPZXhwZWN0ZWRfb2Zmc2V0GAggASgESAGIAQESEgoKbWVzc2FnZV9pZBgJIAEoCRIrCgt0cmFuc2FjdGlvbhgKIAEoCzIWLnJhZnRtcS52MS5UcmFuc2FjdGlvbhISCgpyZWNvcmRfaWRzGAsgAygJEhkKEWZvcm1lcl9yZWNvcmRfaWRzGAwgAygJEhcKD3Jlc3VtZV9zZXF1ZW5jZRgPIAEoCBIQCgh0b3BpY19pZBgQIAEoBBIVCg1jaGVja19yZWNvcmRzGBEgASgIQgwKCl9wYXJ0aXRpb25CEgoQX2V4cGVjdGVkX29mZnNldCKmAQoPUHJvZHVjZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIjCgdyZWNlaXB0GAIgASgLMhIucmFmdG1xLnYxLlJlY2VpcHQSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSKwoHcmVzdWx0cxgEIAMoCzIaLnJhZnRtcS52MS5QYXJ0aXRpb25SZXN1bHQiqgEKD1BhcnRpdGlvblJlc3VsdBIRCglwYXJ0aXRpb24YASABKA0SGAoQcmVjb3JkX3Bvc2l0aW9ucxgCIAMoDRIlCgdyZWNlaXB0GAMgASgLMhIucmFmdG1xLnYxLlJlY2VpcHRIABIhCgVlcnJvchgEIAEoCzIQLnJhZnRtcS52MS5FcnJvckgAEhYKDmhpZ2hfd2F0ZXJtYXJrGAUgASgEQggKBnJlc3VsdCKfAQoUUHJvZHVjZVN0cmVhbVJlcXVlc3QSFgoOY29ycmVsYXRpb25faWQYASABKAQSKgoHcHJvZHVjZRgCIAEoCzIZLnJhZnRtcS52MS5Qcm9kdWNlUmVxdWVzdBIUCgxqb2luX3Jlc3VsdHMYAyABKAgSLQoEbW9yZRgEIAMoCzIfLnJhZnRtcS52MS5Kb2luZWRQcm9kdWNlUmVxdWVzdCJaChRKb2luZWRQcm9kdWNlUmVxdWVzdBIWCg5jb3JyZWxhdGlvbl9pZBgBIAEoBBIqCgdwcm9kdWNlGAIgASgLMhkucmFmdG1xLnYxLlByb2R1Y2VSZXF1ZXN0ItIBChVQcm9kdWNlU3RyZWFtUmVzcG9uc2USFgoOY29ycmVsYXRpb25faWQYASABKAQSLgoIcmVzcG9uc2UYAiABKAsyGi5yYWZ0bXEudjEuUHJvZHVjZVJlc3BvbnNlSAASIQoFZXJyb3IYAyABKAsyEC5yYWZ0bXEudjEuRXJyb3JIABIuCgRtb3JlGAQgAygLMiAucmFmdG1xLnYxLlByb2R1Y2VTdHJlYW1SZXNwb25zZRIUCgxhY2NlcHRzX21vcmUYBSABKAhCCAoGcmVzdWx0ItEBCgxTdWJzY3JpcHRpb24SDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESLAoJaXNvbGF0aW9uGAQgASgOMhkucmFmdG1xLnYxLklzb2xhdGlvbkxldmVsEhIKCm5vX2ZvcndhcmQYBSABKAgSEwoLYW55X3JlcGxpY2EYBiABKAgSFQoNa2Fma2FfYmF0Y2hlcxgHIAEoCEIMCgpfcGFydGl0aW9uQgkKB19vZmZzZXQiYQoQU3Vic2NyaWJlUmVxdWVzdBItCgxzdWJzY3JpcHRpb24YASABKAsyFy5yYWZ0bXEudjEuU3Vic2NyaXB0aW9uEg8KB3JlY29yZHMYAiABKAQSDQoFYnl0ZXMYAyABKAQi0AEKEVN1YnNjcmliZVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchInCgdiYXRjaGVzGAIgAygLMhYucmFmdG1xLnYxLlN0b3JlZEJhdGNoEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgEIAEoBBIYChBsb2dfc3RhcnRfb2Zmc2V0GAUgASgEEhMKC25leHRfb2Zmc2V0GAYgASgESgQIBxAIIvcCCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSFgoJcGFydGl0aW9uGAIgASgNSACIAQESEwoGb2Zmc2V0GAMgASgESAGIAQESEQoJbWF4X2J5dGVzGAQgASgNEhEKCW1pbl9ieXRlcxgFIAEoDRIrCghtYXhfd2FpdBgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIsCglpc29sYXRpb24YByABKA4yGS5yYWZ0bXEudjEuSXNvbGF0aW9uTGV2ZWwSEgoKbm9fZm9yd2FyZBgIIAEoCBISCgptaW5fb2Zmc2V0GAkgASgEEhMKC2FueV9yZXBsaWNhGAogASgIEhUKDXBsYWluX3JlY29yZHMYCyABKAgSEAoIdG9waWNfaWQYDCABKAQSFQoNa2Fma2FfYmF0Y2hlcxgNIAEoCBIUCgx3aXRoX2Fib3J0ZWQYDiABKAhCDAoKX3BhcnRpdGlvbkIJCgdfb2Zmc2V0Ij8KEkFib3J0ZWRUcmFuc2FjdGlvbhITCgtwcm9kdWNlcl9pZBgBIAEoBBIUCgxmaXJzdF9vZmZzZXQYAiABKAQioAIKDUZldGNoUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEicKB2JhdGNoZXMYAiADKAsyFi5yYWZ0bXEudjEuU3RvcmVkQmF0Y2gSFgoOaGlnaF93YXRlcm1hcmsYAyABKAQSGgoSbGFzdF9zdGFibGVfb2Zmc2V0GAQgASgEEhgKEGxvZ19zdGFydF9vZmZzZXQYBSABKAQSEwoLbmV4dF9vZmZzZXQYBiABKAQSKAoHcmVjb3JkcxgHIAMoCzIXLnJhZnRtcS52MS5TdG9yZWRSZWNvcmQSLgoHYWJvcnRlZBgIIAMoCzIdLnJhZnRtcS52MS5BYm9ydGVkVHJhbnNhY3Rpb24ipgEKEkxpc3RPZmZzZXRzUmVxdWVzdBINCgV0b3BpYxgBIAEoCRISCgpwYXJ0aXRpb25zGAIgAygNEi8KC2FwcGVuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIRCglwb3NpdGlvbnMYBCADKAQSEAoIdG9waWNfaWQYBSABKAQSFwoPYXNfZmFyX2FzX2tub3duGAYgASgIIpcCChBQYXJ0aXRpb25PZmZzZXRzEhEKCXBhcnRpdGlvbhgBIAEoDRIYChBsb2dfc3RhcnRfb2Zmc2V0GAIgASgEEhYKDmhpZ2hfd2F0ZXJtYXJrGAMgASgEEhQKDGxlYWRlcl9lcG9jaBgEIAEoBBIfChJvZmZzZXRfYXBwZW5kZWRfYXQYBSABKARIAIgBARI4ChRwb3NpdGlvbl9hcHBlbmRlZF9hdBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASGgoSZ3JvdXBfc3RhcnRfb2Zmc2V0GAcgASgEEhoKEmxhc3Rfc3RhYmxlX29mZnNldBgIIAEoBEIVChNfb2Zmc2V0X2FwcGVuZGVkX2F0InEKE0xpc3RPZmZzZXRzUmVzcG9uc2USKQoGaGVhZGVyGAEgASgLMhkucmFmdG1xLnYxLlJlc3BvbnNlSGVhZGVyEi8KCnBhcnRpdGlvbnMYAiADKAsyGy5yYWZ0bXEudjEuUGFydGl0aW9uT2Zmc2V0cyJRChNJbml0UHJvZHVjZXJSZXF1ZXN0EhMKC3Byb2R1Y2VyX2lkGAEgASgEEhYKDnByb2R1Y2VyX2Vwb2NoGAIgASgNEg0KBWNvdW50GAMgASgNIn0KFEluaXRQcm9kdWNlclJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchITCgtwcm9kdWNlcl9pZBgCIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgDIAEoDRINCgVjb3VudBgEIAEoDSKRAQoYRGVzY3JpYmVQcm9kdWNlcnNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEhIKCnBhcnRpdGlvbnMYAiADKA0SEwoLcHJvZHVjZXJfaWQYAyABKAQSEQoJcGFnZV9zaXplGAQgASgNEioKBWFmdGVyGAUgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iOgoQUHJvZHVjZXJQb3NpdGlvbhIRCglwYXJ0aXRpb24YASABKA0SEwoLcHJvZHVjZXJfaWQYAiABKAQipQIKDFByb2R1Y2VySW5mbxITCgtwcm9kdWNlcl9pZBgBIAEoBBIWCg5wcm9kdWNlcl9lcG9jaBgCIAEoDRIWCg5maXJzdF9zZXF1ZW5jZRgDIAEoBBIVCg1sYXN0X3NlcXVlbmNlGAQgASgEEhMKC2xhc3Rfb2Zmc2V0GAUgASgEEjEKDWxhc3RfYXBwZW5kZWQYBiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmV4cGlyZXNfaW4YByABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SJQoYdHJhbnNhY3Rpb25fZmlyc3Rfb2Zmc2V0GAggASgESACIAQFCGwoZX3RyYW5zYWN0aW9uX2ZpcnN0X29mZnNldCJpChJQYXJ0aXRpb25Qcm9kdWNlcnMSEQoJcGFydGl0aW9uGAEgASgNEhQKDGxlYWRlcl9lcG9jaBgCIAEoBBIqCglwcm9kdWNlcnMYAyADKAsyFy5yYWZ0bXEudjEuUHJvZHVjZXJJbmZvIqQBChlEZXNjcmliZVByb2R1Y2Vyc1Jlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIxCgpwYXJ0aXRpb25zGAIgAygLMh0ucmFmdG1xLnYxLlBhcnRpdGlvblByb2R1Y2VycxIpCgRuZXh0GAMgASgLMhsucmFmdG1xLnYxLlByb2R1Y2VyUG9zaXRpb24iJAoSR2V0TWV0YWRhdGFSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCSJtCghOb2RlSW5mbxIPCgdub2RlX2lkGAEgASgNEgwKBGhvc3QYAiABKAkSDAoEcG9ydBgDIAEoDRIMCgRyYWNrGAQgASgJEg4KBmZlbmNlZBgFIAEoCBIWCg5wYXJlbnRfbm9kZV9pZBg8IAEoDSKXAQoNUGFydGl0aW9uSW5mbxIRCglwYXJ0aXRpb24YASABKA0SEAoIZ3JvdXBfaWQYAiABKAQSFgoObGVhZGVyX25vZGVfaWQYAyABKA0SFAoMbGVhZGVyX2Vwb2NoGAQgASgEEhAKCHJlcGxpY2FzGAUgAygNEg8KB2luX3N5bmMYBiADKA0SEAoIaXNfYWRkZWQYByABKAgiuQcKCVRvcGljSW5mbxIMCgRuYW1lGAEgASgJEhAKCHRvcGljX2lkGAIgASgEEiwKCnBhcnRpdGlvbnMYAyADKAsyGC5yYWZ0bXEudjEuUGFydGl0aW9uSW5mbxIaChJyZXBsaWNhdGlvbl9mYWN0b3IYBCABKA0SGwoTaGFzX2Nob3Nlbl9yZXBsaWNhcxhuIAEoCBIcChRtaW5faW5fc3luY19yZXBsaWNhcxgFIAEoDRIXCg9tYXhfYmF0Y2hfYnl0ZXMYBiABKA0SEgoKaGFzaF9zbG90cxgHIAEoDRIsCglyZXRlbnRpb24YCCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmV0ZW50aW9uX2J5dGVzGAkgASgEEjQKEW1lc3NhZ2VfaWRfd2luZG93GAogASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEh8KF21lc3NhZ2VfaWRfd2luZG93X2NvdW50GAsgASgEEg8KB3ZlcnNpb24YDCABKAQSFgoOa2Fma2Ffc2V0dGluZ3MYDSABKAkSMAoOY2xlYW51cF9wb2xpY3kYDiABKA4yGC5yYWZ0bXEudjEuQ2xlYW51cFBvbGljeRIzChBkZWxldGVfcmV0ZW50aW9uGA8gASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEjUKEm1pbl9jb21wYWN0aW9uX2xhZxgQIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhI1ChJtYXhfY29tcGFjdGlvbl9sYWcYESABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHgoRbWluX2RpcnR5X3BlcmNlbnQYEiABKA1IAIgBARIkCgVkZXB0aBgUIAEoCzIVLnJhZnRtcS52MS5EZXB0aExpbWl0EhAKCGludGVybmFsGBUgASgIEhUKDWFtcXBfc2V0dGluZ3MYFiABKAkSKQoGdW51c2VkGBcgASgLMhkuZ29vZ2xlLnByb3RvYnVmLkR1cmF0aW9uEhQKDHNxc19zZXR0aW5ncxgYIAEoCRIVCg1taXJyb3Jfc291cmNlGFogASgJEg4KBnRpZXJlZBhkIAEoCBIyCg9sb2NhbF9yZXRlbnRpb24YZSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SHQoVbG9jYWxfcmV0ZW50aW9uX2J5dGVzGGYgASgEQhQKEl9taW5fZGlydHlfcGVyY2VudCL1AQoKRGVwdGhMaW1pdBIYCgttYXhfcmVjb3JkcxgBIAEoBEgAiAEBEhYKCW1heF9ieXRlcxgCIAEoBEgBiAEBEioKB21heF9hZ2UYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMAoIb3ZlcmZsb3cYBCABKA4yGS5yYWZ0bXEudjEuT3ZlcmZsb3dQb2xpY3lIAogBARIaCg1zYW1wbGVfb25lX2luGAUgASgNSAOIAQFCDgoMX21heF9yZWNvcmRzQgwKCl9tYXhfYnl0ZXNCCwoJX292ZXJmbG93QhAKDl9zYW1wbGVfb25lX2luItEBChNHZXRNZXRhZGF0YVJlc3BvbnNlEikKBmhlYWRlchgBIAEoCzIZLnJhZnRtcS52MS5SZXNwb25zZUhlYWRlchIiCgVub2RlcxgCIAMoCzITLnJhZnRtcS52MS5Ob2RlSW5mbxIkCgZ0b3BpY3MYAyADKAsyFC5yYWZ0bXEudjEuVG9waWNJbmZvEhoKEmNvbnRyb2xsZXJfbm9kZV9pZBgEIAEoDRIYChBtZXRhZGF0YV92ZXJzaW9uGAUgASgEEg8KB3RpbWVfbXMYBiABKAMiFgoUR2V0U2VydmVySW5mb1JlcXVlc3QivwEKFUdldFNlcnZlckluZm9SZXNwb25zZRIpCgZoZWFkZXIYASABKAsyGS5yYWZ0bXEudjEuUmVzcG9uc2VIZWFkZXISDwoHdmVyc2lvbhgCIAEoCRIRCglhcGlfbGV2ZWwYAyABKA0SEgoKYm9vdF9jb3VudBgEIAEoBBIZChFtYXhfbWVzc2FnZV9ieXRlcxgFIAEoDRIXCg9tYXhfYmF0Y2hfYnl0ZXMYBiABKA0SDwoHdW5yZWFkeRgHIAMoCSqJAQoNQ2xlYW51cFBvbGljeRIeChpDTEVBTlVQX1BPTElDWV9VTlNQRUNJRklFRBAAEhkKFUNMRUFOVVBfUE9MSUNZX0RFTEVURRABEhoKFkNMRUFOVVBfUE9MSUNZX0NPTVBBQ1QQAhIhCh1DTEVBTlVQX1BPTElDWV9DT01QQUNUX0RFTEVURRADKs8BCg5PdmVyZmxvd1BvbGljeRIfChtPVkVSRkxPV19QT0xJQ1lfVU5TUEVDSUZJRUQQABIaChZPVkVSRkxPV19QT0xJQ1lfUkVKRUNUEAESGQoVT1ZFUkZMT1dfUE9MSUNZX0JMT0NLEAISHwobT1ZFUkZMT1dfUE9MSUNZX0RST1BfT0xERVNUEAMSGgoWT1ZFUkZMT1dfUE9MSUNZX1NBTVBMRRAEEigKJE9WRVJGTE9XX1BPTElDWV9EUk9QX0xPV0VTVF9QUklPUklUWRAFMssFCgZCcm9rZXISQAoHUHJvZHVjZRIZLnJhZnRtcS52MS5Qcm9kdWNlUmVxdWVzdBoaLnJhZnRtcS52MS5Qcm9kdWNlUmVzcG9uc2USOgoFRmV0Y2gSFy5yYWZ0bXEudjEuRmV0Y2hSZXF1ZXN0GhgucmFmdG1xLnYxLkZldGNoUmVzcG9uc2USVgoNUHJvZHVjZVN0cmVhbRIfLnJhZnRtcS52MS5Qcm9kdWNlU3RyZWFtUmVxdWVzdBogLnJhZnRtcS52MS5Qcm9kdWNlU3RyZWFtUmVzcG9uc2UoATABEkoKCVN1YnNjcmliZRIbLnJhZnRtcS52MS5TdWJzY3JpYmVSZXF1ZXN0GhwucmFmdG1xLnYxLlN1YnNjcmliZVJlc3BvbnNlKAEwARJMCgtMaXN0T2Zmc2V0cxIdLnJhZnRtcS52MS5MaXN0T2Zmc2V0c1JlcXVlc3QaHi5yYWZ0bXEudjEuTGlzdE9mZnNldHNSZXNwb25zZRJPCgxJbml0UHJvZHVjZXISHi5yYWZ0bXEudjEuSW5pdFByb2R1Y2VyUmVxdWVzdBofLnJhZnRtcS52MS5Jbml0UHJvZHVjZXJSZXNwb25zZRJeChFEZXNjcmliZVByb2R1Y2VycxIjLnJhZnRtcS52MS5EZXNjcmliZVByb2R1Y2Vyc1JlcXVlc3QaJC5yYWZ0bXEudjEuRGVzY3JpYmVQcm9kdWNlcnNSZXNwb25zZRJMCgtHZXRNZXRhZGF0YRIdLnJhZnRtcS52MS5HZXRNZXRhZGF0YVJlcXVlc3QaHi5yYWZ0bXEudjEuR2V0TWV0YWRhdGFSZXNwb25zZRJSCg1HZXRTZXJ2ZXJJbmZvEh8ucmFmdG1xLnYxLkdldFNlcnZlckluZm9SZXF1ZXN0GiAucmFmdG1xLnYxLkdldFNlcnZlckluZm9SZXNwb25zZWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_raftmq_v1_types]);
 
 /**
  * @generated from message raftmq.v1.ProduceRequest
@@ -266,6 +266,15 @@ export type ProduceStreamRequest = Message<"raftmq.v1.ProduceStreamRequest"> & {
    * @generated from field: bool join_results = 3;
    */
   joinResults: boolean;
+
+  /**
+   * Further requests, which are handled as if each followed in a message of its own. A busy node
+   * reads few messages per second, however small they are. Such a message may have 128 requests
+   * and 64 KiB. Wait for `ProduceStreamResponse.accepts_more`, because older nodes ignore these.
+   *
+   * @generated from field: repeated raftmq.v1.JoinedProduceRequest more = 4;
+   */
+  more: JoinedProduceRequest[];
 };
 
 /**
@@ -274,6 +283,30 @@ export type ProduceStreamRequest = Message<"raftmq.v1.ProduceStreamRequest"> & {
  */
 export const ProduceStreamRequestSchema: GenMessage<ProduceStreamRequest> = /*@__PURE__*/
   messageDesc(file_raftmq_v1_broker, 3);
+
+/**
+ * The fields are those of ProduceStreamRequest.
+ *
+ * @generated from message raftmq.v1.JoinedProduceRequest
+ */
+export type JoinedProduceRequest = Message<"raftmq.v1.JoinedProduceRequest"> & {
+  /**
+   * @generated from field: uint64 correlation_id = 1;
+   */
+  correlationId: bigint;
+
+  /**
+   * @generated from field: raftmq.v1.ProduceRequest produce = 2;
+   */
+  produce?: ProduceRequest | undefined;
+};
+
+/**
+ * Describes the message raftmq.v1.JoinedProduceRequest.
+ * Use `create(JoinedProduceRequestSchema)` to create a new message.
+ */
+export const JoinedProduceRequestSchema: GenMessage<JoinedProduceRequest> = /*@__PURE__*/
+  messageDesc(file_raftmq_v1_broker, 4);
 
 /**
  * @generated from message raftmq.v1.ProduceStreamResponse
@@ -309,6 +342,13 @@ export type ProduceStreamResponse = Message<"raftmq.v1.ProduceStreamResponse"> &
    * @generated from field: repeated raftmq.v1.ProduceStreamResponse more = 4;
    */
   more: ProduceStreamResponse[];
+
+  /**
+   * Set in a stream's first message if the node reads `ProduceStreamRequest.more`.
+   *
+   * @generated from field: bool accepts_more = 5;
+   */
+  acceptsMore: boolean;
 };
 
 /**
@@ -316,7 +356,7 @@ export type ProduceStreamResponse = Message<"raftmq.v1.ProduceStreamResponse"> &
  * Use `create(ProduceStreamResponseSchema)` to create a new message.
  */
 export const ProduceStreamResponseSchema: GenMessage<ProduceStreamResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 4);
+  messageDesc(file_raftmq_v1_broker, 5);
 
 /**
  * The partition that a subscription reads. If the topic is deleted, the stream ends with
@@ -378,7 +418,7 @@ export type Subscription = Message<"raftmq.v1.Subscription"> & {
  * Use `create(SubscriptionSchema)` to create a new message.
  */
 export const SubscriptionSchema: GenMessage<Subscription> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 5);
+  messageDesc(file_raftmq_v1_broker, 6);
 
 /**
  * @generated from message raftmq.v1.SubscribeRequest
@@ -414,7 +454,7 @@ export type SubscribeRequest = Message<"raftmq.v1.SubscribeRequest"> & {
  * Use `create(SubscribeRequestSchema)` to create a new message.
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 6);
+  messageDesc(file_raftmq_v1_broker, 7);
 
 /**
  * The batch fields of FetchResponse, with the same field numbers.
@@ -462,7 +502,7 @@ export type SubscribeResponse = Message<"raftmq.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 7);
+  messageDesc(file_raftmq_v1_broker, 8);
 
 /**
  * @generated from message raftmq.v1.FetchRequest
@@ -579,7 +619,7 @@ export type FetchRequest = Message<"raftmq.v1.FetchRequest"> & {
  * Use `create(FetchRequestSchema)` to create a new message.
  */
 export const FetchRequestSchema: GenMessage<FetchRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 8);
+  messageDesc(file_raftmq_v1_broker, 9);
 
 /**
  * An aborted transaction. It covers this producer's transactional batches from `first_offset` to
@@ -604,7 +644,7 @@ export type AbortedTransaction = Message<"raftmq.v1.AbortedTransaction"> & {
  * Use `create(AbortedTransactionSchema)` to create a new message.
  */
 export const AbortedTransactionSchema: GenMessage<AbortedTransaction> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 9);
+  messageDesc(file_raftmq_v1_broker, 10);
 
 /**
  * @generated from message raftmq.v1.FetchResponse
@@ -672,7 +712,7 @@ export type FetchResponse = Message<"raftmq.v1.FetchResponse"> & {
  * Use `create(FetchResponseSchema)` to create a new message.
  */
 export const FetchResponseSchema: GenMessage<FetchResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 10);
+  messageDesc(file_raftmq_v1_broker, 11);
 
 /**
  * @generated from message raftmq.v1.ListOffsetsRequest
@@ -726,7 +766,7 @@ export type ListOffsetsRequest = Message<"raftmq.v1.ListOffsetsRequest"> & {
  * Use `create(ListOffsetsRequestSchema)` to create a new message.
  */
 export const ListOffsetsRequestSchema: GenMessage<ListOffsetsRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 11);
+  messageDesc(file_raftmq_v1_broker, 12);
 
 /**
  * @generated from message raftmq.v1.PartitionOffsets
@@ -789,7 +829,7 @@ export type PartitionOffsets = Message<"raftmq.v1.PartitionOffsets"> & {
  * Use `create(PartitionOffsetsSchema)` to create a new message.
  */
 export const PartitionOffsetsSchema: GenMessage<PartitionOffsets> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 12);
+  messageDesc(file_raftmq_v1_broker, 13);
 
 /**
  * @generated from message raftmq.v1.ListOffsetsResponse
@@ -811,7 +851,7 @@ export type ListOffsetsResponse = Message<"raftmq.v1.ListOffsetsResponse"> & {
  * Use `create(ListOffsetsResponseSchema)` to create a new message.
  */
 export const ListOffsetsResponseSchema: GenMessage<ListOffsetsResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 13);
+  messageDesc(file_raftmq_v1_broker, 14);
 
 /**
  * @generated from message raftmq.v1.InitProducerRequest
@@ -843,7 +883,7 @@ export type InitProducerRequest = Message<"raftmq.v1.InitProducerRequest"> & {
  * Use `create(InitProducerRequestSchema)` to create a new message.
  */
 export const InitProducerRequestSchema: GenMessage<InitProducerRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 14);
+  messageDesc(file_raftmq_v1_broker, 15);
 
 /**
  * @generated from message raftmq.v1.InitProducerResponse
@@ -879,7 +919,7 @@ export type InitProducerResponse = Message<"raftmq.v1.InitProducerResponse"> & {
  * Use `create(InitProducerResponseSchema)` to create a new message.
  */
 export const InitProducerResponseSchema: GenMessage<InitProducerResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 15);
+  messageDesc(file_raftmq_v1_broker, 16);
 
 /**
  * @generated from message raftmq.v1.DescribeProducersRequest
@@ -925,7 +965,7 @@ export type DescribeProducersRequest = Message<"raftmq.v1.DescribeProducersReque
  * Use `create(DescribeProducersRequestSchema)` to create a new message.
  */
 export const DescribeProducersRequestSchema: GenMessage<DescribeProducersRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 16);
+  messageDesc(file_raftmq_v1_broker, 17);
 
 /**
  * A page cursor. Producers are sorted by partition and producer id.
@@ -949,7 +989,7 @@ export type ProducerPosition = Message<"raftmq.v1.ProducerPosition"> & {
  * Use `create(ProducerPositionSchema)` to create a new message.
  */
 export const ProducerPositionSchema: GenMessage<ProducerPosition> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 17);
+  messageDesc(file_raftmq_v1_broker, 18);
 
 /**
  * What a partition remembers of one idempotent producer.
@@ -1016,7 +1056,7 @@ export type ProducerInfo = Message<"raftmq.v1.ProducerInfo"> & {
  * Use `create(ProducerInfoSchema)` to create a new message.
  */
 export const ProducerInfoSchema: GenMessage<ProducerInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 18);
+  messageDesc(file_raftmq_v1_broker, 19);
 
 /**
  * @generated from message raftmq.v1.PartitionProducers
@@ -1045,7 +1085,7 @@ export type PartitionProducers = Message<"raftmq.v1.PartitionProducers"> & {
  * Use `create(PartitionProducersSchema)` to create a new message.
  */
 export const PartitionProducersSchema: GenMessage<PartitionProducers> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 19);
+  messageDesc(file_raftmq_v1_broker, 20);
 
 /**
  * @generated from message raftmq.v1.DescribeProducersResponse
@@ -1076,7 +1116,7 @@ export type DescribeProducersResponse = Message<"raftmq.v1.DescribeProducersResp
  * Use `create(DescribeProducersResponseSchema)` to create a new message.
  */
 export const DescribeProducersResponseSchema: GenMessage<DescribeProducersResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 20);
+  messageDesc(file_raftmq_v1_broker, 21);
 
 /**
  * Any node answers from its own copy, as with `ListTopics`.
@@ -1097,7 +1137,7 @@ export type GetMetadataRequest = Message<"raftmq.v1.GetMetadataRequest"> & {
  * Use `create(GetMetadataRequestSchema)` to create a new message.
  */
 export const GetMetadataRequestSchema: GenMessage<GetMetadataRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 21);
+  messageDesc(file_raftmq_v1_broker, 22);
 
 /**
  * @generated from message raftmq.v1.NodeInfo
@@ -1145,7 +1185,7 @@ export type NodeInfo = Message<"raftmq.v1.NodeInfo"> & {
  * Use `create(NodeInfoSchema)` to create a new message.
  */
 export const NodeInfoSchema: GenMessage<NodeInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 22);
+  messageDesc(file_raftmq_v1_broker, 23);
 
 /**
  * @generated from message raftmq.v1.PartitionInfo
@@ -1198,7 +1238,7 @@ export type PartitionInfo = Message<"raftmq.v1.PartitionInfo"> & {
  * Use `create(PartitionInfoSchema)` to create a new message.
  */
 export const PartitionInfoSchema: GenMessage<PartitionInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 23);
+  messageDesc(file_raftmq_v1_broker, 24);
 
 /**
  * @generated from message raftmq.v1.TopicInfo
@@ -1383,7 +1423,7 @@ export type TopicInfo = Message<"raftmq.v1.TopicInfo"> & {
  * Use `create(TopicInfoSchema)` to create a new message.
  */
 export const TopicInfoSchema: GenMessage<TopicInfo> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 24);
+  messageDesc(file_raftmq_v1_broker, 25);
 
 /**
  * Limits the backlog of each partition by records, bytes or age. The depth runs from the first
@@ -1433,7 +1473,7 @@ export type DepthLimit = Message<"raftmq.v1.DepthLimit"> & {
  * Use `create(DepthLimitSchema)` to create a new message.
  */
 export const DepthLimitSchema: GenMessage<DepthLimit> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 25);
+  messageDesc(file_raftmq_v1_broker, 26);
 
 /**
  * @generated from message raftmq.v1.GetMetadataResponse
@@ -1482,7 +1522,7 @@ export type GetMetadataResponse = Message<"raftmq.v1.GetMetadataResponse"> & {
  * Use `create(GetMetadataResponseSchema)` to create a new message.
  */
 export const GetMetadataResponseSchema: GenMessage<GetMetadataResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 26);
+  messageDesc(file_raftmq_v1_broker, 27);
 
 /**
  * @generated from message raftmq.v1.GetServerInfoRequest
@@ -1495,7 +1535,7 @@ export type GetServerInfoRequest = Message<"raftmq.v1.GetServerInfoRequest"> & {
  * Use `create(GetServerInfoRequestSchema)` to create a new message.
  */
 export const GetServerInfoRequestSchema: GenMessage<GetServerInfoRequest> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 27);
+  messageDesc(file_raftmq_v1_broker, 28);
 
 /**
  * @generated from message raftmq.v1.GetServerInfoResponse
@@ -1552,7 +1592,7 @@ export type GetServerInfoResponse = Message<"raftmq.v1.GetServerInfoResponse"> &
  * Use `create(GetServerInfoResponseSchema)` to create a new message.
  */
 export const GetServerInfoResponseSchema: GenMessage<GetServerInfoResponse> = /*@__PURE__*/
-  messageDesc(file_raftmq_v1_broker, 28);
+  messageDesc(file_raftmq_v1_broker, 29);
 
 /**
  * How a topic's old records are removed.
