@@ -80,13 +80,16 @@ sim: $(STAMP) ## Simulate SEEDS clusters (default 1000) under faults, on all cor
 mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it; resumes an interrupted run
 	@$(BIN)/python -m tests.mutants --table
 
-# The slow tests of these folders are simulations, so their results depend only on the commit.
+# The slow tests of these folders are simulations, so they can run in parallel without disturbing each other.
 SIMULATED := tests/core tests/node tests/protocols tests/mirror tests/testing/sim
+# These have targets of their own, which CI runs for every commit.
+UNROTATED := $(addprefix tests/integration/,client_libraries test_cluster_lifecycle.py test_rolling_upgrade.py)
 
 rotation: TURN ?= $(shell git rev-list --count HEAD)
-rotation: $(STAMP) ## Run a tenth of the mutants and of the slow simulations; TURN (default: the commit's number) selects it
+rotation: $(STAMP) ## Run a tenth of the mutants and of the slow tests; TURN (default: the commit's number) selects it
 	@$(BIN)/python -m tests.mutants --turn $(TURN)
-	@$(PYTEST) -m 'slow and not integration' --turn $(TURN) $(SIMULATED)
+	@$(PYTEST) -m slow --turn $(TURN) $(SIMULATED)
+	@$(BIN)/python -m pytest -m slow --turn $(TURN) $(addprefix --ignore=,$(SIMULATED) $(UNROTATED))
 
 EXAMPLES ?= 500
 

@@ -542,7 +542,7 @@ def every_acknowledgement_lingers(patch: Patch) -> None:
 # -- depth -------------------------------------------------------------------------------------------------------------
 
 
-@mutant(AREA)
+@mutant(AREA, "tests/node/replica/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
 def partition_half_as_deep(patch: Patch) -> None:
     """A leader takes a partition for half as deep as it is."""
     beyond = Depth.beyond

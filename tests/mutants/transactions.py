@@ -185,7 +185,11 @@ def aborted_for_good(patch: Patch) -> None:
     patch.setattr(partition_reader, "BatchFilter", unending)
 
 
-@mutant(AREA)
+@mutant(
+    AREA,
+    "tests/core/partition/test_transactions.py",
+    "test_readers_see_only_committed_records_in_order_under_random_transactions_and_restarts",
+)
 def open_means_aborted_after_a_restart(patch: Patch) -> None:
     """A replica that starts again takes what it finds open for aborted, whatever it hears later"""
 
