@@ -136,7 +136,10 @@ class Workload:
                 offset = -1 if receipt.offset is None else receipt.offset  # of an old duplicate it is not known
                 history.sent(f"key {number % KEYS}", f"{receipt.partition}", number, offset)
         history.idempotent |= set(range(KEYS))
-        async with self.client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
+        # Retention may overtake the reader. The log start is read afterwards, so it covers whatever was skipped.
+        on_trimmed = "earliest" if self._retention_bytes or self._retention_ms else "error"
+        consumer = self.client.consumer(TOPIC, start="earliest", until="high_watermark", on_trimmed=on_trimmed)
+        async with consumer:
             async for record in consumer:
                 if record.value != UNKNOWN:
                     assert record.value is not None
