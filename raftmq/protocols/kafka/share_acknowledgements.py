@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from google.protobuf.duration_pb2 import Duration
 
 from raftmq.common import rpc_methods
+from raftmq.common.ids import Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.command_handlers import REJECTED
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
@@ -80,10 +81,13 @@ def release_call(settings: QueueSettings, *, undelivered: bool = False) -> tuple
 
 
 async def acknowledge(
-    session: Session, topic: str, group: QueueGroupRecord, kind: int, tokens: Iterable[bytes]
-) -> bool:
-    """Apply one type of acknowledgement to `tokens`. Return False if some of their leases had expired; the others have
-    then still taken effect. This can raise RaftmqError.
+    session: Session, topic: str, group: QueueGroupRecord, term: Term, kind: int, tokens: Iterable[bytes]
+) -> None:
+    """Apply one type of acknowledgement to `tokens`, which were acquired in `term`. Raise GroupError if some of their
+    leases had ended; the others have then still taken effect. This can also raise RaftmqError.
+
+    A later leader releases the records itself, without counting the delivery. That ends a renewed lease, and makes a
+    release look like a successful retry, so neither is confirmed in a later term.
     """
     method: Any
     request: Any
@@ -98,4 +102,8 @@ async def acknowledge(
         method, request = rpc_methods.ACK, queue_pb2.AckRequest()
     request.topic, request.group = topic, group.name
     request.tokens.extend(tokens)
-    return not (await session.call(method, request, CALL_MS, retry=True)).failures
+    response = await session.call(method, request, CALL_MS, retry=True)
+    if response.header.leader_epoch != term and method in (rpc_methods.RELEASE, rpc_methods.EXTEND):
+        raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
+    if response.failures:
+        raise GroupError(ErrorCode.INVALID_RECORD_STATE, "the lock of a record has expired")

@@ -153,11 +153,12 @@ class ShareFetchHandlers:
         if not 0 <= key.number < len(topic.partitions):
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         raft_group = topic.partitions[key.number].group
-        if not self._view.local_partitions.leads(raft_group):
+        leader = self._view.local_partitions.leader_of(raft_group)
+        if leader is None or not self._view.local_partitions.leads(raft_group):
             raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")
-        return Source(key, topic, raft_group, queue_group)
+        return Source(key, topic, raft_group, queue_group, term=leader[1])
 
     # -- acknowledging -----------------------------------------------------------------------------------------------
 
@@ -173,16 +174,16 @@ class ShareFetchHandlers:
             results[key].update({prefix + name: value for name, value in share_partition_error(error).items()})
 
         async def apply(source: Source, kind: int, tokens: dict[int, bytes]) -> None:
-            lease_ms = source.queue_group.settings.lease_ms
+            is_kept = kind == AcknowledgeType.RENEW
             try:
-                if not await acknowledge(session, source.topic.name, source.queue_group, kind, tokens.values()):
-                    fail(source.key, GroupError(ErrorCode.INVALID_RECORD_STATE, "the lock of a record has expired"))
+                await acknowledge(session, source.topic.name, source.queue_group, source.term, kind, tokens.values())
+            except GroupError as error:
+                fail(source.key, error)
             except RaftmqError as error:
                 fail(source.key, error)
-                self._hold(share, source, tokens, lease_ms)  # for a retry
-            else:
-                if kind == AcknowledgeType.RENEW:
-                    self._hold(share, source, tokens, lease_ms)
+                is_kept = True  # for a retry
+            if is_kept:
+                self._hold(share, source, tokens, source.queue_group.settings.lease_ms)
 
         calls = []
         for key, batches in _acknowledgements(request).items():
@@ -190,6 +191,7 @@ class ShareFetchHandlers:
             try:
                 source = self._source(share, key, session)
                 acquired = share.acquired.get(key) or _none_acquired(source)
+                source = source._replace(term=acquired.term)
                 by_type = offsets_by_type(batches, acquired.tokens, may_renew=request.is_renew_ack)
                 calls += [apply(source, kind, acquired.take(offsets)) for kind, offsets in by_type.items()]
             except GroupError as error:
@@ -261,7 +263,7 @@ class ShareFetchHandlers:
 
 
 def _none_acquired(source: Source) -> Acquired:
-    return Acquired(source.topic.name, source.raft_group, source.queue_group)
+    return Acquired(source.topic.name, source.raft_group, source.queue_group, source.term)
 
 
 def _check(request: request_types.ShareFetch) -> None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftmq.common.ids import GroupId
+from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
@@ -53,6 +53,8 @@ class Acquired:
     topic: str
     raft_group: GroupId
     queue_group: QueueGroupRecord
+    term: Term
+    """The term in which they were acquired. The leader of any later term releases them, even if it is this node."""
     tokens: dict[int, bytes] = field(default_factory=dict)
     deadlines: dict[int, float] = field(default_factory=dict)
     """The loop times by which the leases have expired."""
@@ -173,8 +175,12 @@ class ShareSessions:
     def hold(
         self, share: ShareSession, key: SharePartition, new: Acquired, tokens: Mapping[int, bytes], lease_ms: int
     ) -> None:
-        """Add records to a session. `new` is used if it has none of this partition."""
-        share.acquired.setdefault(key, new).add(tokens, lease_ms)
+        """Add records to a session. `new` is used if it has none of this partition. Only the latest term's are kept."""
+        held = share.acquired.get(key)
+        if held is None or held.term < new.term:
+            held = share.acquired[key] = new
+        if held.term == new.term:
+            held.add(tokens, lease_ms)
         if not share.is_open:
             self._release_partitions(share, [key], undelivered=True)
         elif self._timer is None:

@@ -22,7 +22,7 @@ from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.partition.queues.command_handlers import REJECTED
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueueFull, UnexpectedVersion
-from raftmq.protocols.kafka import connection, server, share_members, share_sessions, share_store
+from raftmq.protocols.kafka import connection, server, share_fetches, share_members, share_sessions, share_store
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.configs import GROUP
 from raftmq.protocols.kafka.errors import ErrorCode
@@ -765,20 +765,25 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
         cluster.run(scenario())
 
 
+async def member_at_the_leader(cluster, kafka, topic, records):
+    """Fill a topic of one partition, and return a new member and the leader to which it is connected."""
+    leader = cluster.sim.assemblies[0].local_partitions.leader_of(group_of(cluster, topic, 0))[0]
+    (found,) = (await kafka[1].call(ApiKey.FIND_COORDINATOR, coordinator_keys=[topic])).coordinators
+    await send(kafka[leader], topic, records)
+    assert (await configure(kafka[leader], topic, EARLIEST)).error_code == 0
+    member = await ShareMember(kafka[leader], topic, topic).join(kafka[found.node_id])
+    await asyncio.sleep(1)
+    return member, leader
+
+
 def test_failover_releases_acquired_records_without_counting_a_delivery() -> None:
     async def scenario() -> None:
         await create_coordinators(cluster)
-        topic, core = await new_topic(cluster, 1), cluster.sim.assemblies[0]
-        partition = group_of(cluster, topic, 0)
+        topic = await new_topic(cluster, 1)
         async with AsyncExitStack() as stack:
             client = await stack.enter_async_context(cluster.grpc())
             kafka = {node: await stack.enter_async_context(cluster.kafka_requests(node)) for node in NODES}
-            leader = core.local_partitions.leader_of(partition)[0]
-            (found,) = (await kafka[1].call(ApiKey.FIND_COORDINATOR, coordinator_keys=[topic])).coordinators
-            await send(kafka[leader], topic, 3)
-            assert (await configure(kafka[leader], topic, EARLIEST)).error_code == 0
-            member = await ShareMember(kafka[leader], topic, topic).join(kafka[found.node_id])
-            await asyncio.sleep(1)
+            member, leader = await member_at_the_leader(cluster, kafka, topic, records=3)
             assert counts(await member.fetch(2)) == [(0, 1), (1, 1)]
             assert await member.acknowledge(1, RENEW, is_renew_ack=True) == 0
             async with client.queue(topic, topic, prefetch=1) as worker:
@@ -789,6 +794,39 @@ def test_failover_releases_acquired_records_without_counting_a_delivery() -> Non
                     member.kafka, member.session_epoch = kafka[successor], 0
                     assert counts(await member.fetch()) == [(0, 1), (1, 1)], "the gRPC worker keeps its lease"
                 await message.ack()
+
+    with front_end_cluster() as cluster:
+        cluster.run(scenario())
+
+
+@pytest.mark.parametrize("kind", [RELEASE, RENEW])
+@pytest.mark.parametrize("is_reelected", [False, True])
+def test_share_release_or_renewal_fails_if_the_leader_changes_while_it_is_in_flight(kind, is_reelected) -> None:
+    async def scenario() -> None:
+        await create_coordinators(cluster)
+        topic = await new_topic(cluster, 1)
+        async with AsyncExitStack() as stack:
+            client = await stack.enter_async_context(cluster.grpc())
+            kafka = {node: await stack.enter_async_context(cluster.kafka_requests(node)) for node in NODES}
+            member, leader = await member_at_the_leader(cluster, kafka, topic, records=1)
+            assert counts(await member.fetch()) == [(0, 1)]
+            successors, acknowledge = [leader % 3 + 1, leader][: 1 + is_reelected], share_fetches.acknowledge
+
+            async def delayed(*arguments):
+                await asyncio.sleep(5)
+                return await acknowledge(*arguments)
+
+            with patch.object(share_fetches, "acknowledge", delayed):
+                in_flight = asyncio.create_task(member.acknowledge(0, kind, is_renew_ack=kind == RENEW))
+                for successor in successors:
+                    await asyncio.sleep(1)
+                    await client.cluster.transfer_leader(topic, 0, successor)
+                code = await in_flight
+            member.kafka, member.session_epoch = kafka[successors[-1]], 0
+            assert counts(await member.fetch()) == [(0, 1)]
+            assert code == ErrorCode.NOT_LEADER_OR_FOLLOWER
+            assert await member.acknowledge(0, RELEASE) == 0
+            assert counts(await member.fetch()) == [(0, 2)]
 
     with front_end_cluster() as cluster:
         cluster.run(scenario())
