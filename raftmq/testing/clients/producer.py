@@ -1,13 +1,11 @@
-"""Sends records and runs transactions, so that the caller learns of every way in which they can end."""
+"""Sends records so that the caller learns of every way in which a send can end."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
 from typing import TypeVar
 
-from raftmq.client.transactions import Transaction
 from raftmq.errors import RaftmqError
 
 Receipt = TypeVar("Receipt")
@@ -40,16 +38,3 @@ async def track_send(
         raise
     receipt.add_done_callback(report)
     return receipt
-
-
-async def run_transaction(
-    block: AbstractAsyncContextManager[Transaction], work: Callable[[Transaction], Awaitable[bool]]
-) -> bool:
-    """Run `work` in a transaction, and commit if it returns True, or else abort. Return whether it was committed."""
-    try:
-        async with block as transaction:
-            if not await work(transaction):
-                raise Abort
-    except Abort:
-        return False
-    return True

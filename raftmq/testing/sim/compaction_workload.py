@@ -12,12 +12,11 @@ from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftmq.client.transactions import Transaction
 from raftmq.common import rpc_methods
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.node.wiring import NodeCore
-from raftmq.testing.clients.producer import run_transaction
+from raftmq.testing.clients.producer import Abort
 from raftmq.testing.sim.client_history import Keyed, KeyedRead
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.client import SimChannel
@@ -119,17 +118,13 @@ class CompactionWorkload:
 
     async def _transact(self, task: Task) -> None:
         records = self._records(task.rng)
-        offsets: list[int | None] = []
-
-        async def work(transaction: Transaction) -> bool:
-            receipts = await asyncio.gather(*[await transaction.send(PRICES, value, key) for key, value in records])
-            offsets.extend(receipt.offset for receipt in receipts)
-            if aborts := task.rng.random() < 0.3:
-                await self._rest(task)
-            return not aborts
-
-        if await run_transaction(task.client.transaction(PRICES, timeout_ms=3_000), work):
-            self._acknowledged(records, offsets)
+        with suppress(Abort):
+            async with task.client.transaction(PRICES, timeout_ms=3_000) as transaction:
+                receipts = await asyncio.gather(*[await transaction.send(PRICES, value, key) for key, value in records])
+                if task.rng.random() < 0.3:
+                    await self._rest(task)
+                    raise Abort
+            self._acknowledged(records, [receipt.offset for receipt in receipts])
 
     def _records(self, rng: Random) -> list[tuple[bytes, bytes | None]]:
         records: list[tuple[bytes, bytes | None]] = []

@@ -11,7 +11,7 @@ from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.testing.chaos.experiment import Transactions
 from raftmq.testing.chaos.workloads.shared_state import Load, encode, outcome_name
 from raftmq.testing.clients.outcomes import reason_of
-from raftmq.testing.clients.producer import run_transaction
+from raftmq.testing.clients.producer import Abort
 
 TIMEOUT_MS = 10_000
 """The transaction timeout, after which the cluster aborts an open transaction."""
@@ -62,15 +62,15 @@ class TransactionLoop:
         sent: list[Sent] = []
         is_given_up = self.rng.random() < self.plan.given_up
         outcome, reason = "info", "CANCELLED"
-
-        async def work(transaction: Transaction) -> bool:
-            for _ in range(self.plan.records):
-                await self._send(transaction, name, sent)
-            return not is_given_up
-
         try:
-            is_committed = await run_transaction(client.transaction(self.name, timeout_ms=TIMEOUT_MS), work)
-            outcome, reason = ("ok", "") if is_committed else ("fail", GIVEN_UP)
+            async with client.transaction(self.name, timeout_ms=TIMEOUT_MS) as transaction:
+                for _ in range(self.plan.records):
+                    await self._send(transaction, name, sent)
+                if is_given_up:
+                    raise Abort
+            outcome, reason = "ok", ""
+        except Abort:
+            outcome, reason = "fail", GIVEN_UP
         except RaftmqError as error:
             outcome, reason = outcome_name(error), reason_of(error)
             if isinstance(error, FencedProducer):

@@ -11,7 +11,7 @@ from raftmq.client.producer import Producer
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
-from raftmq.testing.clients.producer import run_transaction, track_send
+from raftmq.testing.clients.producer import Abort, track_send
 from raftmq.testing.history.history import Outcome
 from raftmq.testing.sim.pairs.client_history import Position, Request, Write
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
@@ -115,19 +115,15 @@ class Writer:
         request, number = Request(invoked=context.now()), len(context.journal.transactions)
         context.journal.transactions.append(request)
         name = f"{self._task.name}-{self._generation}"
-
-        async def work(transaction: Transaction) -> bool:
-            nonlocal has_begun
-            has_begun = True
-            await body(transaction, number)
-            return commits
-
         try:
-            block = self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS)
-            if await run_transaction(block, work):
-                request.succeeded(context.now())
-            else:
-                request.outcome = Outcome.FAIL
+            async with self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS) as transaction:
+                has_begun = True
+                await body(transaction, number)
+                if not commits:
+                    raise Abort
+            request.succeeded(context.now())
+        except Abort:
+            request.outcome = Outcome.FAIL
         except RaftmqError as error:
             request.failed(context.now(), error)
             self._generation += isinstance(error, FencedProducer)
