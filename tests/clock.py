@@ -46,6 +46,12 @@ class LoopClock:
         with patch.object(selector, "select", without_sleep), patch.object(self._loop, "run_in_executor", noted):
             yield
 
+    @contextmanager
+    def virtual(self) -> Iterator[None]:
+        """Like `hurried`, but running code takes no time, so that waits can be compared exactly."""
+        with patch.object(self, "_real", return_value=self._real()), self.hurried():
+            yield
+
     def at_call(self, number: int, seconds: float) -> Callable[..., None]:
         """A function that advances the clock when it is called for the `number`-th time, whatever it is called with."""
         left = number

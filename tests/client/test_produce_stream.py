@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, cast
-from unittest.mock import patch
 
 import grpc.aio
 import pytest
@@ -432,7 +431,7 @@ async def longest_wait_s(node: SlowReader, partitions: list[int], size: int = 1)
         await begin(stream, partition, size)
         return loop.time() - began
 
-    with patch.object(loop, "time", return_value=loop.time()), LoopClock().hurried():
+    with LoopClock().virtual():
         sends = []
         for partition in partitions:
             sends.append(asyncio.create_task(timed(partition)))
@@ -475,7 +474,7 @@ async def test_stuck_partition_delays_another_by_at_most_one_wait_for_requests_t
 @pytest.mark.parametrize(("size", "timeout_ms"), [(JOINED_BYTES_MAX, 60_000), (1, 60)])
 async def test_large_or_urgent_request_ends_the_wait_for_requests_to_join(size: int, timeout_ms: int) -> None:
     stream, loop = ProduceStream(lambda: cast("Call", SlowReader(0)), never), asyncio.get_running_loop()
-    with patch.object(loop, "time", return_value=loop.time()), LoopClock().hurried():
+    with LoopClock().virtual():
         await begin(stream, 0)
         stuck = []
         for pause_s in (1, 1, 1, 0.01, 0.01):

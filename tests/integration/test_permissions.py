@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
 WITHOUT = {operation: f"no-{operation}" for operation in OPERATIONS}
 """For each operation a user who may do everything else."""
-USERS = ("outsider", "everything", "billing", "other", *WITHOUT.values())
+USERS = ("outsider", "everything", "billing", "other", "joining", *WITHOUT.values())
 
 
 class SecuredCluster:
@@ -193,6 +193,23 @@ async def test_every_grpc_method_enforces_its_required_permissions(secured: Secu
         while not expected <= logged():  # noqa: ASYNC110  written by another thread
             await asyncio.sleep(0.01)
     assert any(caller == "outsider" and outcome == "PERMISSION_DENIED" for caller, _, outcome in logged())
+
+
+async def test_each_joined_produce_request_needs_its_own_permission(secured: SecuredCluster) -> None:
+    async with secured.connect() as admin, secured.channel("joining") as channel:
+        for topic in ("permitted", "forbidden"):
+            await admin.admin.create_topic(topic, partitions=1)
+        await admin.admin.add_rules([AccessRule("joining", "topic", "permitted", allow=["write"])])
+        await admin.admin.add_rules([AccessRule("joining", "topic", "forbidden", allow=["describe"])])
+        await secured.known("joining", 2)
+        first, *more = (
+            {"correlation_id": number, "produce": {"topic": topic, "partition": 0, "records": [{"value": b"x"}]}}
+            for number, topic in enumerate(["permitted", "forbidden", "permitted"])
+        )
+        message = broker_pb2.ProduceStreamRequest(**first, more=more)
+        results = broker_pb2_grpc.BrokerStub(channel).ProduceStream(iter([message]))
+        assert [one.correlation_id async for one in results if one.error.reason == "PERMISSION_DENIED"] == [1]
+        assert [one.high_watermark for one in await admin.list_offsets("forbidden")] == [0]
 
 
 # -- while calls last --------------------------------------------------------------------------------------------------
