@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -172,6 +173,18 @@ async def test_chaos_link_probe_reports_a_closed_connection() -> None:
 async def test_chaos_link_probe_reports_a_refused_connection() -> None:
     (port,) = free_ports(1)
     assert (await proxy_probe.look(port, 5)).ended == "refused"
+
+
+async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_for_a_cut_one(monkeypatch) -> None:
+    async def look(port, seconds, **_options):
+        assert port == 1, "only gRPC responds to the probe"
+        return proxy_probe.Seen(connected=True, answered_ms=2_000 if seconds > 2 else None)
+
+    monkeypatch.setattr(proxy_probe, "look", look)
+    ports = {"clients-1": 1, "kafka-1": 2, "amqp-1": 3, "sqs-1": 4}
+    arena = SimpleNamespace(proxies=SimpleNamespace(listen=ports), topology=SimpleNamespace(tls=None))
+    port, before = await network.answering(arena, ports, pings=1)
+    assert before.answered_ms == (await look(port, network.silence_s(before))).answered_ms == 2_000
 
 
 @pytest.mark.parametrize(

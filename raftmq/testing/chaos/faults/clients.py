@@ -16,7 +16,7 @@ from raftmq.testing.chaos.fault_schema import SlowConsumers, StrikeApplication, 
 from raftmq.testing.chaos.fault_targets import TOPIC, Capabilities
 from raftmq.testing.chaos.faults import network, proxy_probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
-from raftmq.testing.chaos.faults.network import LOOK_SECONDS, answering, owned, proxies_of
+from raftmq.testing.chaos.faults.network import answering, owned, proxies_of, silence_s
 from raftmq.testing.chaos.faults.processes import are_gone, stopped
 from raftmq.testing.chaos.proxies import Toxic
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
@@ -142,7 +142,7 @@ class ClientProcessFault(Fault[StrikeT]):
         port, before = await answering(self.arena, names, pings=1)
         self._toxics = owned(network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN)))
         await proxies.add(self._toxics)
-        during = await proxy_probe.look(port, LOOK_SECONDS, tls=self.arena.topology.tls)
+        during = await proxy_probe.look(port, silence_s(before), tls=self.arena.topology.tls)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
         self.proof.fired = before.answered_ms is not None and during.connected and during.answered_ms is None
 

@@ -20,7 +20,7 @@ from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
 from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic
-from raftmq.testing.chaos.topology import link
+from raftmq.testing.chaos.topology import PROTOCOLS, link
 
 UP: Stream = "upstream"
 DOWN: Stream = "downstream"
@@ -121,6 +121,8 @@ def disturbing(plan: Disturb, target: int, nodes: Sequence[int]) -> list[Toxic]:
 
 
 LOOK_SECONDS = 1.5
+FIND_SECONDS = 6.0
+"""The links of a fault share this time to respond before it, and each has at least `LOOK_SECONDS`."""
 SLOWER_MS = 50
 """A bandwidth limit delays the first bytes by more than this, which a busy machine rarely does."""
 AFTER_HEAL_SECONDS = 60.0
@@ -153,12 +155,18 @@ def proxies_of(arena: RunContext) -> Proxies:
 async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, proxy_probe.Seen]:
     """Probe the named proxies until a node responds through one. Return the port and the result of the last probe."""
     port, seen = 0, proxy_probe.Seen()
-    for name in dict.fromkeys(names):
-        port = proxies_of(arena).listen[name]
-        seen = await proxy_probe.look(port, LOOK_SECONDS, pings=pings, tls=arena.topology.tls)
+    grpc_links = [name for name in dict.fromkeys(names) if name.partition("-")[0] not in PROTOCOLS]
+    for name in grpc_links:
+        port, seconds = proxies_of(arena).listen[name], max(LOOK_SECONDS, FIND_SECONDS / len(grpc_links))
+        seen = await proxy_probe.look(port, seconds, pings=pings, tls=arena.topology.tls)
         if seen.answered_ms is not None:
             break
     return port, seen
+
+
+def silence_s(before: proxy_probe.Seen) -> float:
+    """Return how long a link must be silent to prove a fault, rather than the slowness that it showed `before`."""
+    return max(LOOK_SECONDS, 2 * (before.answered_ms or 0) / 1000)
 
 
 def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
@@ -196,7 +204,7 @@ class CutFault(Proxied[Cut]):
             self._toxics = owned(_on_all_protocols(self.arena, cutting(self.plan, target, peers)))
             await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.look(port, LOOK_SECONDS, tls=tls)
+        during = await proxy_probe.look(port, silence_s(before), tls=tls)
         met = during.ended == "refused" if self._disabled else during.connected and during.answered_ms is None
         if self.plan.manner == "hold":
             self._held = asyncio.create_task(proxy_probe.look(port, self.plan.lasts + AFTER_HEAL_SECONDS, tls=tls))
@@ -231,7 +239,7 @@ class DisturbFault(Proxied[Disturb]):
         port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=PINGS)
         await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.look(port, LOOK_SECONDS, pings=PINGS, tls=tls)
+        during = await proxy_probe.look(port, silence_s(before), pings=PINGS, tls=tls)
         present = await proxies.present(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
         self.proof.fired = bool(present) and before.answered_ms is not None and self._shows_effect(before, during)
