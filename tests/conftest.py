@@ -15,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests import rotation, suites
-from tests.forking import Forks, forked_commands
+from tests.forking import Forks, forked_commands, startup_variables_restored
 
 if TYPE_CHECKING:
     from raftmq.testing.seaweedfs import SeaweedFs
@@ -76,6 +76,12 @@ def forks() -> Iterator[Forks]:
     """Nodes and commands are forked from a process that has imported raftmq."""
     with forked_commands() as forks:
         yield forks
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Iterator[None]:
+    with startup_variables_restored():
+        return (yield)
 
 
 @pytest.fixture(scope="session")

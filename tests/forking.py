@@ -48,6 +48,18 @@ def _startup_state(variables: Mapping[str, str]) -> tuple[object, ...]:
     return early, umask, Path("/proc/self/limits").read_text(), os.readlink("/proc/thread-self/ns/net")
 
 
+@contextmanager
+def startup_variables_restored() -> Iterator[None]:
+    """Remove the variables that code such as the CLI's ``main`` adds, after which no process would be forked again."""
+    before = set(os.environ)
+    try:
+        yield
+    finally:
+        for name in os.environ.keys() - before:
+            if name.startswith(READ_AT_START):
+                del os.environ[name]
+
+
 class Template:
     def __init__(self) -> None:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

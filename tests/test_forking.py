@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from raftmq.cli.main import main
 from raftmq.cli.process_lookup import command_line
 from tests.cli.conftest import ENVIRONMENT
-from tests.forking import COMMAND, Forks
+from tests.forking import COMMAND, Forks, startup_variables_restored
 
 pytestmark = pytest.mark.integration
 WAITS = [*COMMAND, "config", "check", "/dev/stdin"]
@@ -44,6 +45,15 @@ def test_cli_forked_by_the_test_harness_is_a_killable_child_with_its_own_command
         assert os.getsid(child.pid) == child.pid
         child.kill()
         assert child.wait() == -signal.SIGKILL
+
+
+def test_cli_is_still_forked_after_a_test_has_run_it_in_the_test_process(forks: Forks, monkeypatch) -> None:
+    monkeypatch.setattr("sys.argv", ["raftmq", "--version"])
+    with startup_variables_restored(), pytest.raises(SystemExit):
+        main()
+    with subprocess.Popen(WAITS, stdin=subprocess.PIPE) as child:
+        assert is_forked(child.pid) == forks.is_on
+        child.kill()
 
 
 @pytest.mark.parametrize("variable", ["LD_PRELOAD", "PYTHONHASHSEED"])
