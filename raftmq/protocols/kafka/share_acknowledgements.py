@@ -87,7 +87,7 @@ async def acknowledge(
     leases had ended; the others have then still taken effect. This can also raise RaftmqError.
 
     A later leader releases the records itself, without counting the delivery. That ends a renewed lease, and makes a
-    release look like a successful retry, so neither is confirmed in a later term.
+    release look like a successful retry, so both raise GroupError in a later term, whatever their effect.
     """
     method: Any
     request: Any

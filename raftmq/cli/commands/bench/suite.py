@@ -92,7 +92,10 @@ def everything(
     config: ConfigOption = DEFAULT_CONFIG,
     as_json: JsonOption = False,
 ) -> None:
-    """Run all benchmarks, each on a new temporary cluster. Documents are updated only if all of them pass."""
+    """Run the benchmarks except scale, soak and overload, each on a new temporary cluster.
+
+    Documents are updated only if all of them pass.
+    """
 
     async def command() -> None:
         for document in filter(None, (summary, details)):
