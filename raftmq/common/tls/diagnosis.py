@@ -14,6 +14,7 @@ import socket
 import ssl
 import struct
 import tempfile
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -111,9 +112,11 @@ def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
         if secured.selected_alpn_protocol() != "h2":
             return WRONG_PORT
         # With TLS 1.3, the client finishes the handshake before the node has checked the client's certificate.
-        secured.sendall(GREETING)
-        if secured.recv(1):
-            return ""
+        # The node then resets the connection. Depending on their versions, Python and OpenSSL may report that as EOF.
+        with suppress(ConnectionError, ssl.SSLEOFError):
+            secured.sendall(GREETING)
+            if secured.recv(1):
+                return ""
     if pems.key:
         return "the node does not accept this client's certificate: it must be signed by a CA that the node trusts"
     return "the node asks for a client certificate, but none is configured"
