@@ -8,6 +8,9 @@ DEMO_STAMP := $(VENV)/.demo-installed
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PROTOS := $(shell find proto -name '*.proto')
 
+# Tests and experiments start hundreds of processes, each of which would otherwise compile raftmq again.
+unexport PYTHONDONTWRITEBYTECODE
+
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
@@ -60,8 +63,8 @@ upgrade: $(STAMP) ## Upgrade real clusters from the two newest releases, and dow
 life: $(STAMP) ## Grow, renew, repair and upgrade a cluster by the manual, in network namespaces; needs root
 	@$(BIN)/python -m pytest tests/integration/test_cluster_lifecycle.py
 
-# The tests mostly wait for faults to pass, so four run at a time. The stubs must be those that `make stubs` writes.
-clients: JOBS ?= 4
+# The tests mostly wait for faults to pass, so three run at a time. The stubs must be those that `make stubs` writes.
+clients: JOBS ?= 3
 clients: $(STAMP) $(TYPESCRIPT_STAMP) ## Check and test the Go and TypeScript clients, and run the conformance suite
 	$(BIN)/python -m tools.client_stubs --check
 	cd clients/go && test -z "$$(gofmt -l . ../../examples/grpc/go)" && go vet ./... && go run $(STATICCHECK) ./...
@@ -80,16 +83,13 @@ sim: $(STAMP) ## Simulate SEEDS clusters (default 1000) under faults, on all cor
 mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it; resumes an interrupted run
 	@$(BIN)/python -m tests.mutants --table
 
-# The slow tests of these folders are simulations, so they can run in parallel without disturbing each other.
-SIMULATED := tests/core tests/node tests/protocols tests/mirror tests/testing/sim
 # These have targets of their own, which CI runs for every commit.
 UNROTATED := $(addprefix tests/integration/,client_libraries test_cluster_lifecycle.py test_rolling_upgrade.py)
 
 rotation: TURN ?= $(shell git rev-list --count HEAD)
 rotation: $(STAMP) ## Run a tenth of the mutants and of the slow tests; TURN (default: the commit's number) selects it
 	@$(BIN)/python -m tests.mutants --turn $(TURN)
-	@$(PYTEST) -m slow --turn $(TURN) $(SIMULATED)
-	@$(BIN)/python -m pytest -m slow --turn $(TURN) $(addprefix --ignore=,$(SIMULATED) $(UNROTATED))
+	@$(PYTEST) -m slow --turn $(TURN) $(addprefix --ignore=,$(UNROTATED))
 
 EXAMPLES ?= 500
 
