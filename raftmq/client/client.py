@@ -208,7 +208,8 @@ class Client(PublishingClient):
         - max_in_flight: the number of batches in flight per partition, 1 to 64. It defaults to 8, or to 1 without
           idempotence, where a retry could reorder batches.
         - buffer_bytes: the total size of records that may be waiting for acknowledgement.
-        - delivery_timeout_ms: the time from `Producer.send` until an unacknowledged record fails permanently.
+        - delivery_timeout_ms: the time from `Producer.send` until an unacknowledged record fails permanently. While
+          batches expire in flight, those behind them can fail up to a tenth earlier, so that later ones get through.
         - request_timeout_ms: the time for one attempt, after which another node is tried. A large batch on a slow
           connection gets as much extra time as it needs while the node is reachable.
         - stream: send batches over one ProduceStream per node instead of one call each, which is cheaper for both

@@ -89,6 +89,8 @@ class ProducerBatch:
         """Append the batch only if it gets this offset."""
         self.sequence: int | None = None
         self.attempts = 0
+        self.window_position = 0
+        """The number of batches in flight, with this one, when it was last pipelined."""
         self.outcome = Outcome.NOT_APPLIED
         """The strongest outcome of all attempts so far, in the order NOT_APPLIED, UNKNOWN, APPLIED."""
         self.last_error: RaftmqError | None = None

@@ -135,6 +135,8 @@ LOAD_BYTES = 8 * 1024
 """Smaller batches get no additional time for a slow connection."""
 SLOW_S = 2.0
 """An acknowledgement that takes longer than this many seconds counts as slow."""
+HOPELESS_SHARE = 0.1
+"""The largest part of its delivery timeout by which a batch can fail early; see ``_fail_hopeless``."""
 
 
 class PartitionSender:
@@ -331,8 +333,9 @@ class PartitionSender:
         def judge(error: RaftmqError) -> bool:
             return self._may_retry(batch, error)
 
+        allowed_ms = self._left_ms(batch)
         try:
-            await self._router.policy.call(attempt, judge, timeout_ms=self._left_ms(batch))
+            await self._router.policy.call(attempt, judge, timeout_ms=allowed_ms)
         except RaftmqError as error:
             if isinstance(error, MessageTooLarge):
                 await self._router.refresh_quietly(self._left_ms(batch))  # the topic's limit was probably lowered
@@ -343,6 +346,8 @@ class PartitionSender:
                 elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):
                     error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
                 self._give_up(batch, error)
+                if isinstance(error, DeadlineExceeded) and batch.outcome is not Outcome.NOT_APPLIED:
+                    self._fail_hopeless(error, allowed_ms)
             return False
         self._sealed.popleft()
         return True
@@ -404,6 +409,18 @@ class PartitionSender:
         for b in doubtful:
             b.fail(Unavailable("an earlier batch failed while this one was in flight", outcome=b.outcome))
 
+    def _fail_hopeless(self, error: DeadlineExceeded, allowed_ms: int) -> None:
+        """Fail the batches that are about to expire, if the probe that has timed out had only `allowed_ms` itself.
+
+        Behind an expired batch, each probe gets only the time between two batches. If that is less than a round trip,
+        a producer that keeps sending would never succeed again, even with a healthy cluster. After `_give_up`, no
+        queued batch has a sequence number or can have been applied.
+        """
+        needed_ms = min(self._settings.request_timeout_ms, HOPELESS_SHARE * self._settings.delivery_timeout_ms)
+        while allowed_ms < needed_ms and self._sealed and self._left_ms(self._sealed[0]) < needed_ms:
+            batch = self._sealed.popleft()
+            batch.fail(with_outcome(error, batch.outcome))
+
     def _divide(self, batch: ProducerBatch) -> bool:
         """Split the first batch, which is too large, and return whether that was possible.
 
@@ -462,6 +479,7 @@ class PartitionSender:
         batch = self._sealed.popleft()
         self._number(batch)
         self._window.append(batch)
+        batch.window_position = len(self._window)
         return batch
 
     def _lingers(self, batch: ProducerBatch) -> bool:
@@ -614,7 +632,7 @@ class PartitionSender:
 
     def _acknowledged(self, batch: ProducerBatch, began: float, response: broker_pb2.ProduceResponse) -> None:
         ended, receipt = self._loop.time(), response.receipt
-        self._keep_short(ended - began)
+        self._keep_short(batch, ended - began)
         self._acked_epoch = max(self._acked_epoch, receipt.leader_epoch)
         self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
         if batch in self._window:
@@ -623,16 +641,17 @@ class PartitionSender:
             latency_us = int((ended - batch.created) * 1_000_000)
             batch.succeed(protobuf_conversion.receipt(receipt, latency_us=latency_us, attempts=batch.attempts))
 
-    def _keep_short(self, seconds: float) -> None:
-        """Adapt the limit on in-flight batches to the connection's speed, given that the last request took `seconds`.
+    def _keep_short(self, batch: ProducerBatch, seconds: float) -> None:
+        """Adapt the limit on in-flight batches to the connection's speed, given that `batch` took `seconds`.
 
         Batches beyond what the connection can carry in `SLOW_S` would only wait on the wire, and would have to be
-        resent if the connection broke.
+        resent if the connection broke. The lower limit follows from what was in flight with `batch`, not from the
+        present limit, so that one delay does not count once for each batch.
         """
         if not self._window:  # the batch was sent alone
             fits = int(SLOW_S / max(seconds, 0.001))
         else:
-            fits = int(self._in_flight * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight + 1
+            fits = int(batch.window_position * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight + 1
         self._in_flight = min(max(fits, 1), self._settings.max_in_flight)
 
     def _die(self, error: RaftmqError) -> None:
