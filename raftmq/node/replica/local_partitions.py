@@ -112,6 +112,11 @@ class LocalPartitions(PartitionReader):
         group = self.replicas.group(group_id)
         return group is not None and group.is_leader
 
+    def led_term(self, group_id: GroupId) -> Term | None:
+        """Return the term in which this node ``leads`` the Raft group, or None if it does not."""
+        group = self.replicas.group(group_id)
+        return group.node.term if group is not None and group.is_leader else None
+
     def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
         """Return the Raft group's leader according to the local replica or to a leader announcement, whichever has the
         newer term. A replica that was removed from its group, or only partly added, hears nothing from the leader.

@@ -153,12 +153,11 @@ class ShareFetchHandlers:
         if not 0 <= key.number < len(topic.partitions):
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         raft_group = topic.partitions[key.number].group
-        leader = self._view.local_partitions.leader_of(raft_group)
-        if leader is None or not self._view.local_partitions.leads(raft_group):
+        if (term := self._view.local_partitions.led_term(raft_group)) is None:
             raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")
-        return Source(key, topic, raft_group, queue_group, term=leader[1])
+        return Source(key, topic, raft_group, queue_group, term)
 
     # -- acknowledging -----------------------------------------------------------------------------------------------
 

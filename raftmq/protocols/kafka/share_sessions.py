@@ -200,10 +200,11 @@ class ShareSessions:
         return limit - self._bytes
 
     def _check_leaders(self) -> None:
-        """Release the records of partitions that this node no longer leads. This runs while any records are held."""
-        self._timer, leads = None, self._local_partitions.leads
+        """Release the records of terms that this node no longer leads. This runs while any records are held."""
+        self._timer, led_term = None, self._local_partitions.led_term
         for share in self._sessions.values():
-            if gone := [key for key, one in share.acquired.items() if not (one.tokens and leads(one.raft_group))]:
+            held = share.acquired.items()
+            if gone := [key for key, one in held if not one.tokens or led_term(one.raft_group) != one.term]:
                 self._release_partitions(share, gone, undelivered=True)
         if any(share.acquired for share in self._sessions.values()):
             self._timer = asyncio.get_running_loop().call_later(LEADERS_CHECKED_EVERY_S, self._check_leaders)

@@ -738,12 +738,8 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
         async with AsyncExitStack() as stack:
             client = await stack.enter_async_context(cluster.grpc())
             kafka = {node: await stack.enter_async_context(cluster.kafka_requests(node)) for node in NODES}
-            leader = core.local_partitions.leader_of(group_of(cluster, topic, 0))[0]
+            member, leader = await member_at_the_leader(cluster, kafka, topic, records=2)
             (found,) = (await kafka[1].call(ApiKey.FIND_COORDINATOR, coordinator_keys=[topic])).coordinators
-            await send(kafka[leader], topic, 2)
-            assert (await configure(kafka[leader], topic, EARLIEST)).error_code == 0
-            member = await ShareMember(kafka[leader], topic, topic).join(kafka[found.node_id])
-            await asyncio.sleep(1)
             assert counts(await member.fetch()) == [(0, 1), (1, 1)]
 
             await client.cluster.transfer_leader(topic, 0, successor := leader % 3 + 1)
