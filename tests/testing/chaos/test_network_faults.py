@@ -187,6 +187,15 @@ async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_f
     assert before.answered_ms == (await look(port, network.silence_s(before))).answered_ms == 2_000
 
 
+@pytest.mark.parametrize(("toxic", "attributes"), [("bandwidth", {"rate": 1}), ("slicer", {"average_size": 1})])
+@pytest.mark.parametrize("done_ms", [None, 1_400])
+def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_time(toxic, attributes, done_ms):
+    fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
+    before, during = proxy_probe.Seen(answered_ms=10, done_ms=done_ms), proxy_probe.Seen(answered_ms=10)
+    assert network.DisturbFault._shows_effect(fault, before, during) == (done_ms is not None)
+    assert network.silence_s(before) >= 2 * (done_ms or 0) / 1000
+
+
 @pytest.mark.parametrize(
     ("answer", "version"), [(b"2.1.4", "2.1.4"), (b'{"version": "2.13.0"}\n', "2.13.0"), (b"", "")]
 )

@@ -166,7 +166,7 @@ async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> t
 
 def silence_s(before: proxy_probe.Seen) -> float:
     """Return how long a link must be silent to prove a fault, rather than the slowness that it showed `before`."""
-    return max(LOOK_SECONDS, 2 * (before.answered_ms or 0) / 1000)
+    return max(LOOK_SECONDS, 2 * (before.done_ms or before.answered_ms or 0) / 1000)
 
 
 def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
@@ -247,18 +247,19 @@ class DisturbFault(Proxied[Disturb]):
     async def _slow_to_close(self, proxies: Proxies) -> None:
         """Probe a toxic that only delays closing: close a connection, and measure when the other side closes it."""
         tls = self.arena.topology.tls
-        port, _ = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
-        before = await proxy_probe.closing_ms(port, LOOK_SECONDS, tls=tls)
+        port, seen = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
+        before = await proxy_probe.closing_ms(port, silence_s(seen), tls=tls)
         await proxies.add(self._toxics)
         self.confirm_role()
         delay_ms = self.plan.attributes.get("delay", 0)
-        during = await proxy_probe.closing_ms(port, LOOK_SECONDS + delay_ms / 1000, tls=tls)
+        during = await proxy_probe.closing_ms(port, silence_s(seen) + delay_ms / 1000, tls=tls)
         self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
     def _shows_effect(self, before: proxy_probe.Seen, during: proxy_probe.Seen) -> bool:
         """Return whether a probe of the link shows the effect that this type of toxic should have."""
         attributes = self.plan.attributes
+        no_longer_finishes = before.done_ms is not None and during.done_ms is None
         match self.plan.toxic:
             case "latency":
                 # The latency applies once in each direction, less the jitter. A probe that timed out also counts as
@@ -272,12 +273,13 @@ class DisturbFault(Proxied[Disturb]):
             case "slicer":
                 # The number of reads also varies by chance, so it must come near the number of slices.
                 slices = during.bytes / max(1, attributes.get("average_size", 1))
-                return during.done_ms is None or during.reads > max(before.reads, min(slices / 4, SLICED_READS))
+                return no_longer_finishes or during.reads > max(before.reads, min(slices / 4, SLICED_READS))
             case "bandwidth":
                 # A busy machine also delays a probe, so the delay must come near the time that the rate implies.
                 transfer_ms = during.bytes / max(1, attributes.get("rate", 1))  # kB/s equals bytes per millisecond
-                least_ms = max((before.done_ms or 0) + SLOWER_MS, transfer_ms / 2)
-                return during.done_ms is None or during.done_ms > least_ms
+                if before.done_ms is None or during.done_ms is None:
+                    return no_longer_finishes
+                return during.done_ms > max(before.done_ms + SLOWER_MS, transfer_ms / 2)
             case other:
                 raise NotAsPlanned(f"the effect of the toxic '{other}' cannot be measured")
 
