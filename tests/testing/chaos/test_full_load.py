@@ -61,7 +61,12 @@ def test_chaos_load_at_3x_max_throughput_triples_the_send_rate_and_the_in_flight
     assert pace.window(10) >= 3 * window
 
 
-async def test_chaos_producer_keeps_sending_to_other_partitions_when_one_never_acks(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("pace", "waits"), [(MeasuredRate(1), False), (MeasuredRate(0.5, capacity=1e6), False), (MeasuredRate(0.5), True)]
+)
+async def test_chaos_producer_waits_for_a_stuck_partition_only_while_measuring_for_a_partial_load(
+    tmp_path: Path, pace: MeasuredRate, waits: bool
+) -> None:
     class HalfAvailable:
         async def enqueue_batch(self, _records: object, partition: int) -> asyncio.Future[Any]:
             sent[partition] += 1
@@ -70,15 +75,16 @@ async def test_chaos_producer_keeps_sending_to_other_partitions_when_one_never_a
                 receipt.cancel()
             return receipt
 
-    sent, pace = [0, 0], MeasuredRate(1)
+    sent, tries = [0, 0], 0
     load = Load("", "records", 2, Recorder(tmp_path / "history.jsonl"), measured_rate=pace)
     producer = ProducerLoop(Produce(workload="produce", rate="max", batch=2), load, "producer")
     async for count in producer._batches_due():
         for _ in range(count):
             await producer._hand_in(cast(Any, HalfAvailable()), "producer")
-        if sent[1] > 3 * pace.window(2):
+        if (tries := tries + count) > 12 * pace.window(2):
             load.stopping.set()
     assert sent[0] == pace.window(2)
+    assert (sent[1] < 3 * pace.window(2)) == waits
 
 
 async def test_chaos_throughput_measurement_is_retried_if_far_below_the_previous_one(

@@ -32,6 +32,14 @@ class MeasuredRate:
         """The records per second that the nodes should acknowledge, or 0 during a measurement."""
         return min(1.0, self.multiple) * (self.capacity or 0.0)
 
+    @property
+    def waits_for_slowest(self) -> bool:
+        """Whether a full partition holds up the others, which it does while measuring for a load below the capacity.
+
+        That load is spread by key. A fraction of what all partitions carry at their own pace can overload the slowest.
+        """
+        return self.capacity is None and self.multiple < 1
+
     def window(self, batch: int) -> int:
         """Return how many sends of `batch` records may be in flight to one partition."""
         closed = WINDOW_BATCHES if batch > 1 else WINDOW_RECORDS

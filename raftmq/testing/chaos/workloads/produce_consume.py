@@ -91,6 +91,8 @@ class ProducerLoop:
         key = b"%s %d" % (self.name.encode(), self.number % plan.keys)
         partition = load.partition_of(key)
         if load.measured_rate is not None and self.in_flight[partition] >= load.measured_rate.window(plan.batch):
+            if load.measured_rate.waits_for_slowest:
+                self.number -= 1
             return
         values = [recorder.new_value() for _ in range(plan.batch)]
         due, at_ms = {}, 0
