@@ -12,7 +12,7 @@ import pytest
 from raftmq.cli.main import main
 from raftmq.cli.process_lookup import command_line
 from tests.cli.conftest import ENVIRONMENT
-from tests.forking import COMMAND, Forks, startup_variables_restored
+from tests.forking import COMMAND, Forks
 
 pytestmark = pytest.mark.integration
 WAITS = [*COMMAND, "config", "check", "/dev/stdin"]
@@ -47,13 +47,19 @@ def test_cli_forked_by_the_test_harness_is_a_killable_child_with_its_own_command
         assert child.wait() == -signal.SIGKILL
 
 
-def test_cli_is_still_forked_after_a_test_has_run_it_in_the_test_process(forks: Forks, monkeypatch) -> None:
-    monkeypatch.setattr("sys.argv", ["raftmq", "--version"])
-    with startup_variables_restored(), pytest.raises(SystemExit):
-        main()
+@pytest.fixture
+def cli_is_forked_afterwards(forks: Forks):
+    yield
     with subprocess.Popen(WAITS, stdin=subprocess.PIPE) as child:
         assert is_forked(child.pid) == forks.is_on
         child.kill()
+
+
+@pytest.mark.usefixtures("cli_is_forked_afterwards")
+def test_cli_is_still_forked_after_a_test_has_run_it_in_the_test_process(monkeypatch) -> None:
+    monkeypatch.setattr("sys.argv", ["raftmq", "--version"])
+    with pytest.raises(SystemExit):
+        main()
 
 
 @pytest.mark.parametrize("variable", ["LD_PRELOAD", "PYTHONHASHSEED"])

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.cli.conftest import Command, CommandResult, against
+from tests.cli.conftest import ENVIRONMENT, Command, against
 from tests.integration.clusters import Spare
 from tests.support.messages import says
 
@@ -97,16 +98,16 @@ async def test_produce_to_a_full_topic_waits_until_the_limit_is_raised(command: 
     )
     assert made.code == OK, made.err
     assert (await command("produce", "jobs", stdin=b"1\n2\n3\n")).code == OK
-    deeper = ("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
-    full, altered = await asyncio.gather(command("produce", "jobs", stdin=b"4\n"), _later(command, deeper))
-    assert (full.code, says(full.err, "full-waiting-for-capacity", name="jobs")) == (OK, True), full.err
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
+    produce = sys.executable, "-m", "raftmq", "produce", "jobs"
+    waiting = await asyncio.create_subprocess_exec(*produce, env=ENVIRONMENT | command.keywords, **pipes)
+    waiting.stdin.write(b"4\n")
+    waiting.stdin.close()
+    notice = (await waiting.stderr.readline()).decode()
+    altered = await command("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
+    assert (await waiting.wait(), says(notice, "full-waiting-for-capacity", name="jobs")) == (OK, True), notice
     assert altered.document["max_depth_records"] == 4
     newest = await command("topic", "alter", "jobs", "--overflow", "drop-oldest")
     assert newest.code == OK, newest.err
     assert (await command("produce", "jobs", stdin=b"5\n")).code == OK
     assert await read(command, "jobs", 4) == ["2", "3", "4", "5"]
-
-
-async def _later(command: Command, words: tuple[str, ...]) -> CommandResult:
-    await asyncio.sleep(2)  # what waits says so after a second
-    return await command(*words)

@@ -29,7 +29,6 @@ pytestmark = pytest.mark.integration
 
 PRIORITIES = (9, 0, 5, 0, 9, 1)
 PARKED = 6
-QUIET_S = 0.3
 
 
 async def test_queue_group_over_its_depth_limit_drops_messages_by_overflow_policy(cluster: LocalCluster) -> None:
@@ -128,7 +127,6 @@ async def test_grpc_queue_stream_respects_credit_and_accepts_extend_release_dead
                 return list(answer.failures)
 
             first, second, third = await more(3)
-            await asyncio.sleep(QUIET_S)  # what it was not credited would be on its way by now
             named: dict[str, Any] = {"topic": "streams", "group": GROUP}
             extend = queue_pb2.ExtendRequest(**named, tokens=[first.token])
             extend.lease.FromMilliseconds(LONG_MS)
