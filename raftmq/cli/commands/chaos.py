@@ -44,6 +44,7 @@ from raftmq.testing.chaos import (
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
+from raftmq.testing.chaos.orphan_reaper import orphans_reaped
 from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
 
@@ -216,7 +217,7 @@ def run_experiment(
             folder, chosen, sys.executable, LocalCluster, previous_release=_release(previous_release, plan)
         )
         try:
-            with view.shown():
+            with view.shown(), orphans_reaped():
                 found, events = await engine.run(plan, settings, view)
         except asyncio.CancelledError:
             output.notice(

@@ -460,7 +460,7 @@ class BoundsPlan(Model):
     acknowledged_s: Annotated[float, Field(gt=0), IN_SECONDS] = 10
     """The maximum time from the end of the last fault until a record is acknowledged."""
     latency_s: Annotated[float, Field(gt=0), IN_SECONDS] = 8
-    """The maximum further time until latency is back to normal. It is checked only if ``settle`` is longer."""
+    """The maximum further time until latency is back to normal. A miss is a FAIL only if ``settle`` is longer."""
     unavailable_s_max: Annotated[float, Field(gt=0), IN_SECONDS] | None = None
     """The maximum time without an acknowledgement during a fault, while records are pending.
 

@@ -221,7 +221,9 @@ class Disturb(Targeted):
     @model_validator(mode="after")
     def _can_be_seen(self) -> Self:
         if self.toxic == "latency" and self.attributes.get("latency", 0) <= self.attributes.get("jitter", 0):
-            raise ValueError("the latency must be greater than its jitter, or it cannot be measured")
+            raise ValueError(
+                f"the latency must be greater than its jitter, or it cannot be measured; got {self.attributes}"
+            )
         return self
 
 

@@ -24,6 +24,8 @@ LATE_S = 3.0
 """A fault may begin or end this late, or half of its duration if that is longer."""
 CLIENT_CPU_SHARE_MAX = 0.9
 COLLAPSE_FACTOR = 10
+FAULT_OVERRUN_S = 120
+"""How much longer than planned the load may run for each fault, as when nodes restart slowly."""
 KEPT_UP = 0.95
 """The nodes were not overloaded if they acknowledged this share of the offered rate."""
 
@@ -49,7 +51,7 @@ _NEEDED_BOUNDS = {"availability": ("unavailable_s_max", "unavailable_s_min"), "e
 def why_pointless(experiment: Experiment) -> list[str]:
     """Return the reasons, known from the file alone, why a run could not pass."""
     reasons = [
-        f"the property {name} needs {needed}; add that, or leave the property out of 'checks' and 'also'"
+        f"the property {name} needs {needed}; add that, or list only other properties in 'checks' and 'also'"
         for name in experiment.properties
         if (needed := _missing_for(name, experiment))
     ]
@@ -83,6 +85,15 @@ def _unreachable_minimums(experiment: Experiment) -> Iterator[str]:
     has_writer = any(planned_rate(plan) or isinstance(plan, Produce) or plan.workload == "zombie" for plan in plans)
     if minimum.acknowledged and not has_writer:
         yield "no workload writes records; add the workload produce, or set 'minimum.acknowledged' to 0"
+    faults = experiment.faults
+    if experiment.application or not faults or any(plan.repeat for plan in faults):
+        return
+    if len(faults) < minimum.faults:
+        yield f"'minimum.faults' is {minimum.faults}, but the experiment has only {len(faults)}"
+    rates = [planned_rate(plan) or math.inf for plan in plans if plan.workload in _WRITERS.split()]
+    longest_s = experiment.duration + experiment.settle + sum(plan.lasts + FAULT_OVERRUN_S for plan in faults)
+    if 0 < sum(rates) * longest_s < minimum.acknowledged:
+        yield f"the workloads send too few records for 'minimum.acknowledged', which is {minimum.acknowledged}"
 
 
 def _unchecked_bounds(experiment: Experiment) -> Iterator[str]:

@@ -66,9 +66,12 @@ class PropertyResult:
     examined: int
     violations: int
     evidence: tuple[str, ...]
+    is_inconclusive: bool = False
 
     @property
     def word(self) -> str:
+        if self.is_inconclusive and not self.violations:
+            return "inconclusive"
         return "violated" if self.violations else "holds" if self.examined else "nothing to examine"
 
 
@@ -106,9 +109,8 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
         empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
         if wanted or found.count:
             said = check.description + (f" Here: {promised[check.name]}." if check.name in promised else "")
-            judged.append(
-                PropertyResult(check.name, said, wanted, found.examined, found.count, tuple(found.violations))
-            )
+            evidence, is_unclear = tuple(found.violations), bool(found.unclear)
+            judged.append(PropertyResult(check.name, said, wanted, found.examined, found.count, evidence, is_unclear))
     judged.sort(key=lambda property_: not property_.name.startswith("application-"))
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
     broken += wrong

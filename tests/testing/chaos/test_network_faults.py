@@ -95,7 +95,7 @@ def test_network_degradation_fault_title_names_the_toxiproxy_toxic_and_the_node(
             "attributes": {"latency": 40, "jitter": 30},
         }
     )
-    assert network.disturbance(plan, "node 2") == "latency on links of node 2 (latency 40, jitter 30)"
+    assert network.disturbance(plan, "node 2") == "latency on links of node 2 (latency 40 ms, jitter 30 ms)"
 
 
 def test_chaos_cluster_has_a_separate_proxy_for_each_direction_of_each_link(tmp_path: Path) -> None:
@@ -191,9 +191,16 @@ async def test_slow_link_responds_to_the_probe_before_a_fault_and_is_not_taken_f
 @pytest.mark.parametrize("done_ms", [None, 1_400])
 def test_unfinished_probe_proves_a_toxic_only_if_it_finished_before_in_half_the_time(toxic, attributes, done_ms):
     fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
-    before, during = proxy_probe.Seen(answered_ms=10, done_ms=done_ms), proxy_probe.Seen(answered_ms=10)
+    before, during = proxy_probe.Seen(answered_ms=10, done_ms=done_ms, bytes=34_000), proxy_probe.Seen(answered_ms=10)
     assert network.DisturbFault._shows_effect(fault, before, during) == (done_ms is not None)
     assert network.silence_s(before) >= 2 * (done_ms or 0) / 1000
+
+
+@pytest.mark.parametrize(("toxic", "attributes"), [("bandwidth", {"rate": 10_000_000}), ("latency", {"latency": 1})])
+def test_slower_probe_does_not_prove_a_toxic_that_is_too_weak_to_be_its_cause(toxic, attributes):
+    fault = SimpleNamespace(plan=SimpleNamespace(toxic=toxic, attributes=attributes))
+    before, during = (proxy_probe.Seen(answered_ms=ms, done_ms=ms, bytes=34_000) for ms in (265, 368))
+    assert not network.DisturbFault._shows_effect(fault, before, during)
 
 
 @pytest.mark.parametrize(

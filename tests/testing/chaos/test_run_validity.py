@@ -118,6 +118,8 @@ APPLICATION = "application: {processes: [{name: worker, command: 'true'}], queue
         (APPLICATION + "also: [application-check]", "'application.check'"),
         (APPLICATION + "bounds: {leader_s: 1}", "'bounds.leader_s'"),
         (APPLICATION + "bounds: {unavailable_s_max: 1}", "'bounds.unavailable_s_max'"),
+        ("minimum: {faults: 5}", "'minimum.faults'"),
+        ("minimum: {acknowledged: 1000000}", "'minimum.acknowledged'"),
         ("bounds: {resume_s: 1}", "'bounds.resume_s'"),
         ("bounds: {unavailable_s_min: 8, unavailable_s_max: 2}", "'bounds.unavailable_s_min'"),
     ],

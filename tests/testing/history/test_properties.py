@@ -349,7 +349,12 @@ def test_liveness_check_flags_no_leader_after_the_last_fault() -> None:
 
 
 def test_liveness_check_flags_no_ack_after_the_last_fault() -> None:
-    assert run("liveness", fault(10, 20), send(1, 10, t=1, until=2, offset=0), observe(1, 30, term=1)).count == 1
+    assert run("liveness", fault(10, 20), send(1, 10, t=1, until=2, offset=0)[:1], observe(1, 30, term=1)).count == 1
+
+
+def test_liveness_check_is_inconclusive_if_nothing_was_sent_after_the_last_fault() -> None:
+    found = run("liveness", fault(10, 20), send(1, 10, t=1, until=2, offset=0), observe(1, 30, term=1))
+    assert (found.count, len(found.unclear)) == (0, 1)
 
 
 def test_liveness_check_flags_an_ack_later_than_its_bound() -> None:

@@ -38,6 +38,8 @@ _TITLES = {
     "ring": "ring partition around",
 }
 _MANNERS = {"black-hole": "", "hold": " (held)", "refuse": " (refused)"}
+_UNITS = {"rate": " kB/s", "average_size": " bytes", "size_variation": " bytes", "bytes": ""}
+"""The other attributes of toxics are times."""
 
 
 def title(plan: Cut, where: str) -> str:
@@ -48,7 +50,8 @@ def title(plan: Cut, where: str) -> str:
 def disturbance(plan: Disturb, where: str) -> str:
     """Return a short description of a degraded link."""
     links = {"peers": "between nodes", "clients": "of clients", "target": f"of {where}"}[plan.links]
-    attributes = ", ".join(f"{name} {value}" for name, value in plan.attributes.items())
+    time_unit = " µs" if plan.toxic == "slicer" else " ms"
+    attributes = ", ".join(f"{name} {value}{_UNITS.get(name, time_unit)}" for name, value in plan.attributes.items())
     return f"{plan.toxic} on links {links} ({attributes})"
 
 
@@ -236,10 +239,11 @@ class DisturbFault(Proxied[Disturb]):
         if self.plan.toxic == "slow_close":
             await self._slow_to_close(proxies)
             return
-        port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=PINGS)
+        pings = 1 if self.plan.toxic == "latency" else PINGS
+        port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=pings)
         await proxies.add(self._toxics)
         self.confirm_role()
-        during = await proxy_probe.look(port, silence_s(before), pings=PINGS, tls=tls)
+        during = await proxy_probe.look(port, silence_s(before), pings=pings, tls=tls)
         present = await proxies.present(self._toxics[0].proxy)
         self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
         self.proof.fired = bool(present) and before.answered_ms is not None and self._shows_effect(before, during)
@@ -257,13 +261,17 @@ class DisturbFault(Proxied[Disturb]):
         self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
 
     def _shows_effect(self, before: proxy_probe.Seen, during: proxy_probe.Seen) -> bool:
-        """Return whether a probe of the link shows the effect that this type of toxic should have."""
+        """Return whether a probe of the link shows the effect that this type of toxic should have.
+
+        A delay that should be smaller than the probe's earlier time cannot be told from noise, so it never counts.
+        """
         attributes = self.plan.attributes
-        no_longer_finishes = before.done_ms is not None and during.done_ms is None
         match self.plan.toxic:
             case "latency":
                 # The latency applies once in each direction, less the jitter. A probe that timed out also counts as
                 # late.
+                if 2 * attributes["latency"] <= (before.answered_ms or 0):
+                    return False
                 least = 2 * max(0, attributes.get("latency", 0) - attributes.get("jitter", 0))
                 return during.answered_ms is None or during.answered_ms >= max(least, before.answered_ms or 0)
             case "reset_peer":
@@ -273,13 +281,14 @@ class DisturbFault(Proxied[Disturb]):
             case "slicer":
                 # The number of reads also varies by chance, so it must come near the number of slices.
                 slices = during.bytes / max(1, attributes.get("average_size", 1))
+                no_longer_finishes = before.done_ms is not None and during.done_ms is None
                 return no_longer_finishes or during.reads > max(before.reads, min(slices / 4, SLICED_READS))
             case "bandwidth":
                 # A busy machine also delays a probe, so the delay must come near the time that the rate implies.
-                transfer_ms = during.bytes / max(1, attributes.get("rate", 1))  # kB/s equals bytes per millisecond
-                if before.done_ms is None or during.done_ms is None:
-                    return no_longer_finishes
-                return during.done_ms > max(before.done_ms + SLOWER_MS, transfer_ms / 2)
+                transfer_ms = before.bytes / max(1, attributes.get("rate", 1))  # kB/s equals bytes per millisecond
+                if before.done_ms is None or transfer_ms <= before.done_ms:
+                    return False
+                return during.done_ms is None or during.done_ms > max(before.done_ms + SLOWER_MS, transfer_ms / 2)
             case other:
                 raise NotAsPlanned(f"the effect of the toxic '{other}' cannot be measured")
 

@@ -32,6 +32,8 @@ def write(path: Path, verdict: Verdict) -> None:
     for judged in verdict.judged:
         if judged.violations:
             add(judged.name, "failure", *judged.evidence, judged.statement)
+        elif judged.is_inconclusive:
+            add(judged.name, "error", "The result is inconclusive.")
         else:
             add(judged.name, "" if judged.examined else "error", "There was nothing to examine.")
     for fault in verdict.faults:

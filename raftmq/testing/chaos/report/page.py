@@ -48,7 +48,7 @@ def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
     cluster = experiment.cluster
     facts = (
         f"Nodes: {cluster.nodes}. Replicas per partition: {min(cluster.replicas, cluster.nodes)}. "
-        f"The load ran for {experiment.duration:g} s with faults and {experiment.settle:g} s without. Seed: {seed}."
+        f"The plan was {experiment.duration:g} s with faults and {experiment.settle:g} s without. Seed: {seed}."
     )
     reasons = "".join(f"<p>{escape(reason)}</p>" for reason in verdict.reasons)
     if life := verdict.figures.get("message_life"):
@@ -146,7 +146,7 @@ def _properties(verdict: Verdict) -> str:
 
 
 def _property(judged: PropertyResult) -> str:
-    css = judged.word if judged.violations or judged.examined else "empty"
+    css = judged.word if judged.word in ("violated", "holds") else "empty"
     evidence = ""
     if judged.evidence:
         shown = judged.evidence[:EVIDENCE_SHOWN]

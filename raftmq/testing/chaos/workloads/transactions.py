@@ -52,6 +52,8 @@ class TransactionLoop:
                 async with self.load.client() as client:
                     async for count in self.load.batches_due(plan.rate / plan.users, plan.records):
                         for _ in range(count):
+                            if self.load.stopping.is_set():
+                                break
                             await self._work(client, name)
             except RaftmqError as error:
                 await self.load.client_died(name, error)

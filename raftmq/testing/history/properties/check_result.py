@@ -17,7 +17,7 @@ class Findings:
     violations: list[str] = field(default_factory=list)
     """The first `KEPT_MAX` violations, in the order of time or of offsets."""
     unclear: list[str] = field(default_factory=list)
-    """Observations that would be violations if the machine had not stalled meanwhile. They make a run INVALID."""
+    """Observations that the run itself may have caused, as when its machine stalled. They make it INVALID."""
 
     def add(self, violation: str) -> None:
         self.count += 1

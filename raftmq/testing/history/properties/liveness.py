@@ -15,7 +15,7 @@ def liveness(history: History, bounds: Bounds) -> Findings:
     """The cluster recovers automatically within a stated time after the last fault is healed.
 
     Every partition has a leader and accepts records again, and the p99 acknowledgement latency is at most twice that
-    before the first fault, or half a second.
+    before the first fault, or half a second. If the load ends before that is due, only the median must be so low.
     """
     found = Findings()
     healed = healed_at(history)
@@ -30,7 +30,10 @@ def liveness(history: History, bounds: Bounds) -> Findings:
         ):
             found.examined += 1
             served = max(served, healed + round((after or 0) * 1e6))
-            if after is None:
+            is_late = after is None or after > bound
+            if is_late and what == "acknowledgement" and not _was_sending(history, partition, healed, bound):
+                found.unclear.append(f"{name}: no record was sent to it within {bound:.0f} s after the last fault")
+            elif after is None:
                 violation = f"{name}: no {what} after the last fault was healed, at {seconds(healed)}"
                 judge_time(history, found, violation, healed, history.end, 0)
             elif after > bound:
@@ -41,6 +44,14 @@ def liveness(history: History, bounds: Bounds) -> Findings:
                 judge_time(history, found, violation, healed, healed + round(after * 1e6), bound)
     _judge_latency(history, found, served, bounds.latency_s)
     return found
+
+
+def _was_sending(history: History, partition: int, since: int, within_s: float) -> bool:
+    sends = history.sends
+    return any(
+        to == partition and returned >= since and invoked <= since + within_s * 1e6
+        for to, invoked, returned in zip(sends.partition, sends.invoked, sends.returned, strict=True)
+    )
 
 
 def _judge_latency(history: History, found: Findings, served: int, bound: float) -> None:
@@ -54,6 +65,8 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
         return
     until = measured.last if measured.back is None else measured.back
     if measured.back is None and until - served <= bound * 1e6:
+        if latency.median_since_ms(history, served) > 2 * max(measured.before_ms, NOISE_MS):
+            found.unclear.append("the load ended before the p99 latency had recovered; make 'settle' longer")
         return
     found.examined += 1
     if until - served > bound * 1e6:
