@@ -77,6 +77,8 @@ class Checker:
                 group = node_core.replicas.group(group_id)
                 if group is not None:
                     self._look(process, group)
+                elif (sight := self._sights.get((process.number, group_id))) is not None:
+                    self._look_at_removed(sight)
         if self._turns % FULL_EVERY == 0:
             self.full()
 
@@ -145,8 +147,21 @@ class Checker:
         for invariant in self._asked["saw"]:
             invariant.saw(sight)
         sight.before = None  # one step back is enough
-        if known <= sight.commit and isinstance(replica.machine, PartitionMachine):
-            for index in range(known, sight.commit + 1):
+        if known <= sight.commit:
+            self._check_committed(sight, known)
+
+    def _look_at_removed(self, sight: ReplicaObservation) -> None:
+        """Note the entries that a replica applied in the turn that removed it. No other replica may ever apply them."""
+        if sight.generation == sight.group.generation and not sight.process.node.store.has_failed:
+            history = self.histories.of(sight.group_id)
+            known = len(history.chains)
+            history.note(sight.group.machine.applied_index, lambda index: self._entry(sight, index))
+            self._check_committed(sight, known)
+
+    def _check_committed(self, sight: ReplicaObservation, first: int) -> None:
+        if isinstance(sight.group.machine, PartitionMachine):
+            history = self.histories.of(sight.group_id)
+            for index in range(first, len(history.chains)):
                 for invariant in self._asked["committed"]:
                     invariant.committed(sight, history.entry(LogIndex(index)))
 

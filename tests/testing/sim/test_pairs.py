@@ -38,6 +38,10 @@ def test_simulation_seeds_exercise_every_pair_of_features_that_the_broker_allows
     assert sorted(missing) == []
 
 
+def test_simulator_sees_a_record_that_is_committed_in_the_turn_that_deletes_its_topic() -> None:
+    assert not run_seed(363).error
+
+
 def plan_with(seed: int, *chosen: Feature) -> Plan:
     """Return a short run with busy clients and no faults."""
     pairs = PairPlan(chosen, keys=8, pause_ms=40.0)

@@ -58,11 +58,7 @@ class Checks:
         self._stored = {record.message.id: record for record in live.records}
         self._visible = {record.message for record in live.visible}
         self._deleted = {record.message: record for logs in deleted for record in logs.records}
-        self._deleted_ids = {message.id for message in self._deleted} | {
-            write.id
-            for write in self._journal.writes
-            if write.receipt and write.receipt.topic_id != live.topic.topic_id
-        }
+        self._deleted_ids = {message.id for message in self._deleted}
         self._committed = {
             self._journal.writes[record.message.id].transaction for record in live.records if record.is_visible
         }
@@ -161,19 +157,11 @@ class Checks:
             key = completion.group, completion.message
             completed[key] = min(completed.get(key, NEVER), self._completed_at(completion))
         for delivery in self._journal.deliveries:
-            if delivery.message in self._deleted or self._was_acknowledged_by_a_deleted_topic(delivery.message):
+            if delivery.message in self._deleted:
                 continue
             _require(delivery.message in self._visible, name, f"{delivery} is not a visible record of the log")
             since = completed.get((delivery.group, delivery.message), NEVER)
             _require(delivery.asked < since, name, f"{delivery} was completed at {since}")
-
-    def _was_acknowledged_by_a_deleted_topic(self, message: Message) -> bool:
-        """Return whether a receipt proves what `_deleted` may lack. A replica that is removed in the turn in which it
-        commits its last entry is not observed again."""
-        if message.id not in self._deleted_ids or (receipt := self._journal.writes[message.id].receipt) is None:
-            return False
-        is_in_place = (receipt.partition, receipt.offset) == (message.partition, message.offset)
-        return is_in_place and receipt.topic_id != self._live.topic.topic_id
 
     def _completions(self) -> None:
         """P6: Every queue and consumer group acknowledges or commits every readable record, and does so in at most one
