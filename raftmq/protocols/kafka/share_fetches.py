@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from raftmq.common import rpc_methods
+from raftmq.common.ids import Term
 from raftmq.core.metadata import queue_groups
 from raftmq.core.metadata.share_groups import share_group
 from raftmq.errors import RaftmqError
@@ -246,8 +247,9 @@ class ShareFetchHandlers:
             if kept:
                 by_offset = {message.offset: message for message in kept}
                 tokens = {offset: message.token for offset, message in by_offset.items()}
-                self._hold(share, source, tokens, response.lease.ToMilliseconds())
-                fields = encode(source, by_offset, response.header.leader_epoch)
+                term = Term(response.header.leader_epoch)  # this node may have been elected again during the wait
+                self._hold(share, source._replace(term=term), tokens, response.lease.ToMilliseconds())
+                fields = encode(source, by_offset, term)
                 results[source.key].update(fields)
                 room, sent = room - len(kept), sent + sum(map(len, fields["records"]))
         return sent
