@@ -44,9 +44,9 @@ from raftmq.testing.chaos import (
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.orphan_reaper import orphans_reaped
 from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
+from raftmq.testing.orphan_reaper import orphans_reaped
 
 RUNS = Path("data/chaos")
 

@@ -413,10 +413,10 @@ class PartitionSender:
         """Fail the batches that are about to expire, if the probe that has timed out had only `allowed_ms` itself.
 
         Behind an expired batch, each probe gets only the time between two batches. If that is less than a round trip,
-        a producer that keeps sending would never succeed again, even with a healthy cluster. After `_give_up`, no
-        queued batch has a sequence number or can have been applied.
+        a producer that keeps sending would never succeed again, even with a healthy cluster. The next probe needs time
+        for two requests, as it begins a new epoch. After `_give_up`, no queued batch is numbered or can be applied.
         """
-        needed_ms = min(self._settings.request_timeout_ms, HOPELESS_SHARE * self._settings.delivery_timeout_ms)
+        needed_ms = min(2 * self._settings.request_timeout_ms, HOPELESS_SHARE * self._settings.delivery_timeout_ms)
         while allowed_ms < needed_ms and self._sealed and self._left_ms(self._sealed[0]) < needed_ms:
             batch = self._sealed.popleft()
             batch.fail(with_outcome(error, batch.outcome))

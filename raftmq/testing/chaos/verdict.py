@@ -5,7 +5,7 @@
 - FAIL: a property is violated. The verdict includes the first violations.
 - INVALID: no violation was found, but the run proves nothing. A fault did not fire or hit too rarely, there were
   too few operations or most failed, the run missed its rate or its schedule, a property had nothing to examine, a bound
-  was missed while the machine stalled, or the run was aborted.
+  was missed while the machine stalled, the load was too light or too short to show a recovery, or the run was aborted.
 - UNAVAILABLE: this machine cannot inject the experiment's faults, so it was not run.
 """
 

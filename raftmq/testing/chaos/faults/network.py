@@ -241,6 +241,9 @@ class DisturbFault(Proxied[Disturb]):
             return
         pings = 1 if self.plan.toxic == "latency" else PINGS
         port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=pings)
+        if before.done_ms and self.plan.toxic in ("latency", "bandwidth"):  # one slow probe must not hide the effect
+            again = await proxy_probe.look(port, before.done_ms / 1000, pings=pings, tls=tls)
+            before = again if again.pongs == pings else before
         await proxies.add(self._toxics)
         self.confirm_role()
         during = await proxy_probe.look(port, silence_s(before), pings=pings, tls=tls)

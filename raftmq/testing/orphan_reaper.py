@@ -32,6 +32,11 @@ def orphans_reaped() -> Iterator[None]:
             reaper.kill()
 
 
+def marked(environment: dict[str, str]) -> dict[str, str]:
+    """Add the mark to the environment of a process that inherits none."""
+    return environment | {_VARIABLE: os.environ.get(_VARIABLE, "")}
+
+
 def _kill_marked(mark: str) -> None:
     for file in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has ended, or belongs to another user

@@ -7,7 +7,7 @@ import sys
 
 RUN = """
 import os, signal, subprocess
-from raftmq.testing.chaos.orphan_reaper import orphans_reaped
+from raftmq.testing.orphan_reaper import orphans_reaped
 subprocess.Popen(["cat"], stderr=subprocess.DEVNULL)
 with orphans_reaped():
     subprocess.Popen(["sleep", "600"], start_new_session=True).send_signal(signal.SIGSTOP)
