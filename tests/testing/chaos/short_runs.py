@@ -20,7 +20,7 @@ SHORT = """
 name: short
 shows: the means work
 duration: {duration}
-settle: 4
+settle: 8
 bounds: {{leader_s: 60, acknowledged_s: 60, latency_s: 60}}
 minimum: {{acknowledged: {acknowledged}, rate: 0}}
 cluster: {{tls: {tls}}}

@@ -160,16 +160,16 @@ async def test_chaos_run_with_a_leader_kill_at_4x_max_load_passes_and_counts_ele
     text = """
 name: overload
 shows: The engine keeps up.
-duration: 10
-settle: 4
+duration: 19
+settle: 10
 workloads:
   - {workload: produce, topic: load, rate: 4x max, batch: 10}
   - {workload: produce, rate: 50}
   - {workload: consume}
   - {workload: latest}
 faults:
-  - {fault: kill, target: leader, topic: load, at: 1, lasts: 4}
-  - {fault: burst, in_flight: 100, partitions: 2, at: 7, lasts: 3}
+  - {fault: kill, target: leader, topic: load, at: 10, lasts: 4}
+  - {fault: burst, in_flight: 100, partitions: 2, at: 16, lasts: 3}
 bounds: {leader_s: 60, acknowledged_s: 60, latency_s: 60}
 """
     _, verdict, events = await short_runs.run(parse(text, source="overload.yml"), tmp_path)

@@ -34,7 +34,7 @@ async def run(plan: Experiment, folder: Path) -> Verdict:
 async def test_leader_kill_experiment_passes_on_real_nodes(tmp_path: Path) -> None:
     verdict = await run(short("[{fault: kill, target: leader, at: 3, lasts: 3}]"), tmp_path / "run")
     assert verdict.level is Level.PASS, verdict.reasons
-    again, _ = judge_folder(next((tmp_path / "run").iterdir()))
+    again, _ = judge_folder(max((tmp_path / "run").iterdir()))
     assert again == verdict
 
 

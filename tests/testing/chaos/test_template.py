@@ -44,8 +44,9 @@ async def test_chaos_template_fails_a_worker_that_acks_before_it_commits(tmp_pat
     assert violated.name == "application-check"
     title, *steps = verdict.figures["message_life"]
     assert title.split("'")[1] in violated.evidence[0].split()
-    assert "acknowledged" in steps[-3]
-    assert steps[-2].endswith("killed")
+    ack, kill = sorted(steps[-3:-1], key=lambda step: step.endswith("killed"))  # an ack can be in flight at the kill
+    assert "acknowledged" in ack
+    assert kill.endswith("killed")
 
 
 @pytest.mark.slow

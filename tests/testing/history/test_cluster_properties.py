@@ -153,7 +153,7 @@ def test_liveness_check_flags_latency_that_stays_high_after_a_fault(
 ) -> None:
     """The last fault is healed at 8 s, and 8 s are allowed."""
     sends = [
-        send(t, t, t=t * 50_000, until=t * 50_000 + (took_ms * 1000 if t >= 160 else 5000), offset=t)
+        send(t, t, t=t * 50_000, until=t * 50_000 + (took_ms * 1000 if t >= 160 and t % 4 == 0 else 5000), offset=t)
         for t in range(20, until_s * 20)
     ]
     stalls = [machine(t * SECOND, lag=stall) for t in range(until_s)]

@@ -65,12 +65,12 @@ def measure(history: History, noise_ms: float) -> Latency | None:
     return Latency(before, percentile(max(healed, last - WINDOW_US), last + 1), back, last)
 
 
-def median_since_ms(history: History, since: int) -> float:
-    """Return the median latency of the acknowledged records that were sent from `since` on, or 0 if they are few."""
+def p99_since_ms(history: History, since: int) -> float:
+    """Return the p99 latency of the acknowledged records that were sent from `since` on, or 0 if they are few."""
     sends = history.sends
     latencies = [
         (returned - invoked) / 1000
         for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True)
         if outcome == Outcome.OK and invoked >= since
     ]
-    return statistics.percentile(latencies, 0.5) if len(latencies) >= FEWEST else 0.0
+    return statistics.percentile(latencies, 0.99) if len(latencies) >= FEWEST else 0.0

@@ -15,7 +15,7 @@ def liveness(history: History, bounds: Bounds) -> Findings:
     """The cluster recovers automatically within a stated time after the last fault is healed.
 
     Every partition has a leader and accepts records again, and the p99 acknowledgement latency is at most twice that
-    before the first fault, or half a second. If the load ends before that is due, only the median must be so low.
+    before the first fault, or half a second. Latency is judged only if there are 20 records before and after.
     """
     found = Findings()
     healed = healed_at(history)
@@ -65,7 +65,7 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
         return
     until = measured.last if measured.back is None else measured.back
     if measured.back is None and until - served <= bound * 1e6:
-        if latency.median_since_ms(history, served) > 2 * max(measured.before_ms, NOISE_MS):
+        if latency.p99_since_ms(history, served) > 2 * max(measured.before_ms, NOISE_MS):
             found.unclear.append("the load ended before the p99 latency had recovered; make 'settle' longer")
         return
     found.examined += 1
