@@ -24,7 +24,7 @@ faults:
   - {fault: upgrade, nodes: [1, 3], at: 10s}
   - {fault: upgrade, nodes: [2, 4], at: 55s}
   - {fault: upgrade, to: previous, at: 100s}
-  # Tiered storage, the backup and the mirror join after this upgrade.
+  # Resource usage must level off after this upgrade.
   - {fault: upgrade, raise_version: true, at: 160s}
   # Every node gets damaged records. It finds them when it verifies its disk after the restart.
   - {fault: bit-rot, target: all, at: 165s, lasts: 0}

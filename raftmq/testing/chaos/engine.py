@@ -45,7 +45,7 @@ from raftmq.testing.chaos.verdict import (
     judge,
 )
 from raftmq.testing.chaos.workload_processes import LoadProcess, Workloads
-from raftmq.testing.chaos.workloads.runner import DRAIN_SECONDS, WorkloadRunner
+from raftmq.testing.chaos.workloads.runner import DRAIN_SECONDS, MEASURE_S, WorkloadRunner
 from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history.history import History
 from raftmq.testing.history.jsonl_recorder import Recorder, load
@@ -53,6 +53,8 @@ from raftmq.testing.load.tasks import Work, in_background
 
 COUNT_EVERY_S = 1.0
 MEASURED_AT_S = 1.9
+STORAGE_MEASURE_S = 30.0
+"""Backups and uploads come in bursts. A shorter measurement can fall between two, and find twice the real capacity."""
 TOPIC_TIMEOUT_MS = 30_000
 
 
@@ -167,11 +169,14 @@ class _Run:
 
     async def run(self, bucket: str) -> None:
         experiment, arena = self.experiment, self.arena
+        load = self._load()
+        if experiment.storage is not None:
+            self._storage = StorageFeatures(experiment, self.settings, bucket, arena, load, self.view.note)
+            await self._storage.prepare()
         await self._create_topics()
         self.recorder.begin()
         self.view.has_begun = True
         arena.observer.start()
-        load = self._load()
         clients = Workloads(experiment, self.settings.seed, load, self.settings.folder / HISTORY_FILE)
         for own in clients.topics()[1:]:
             self.recorder.write("unconsumed", partitions=[*map(own.partition_name, range(own.partitions))])
@@ -185,11 +190,9 @@ class _Run:
                 )
                 stack.push_async_callback(arena.application.close)
             async with in_background(self._monitors()):
-                if experiment.storage is not None:
-                    self._storage = StorageFeatures(experiment, self.settings, bucket, arena, load, self.view.note)
+                if self._storage is not None:
                     stack.push_async_callback(self._storage.close)
                     self.view.phase = "filling the disks"
-                    self.view.note(f"fill each node with {experiment.storage.fill_bytes:,} bytes")
                     await self._storage.fill(clients)
                 await self._under_load(clients)
                 await self._drain(clients)
@@ -253,6 +256,9 @@ class _Run:
         view.phase = "starting the workloads"
         await clients.start()
         await self._measure_capacity(clients)
+        if self._storage is not None:
+            view.note("measure the latency without faults")
+            await asyncio.sleep(STORAGE_MEASURE_S)
         # By then the connections are open, and no fault is active yet.
         begins = [
             occurrence.begin for occurrence in schedule(experiment.faults, experiment.duration, self.settings.seed)
@@ -278,7 +284,8 @@ class _Run:
     async def _measure_capacity(self, clients: Workloads) -> None:
         if self.experiment.has_measured_rate:
             self.view.note("measure how many records the nodes can carry")
-            self.view.note(f"the nodes can carry {await clients.total(WorkloadRunner.measure):,.0f} records/s")
+            measure = partial(WorkloadRunner.measure, seconds=STORAGE_MEASURE_S if self._storage else MEASURE_S)
+            self.view.note(f"the nodes can carry {await clients.total(measure):,.0f} records/s")
 
     async def _drain(self, clients: Workloads) -> None:
         """Wait until all client operations finish or time out, and then until workers and consumers catch up."""

@@ -408,8 +408,9 @@ def planned_rate(plan: WorkloadPlan) -> float:
 class StoragePlan(Model):
     """A large topic with retention, and tiered storage, continuous backup and a mirror of all topics.
 
-    These three join with the ``upgrade`` fault that raises the cluster version. At the end, the standby is promoted and
-    a new cluster is restored from the bucket, which is in SeaweedFS if that is installed, and a directory otherwise.
+    These three join before the load or, on a release without tiered storage, with the ``upgrade`` fault that raises the
+    cluster version. At the end, the standby is promoted and a new cluster is restored from the bucket, which is in
+    SeaweedFS if that is installed, and a directory otherwise.
     """
 
     fill_bytes: Annotated[ByteSize, Field(ge=1 << 20)] = ByteSize(64 << 20)

@@ -37,7 +37,7 @@ class FaultScheduler:
     """The log in which each fault records its result, even if the run is aborted."""
     storage: StorageFeatures | None = None
     measure_capacity: Callable[[], Awaitable[None]] | None = None
-    """Called again when the features of `storage` have joined and when they are steady, which changes the capacity."""
+    """Called again after the last upgrade of a run with `storage`, and once more if its features join only then."""
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held by the active fault if faults occur one at a time."""
 
@@ -50,7 +50,7 @@ class FaultScheduler:
         await self._repeat_until_hit()
 
     async def _measure_when_steady(self) -> None:
-        if self.storage is not None and self.measure_capacity is not None:
+        if self.storage is not None and self.storage.joins_late and self.measure_capacity is not None:
             await self.storage.steady.wait()
             async with self._turn:
                 await self.measure_capacity()
@@ -80,14 +80,14 @@ class FaultScheduler:
         async with self._turn:
             if self._must_run(occurrence.plan) or loop.time() < began + self.experiment.duration:
                 plan = occurrence.plan
-                joining = self.storage if isinstance(plan, Upgrade) and plan.raise_version else None
-                if joining is not None:
-                    joining.configure()
+                storage = self.storage if isinstance(plan, Upgrade) and plan.raise_version else None
+                if storage is not None and storage.joins_late:
+                    storage.configure()
                 await self._run_fault(plan, occurrence.end - occurrence.begin, late_s)
                 with suppress(Exception):  # the checks report a cluster that does not recover
                     await self.arena.processes.wait_ready()
-                if joining is not None and self.log[-1]["fired"]:
-                    await joining.join()
+                if storage is not None and self.log[-1]["fired"]:
+                    await storage.upgraded()
                     if self.measure_capacity is not None:
                         await self.measure_capacity()
 

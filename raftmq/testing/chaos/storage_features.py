@@ -4,7 +4,9 @@
     the cluster ──┼──> raftmq backup ────> bucket ──> raftmq restore ──> a new node
                   └──> raftmq mirror run ──> a standby node ──> raftmq mirror promote
 
-An earlier release has no tiered storage, so these three join with the upgrade that raises the cluster version.
+These three join before the load, so that they meet every fault, and so that the latencies before and after the faults
+are those of the same work. If the cluster starts on a release without tiered storage, they join with the upgrade that
+raises the cluster version.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import yaml
 from raftmq.client import connect
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import TieredStorage
+from raftmq.core.metadata.feature_gates import TIERED_STORAGE
 from raftmq.errors import RaftmqError
 from raftmq.testing import seaweedfs
 from raftmq.testing.chaos.bucket_restore import CommandFailed, Commands
@@ -32,6 +35,7 @@ from raftmq.testing.chaos.cluster_monitor import disk_bytes
 from raftmq.testing.chaos.cluster_setup import CONFIG_FILE, Settings
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_targets import TOPIC, RunContext
+from raftmq.testing.chaos.faults.base import NotAsPlanned
 from raftmq.testing.chaos.workload_processes import Workloads
 from raftmq.testing.chaos.workloads import bulk
 from raftmq.testing.chaos.workloads.shared_state import Load
@@ -44,12 +48,12 @@ LOCAL_BYTES = 64 << 10
 """How much of the main topic stays on the disks. The bulk topic keeps half of its records there."""
 SEGMENT_MS = 20_000
 CHECKPOINT_BYTES = 1 << 20
-"""The checkpoint size after an upgrade from an earlier release. With the default, retention and tiering can leave a
+"""The checkpoint size of a run that starts on an earlier release. With the default, retention and tiering can leave a
 node without a segment file to damage."""
 UPLOADED = 0.8
 """The share of the bulk topic's older half that must be in the bucket before the retained data counts as steady."""
 FINISH_S, FINISH_BYTES_PER_S = 300, 2 << 20
-"""The time limit for the promotion and the restore is a constant, and more for each byte that a node holds."""
+"""The time limit for copying the cluster's data is a constant, and more for each byte."""
 _POLL_S = 1.0
 _TIMEOUT_MS = 60_000
 
@@ -65,7 +69,7 @@ def open_bucket(folder: Path, stack: AsyncExitStack) -> str:
 
 
 class StorageFeatures:
-    """The steps are `fill`, `configure`, `join` and `finish`. `close` stops whatever they have started."""
+    """The steps are `prepare`, `fill`, `upgraded` and `finish`. `close` stops whatever they have started."""
 
     def __init__(
         self,
@@ -93,26 +97,75 @@ class StorageFeatures:
         self._running, self._copying = AsyncExitStack(), AsyncExitStack()
         self._standby: Processes | None = None
         self._restore_points = 0
+        self.joins_late = False
+        """Whether the cluster started on a release without tiered storage."""
         self.steady = asyncio.Event()
-        """Set when the first full backup and the upload of the fill are over."""
+        """Set when the last upgrade, the first full backup and the upload of the fill are over."""
+
+    async def prepare(self) -> None:
+        """Restart the new cluster with the object store, if its release supports one."""
+        file = self._folder / CONFIG_FILE
+        if await self._first_version() >= TIERED_STORAGE:
+            without_store = file.read_text()
+            self.configure()
+            try:
+                await self._restart()
+            except Exception:
+                if self._settings.previous_release is None:
+                    raise
+            else:
+                return
+            file.write_text(without_store)  # that release may be installed without obstore
+            await self._restart()
+        self.joins_late = True
+        self._note("the previous release cannot use the bucket, so the storage features join after the last upgrade")
+
+    async def _restart(self) -> None:
+        processes = self._arena.processes
+        await asyncio.gather(*map(processes.kill, processes.nodes))
+        for node in processes.nodes:
+            await processes.start(node)
+        await processes.wait_ready()
+
+    async def _first_version(self) -> int:
+        """Wait until the new cluster has raised its version, and return that. A very old release reports none."""
+        async with asyncio.timeout(_TIMEOUT_MS / 1000):
+            while (found := (await self._arena.admin.cluster.describe()).version) is not None:
+                if found.version == found.newest and not found.unheard:
+                    return found.version
+                await asyncio.sleep(_POLL_S)
+        return 0
 
     async def fill(self, workloads: Workloads) -> None:
-        """Fill the disks, and add the load that replaces the oldest records."""
+        """Fill the disks, let the features copy that, and add the load that replaces the oldest records."""
+        self._note(f"fill each node with {self._plan.fill_bytes:,} bytes")
         await self._bulk.fill(self._arena.admin)
         sizes = await self._disk_sizes()
         self._load.recorder.write("storage", filled_bytes=min(sizes), bucket=self._backup_url.partition(":")[0])
         start = partial(bulk.start, self._plan, self._arena.nodes, self._bulk.next_value)
         await workloads.add("storage", self._plan.rate, start)
+        if not self.joins_late:
+            await self._join()
+            try:
+                await asyncio.wait_for(self._copied(), FINISH_S + sum(sizes) / FINISH_BYTES_PER_S)
+            except TimeoutError:
+                raise NotAsPlanned("the first backup or the upload of the fill did not finish in time") from None
 
     def configure(self) -> None:
-        """Add the object store to cluster.yml. From now on, no node can start with an earlier release."""
+        """Add the object store to cluster.yml. From now on, no node can start with a release that lacks it."""
         file = self._folder / CONFIG_FILE
         section = {"tiered_storage": self._tiered.model_dump(exclude_defaults=True)}
         document = yaml.safe_load(file.read_text()) | section
         document["limits"] = {"checkpoint_bytes": CHECKPOINT_BYTES} | document.get("limits", {})
         file.write_text(yaml.safe_dump(document))
 
-    async def join(self) -> None:
+    async def upgraded(self) -> None:
+        """Continue after the upgrade that has raised the cluster version."""
+        if self.joins_late:
+            await self._join()
+        self._load.start_endless("steady", self._mark_steady())
+
+    async def _join(self) -> None:
         """Turn on tiering, and start the backup and the mirror."""
         for topic, size in ((TOPIC, LOCAL_BYTES), (bulk.TOPIC, self._bulk.retention_bytes // 2)):
             await self._arena.admin.admin.alter_topic(
@@ -120,12 +173,12 @@ class StorageFeatures:
             )
         standby = await self._running.enter_async_context(started(self._new_cluster(STANDBY)))
         source, every = addresses(self._arena.processes), f"{self._plan.backup_interval_s}s"
-        # A second chain begins during the run, and the first one expires.
-        chains = "--every", every, "--keep", every, "--full-every", f"{max(1, round(self._duration_s / 2))}s"
+        # A second chain begins during the run, and the first one expires. At half the duration, a third full backup
+        # would run just when the recovery is measured.
+        chains = "--every", every, "--keep", every, "--full-every", f"{max(1, round(0.6 * self._duration_s))}s"
         await self._keep_running(self._backups, "backup", self._backup_url, "--bootstrap", source, *chains)
         clusters = "--from-raftmq", source, "--bootstrap", addresses(standby)
         await self._keep_running(self._mirrors, "mirror", "run", "*", "--skip-deleted", *clusters)
-        self._load.start_endless("steady", self._mark_steady())
         self._standby = standby
         self._note("tiered storage, the backup and the mirror have joined")
 
@@ -195,11 +248,14 @@ class StorageFeatures:
         if command == "backup" or not self._load.stopping.is_set():
             self._load.recorder.write("amiss", message=f"'raftmq {command}' exited unexpectedly: see {command}.log")
 
-    async def _mark_steady(self) -> None:
-        """Record when the first full backup and the upload of the fill are over."""
+    async def _copied(self) -> None:
+        """Wait until the first full backup and the upload of the fill are over."""
         older_half = len(self._arena.nodes) * self._bulk.retention_bytes / 2
         while not self._restore_points or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
+
+    async def _mark_steady(self) -> None:
+        await self._copied()
         self._load.recorder.write("steady")
         self._note("the retained data is steady")
         self.steady.set()

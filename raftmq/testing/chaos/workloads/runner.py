@@ -44,16 +44,16 @@ class WorkloadRunner:
             self._sample(0.0)
             self._sampling = [asyncio.create_task(self._keep_sampling())]
 
-    async def measure(self) -> float:
+    async def measure(self, seconds: float = MEASURE_S) -> float:
         """Measure the capacity if the rate depends on it, and return it in records per second, or else 0."""
         if (pace := self._load.measured_rate) is None:
             return 0.0
         earlier, pace.capacity = pace.capacity or 0.0, None
         await asyncio.sleep(WARM_UP_S)
-        rate, cpu_share = await self._measure_once()
+        rate, cpu_share = await self._measure_once(seconds)
         for _ in range(REPEATS_MAX):
             if rate < earlier / 2:  # the clients may still be recovering from the last fault
-                rate, cpu_share = max((rate, cpu_share), await self._measure_once())
+                rate, cpu_share = max((rate, cpu_share), await self._measure_once(seconds))
         self._sample(0.0)
         self._load.recorder.write("capacity", **self._identity, rate=rate, multiple=pace.multiple, cpu_share=cpu_share)
         pace.capacity = rate
@@ -114,10 +114,10 @@ class WorkloadRunner:
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._closing.aclose()
 
-    async def _measure_once(self) -> tuple[float, float]:
+    async def _measure_once(self, planned_s: float) -> tuple[float, float]:
         """Return the acknowledged records per second, and the share of a core that the event loop used."""
         began, cpu_s, before = time.monotonic(), time.thread_time(), self._count("ok")
-        await asyncio.sleep(MEASURE_S)
+        await asyncio.sleep(planned_s)
         seconds = time.monotonic() - began
         return (self._count("ok") - before) / seconds, (time.thread_time() - cpu_s) / seconds
 
