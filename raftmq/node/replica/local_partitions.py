@@ -42,7 +42,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.scheduling.memory_budget import MemoryBudget
-from raftmq.node.scheduling.scheduler import Scheduler
+from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 from raftmq.settings import Overflow
 
 ROOM_LOOK_MS = 20
@@ -92,6 +92,8 @@ class LocalPartitions(PartitionReader):
         """Size of the records that are blocked on a full partition or waiting for their acknowledgement."""
         self.memory_bytes = memory_bytes
         """The limit on `held_bytes`, across all partitions."""
+        self._early_appends: dict[tuple[GroupId, Flow | None], int] = {}
+        """How many appends of each connection are in ``_until_serving_in_order``."""
 
     # -- leader lookup ---------------------------------------------------------------------------------------------
 
@@ -183,6 +185,8 @@ class LocalPartitions(PartitionReader):
         group = self.replicas.group(group_id)
         if group is None or group.leadership is None or not group.can_serve() or request.limits.may_block:
             return False
+        if self._early_appends and (group_id, current_flow()) in self._early_appends:
+            return False
         now = self._clock.tick()
         append = self._hold(group_id, request, now, timeout_ms, done)
         try:
@@ -197,7 +201,7 @@ class LocalPartitions(PartitionReader):
     ) -> None:
         """Start an append once a new leader can serve, the partition has space, and `in_turn` allows it."""
         arrived = self._clock.tick()
-        await until_serving(self.replicas, self._clock, group_id, Tick(arrived + timeout_ms))
+        await self._until_serving_in_order(group_id, Tick(arrived + timeout_ms))
         append = self._hold(group_id, request, arrived, timeout_ms, done)
         is_proposed = False
 
@@ -213,6 +217,23 @@ class LocalPartitions(PartitionReader):
             if not is_proposed:  # otherwise ``append.done`` releases it, even if the caller was just cancelled
                 self._abandon(group_id, request)
             raise
+
+    async def _until_serving_in_order(self, group_id: GroupId, deadline: Tick) -> None:
+        """Wait until the leader can serve, and the connection's earlier appends have continued.
+
+        Those are all woken when it begins to serve, but run only later. The steps of a connection keep their order, so
+        an append that arrives in between gets behind them by yielding once.
+        """
+        early, key = self._early_appends, (group_id, current_flow())
+        early[key] = early.get(key, 0) + 1
+        try:
+            if early[key] > 1 and self._led(group_id).can_serve():
+                await asyncio.sleep(0)
+            await until_serving(self.replicas, self._clock, group_id, deadline)
+        finally:
+            early[key] -= 1
+            if not early[key]:
+                del early[key]
 
     def _hold(
         self, group_id: GroupId, request: AppendRequest, arrived: Tick, timeout_ms: int, done: Done
