@@ -118,7 +118,9 @@ class ProduceMethod:
 
     async def produce(self, request: broker_pb2.ProduceRequest, context: CallContext) -> broker_pb2.ProduceResponse:
         """Append the request's records as the partition leader. The request has already been validated and routed."""
-        prepared = topic, partition, append, timeout_ms = self._prepare(request, context)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        limits = self._view.append_limits(topic)
+        prepared = _, partition, append, timeout_ms = self._prepare(request, context, topic, limits)
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             ack = await self._view.transactions.append(partition.group, key, append, request.transaction, timeout_ms)
@@ -132,7 +134,10 @@ class ProduceMethod:
         """
         if request.HasField("transaction"):
             return False  # the partition may first have to be registered with the coordinator
-        prepared = self._prepare(request, context)
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        if (limits := self._view.append_limits(topic)).may_block:
+            return False  # before the records are validated, which `produce` would repeat
+        prepared = self._prepare(request, context, topic, limits)
         return self._begin(prepared, lambda ack: settle(partial(self._answer, prepared, ack)))
 
     def begin_checked(self, append: CheckedAppend, done: Done) -> bool:
@@ -163,9 +168,10 @@ class ProduceMethod:
         _, partition, append, timeout_ms = prepared
         return self._view.local_partitions.begin_append(partition.group, append, timeout_ms, done)
 
-    def _prepare(self, request: broker_pb2.ProduceRequest, context: CallContext) -> _Prepared:
-        topic = self._view.topic(request.topic, topic_id=request.topic_id)
-        partition, limits = self._view.partition(topic, request.partition), self._view.append_limits(topic)
+    def _prepare(
+        self, request: broker_pb2.ProduceRequest, context: CallContext, topic: TopicRecord, limits: TopicLimits
+    ) -> _Prepared:
+        partition = self._view.partition(topic, request.partition)
         records: PlainRecords | CheckedBatch | None = _plain(request, limits)
         if records is None:
             records = _batch_of(request, topic)

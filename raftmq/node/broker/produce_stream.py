@@ -5,7 +5,7 @@
 
 The reader determines each batch's partition before it reads the next request, and tasks start in creation order, so
 batches reach a partition that this node leads in the order in which they were sent. For the same reason, no batch waits
-for a leader, and no batch takes the fast path while a task is running. Batches for other leaders are forwarded
+for a leader, and the reader begins no batch itself while a task is running. Batches for other leaders are forwarded
 concurrently, and one that arrives out of order is resent after its predecessor. Batches for an unknown topic wait for
 the metadata in order, without blocking other topics. Results that are ready at the same time are sent in one message,
 if the client supports that, and a client may likewise join its requests.
@@ -75,7 +75,7 @@ class _Pipeline:
         self._joins = False
         self._count = 0
         self._bytes = 0
-        # Invariant: both cover what is in _tasks and in _results.
+        # Invariant: both cover every request that has been read and whose result has not been sent.
         self._has_room = Wakeup()
         self._has_results = Wakeup()
 
@@ -154,8 +154,8 @@ class _Pipeline:
         """Route and append one request of a produce stream, keeping its order relative to earlier requests, and pass
         the response or error to `settle`.
 
-        `before` is the previous request to the same partition if it was still in flight, and `looking` is the latest
-        one that had to wait for topic metadata.
+        `before` is the previous request to the same partition if its task was still running, and `looking` is the
+        latest one that had to wait for topic metadata.
         """
         try:
             if responders is None:
@@ -166,6 +166,10 @@ class _Pipeline:
                 # Fan-out requests start one loop iteration later, so later requests must too, to keep their order.
                 await asyncio.sleep(0)
             try:
+                # This ends the task at once. If it waited for its result, the next batch would need a task as well,
+                # and a busy stream would never return to the fast path.
+                if self._dispatcher.begin(rpc_methods.PRODUCE, request, responders, context, settle):
+                    return
                 response = await self._dispatcher.answer(rpc_methods.PRODUCE, request, responders, context)
             except (OutOfOrderSequence, UnknownProducer):
                 if before is None:

@@ -422,25 +422,27 @@ async def test_produce_stream_appends_without_a_task_per_request_and_batches_res
     assert await call.read() is cast(Any, aio).EOF
 
 
-async def test_produce_stream_does_not_let_plain_records_overtake_an_earlier_pending_batch(node: Node) -> None:
-    original = node.host.append
-    entered = asyncio.Semaphore(0)
-    held = asyncio.Event()
+async def test_produce_stream_keeps_its_order_behind_a_waiting_batch_and_then_needs_no_tasks(node: Node) -> None:
+    """The leader keeps the order in which the appends reach it, as `test_append_order.py` shows."""
+    original, held, begun_before = node.host.append, asyncio.Event(), []
 
     async def slow(*args: object) -> object:
-        entered.release()
+        begun_before.append(len(node.host.begun))
         await held.wait()
         return await original(*args)  # type: ignore[arg-type]
 
     node.host.append = slow  # type: ignore[method-assign, assignment]
     node.host.begins = True
     call = opened(node)
-    for n, one in enumerate((produce(b"first"), plain(b"second"))):
-        await call.write(Request(correlation_id=n, produce=one))
-        await entered.acquire()
+    await call.write(joined(produce(b"first"), plain(b"second"), plain(b"third")))
+    while len(begun_before) + len(node.host.begun) < 3:
+        await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())
     held.set()
-    assert [(await call.read()).response.receipt.base_offset for _ in range(2)] == [0, 1]
-    assert node.host.begun == []
+    assert begun_before == [0]
+    assert [b"second" in records.payload for records, _ in node.host.begun] == [True, False]
+    assert (await call.read()).correlation_id == 100
+    assert not [task for task in asyncio.all_tasks() if task.get_name() == "produce-stream-batch"]
+    call.cancel()
 
 
 async def test_cancelled_produce_stream_leaves_no_tasks(node: Node) -> None:
