@@ -166,12 +166,12 @@ class _Connection:
             if reading in done and reading.exception() is None:
                 await asyncio.wait({sending})  # requests in flight still get their responses
         finally:
-            for task in (reading, sending):
+            for task in (reading, sending, *self._in_flight):
                 task.cancel()
             self._frames.close()
             while not self._responses.empty():
                 if (response := self._responses.get_nowait()) is not None:
-                    response.cancel()
+                    response.cancel()  # so that asyncio does not log the error of one that has failed
             for problem in await asyncio.gather(reading, sending, return_exceptions=True):
                 if isinstance(problem, Exception):
                     self._report(problem)

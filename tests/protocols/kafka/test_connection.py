@@ -24,7 +24,7 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.connection import KafkaServer
+from raftmq.protocols.kafka.connection import KafkaServer, _Connection
 from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed
 from raftmq.protocols.kafka.frames import CHUNK_BYTES
 from raftmq.protocols.kafka.message_schemas import APIS
@@ -275,3 +275,22 @@ def test_a_response_to_a_closed_connection_is_not_logged_as_a_bug() -> None:
     with structlog.testing.capture_logs() as logs, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(serve())
     assert [line for line in logs if line["log_level"] == "error"] == []
+
+
+async def test_kafka_request_is_cancelled_if_the_response_before_it_cannot_be_written(monkeypatch) -> None:
+    handlers = []
+
+    async def produce(request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
+        handlers.append(asyncio.current_task())
+        if request.timeout_ms:
+            both_began.set()
+            await asyncio.Event().wait()
+        await both_began.wait()
+        return {}
+
+    both_began = asyncio.Event()
+    monkeypatch.setattr(_Connection, "_write", AsyncMock(side_effect=ConnectionResetError))
+    async with running(1) as (node,), listening(node, {ApiKey.PRODUCE: produce}) as (reader, writer):
+        writer.write(b"".join(request(n, b"", ApiKey.PRODUCE, struct.pack(">hii", 1, n, 0)) for n in range(2)))
+        assert await reader.read() == b""
+        assert handlers[1].cancelling()
