@@ -12,7 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftmq.common import rpc_methods
-from raftmq.common.ids import GroupId, Term
+from raftmq.common.ids import GroupId
 from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.records import kafka_batch
@@ -34,7 +34,6 @@ class Source(NamedTuple):
     topic: TopicRecord
     raft_group: GroupId
     queue_group: QueueGroupRecord
-    term: Term
 
 
 class Acquisition:

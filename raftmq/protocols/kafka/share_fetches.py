@@ -154,11 +154,11 @@ class ShareFetchHandlers:
         if not 0 <= key.number < len(topic.partitions):
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         raft_group = topic.partitions[key.number].group
-        if (term := self._view.local_partitions.led_term(raft_group)) is None:
+        if self._view.local_partitions.led_term(raft_group) is None:
             raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")
-        return Source(key, topic, raft_group, queue_group, term)
+        return Source(key, topic, raft_group, queue_group)
 
     # -- acknowledging -----------------------------------------------------------------------------------------------
 
@@ -173,27 +173,27 @@ class ShareFetchHandlers:
         def fail(key: SharePartition, error: GroupError | RaftmqError) -> None:
             results[key].update({prefix + name: value for name, value in share_partition_error(error).items()})
 
-        async def apply(source: Source, kind: int, tokens: dict[int, bytes]) -> None:
+        async def apply(source: Source, term: Term, kind: int, tokens: dict[int, bytes]) -> None:
             is_kept = kind == AcknowledgeType.RENEW
             try:
-                await acknowledge(session, source.topic.name, source.queue_group, source.term, kind, tokens.values())
+                await acknowledge(session, source.topic.name, source.queue_group, term, kind, tokens.values())
             except GroupError as error:
                 fail(source.key, error)
             except RaftmqError as error:
                 fail(source.key, error)
                 is_kept = True  # for a retry
             if is_kept:
-                self._hold(share, source, tokens, source.queue_group.settings.lease_ms)
+                self._hold(share, source, term, tokens, source.queue_group.settings.lease_ms)
 
         calls = []
         for key, batches in _acknowledgements(request).items():
             results.setdefault(key, {})
             try:
                 source = self._source(share, key, session)
-                acquired = share.acquired.get(key) or _none_acquired(source)
-                source = source._replace(term=acquired.term)
+                acquired = share.acquired.get(key) or _none_acquired(source, Term(0))
                 by_type = offsets_by_type(batches, acquired.tokens, may_renew=request.is_renew_ack)
-                calls += [apply(source, kind, acquired.take(offsets)) for kind, offsets in by_type.items()]
+                for kind, offsets in by_type.items():
+                    calls.append(apply(source, acquired.term, kind, acquired.take(offsets)))
             except GroupError as error:
                 fail(key, error)
         return asyncio.gather(*calls)
@@ -248,14 +248,14 @@ class ShareFetchHandlers:
                 by_offset = {message.offset: message for message in kept}
                 tokens = {offset: message.token for offset, message in by_offset.items()}
                 term = Term(response.header.leader_epoch)  # this node may have been elected again during the wait
-                self._hold(share, source._replace(term=term), tokens, response.lease.ToMilliseconds())
+                self._hold(share, source, term, tokens, response.lease.ToMilliseconds())
                 fields = encode(source, by_offset, term)
                 results[source.key].update(fields)
                 room, sent = room - len(kept), sent + sum(map(len, fields["records"]))
         return sent
 
-    def _hold(self, share: ShareSession, source: Source, tokens: dict[int, bytes], lease_ms: int) -> None:
-        self._sessions.hold(share, source.key, _none_acquired(source), tokens, lease_ms)
+    def _hold(self, share: ShareSession, source: Source, term: Term, tokens: dict[int, bytes], lease_ms: int) -> None:
+        self._sessions.hold(share, source.key, _none_acquired(source, term), tokens, lease_ms)
 
     def _give_back(self, share: ShareSession, source: Source, messages: Sequence[queue_pb2.QueueMessage]) -> None:
         if messages:
@@ -263,8 +263,8 @@ class ShareFetchHandlers:
             self._sessions.release(share, source.topic.name, source.queue_group, tokens, undelivered=True)
 
 
-def _none_acquired(source: Source) -> Acquired:
-    return Acquired(source.topic.name, source.raft_group, source.queue_group, source.term)
+def _none_acquired(source: Source, term: Term) -> Acquired:
+    return Acquired(source.topic.name, source.raft_group, source.queue_group, term)
 
 
 def _check(request: request_types.ShareFetch) -> None:
