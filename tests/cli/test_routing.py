@@ -92,7 +92,7 @@ async def test_quota_commands_set_list_and_delete_quotas_on_a_running_cluster(co
     assert [one["client_id"] for one in left.document] == [""]
 
 
-async def test_produce_to_a_full_topic_waits_until_the_limit_is_raised(command: Command) -> None:
+async def test_produce_to_a_full_topic_waits_until_the_limit_is_raised(command: Command, tmp_path) -> None:
     made = await command(
         "topic", "create", "jobs", "--partitions", "1", "--max-depth-records", "3", "--overflow", "reject"
     )
@@ -100,12 +100,17 @@ async def test_produce_to_a_full_topic_waits_until_the_limit_is_raised(command: 
     assert (await command("produce", "jobs", stdin=b"1\n2\n3\n")).code == OK
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), asyncio.subprocess.PIPE)
     produce = sys.executable, "-m", "raftmq", "produce", "jobs"
-    waiting = await asyncio.create_subprocess_exec(*produce, env=ENVIRONMENT | command.keywords, **pipes)
-    waiting.stdin.write(b"4\n")
-    waiting.stdin.close()
-    notice = (await waiting.stderr.readline()).decode()
-    altered = await command("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
-    assert (await waiting.wait(), says(notice, "full-waiting-for-capacity", name="jobs")) == (OK, True), notice
+    waiting = await asyncio.create_subprocess_exec(*produce, env=ENVIRONMENT | command.keywords, cwd=tmp_path, **pipes)
+    try:
+        waiting.stdin.write(b"4\n")
+        waiting.stdin.close()
+        notice = (await waiting.stderr.readline()).decode()
+        altered = await command("topic", "alter", "jobs", "--max-depth-records", "4", "--json")
+        assert (await waiting.wait(), says(notice, "full-waiting-for-capacity", name="jobs")) == (OK, True), notice
+    finally:
+        if waiting.returncode is None:
+            waiting.kill()
+            await waiting.wait()
     assert altered.document["max_depth_records"] == 4
     newest = await command("topic", "alter", "jobs", "--overflow", "drop-oldest")
     assert newest.code == OK, newest.err

@@ -7,13 +7,12 @@ import asyncio
 import pytest
 
 from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError
-from tests.support.kafka.simulated import new_topic
-from tests.support.protocols.simulated import front_end_cluster
+from tests.support.kafka.simulated import new_topic, one_node
 
 
 @pytest.fixture
 def cluster():
-    with front_end_cluster(nodes=1) as cluster:
+    with one_node() as cluster:
         yield cluster
 
 

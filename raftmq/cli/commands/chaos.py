@@ -46,7 +46,6 @@ from raftmq.testing.chaos.experiment import Experiment, ExperimentError
 from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import junit, page, summary
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
-from raftmq.testing.orphan_reaper import orphans_reaped
 
 RUNS = Path("data/chaos")
 
@@ -217,7 +216,7 @@ def run_experiment(
             folder, chosen, sys.executable, LocalCluster, previous_release=_release(previous_release, plan)
         )
         try:
-            with view.shown(), orphans_reaped():
+            with view.shown():
                 found, events = await engine.run(plan, settings, view)
         except asyncio.CancelledError:
             output.notice(

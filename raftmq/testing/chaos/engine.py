@@ -49,10 +49,13 @@ from raftmq.testing.chaos.workloads.runner import DRAIN_SECONDS, MEASURE_S, Work
 from raftmq.testing.chaos.workloads.shared_state import Load
 from raftmq.testing.history.history import History
 from raftmq.testing.history.jsonl_recorder import Recorder, load
+from raftmq.testing.history.properties.resource_leaks import SAMPLES_MIN
 from raftmq.testing.load.tasks import Work, in_background
+from raftmq.testing.orphan_reaper import orphans_reaped
 
 COUNT_EVERY_S = 1.0
 MEASURED_AT_S = 1.9
+GROWTH_S = SAMPLES_MIN * cluster_monitor.USAGE_EVERY_S
 STORAGE_MEASURE_S = 30.0
 """Backups and uploads come in bursts. A shorter measurement can fall between two, and find twice the real capacity."""
 TOPIC_TIMEOUT_MS = 30_000
@@ -74,8 +77,11 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
             means = _means(experiment, folder, stack)
             if reasons := _missing(experiment, means):
                 return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
+            stack.enter_context(orphans_reaped())
             view.recorder = stack.enter_context(history)
             view.note(f"start a temporary cluster for the experiment {experiment.name}")
+            if "growth" in experiment.properties and experiment.duration + experiment.settle < GROWTH_S:
+                view.note(f"the property growth needs {GROWTH_S:g} s of load, so this run will probably be INVALID")
             try:
                 if experiment.workloads:
                     LoadProcess.preload()

@@ -21,6 +21,8 @@ from raftmq.testing.chaos.verdict import with_role_checked
 from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.load.tasks import in_background, run_all
 
+SILENT_WAIT_S = 5.0
+
 
 def described(error: Exception) -> str:
     return str(error) if isinstance(error, NotAsPlanned) else f"{type(error).__name__}: {error}"
@@ -105,7 +107,11 @@ class FaultScheduler:
 
     async def _run_part(self, fault: Fault[Any], plan: FaultPlan, lasts: float, late_s: float) -> None:
         loop = asyncio.get_running_loop()
-        await fault.wait_until_due()
+        notice = loop.call_later(SILENT_WAIT_S, self.view.note, f"waiting for the moment to inject: {fault.title}")
+        try:
+            await fault.wait_until_due()
+        finally:
+            notice.cancel()
         number = len(self.log)
         ends = loop.time() + lasts
         self.arena.roles.record_terms(self.recorder)

@@ -55,7 +55,8 @@ class ProducerLoop:
                 async with load.client() as client, self._producer(client) as producer:
                     async for count in self._batches_due():
                         for _ in range(count):
-                            await self._hand_in(producer, name)
+                            if not await self._hand_in(producer, name):
+                                break
             except RaftmqError as error:
                 await load.client_died(name, error)
 
@@ -85,15 +86,17 @@ class ProducerLoop:
             max_in_flight=IN_FLIGHT_MAX if self.load.measured_rate and self.plan.idempotent else None,
         )
 
-    async def _hand_in(self, producer: Producer, name: str) -> None:
-        load, plan, recorder = self.load, self.plan, self.load.recorder
-        self.number += 1
-        key = b"%s %d" % (self.name.encode(), self.number % plan.keys)
+    async def _hand_in(self, producer: Producer, name: str) -> bool:
+        """Send or omit the next batch. Return False if it must wait for its partition instead."""
+        load, plan, recorder, pace = self.load, self.plan, self.load.recorder, self.load.measured_rate
+        key = b"%s %d" % (self.name.encode(), (self.number + 1) % plan.keys)
         partition = load.partition_of(key)
-        if load.measured_rate is not None and self.in_flight[partition] >= load.measured_rate.window(plan.batch):
-            if load.measured_rate.waits_for_slowest:
-                self.number -= 1
-            return
+        if pace is not None and self.in_flight[partition] >= pace.window(plan.batch):
+            if pace.waits_for_slowest:
+                return False
+            self.number += 1
+            return True
+        self.number += 1
         values = [recorder.new_value() for _ in range(plan.batch)]
         due, at_ms = {}, 0
         if plan.deliver_after_ms:
@@ -108,6 +111,7 @@ class ProducerLoop:
         else:
             records = [NewRecord(encode(value, plan.value_bytes), key, deliver_at_ms=at_ms) for value in values]
             await track_send(producer.enqueue_batch(records, partition), *callbacks)
+        return True
 
     def _failed(self, op: int, partition: int, error: BaseException) -> None:
         self.in_flight[partition] -= 1

@@ -27,6 +27,8 @@ class Latency(NamedTuple):
     """The time after the last fault at which the latency fell back to at most twice its initial value."""
     last: int
     """When the last record was acknowledged."""
+    limit_ms: float
+    """The highest p99 latency that counts as normal."""
 
 
 def measure(history: History, noise_ms: float) -> Latency | None:
@@ -51,18 +53,17 @@ def measure(history: History, noise_ms: float) -> Latency | None:
     times = [time for time, _ in acknowledged]
 
     def percentile(begin: int, end: int) -> float | None:
-        within = [ms for _, ms in acknowledged[bisect_left(times, begin) : bisect_left(times, end)]]
-        return round(statistics.percentile(within, 0.99), 1) if len(within) >= FEWEST else None
+        return _p99([ms for _, ms in acknowledged[bisect_left(times, begin) : bisect_left(times, end)]])
 
     last = times[-1] if times else 0
     before = percentile(warm, first)
-    back = None
+    back, limit_ms = None, 2 * max(before or 0, noise_ms)
     for begin in range(healed, max(healed, last - WINDOW_US // 2), WINDOW_US // 4) if before is not None else ():
         now = percentile(begin, begin + WINDOW_US)
-        if now is not None and now <= 2 * max(before or 0, noise_ms):
+        if now is not None and now <= limit_ms:
             back = begin
             break
-    return Latency(before, percentile(max(healed, last - WINDOW_US), last + 1), back, last)
+    return Latency(before, percentile(max(healed, last - WINDOW_US), last + 1), back, last, limit_ms)
 
 
 def p99_since_ms(history: History, since: int) -> float:
@@ -73,4 +74,8 @@ def p99_since_ms(history: History, since: int) -> float:
         for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True)
         if outcome == Outcome.OK and invoked >= since
     ]
-    return statistics.percentile(latencies, 0.99) if len(latencies) >= FEWEST else 0.0
+    return _p99(latencies) or 0.0
+
+
+def _p99(latencies: list[float]) -> float | None:
+    return round(statistics.percentile(latencies, 0.99), 1) if len(latencies) >= FEWEST else None

@@ -65,7 +65,7 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
         return
     until = measured.last if measured.back is None else measured.back
     if measured.back is None and until - served <= bound * 1e6:
-        if latency.p99_since_ms(history, served) > 2 * max(measured.before_ms, NOISE_MS):
+        if latency.p99_since_ms(history, served) > measured.limit_ms:
             found.unclear.append("the load ended before the p99 latency had recovered; make 'settle' longer")
         return
     found.examined += 1
