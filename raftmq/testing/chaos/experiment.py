@@ -408,8 +408,8 @@ def planned_rate(plan: WorkloadPlan) -> float:
 class StoragePlan(Model):
     """A large topic with retention, and tiered storage, continuous backup and a mirror of all topics.
 
-    These three join before the load or, on a release without tiered storage, with the ``upgrade`` fault that raises the
-    cluster version. At the end, the standby is promoted and a new cluster is restored from the bucket, which is in
+    These three join before the load or, on a release that cannot use the bucket, with the ``upgrade`` fault that raises
+    the cluster version. At the end, the standby is promoted and a new cluster is restored from the bucket, which is in
     SeaweedFS if that is installed, and a directory otherwise.
     """
 

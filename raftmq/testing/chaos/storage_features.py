@@ -5,8 +5,8 @@
                   └──> raftmq mirror run ──> a standby node ──> raftmq mirror promote
 
 These three join before the load, so that they meet every fault, and so that the latencies before and after the faults
-are those of the same work. If the cluster starts on a release without tiered storage, they join with the upgrade that
-raises the cluster version.
+are those of the same work. If the cluster starts on a release that cannot use the bucket, they join with the upgrade
+that raises the cluster version.
 """
 
 from __future__ import annotations
@@ -97,28 +97,31 @@ class StorageFeatures:
         self._running, self._copying = AsyncExitStack(), AsyncExitStack()
         self._standby: Processes | None = None
         self._restore_points = 0
+        """Counted anew after the last upgrade, because earlier ones do not show that the backup has survived it."""
         self.joins_late = False
-        """Whether the cluster started on a release without tiered storage."""
+        """Whether the cluster started on a release that cannot use the bucket."""
         self.steady = asyncio.Event()
-        """Set when the last upgrade, the first full backup and the upload of the fill are over."""
+        """Set when the last upgrade, a backup after it and the upload of the fill are over."""
 
     async def prepare(self) -> None:
         """Restart the new cluster with the object store, if its release supports one."""
         file = self._folder / CONFIG_FILE
+        cause = "it has no tiered storage"
         if await self._first_version() >= TIERED_STORAGE:
             without_store = file.read_text()
             self.configure()
             try:
                 await self._restart()
-            except Exception:
+            except Exception as error:
                 if self._settings.previous_release is None:
                     raise
+                cause = str(error) or type(error).__name__
             else:
                 return
             file.write_text(without_store)  # that release may be installed without obstore
             await self._restart()
         self.joins_late = True
-        self._note("the previous release cannot use the bucket, so the storage features join after the last upgrade")
+        self._note(f"the storage features join after the upgrade, as the previous release cannot use buckets: {cause}")
 
     async def _restart(self) -> None:
         processes = self._arena.processes
@@ -163,6 +166,8 @@ class StorageFeatures:
         """Continue after the upgrade that has raised the cluster version."""
         if self.joins_late:
             await self._join()
+            self._load.recorder.write("storage", joined_late=True)
+        self._restore_points = 0
         self._load.start_endless("steady", self._mark_steady())
 
     async def _join(self) -> None:
@@ -249,7 +254,7 @@ class StorageFeatures:
             self._load.recorder.write("amiss", message=f"'raftmq {command}' exited unexpectedly: see {command}.log")
 
     async def _copied(self) -> None:
-        """Wait until the first full backup and the upload of the fill are over."""
+        """Wait for a restore point, and for the upload of the fill."""
         older_half = len(self._arena.nodes) * self._bulk.retention_bytes / 2
         while not self._restore_points or await self._remote_bytes(bulk.TOPIC) < UPLOADED * older_half:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)

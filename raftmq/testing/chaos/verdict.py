@@ -206,7 +206,7 @@ def _idle_storage(plan: StoragePlan, done: dict[str, Any]) -> list[str]:
     idle = {
         f"a node held less than the fill of {plan.fill_bytes:,} bytes": done.get("filled_bytes", 0) < plan.fill_bytes,
         "a tiered topic has nothing in the bucket": not all(done.get("tiered_bytes", [0])),
-        "the backup took no restore point during the run": not done.get("restore_points"),
+        "the backup took no restore point after the last upgrade": not done.get("restore_points"),
     }
     return [reason for reason, applies in idle.items() if applies]
 
@@ -289,6 +289,7 @@ def latencies(events: History) -> dict[str, Any]:
     healed = events.fault_spans[-1][1]
     return {
         "p99_before_ms": found.before_ms,
+        "p99_limit_ms": found.limit_ms,
         "p99_at_the_end_ms": found.at_the_end_ms,
         "p99_back_after_s": None if found.back is None else round((found.back - healed) / 1e6, 1),
     }

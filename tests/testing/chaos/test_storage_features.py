@@ -36,5 +36,6 @@ async def test_storage_features_join_before_the_load_if_the_previous_release_can
     release.chmod(0o755)
     _, verdict, _ = await short_runs.run(parse(PLAN, source="storage.yml"), tmp_path, release)
     assert verdict.level is Level.PASS, verdict.reasons
+    assert verdict.figures["storage"].get("joined_late", False) is not has_buckets
     notes = capsys.readouterr().err
     assert (notes.index("have joined") < notes.index("load begins")) is has_buckets

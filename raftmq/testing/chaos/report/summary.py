@@ -61,19 +61,21 @@ def sentences(figures: dict[str, Any]) -> list[str]:
         elif name in figures:
             said.append(f"After the last fault, every partition had {what} within {figures[name]:.1f} s.")
     if (before := figures.get("p99_before_ms")) is not None:
-        back = figures["p99_back_after_s"]
+        back, limit = figures["p99_back_after_s"], f"{figures.get('p99_limit_ms', 2 * before):,g} ms"
         said.append(
             f"The p99 latency was {before:,g} ms before the first fault, and "
-            + ("stayed above twice that." if back is None else f"was below twice that {back:g} s after the last one.")
+            + (f"stayed above {limit}." if back is None else f"was below {limit} again {back:g} s after the last one.")
         )
     for source, counts in figures.get("application", {}).items():
         said += _application(source, counts)
     if "restore_points" in (storage := figures.get("storage", {})):
         said.append(
             f"Each node began with at least {storage['filled_bytes'] / 1e6:,.0f} MB, and {storage['bulk_records']:,} "
-            f"bulk records were acknowledged. The backup took {_counted(storage['restore_points'], 'restore point')}, "
-            f"and tiered topics had {sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
+            f"bulk records were acknowledged. The backup took {_counted(storage['restore_points'], 'restore point')} "
+            f"after the upgrade, and tiered topics had {sum(storage['tiered_bytes']) / 1e6:,.0f} MB in the bucket."
         )
+    if storage.get("joined_late"):
+        said.append("Tiered storage, the backup and the mirror only joined after the last upgrade.")
     if stalled := figures.get("stalled_s"):
         said.append(f"The nodes or the experiment waited for a CPU for {stalled:g} s of {figures['seconds']:g} s.")
     return said

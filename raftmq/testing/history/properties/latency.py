@@ -4,6 +4,7 @@ The property `liveness` uses this."""
 from __future__ import annotations
 
 from bisect import bisect_left
+from statistics import median_high
 from typing import NamedTuple
 
 from raftmq.testing import statistics
@@ -56,7 +57,10 @@ def measure(history: History, noise_ms: float) -> Latency | None:
         return _p99([ms for _, ms in acknowledged[bisect_left(times, begin) : bisect_left(times, end)]])
 
     last = times[-1] if times else 0
-    before = percentile(warm, first)
+    # One good window proves the recovery, so the baseline is a typical window too, which one stall cannot raise.
+    ends = range(first, max(warm, first - BASELINE_US) + WINDOW_US - 1, -WINDOW_US)
+    windows = [ms for end in ends if (ms := percentile(end - WINDOW_US, end)) is not None]
+    before = median_high(windows) if windows else percentile(warm, first)
     back, limit_ms = None, 2 * max(before or 0, noise_ms)
     for begin in range(healed, max(healed, last - WINDOW_US // 2), WINDOW_US // 4) if before is not None else ():
         now = percentile(begin, begin + WINDOW_US)

@@ -15,7 +15,8 @@ def liveness(history: History, bounds: Bounds) -> Findings:
     """The cluster recovers automatically within a stated time after the last fault is healed.
 
     Every partition has a leader and accepts records again, and the p99 acknowledgement latency is at most twice that
-    before the first fault, or half a second. Latency is judged only if there are 20 records before and after.
+    before the first fault, or half a second. Both are measured over two seconds, and the earlier one is the median of
+    such windows. Latency is judged only if there are 20 records before and after.
     """
     found = Findings()
     healed = healed_at(history)
