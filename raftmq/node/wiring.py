@@ -110,6 +110,7 @@ from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, SnapshotSender
 from raftmq.node.replica.state_upkeep import StateUpkeep
+from raftmq.node.scheduling.memory_watch import Cache
 from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 from raftmq.node.storage.segments.store import SegmentedStore
 from raftmq.node.tiering.bucket import Bucket, Compute
@@ -594,6 +595,18 @@ class NodeCore(ReplicaEvents):
         heard = self.replicas.heartbeats.peer(node).listener_addresses
         found = (Address(host, port) for name, host, port in heard if name == f"{listener}.{key}")
         return next(found, None) or self._config.advertised(listener, key, node)
+
+    @property
+    def caches(self) -> dict[str, Cache]:
+        """The caches that shrink when memory is short or the node is idle, by their names in the metrics."""
+        local: dict[str, Cache] = {"tail_cache": self.replicas.maintenance.tails, "queue_cache": self.queues.cache}
+        return local if self.tiering is None else {**local, "tier_cache": self.tiering.bucket}
+
+    def needs(self, cache: Cache) -> bool:
+        """Return whether a cache holds downloads for a reader, which even an idle node keeps."""
+        if self.tiering is not None and cache is self.tiering.bucket:
+            return self.tiering.bucket.is_in_use()
+        return cache is self.queues.cache and self.queues.cache.has_downloads()
 
     @property
     def is_removed(self) -> bool:

@@ -369,8 +369,7 @@ class Node:
         budget = node_core.local_partitions.budget
         budget.capacity = self._memory_bytes
         node_core.replicas.write_backlog.fit(budget.capacity)
-        caches = node_core.replicas.maintenance.tails, node_core.queues.cache
-        memory = MemoryWatch(budget, resident_bytes, trim_allocator, caches)
+        memory = MemoryWatch(budget, resident_bytes, trim_allocator, [*node_core.caches.values()])
         self._closers.callback(memory.stop)
         memory.start()
         await self._maintain_disk(store, node_core, driver)
@@ -422,7 +421,7 @@ class Node:
 
     async def _maintain_disk(self, store: DiskStore, node_core: NodeCore, driver: Driver) -> None:
         """Start the checkpoints, the watch on free space, and the release of an idle node's memory."""
-        limits, database, tails = self._config.cluster.limits, store.database, node_core.replicas.maintenance.tails
+        limits, database = self._config.cluster.limits, store.database
         checkpointer = self._observed.checkpointer = Checkpointer(
             store,
             limits.checkpoint_bytes,
@@ -440,10 +439,8 @@ class Node:
         self._observed.space = space
         self._closers.push_async_callback(space.stop)
         await space.start()
-        records = node_core.queues.cache
-        idle = IdleMemory(
-            lambda: database.memory_bytes, checkpointer.give_back, (tails, records), driver.fail, records.has_downloads
-        )
+        caches = [*node_core.caches.values()]
+        idle = IdleMemory(lambda: database.memory_bytes, checkpointer.give_back, caches, driver.fail, node_core.needs)
         self._closers.push_async_callback(idle.stop)
         idle.start()
         checkpointer.start()

@@ -6,6 +6,7 @@ Otherwise the node would keep all of the following::
     RocksDB's block caches, up to 32 MB per column family  ──can be read again
     the newest entries, for followers and consumers        ──all but half a MB can be read from disk
     decoded batches, for queue groups                      ──the same
+    blocks of tiered segments                              ──can be downloaded again
     freed memory that the allocator has kept               ──returned to the system
 
 Memory is released once after each period of load, when RocksDB's memory use has hardly changed for ``QUIET_LOOKS``
@@ -64,8 +65,8 @@ class IdleMemory:
 
     `unwritten` returns the size of RocksDB's memtables and caches in bytes, and `flush` frees them on a separate
     thread. `caches` must include every large cache, even one that expires automatically, because what is freed after a
-    release stays with the allocator. `failed` is called if the disk fails. While `is_busy` returns True, the node is
-    not idle even if it writes little.
+    release stays with the allocator. `failed` is called if the disk fails. A cache for which `is_needed` returns True
+    keeps its content for now.
     """
 
     def __init__(
@@ -74,15 +75,17 @@ class IdleMemory:
         flush: Callable[[], None],
         caches: Sequence[Cache],
         failed: Callable[[StorageError], None],
-        is_busy: Callable[[], bool] = lambda: False,
+        is_needed: Callable[[Cache], bool] = lambda _: False,
     ) -> None:
-        self._is_busy = is_busy
+        self._is_needed = is_needed
         self._unwritten = unwritten
         self._flush = flush
         self._caches = caches
         self._failed = failed
         self._last = 0
         self._quiet = 0
+        self._peak = 0
+        """The most that the caches have held since the last release. The allocator may still have all of it."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -97,14 +100,18 @@ class IdleMemory:
     def is_due(self) -> bool:
         """Sample memory use, and return whether the node is idle and holds enough memory to be worth releasing."""
         held = self._unwritten()
-        self._quiet = self._quiet + 1 if abs(held - self._last) < QUIET_BYTES and not self._is_busy() else 0
+        self._quiet = self._quiet + 1 if abs(held - self._last) < QUIET_BYTES else 0
         self._last = held
-        return self._quiet >= QUIET_LOOKS and max(held, sum(cache.total for cache in self._caches)) > WORTH_BYTES
+        self._peak = max(self._peak, sum(cache.total for cache in self._caches))
+        needed = sum(cache.total for cache in self._caches if self._is_needed(cache))
+        return self._quiet >= QUIET_LOOKS and max(held, self._peak - needed) > WORTH_BYTES
 
     async def release(self) -> None:
         """Shrink the caches, flush RocksDB and trim the allocator."""
         for cache in self._caches:
-            cache.shrink(KEPT_BYTES)
+            if not self._is_needed(cache):
+                cache.shrink(KEPT_BYTES)
+        self._peak = 0
         work = asyncio.ensure_future(asyncio.to_thread(self._write_and_trim))
         try:
             await asyncio.shield(work)

@@ -29,14 +29,14 @@ CACHE_SHARE = 32
 
 
 class Cache(Protocol):
-    """A cache whose content can be read again from disk."""
+    """A cache whose content can be read again from a disk or a bucket."""
 
     @property
     def total(self) -> int:
         """Its size in bytes."""
 
     def shrink(self, size: int, /) -> None:
-        """Evict items until at most `size` bytes are left."""
+        """Evict items until about `size` bytes are left."""
 
 
 def resident_bytes() -> int:

@@ -91,7 +91,8 @@ class Bucket:
         self._readers: OrderedDict[GroupId, float] = OrderedDict()
         """When each partition was last read, oldest first."""
         self._requests = asyncio.Semaphore(REQUESTS_MAX)
-        self._throttled_until = 0.0
+        self._throttled_until = self._used_until = self._reduced_until = 0.0
+        self._reduced_bytes = cache_bytes
         self._quiet_until: dict[str, float] = {}
         self.cached_bytes = self.read_bytes = 0
         self.failures = Counter[str]()
@@ -173,7 +174,7 @@ class Bucket:
         offset: Offset | None = None,
     ) -> list[LogEntry]:
         """Return the entries of the first block for which `reaches` is true, or only its piece with `offset`."""
-        segment = segments[0]
+        segment, self._used_until = segments[0], asyncio.get_running_loop().time() + UNREAD_S
         key, *_ = index_place = self._index_place(group, segment)
         try:
             async with asyncio.timeout(WAIT_S):
@@ -207,7 +208,7 @@ class Bucket:
         readers.move_to_end(group)
         while next(iter(readers.values())) < now - UNREAD_S:
             readers.popitem(last=False)
-        return max(PIECE_BYTES_MIN, 1 << (self._cache_bytes // len(readers) // 4).bit_length())
+        return max(PIECE_BYTES_MIN, 1 << (self._capacity() // len(readers) // 4).bit_length())
 
     async def _read_piece(self, key: str, block: Block, offset: Offset, piece_bytes: int) -> list[LogEntry]:
         place = key, block.position, block.rows_bytes
@@ -233,7 +234,7 @@ class Bucket:
             blocks += [(place[0], block) for block in self._cache.get(place, ((), 0))[0][: AHEAD - len(blocks)]]
         now = asyncio.get_running_loop().time()
         self._unread = {place: unread for place, unread in self._unread.items() if unread[1] > now}
-        room = self._cache_bytes // 2 - sum(size for size, _ in self._unread.values())
+        room = self._capacity() // 2 - sum(size for size, _ in self._unread.values())
         for of, block in blocks:
             if (place := _block_place(of, block)) not in self._cache and place not in self._loads:
                 size = place[2]
@@ -243,6 +244,36 @@ class Bucket:
                 self._unread[place] = size, now + UNREAD_S
 
     # -- loads and the cache -----------------------------------------------------------------------------------------
+
+    @property
+    def total(self) -> int:
+        return self.cached_bytes
+
+    def is_in_use(self) -> bool:
+        return asyncio.get_running_loop().time() < self._used_until
+
+    def shrink(self, size: int) -> None:
+        """Cut the cache down to `size` bytes.
+
+        If it is in use, it keeps that size for a while, so that pieces and read-ahead adapt. Otherwise, repeated calls
+        would evict blocks before their readers have finished them.
+        """
+        self._reduced_bytes, self._reduced_until = min(size, self._cache_bytes), self._used_until
+        excess = sum(unread for unread, _ in self._unread.values()) - size // 2
+        while excess > 0:
+            place, (unread, _) = self._unread.popitem()  # the furthest read-ahead goes first
+            self.cached_bytes -= self._cache.pop(place, ((), 0))[1]
+            excess -= unread
+        self._evict(size)
+
+    def _capacity(self) -> int:
+        return self._reduced_bytes if asyncio.get_running_loop().time() < self._reduced_until else self._cache_bytes
+
+    def _evict(self, size: int, newest: _Place | None = None) -> None:
+        while self.cached_bytes > size and len(self._cache) > 2:  # a block and its index always fit
+            read = (one for one in self._cache if one not in self._unread and one != newest)
+            self.cached_bytes -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
+            self._unread.pop(oldest, None)
 
     def _index_place(self, group: GroupId, segment: RemoteSegment) -> _Place:
         key = layout.segment_key(self.cluster_id, group, segment.name)
@@ -288,10 +319,7 @@ class Bucket:
         size = place[2] + item_bytes * len(items)
         self._cache[place] = items, size
         self.cached_bytes += size
-        while self.cached_bytes > self._cache_bytes and len(self._cache) > 2:  # a block and its index always fit
-            read = (one for one in self._cache if one not in self._unread and one != place)
-            self.cached_bytes -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
-            self._unread.pop(oldest, None)
+        self._evict(self._capacity(), place)
         return items
 
     async def _get(self, place: _Place, decoder: Callable[[bytes], list[Any]]) -> list[Any]:

@@ -147,8 +147,7 @@ def _load(readings: Readings, node_core: NodeCore) -> None:
     readings.put(metrics.MEMORY_CAPACITY, budget.capacity)
     sizes = {purpose.value: size for purpose, size in budget.by_purpose.items()} | {
         "waiting_entries": budget.others(),
-        "tail_cache": node_core.replicas.maintenance.tails.total,
-        "queue_cache": node_core.queues.cache.total,
+        **{name: cache.total for name, cache in node_core.caches.items()},
         "state": budget.state_bytes,
     }
     for purpose, size in sizes.items():

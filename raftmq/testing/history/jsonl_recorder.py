@@ -70,6 +70,7 @@ Retention, backups and mirrors::
     {"f": "bulk", "partition": "bulk/0", "offset": 4, "value": 16}      acknowledged; these values are numbered apart
     {"f": "steady"}                                            the retained data has reached its final size
     {"f": "storage", "filled_bytes": 70000000, "bucket": "s3", "tiered_bytes": [9000, 40000000], "restore_points": 20}
+    {"f": "storage", "joined_late": true}                      the storage features joined after the last upgrade
     {"f": "contents", "cluster": "source" | "restored" | "standby", "state": {"the offset of group ...": 12},
      "logs": {"bulk/0": {"start": 4, "end": 5, "runs": [[4, [16]]]}}}      each run's first offset and its values
 

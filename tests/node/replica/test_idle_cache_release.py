@@ -49,13 +49,20 @@ async def test_caches_are_released_once_after_the_node_becomes_idle() -> None:
     assert not any(held.looks(2 * QUIET_LOOKS))
 
 
-def test_idle_cache_release_waits_until_the_node_no_longer_reports_being_busy() -> None:
-    held, is_busy = FakeCaches(), True
-    held.entries = 5 * WORTH_BYTES
-    held.idle = IdleMemory(lambda: 0, held.flush, [held], held.failures.append, lambda: is_busy)
-    assert not any(held.looks(3 * QUIET_LOOKS))
-    is_busy = False
+@pytest.mark.parametrize("expires", [False, True])
+async def test_cache_that_is_still_needed_is_released_later_and_does_not_hold_back_the_others(expires):
+    held, downloads = FakeCaches(), FakeCaches()
+    held.entries = downloads.entries = 5 * WORTH_BYTES
+    needed = {downloads}
+    held.idle = IdleMemory(lambda: 0, held.flush, [held, downloads], held.failures.append, needed.__contains__)
     assert held.looks(QUIET_LOOKS)[-1]
+    await held.idle.release()
+    assert (held.entries, downloads.entries) == (KEPT_BYTES, 5 * WORTH_BYTES)
+    assert not any(held.looks(3 * QUIET_LOOKS))
+    needed.clear()
+    if expires:
+        downloads.entries = 0
+    assert held.idle.is_due()
 
 
 def test_caches_are_not_released_under_load_or_when_small() -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -9,8 +10,9 @@ from raftmq.common.ids import GroupId, LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import seal
 from raftmq.node.io_interfaces import Anchor
+from raftmq.node.replica import idle_cache_release
 from raftmq.node.tiering import segment_object
-from raftmq.node.tiering.bucket import Bucket
+from raftmq.node.tiering.bucket import UNREAD_S, Bucket
 from raftmq.testing.sim.world.object_store import SimObjectStore
 
 GROUP, BLOCKS, BLOCK_BYTES, AHEAD = GroupId(1), 16, 10_000, 6
@@ -59,6 +61,38 @@ async def test_sequential_tiered_read_prefetches_and_downloads_each_block_once(m
         assert bucket.cached_bytes <= 30 * BLOCK_BYTES
 
 
+async def test_tiered_read_ahead_adapts_to_a_cache_that_keeps_being_shrunk(monkeypatch):
+    store, bucket, read = await filled(99 * BLOCK_BYTES, monkeypatch)
+    for offset in sorted([*range(2 * BLOCKS)] * 3):
+        await read(offset, 1_000)
+        bucket.shrink(7 * BLOCK_BYTES)
+        assert bucket.total <= 7 * BLOCK_BYTES
+    assert store.requests["get"] <= 2 * BLOCKS + 2 + AHEAD
+
+
+def test_idle_node_releases_its_tier_cache_once_the_readers_have_gone(one):
+    one.create()
+    one.write()
+    one.until_evicted()
+    one.read()
+    host = max(one.cluster.nodes.values(), key=lambda host: host.node_core.caches["tier_cache"].total)
+    node = host.node_core
+    cache = node.caches["tier_cache"]
+    full = cache.total
+    idle = idle_cache_release.IdleMemory(int, lambda: None, [*node.caches.values()], pytest.fail, node.needs)
+
+    async def released():
+        with mock.patch("asyncio.to_thread", run_inline), mock.patch.object(idle_cache_release, "KEPT_BYTES", 0):
+            await idle.release()
+        return cache.total
+
+    assert one.cluster.finish(host.process, released()) == full
+    one.wait(2 * UNREAD_S)
+    assert one.cluster.finish(host.process, released()) < full / 2
+    one.read()
+    assert cache.total >= full
+
+
 async def test_tiered_read_ahead_does_not_evict_itself_from_a_small_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     store, _, read = await filled(7 * BLOCK_BYTES, monkeypatch)
     for offset in range(2 * BLOCKS):
@@ -66,9 +100,11 @@ async def test_tiered_read_ahead_does_not_evict_itself_from_a_small_cache(monkey
     assert store.requests["get"] <= 2 * BLOCKS + 2
 
 
-async def test_tiered_reads_of_many_partitions_download_each_block_about_once(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("configured", [80, 8_000])
+async def test_tiered_reads_of_many_partitions_download_each_block_about_once(monkeypatch, configured):
     monkeypatch.setattr("raftmq.node.tiering.bucket.PIECE_BYTES_MIN", 1)
-    bucket, groups = Bucket(SimObjectStore(Random(0)), "c", run_inline, 80 * BLOCK_BYTES), [*map(GroupId, range(1, 21))]
+    bucket = Bucket(SimObjectStore(Random(0)), "c", run_inline, configured * BLOCK_BYTES)
+    groups = [*map(GroupId, range(1, 21))]
     segment, content = segment_object.encode(Anchor(), entries_from(0), (), bytes(8))
     for group in groups:
         await bucket.put(group, segment, content)
@@ -77,6 +113,7 @@ async def test_tiered_reads_of_many_partitions_download_each_block_about_once(mo
         for group in groups:
             (batch,) = await bucket.batches(group, [segment], Offset(offset), Offset(99), 1_000)
             assert batch.payload == bytes([offset]) * BLOCK_BYTES
+            bucket.shrink(80 * BLOCK_BYTES)
     assert bucket.read_bytes < 1.5 * len(groups) * len(content)
 
 

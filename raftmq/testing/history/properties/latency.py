@@ -25,7 +25,7 @@ class Latency(NamedTuple):
     before_ms: float | None
     at_the_end_ms: float | None
     back: int | None
-    """The time after the last fault at which the latency fell back to at most twice its initial value."""
+    """The time after the last fault at which the latency fell back to at most `limit_ms`."""
     last: int
     """When the last record was acknowledged."""
     limit_ms: float
