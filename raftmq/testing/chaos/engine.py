@@ -263,8 +263,7 @@ class _Run:
         await clients.start()
         await self._measure_capacity(clients)
         if self._storage is not None:
-            view.note("measure the latency without faults")
-            await asyncio.sleep(STORAGE_MEASURE_S)
+            await self._measure_latency()
         # By then the connections are open, and no fault is active yet.
         begins = [
             occurrence.begin for occurrence in schedule(experiment.faults, experiment.duration, self.settings.seed)
@@ -279,7 +278,7 @@ class _Run:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
 
     async def _faults_and_recovery(self, clients: Workloads) -> None:
-        measure = partial(self._measure_capacity, clients)
+        measure = partial(self._measure_again, clients)
         await FaultScheduler(
             self.experiment, self.settings.seed, self.arena, self.recorder, self.view, self.log, self._storage, measure
         ).run()
@@ -292,6 +291,16 @@ class _Run:
             self.view.note("measure how many records the nodes can carry")
             measure = partial(WorkloadRunner.measure, seconds=STORAGE_MEASURE_S if self._storage else MEASURE_S)
             self.view.note(f"the nodes can carry {await clients.total(measure):,.0f} records/s")
+
+    async def _measure_again(self, clients: Workloads) -> None:
+        """Adapt the rate to the upgraded nodes. The latency at the earlier rate says nothing about the new one."""
+        if self.experiment.has_measured_rate:
+            await self._measure_capacity(clients)
+            await self._measure_latency()
+
+    async def _measure_latency(self) -> None:
+        self.view.note("measure the latency without faults")
+        await asyncio.sleep(STORAGE_MEASURE_S)
 
     async def _drain(self, clients: Workloads) -> None:
         """Wait until all client operations finish or time out, and then until workers and consumers catch up."""

@@ -6,6 +6,8 @@ import asyncio
 import os
 from typing import Any, cast
 
+import pytest
+
 from raftmq.common.ids import NodeId
 from raftmq.testing.chaos import cluster_monitor, verdict
 from raftmq.testing.cluster_launcher import Processes
@@ -49,7 +51,17 @@ def test_chaos_report_gives_no_recovery_time_if_p99_latency_stays_high() -> None
 def test_one_stall_before_the_faults_does_not_raise_the_latency_that_counts_as_recovered():
     before = acknowledged(1, 1900, 30, 1), acknowledged(10, 100, 2000, 3001)
     told = verdict.latencies(of(history(*before, fault(20 * SECOND, 22 * SECOND), acknowledged(23, 300, 900, 4001))))
-    assert (told["p99_before_ms"], told["p99_limit_ms"], told["p99_back_after_s"]) == (30, 500, None)
+    assert (told["p99_before_ms"], told["p99_limit_ms"], told["p99_back_after_s"]) == (30, 60, None)
+
+
+@pytest.mark.parametrize(("next_fault_s", "normal_ms"), [(20, 30), (11, 900), (9, 900)])
+def test_normal_latency_is_that_of_the_last_rate_if_it_ran_undisturbed_before_a_fault(next_fault_s, normal_ms):
+    capacity = {"f": "capacity", "workload": "w", "process": 0, "rate": 100, "multiple": 0.5, "cpu_share": 0.1}
+    measurements = [capacity | {"t": at * SECOND} for at in (1, 10)]
+    later = [event | {"fault": 1} for event in fault(next_fault_s * SECOND, (next_fault_s + 1) * SECOND)]
+    sends = acknowledged(2, 400, 900, 1), acknowledged(10, 1500, 30, 1001)
+    events = of(history(measurements, *sends, fault(6 * SECOND, 7 * SECOND), later))
+    assert verdict.latencies(events)["p99_before_ms"] == normal_ms
 
 
 def test_chaos_report_counts_an_operation_during_two_overlapping_faults_once() -> None:

@@ -63,8 +63,12 @@ def sentences(figures: dict[str, Any]) -> list[str]:
     if (before := figures.get("p99_before_ms")) is not None:
         back, limit = figures["p99_back_after_s"], f"{figures.get('p99_limit_ms', 2 * before):,g} ms"
         said.append(
-            f"The p99 latency was {before:,g} ms before the first fault, and "
-            + (f"stayed above {limit}." if back is None else f"was below {limit} again {back:g} s after the last one.")
+            f"The p99 latency was {before:,g} ms without faults, and "
+            + (
+                f"stayed above {limit}."
+                if back is None
+                else f"was below {limit} again {back:g} s after the last fault."
+            )
         )
     for source, counts in figures.get("application", {}).items():
         said += _application(source, counts)

@@ -39,12 +39,8 @@ def measure(history: History, noise_ms: float) -> Latency | None:
     """
     if not history.fault_spans or history.fault_spans[-1][1] == NEVER:
         return None
-    first, healed = history.fault_spans[0][0], history.fault_spans[-1][1]
-    sends = history.sends
-    warm = WARM_US + (sends.invoked[0] if sends.invoked else 0)
-    # While the capacity is measured, the latency is not that of the planned rate.
-    processes = [process for workload in history.throughput.values() for process in workload.values()]
-    warm = max([warm, *(process.capacities[0].time + WARM_US for process in processes if process.capacities)])
+    sends, healed = history.sends, history.fault_spans[-1][1]
+    warm, first = _baseline_span(history)
     acknowledged = sorted(
         (returned, (returned - invoked) / 1000)
         for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True)
@@ -68,6 +64,21 @@ def measure(history: History, noise_ms: float) -> Latency | None:
             back = begin
             break
     return Latency(before, percentile(max(healed, last - WINDOW_US), last + 1), back, last, limit_ms)
+
+
+def _baseline_span(history: History) -> tuple[int, int]:
+    """Return the time span without faults whose latency is normal.
+
+    Each measurement of the capacity sets a new rate, so the span lies between the last one and the next fault. Without
+    room for a window there, it lies before the first fault.
+    """
+    processes = [process for workload in history.throughput.values() for process in workload.values()]
+    measured = [process.capacities for process in processes if process.capacities]
+    first, last = (
+        WARM_US + max([*history.sends.invoked[:1], *(one[at].time for one in measured)], default=0) for at in (0, -1)
+    )
+    end = next((begin for begin, healed in history.fault_spans if healed > last), 0)
+    return (last, end) if first < last <= end - WINDOW_US else (first, history.fault_spans[0][0])
 
 
 def p99_since_ms(history: History, since: int) -> float:

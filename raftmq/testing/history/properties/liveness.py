@@ -16,7 +16,8 @@ def liveness(history: History, bounds: Bounds) -> Findings:
 
     Every partition has a leader and accepts records again, and the p99 acknowledgement latency is at most twice that
     before the first fault, or half a second. Both are measured over two seconds, and the earlier one is the median of
-    such windows. Latency is judged only if there are 20 records before and after.
+    such windows. If an upgrade changes the rate, the earlier one is measured again. Latency is judged only if there are
+    20 records before and after.
     """
     found = Findings()
     healed = healed_at(history)
@@ -73,7 +74,7 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
     if until - served > bound * 1e6:
         violation = (
             f"all partitions acknowledged records again at {seconds(served)}, but until {seconds(until)} the p99 "
-            f"latency was more than twice the {measured.before_ms:g} ms from before the first fault; the limit for its "
+            f"latency was more than twice the {measured.before_ms:g} ms without faults; the limit for its "
             f"recovery is {bound:g} s"
         )
         judge_time(history, found, violation, served, until, bound)
