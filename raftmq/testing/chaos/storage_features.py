@@ -97,7 +97,7 @@ class StorageFeatures:
         self._running, self._copying = AsyncExitStack(), AsyncExitStack()
         self._standby: Processes | None = None
         self._restore_points = 0
-        """Counted anew after the last upgrade, because earlier ones do not show that the backup has survived it."""
+        """Reset after the last upgrade, because earlier ones do not show that the backup has survived it."""
         self.joins_late = False
         """Whether the cluster started on a release that cannot use the bucket."""
         self.steady = asyncio.Event()

@@ -106,7 +106,8 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     for check in properties.all_checks(bounds):
         found = check.run(events)
         wanted = check.name in named
-        empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
+        if wanted or check.name != "growth":  # its samples are taken only if the experiment names it
+            empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
         if wanted or found.count:
             said = check.description + (f" Here: {promised[check.name]}." if check.name in promised else "")
             evidence, is_unclear = tuple(found.violations), bool(found.unclear)

@@ -178,3 +178,11 @@ async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactl
             await run._occur(Occurrence(0, 0, plan.faults[0]), began=asyncio.get_running_loop().time() - 60)
     (entry,) = run.log
     assert entry["began_late_s"] >= 60
+
+
+@pytest.mark.usefixtures("broken")
+@pytest.mark.parametrize(("duration", "warns"), [(5, True), (600, False)])
+async def test_run_says_before_its_load_if_it_is_too_short_to_check_growth(tmp_path, duration, warns):
+    plan, notes = PLAN.model_copy(update={"also": ("growth",), "duration": duration}), io.StringIO()
+    await engine.run(plan, Settings(tmp_path / "run", 1, "python", LocalCluster), View(Console(file=notes), "x"))
+    assert ("growth" in notes.getvalue()) is warns
