@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 
 from raftmq.testing.chaos.experiment import parse
-from raftmq.testing.chaos.report import charts, page, summary
+from raftmq.testing.chaos.report import charts, evidence, page, summary
 from raftmq.testing.chaos.report.charts import Span
 from raftmq.testing.chaos.verdict import judge
 from raftmq.testing.history.jsonl_recorder import of
@@ -90,6 +90,15 @@ def test_html_report_is_self_contained_and_escapes_its_text(tmp_path: Path) -> N
     assert "kill &lt;node&gt; 1" in text
     assert text.count("<svg") == 3
     assert "seed 5" in text
+
+
+def test_evidence_is_shown_in_words_and_escaped():
+    seen = {"partition": "orders/3", "latest_term": 7, "leading": {"2": 7}}
+    observed = {"killed": {"2": 41}, "during": {"answered_ms": None, "connected": True}, "links": ["<a>", "b_c"]}
+    text = evidence.render({"evidence": observed, "role_proof": {"role": "leader", "nodes": [2], "seen": seen}})
+    assert all(part in text for part in ("node 2: 41", "answered (ms): none", "connected: yes", "&lt;a&gt;, b_c"))
+    assert "orders/3" in text
+    assert not set("{}[]") & set(text)
 
 
 def test_html_report_is_written_for_a_run_without_events(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from html import escape
 from importlib import resources
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Any
 
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.fault_targets import TOPIC
-from raftmq.testing.chaos.report import application, charts
+from raftmq.testing.chaos.report import application, charts, evidence
 from raftmq.testing.chaos.report.summary import MEANINGS, cause, sentences
 from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
@@ -147,15 +146,15 @@ def _properties(verdict: Verdict) -> str:
 
 def _property(judged: PropertyResult) -> str:
     css = judged.word if judged.word in ("violated", "holds") else "empty"
-    evidence = ""
+    listed = ""
     if judged.evidence:
         shown = judged.evidence[:EVIDENCE_SHOWN]
         more = f"<li>and {judged.violations - len(shown):,} more</li>" if judged.violations > len(shown) else ""
-        evidence = "<ul>" + "".join(f"<li>{escape(line)}</li>" for line in shown) + more + "</ul>"
+        listed = "<ul>" + "".join(f"<li>{escape(line)}</li>" for line in shown) + more + "</ul>"
     return (
         f'<tr><td class="word">{judged.name}</td><td class="word {css}">{judged.word}</td>'
         f'<td class="num">{judged.examined:,}</td>'
-        f"<td>{escape(judged.statement)}{evidence}</td></tr>"
+        f"<td>{escape(judged.statement)}{listed}</td></tr>"
     )
 
 
@@ -166,21 +165,11 @@ def _faults(verdict: Verdict) -> str:
         f"<tr><td class='word'>{escape(fault['name'])}</td><td class='num'>{fault['injected_s']:.1f} s to "
         f"{fault['healed_s']:.1f} s</td><td class='word {'holds' if fault['fired'] else 'empty'}'>"
         f"{'took effect' if fault['fired'] else 'had no effect'}</td><td>{escape(cause(fault))}</td>"
-        f"<td>{_evidence(fault)}</td></tr>"
+        f"<td>{evidence.render(fault)}</td></tr>"
         for fault in verdict.faults
     )
     head = "<tr><th>Fault</th><th>Time</th><th>Result</th><th>Caused by</th><th>Evidence</th></tr>"
     return f"<h2>Faults and their proofs</h2><table>{head}{rows}</table>"
-
-
-def _evidence(fault: dict[str, Any]) -> str:
-    said = "".join(f"<p class='word violated'>{escape(fault[k])}</p>" for k in ("violation", "error") if fault.get(k))
-    evidence = fault["evidence"] | ({"role": fault["role_proof"]} if "role_proof" in fault else {})
-    if not evidence:
-        return said
-    text = json.dumps(evidence, indent=1, ensure_ascii=False)
-    first = ", ".join(evidence)
-    return f"{said}<details><summary>{escape(first)}</summary><pre>{escape(text)}</pre></details>"
 
 
 def _again(experiment: Experiment, seed: int, path: Path) -> str:

@@ -1,0 +1,66 @@
+"""Shows the evidence of a fault in the report."""
+
+from __future__ import annotations
+
+from html import escape
+from typing import Any
+
+from raftmq.testing.chaos.raft_roles import CONTROLLER, RoleProof
+
+_UNITS = {"ms": " (ms)", "s": " (s)"}
+_LABELS = {
+    "killed": "ids of the killed processes",
+    "restarted": "ids of the new processes",
+    "processes": "process ids",
+    "printed_by": "id of the process that printed it",
+    "pid": "process id",
+    "states": "process states (T means stopped)",
+}
+
+
+def render(fault: dict[str, Any]) -> str:
+    """Return the HTML for an entry of the fault log."""
+    parts = [f"<p class='word violated'>{escape(fault[key])}</p>" for key in ("violation", "error") if fault.get(key)]
+    if "role_proof" in fault:
+        parts.append(f"<p>{escape(_roles(RoleProof.model_validate(fault['role_proof'])))}</p>")
+    if evidence := fault["evidence"]:
+        parts.append(f"<details><summary>What was observed</summary>{_value(evidence)}</details>")
+    return "".join(parts)
+
+
+def _roles(proof: RoleProof) -> str:
+    seen = proof.seen
+    group = "the controller" if seen.partition == CONTROLLER else seen.partition
+    led = (
+        f"{group} had no leader"
+        if seen.leader is None
+        else f"node {seen.leader} led {group} in term {seen.latest_term}"
+    )
+    return f"The fault hit node {', '.join(map(str, proof.nodes))}. The nodes' logs show that {led}."
+
+
+def _value(value: Any) -> str:
+    if value is None or value in ("", [], {}):
+        return "none"
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, dict):
+        return _list([f"{escape(_label(str(key)))}: {_value(item)}" for key, item in value.items()])
+    if isinstance(value, list | tuple):
+        items = [*map(_value, value)]
+        return _list(items) if any(isinstance(item, dict) for item in value) else ", ".join(items)
+    return escape(str(value))
+
+
+def _label(key: str) -> str:
+    """Turn a key into words. A number stands for a node, and the name of a file or a process is left as it is."""
+    if key.isdigit():
+        return f"node {key}"
+    if key in _LABELS or not key.isidentifier():
+        return _LABELS.get(key, key)
+    *words, last = key.split("_")
+    return " ".join(words) + _UNITS[last] if words and last in _UNITS else key.replace("_", " ")
+
+
+def _list(items: list[str]) -> str:
+    return "<ul>" + "".join(f"<li>{item}</li>" for item in items) + "</ul>"
