@@ -106,8 +106,7 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     for check in properties.all_checks(bounds):
         found = check.run(events)
         wanted = check.name in named
-        if wanted or check.name != "growth":  # its samples are taken only if the experiment names it
-            empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
+        empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
         if wanted or found.count:
             said = check.description + (f" Here: {promised[check.name]}." if check.name in promised else "")
             evidence, is_unclear = tuple(found.violations), bool(found.unclear)
@@ -263,10 +262,6 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
 # -- figures -----------------------------------------------------------------------------------------------------------
 
 
-NOISE_MS = 20.0
-"""Latencies below this are noise, so a doubling is not significant."""
-
-
 def _rate_figures(found: load_figures.WorkloadFigures) -> dict[str, Any]:
     rates = {"planned": found.overall.planned, "reached": found.overall.reached, "without_faults": found.calm.reached}
     measured = {"capacities": found.capacities, "multiple": found.multiple} if found.capacities else {}
@@ -280,11 +275,11 @@ def count_in_faults(events: History, times: Sequence[int]) -> int:
 
 def latencies(events: History) -> dict[str, Any]:
     """Return the p99 acknowledgement latency before the first fault and at the end of the run, and the recovery time:
-    the seconds from the last fault until the p99 fell to twice its initial value.
+    the seconds from the last fault until the p99 was normal again, by the limit of the property ``liveness``.
 
     A value is None if there are too few samples.
     """
-    found = latency.measure(events, NOISE_MS)
+    found = latency.measure(events)
     if found is None:
         return {}
     healed = events.fault_spans[-1][1]

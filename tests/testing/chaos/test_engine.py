@@ -168,6 +168,23 @@ async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_
     assert len(run.log) == runs
 
 
+@pytest.mark.parametrize("waits", [True, False])
+async def test_run_names_a_fault_that_waits_long_for_its_moment(tmp_path, monkeypatch, waits):
+    plan, notes = parse("name: x\nshows: y\nfaults: [{fault: kill, at: 0, lasts: 0}]", source="x"), []
+    monkeypatch.setattr("raftmq.testing.chaos.fault_scheduler.SILENT_WAIT_S", 0)
+
+    async def wait_until_due(_fault):
+        while waits and not notes:  # noqa: ASYNC110  the note comes from a timer
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr("raftmq.testing.chaos.faults.base.Fault.wait_until_due", wait_until_due)
+    async with fake_arena.arena(tmp_path) as (arena, _):
+        view = View(Console(quiet=True), "x")
+        view.note = notes.append
+        await FaultScheduler(plan, 1, arena, Recorder(tmp_path / "history"), view, [])._run_fault(plan.faults[0], 0)
+    assert len(notes) == 2 + waits  # the others report the injection and the healing
+
+
 async def test_repeating_chaos_fault_delayed_past_its_end_time_still_runs_exactly_once(tmp_path: Path) -> None:
     repeat = "{end: 9, lasts: [1, 1], pause: [1, 1]}"
     text = f"name: x\nshows: y\none_at_a_time: true\nfaults: [{{fault: kill, target: 1, repeat: {repeat}}}]"

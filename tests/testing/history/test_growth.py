@@ -65,6 +65,11 @@ def test_resource_leak_check_flags_task_disk_or_write_growth_just_above_the_allo
     assert violation.startswith(subject)
 
 
+def test_resource_leak_check_reports_nothing_for_a_run_that_took_no_samples():
+    found = growth(of(history(bulk())))
+    assert (found.examined, found.violations, found.unclear) == (0, [], [])
+
+
 def test_resource_leak_check_allows_disk_usage_to_move_between_nodes() -> None:
     assert with_storage(disk=5 << 30).violations == []
 

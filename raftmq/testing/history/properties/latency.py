@@ -17,6 +17,8 @@ BASELINE_US, AFTER_US = 30_000_000, 60_000_000
 WINDOW_US = 2_000_000
 FEWEST = 20
 """The least number of acknowledgements for a meaningful percentile."""
+NOISE_MS = 250.0
+"""Latencies up to this may come from a disk that other programs use as well. An unhealthy cluster is slower."""
 
 
 class Latency(NamedTuple):
@@ -32,11 +34,8 @@ class Latency(NamedTuple):
     """The highest p99 latency that counts as normal."""
 
 
-def measure(history: History, noise_ms: float) -> Latency | None:
-    """Measure the latencies, or return None if no fault was healed.
-
-    A latency up to `noise_ms` always counts as normal.
-    """
+def measure(history: History) -> Latency | None:
+    """Measure the latencies, or return None if no fault was healed."""
     if not history.fault_spans or history.fault_spans[-1][1] == NEVER:
         return None
     sends, healed = history.sends, history.fault_spans[-1][1]
@@ -57,7 +56,7 @@ def measure(history: History, noise_ms: float) -> Latency | None:
     ends = range(first, max(warm, first - BASELINE_US) + WINDOW_US - 1, -WINDOW_US)
     windows = [ms for end in ends if (ms := percentile(end - WINDOW_US, end)) is not None]
     before = median_high(windows) if windows else percentile(warm, first)
-    back, limit_ms = None, 2 * max(before or 0, noise_ms)
+    back, limit_ms = None, 2 * max(before or 0, NOISE_MS)
     for begin in range(healed, max(healed, last - WINDOW_US // 2), WINDOW_US // 4) if before is not None else ():
         now = percentile(begin, begin + WINDOW_US)
         if now is not None and now <= limit_ms:

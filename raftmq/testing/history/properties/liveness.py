@@ -7,9 +7,6 @@ from raftmq.testing.history.properties import latency
 from raftmq.testing.history.properties.check_result import Findings, seconds
 from raftmq.testing.history.properties.recovery_limits import Bounds, judge_time
 
-NOISE_MS = 250.0
-"""Latencies up to this may come from a disk that other programs use as well. An unhealthy cluster is slower."""
-
 
 def liveness(history: History, bounds: Bounds) -> Findings:
     """The cluster recovers automatically within a stated time after the last fault is healed.
@@ -62,7 +59,7 @@ def _judge_latency(history: History, found: Findings, served: int, bound: float)
     `served` is the time since which every partition acknowledges records again. The check needs enough acknowledgements
     before the faults, and a long enough time after `served`.
     """
-    measured = latency.measure(history, NOISE_MS)
+    measured = latency.measure(history)
     if measured is None or measured.before_ms is None:
         return
     until = measured.last if measured.back is None else measured.back

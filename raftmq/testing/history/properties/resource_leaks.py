@@ -45,6 +45,8 @@ def growth(history: History) -> Findings:
     write a quarter more bytes per record, plus 256 MiB.
     """
     found = Findings()
+    if not history.usage and not history.disks:
+        return found
     has_tasks = False
     for (node, pid), samples in history.usage.items():
         if (quarters := _quarters(history, samples)) is None:
