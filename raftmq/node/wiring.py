@@ -602,12 +602,6 @@ class NodeCore(ReplicaEvents):
         local: dict[str, Cache] = {"tail_cache": self.replicas.maintenance.tails, "queue_cache": self.queues.cache}
         return local if self.tiering is None else {**local, "tier_cache": self.tiering.bucket}
 
-    def needs(self, cache: Cache) -> bool:
-        """Return whether a cache holds downloads for a reader, which even an idle node keeps."""
-        if self.tiering is not None and cache is self.tiering.bucket:
-            return self.tiering.bucket.is_in_use()
-        return cache is self.queues.cache and self.queues.cache.has_downloads()
-
     @property
     def is_removed(self) -> bool:
         """Whether an operator has removed this node from the cluster, as far as this node knows."""

@@ -440,7 +440,7 @@ class Node:
         self._closers.push_async_callback(space.stop)
         await space.start()
         caches = [*node_core.caches.values()]
-        idle = IdleMemory(lambda: database.memory_bytes, checkpointer.give_back, caches, driver.fail, node_core.needs)
+        idle = IdleMemory(lambda: database.memory_bytes, checkpointer.give_back, caches, driver.fail)
         self._closers.push_async_callback(idle.stop)
         idle.start()
         checkpointer.start()

@@ -65,8 +65,7 @@ class IdleMemory:
 
     `unwritten` returns the size of RocksDB's memtables and caches in bytes, and `flush` frees them on a separate
     thread. `caches` must include every large cache, even one that expires automatically, because what is freed after a
-    release stays with the allocator. `failed` is called if the disk fails. A cache for which `is_needed` returns True
-    keeps its content for now.
+    release stays with the allocator. `failed` is called if the disk fails.
     """
 
     def __init__(
@@ -75,9 +74,7 @@ class IdleMemory:
         flush: Callable[[], None],
         caches: Sequence[Cache],
         failed: Callable[[StorageError], None],
-        is_needed: Callable[[Cache], bool] = lambda _: False,
     ) -> None:
-        self._is_needed = is_needed
         self._unwritten = unwritten
         self._flush = flush
         self._caches = caches
@@ -103,13 +100,13 @@ class IdleMemory:
         self._quiet = self._quiet + 1 if abs(held - self._last) < QUIET_BYTES else 0
         self._last = held
         self._peak = max(self._peak, sum(cache.total for cache in self._caches))
-        needed = sum(cache.total for cache in self._caches if self._is_needed(cache))
+        needed = sum(cache.total for cache in self._caches if cache.is_in_use())
         return self._quiet >= QUIET_LOOKS and max(held, self._peak - needed) > WORTH_BYTES
 
     async def release(self) -> None:
         """Shrink the caches, flush RocksDB and trim the allocator."""
         for cache in self._caches:
-            if not self._is_needed(cache):
+            if not cache.is_in_use():
                 cache.shrink(KEPT_BYTES)
         self._peak = 0
         work = asyncio.ensure_future(asyncio.to_thread(self._write_and_trim))

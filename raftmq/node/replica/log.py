@@ -359,6 +359,9 @@ class EntryCacheBudget:
             if self.total <= self._limit:
                 return
 
+    def is_in_use(self) -> bool:
+        return False
+
     def shrink(self, most: int) -> None:
         """Shrink all caches to `most` bytes in total, evicting only entries that are on disk."""
         for group, _ in list(self._held.values()):

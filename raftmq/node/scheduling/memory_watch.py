@@ -35,6 +35,9 @@ class Cache(Protocol):
     def total(self) -> int:
         """Its size in bytes."""
 
+    def is_in_use(self) -> bool:
+        """Return whether it holds downloads for a reader, which even an idle node keeps."""
+
     def shrink(self, size: int, /) -> None:
         """Evict items until about `size` bytes are left."""
 

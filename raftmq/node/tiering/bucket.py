@@ -94,7 +94,7 @@ class Bucket:
         self._throttled_until = self._used_until = self._reduced_until = 0.0
         self._reduced_bytes = cache_bytes
         self._quiet_until: dict[str, float] = {}
-        self.cached_bytes = self.read_bytes = 0
+        self.total = self.read_bytes = 0
         self.failures = Counter[str]()
         """The number of failed loads, by cause."""
 
@@ -245,10 +245,6 @@ class Bucket:
 
     # -- loads and the cache -----------------------------------------------------------------------------------------
 
-    @property
-    def total(self) -> int:
-        return self.cached_bytes
-
     def is_in_use(self) -> bool:
         return asyncio.get_running_loop().time() < self._used_until
 
@@ -262,7 +258,7 @@ class Bucket:
         excess = sum(unread for unread, _ in self._unread.values()) - size // 2
         while excess > 0:
             place, (unread, _) = self._unread.popitem()  # the furthest read-ahead goes first
-            self.cached_bytes -= self._cache.pop(place, ((), 0))[1]
+            self.total -= self._cache.pop(place, ((), 0))[1]
             excess -= unread
         self._evict(size)
 
@@ -270,9 +266,9 @@ class Bucket:
         return self._reduced_bytes if asyncio.get_running_loop().time() < self._reduced_until else self._cache_bytes
 
     def _evict(self, size: int, newest: _Place | None = None) -> None:
-        while self.cached_bytes > size and len(self._cache) > 2:  # a block and its index always fit
+        while self.total > size and len(self._cache) > 2:  # a block and its index always fit
             read = (one for one in self._cache if one not in self._unread and one != newest)
-            self.cached_bytes -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
+            self.total -= self._cache.pop(oldest := next(read, next(iter(self._cache))))[1]
             self._unread.pop(oldest, None)
 
     def _index_place(self, group: GroupId, segment: RemoteSegment) -> _Place:
@@ -318,7 +314,7 @@ class Bucket:
             del self._loads[place]
         size = place[2] + item_bytes * len(items)
         self._cache[place] = items, size
-        self.cached_bytes += size
+        self.total += size
         self._evict(self._capacity(), place)
         return items
 

@@ -29,7 +29,7 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
     readings.put(metrics.TIER_UPLOADED, tiering.uploader.uploaded_bytes)
     readings.put(metrics.TIER_READ, tiering.bucket.read_bytes)
     readings.put(metrics.TIER_DELETED, tiering.sweeper.deleted)
-    readings.put(metrics.TIER_CACHE, tiering.bucket.cached_bytes)
+    readings.put(metrics.TIER_CACHE, tiering.bucket.total)
     readings.put(metrics.TIER_FAILURES, tiering.uploader.failures, "upload")
     readings.put(metrics.TIER_FAILURES, tiering.sweeper.failures, "sweep")
     for cause in ("unavailable", "missing", "damaged"):

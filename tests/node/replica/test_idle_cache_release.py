@@ -19,6 +19,7 @@ class FakeCaches:
         self.tables = 0
         self.entries = 0
         self.flushes = 0
+        self.has_reader = False
         self.failures: list[StorageError] = []
         self.error: StorageError | None = None
         self.idle = IdleMemory(lambda: self.tables, self.flush, [self], self.failures.append)
@@ -32,6 +33,9 @@ class FakeCaches:
     @property
     def total(self) -> int:
         return self.entries
+
+    def is_in_use(self):
+        return self.has_reader
 
     def shrink(self, most: int) -> None:
         self.entries = min(self.entries, most)
@@ -53,13 +57,13 @@ async def test_caches_are_released_once_after_the_node_becomes_idle() -> None:
 async def test_cache_that_is_still_needed_is_released_later_and_does_not_hold_back_the_others(expires):
     held, downloads = FakeCaches(), FakeCaches()
     held.entries = downloads.entries = 5 * WORTH_BYTES
-    needed = {downloads}
-    held.idle = IdleMemory(lambda: 0, held.flush, [held, downloads], held.failures.append, needed.__contains__)
+    downloads.has_reader = True
+    held.idle = IdleMemory(lambda: 0, held.flush, [held, downloads], held.failures.append)
     assert held.looks(QUIET_LOOKS)[-1]
     await held.idle.release()
     assert (held.entries, downloads.entries) == (KEPT_BYTES, 5 * WORTH_BYTES)
     assert not any(held.looks(3 * QUIET_LOOKS))
-    needed.clear()
+    downloads.has_reader = False
     if expires:
         downloads.entries = 0
     assert held.idle.is_due()

@@ -58,7 +58,7 @@ async def test_sequential_tiered_read_prefetches_and_downloads_each_block_once(m
         await read(offset, 1_000)
         indexes = 1 + (offset >= BLOCKS - 2 * AHEAD)
         assert store.requests["get"] == min(offset + 1 + AHEAD, 2 * BLOCKS) + indexes
-        assert bucket.cached_bytes <= 30 * BLOCK_BYTES
+        assert bucket.total <= 30 * BLOCK_BYTES
 
 
 async def test_tiered_read_ahead_adapts_to_a_cache_that_keeps_being_shrunk(monkeypatch):
@@ -79,7 +79,7 @@ def test_idle_node_releases_its_tier_cache_once_the_readers_have_gone(one):
     node = host.node_core
     cache = node.caches["tier_cache"]
     full = cache.total
-    idle = idle_cache_release.IdleMemory(int, lambda: None, [*node.caches.values()], pytest.fail, node.needs)
+    idle = idle_cache_release.IdleMemory(int, lambda: None, [*node.caches.values()], pytest.fail)
 
     async def released():
         with mock.patch("asyncio.to_thread", run_inline), mock.patch.object(idle_cache_release, "KEPT_BYTES", 0):
@@ -113,7 +113,8 @@ async def test_tiered_reads_of_many_partitions_download_each_block_about_once(mo
         for group in groups:
             (batch,) = await bucket.batches(group, [segment], Offset(offset), Offset(99), 1_000)
             assert batch.payload == bytes([offset]) * BLOCK_BYTES
-            bucket.shrink(80 * BLOCK_BYTES)
+            if configured > 80:
+                bucket.shrink(80 * BLOCK_BYTES)
     assert bucket.read_bytes < 1.5 * len(groups) * len(content)
 
 

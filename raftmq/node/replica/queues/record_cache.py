@@ -160,13 +160,13 @@ class RecordCache:
         while self.total > self.size_max and len(self._used) > 1:
             self._drop_oldest()
 
-    def has_downloads(self) -> bool:
+    def is_in_use(self) -> bool:
         """Return whether batches from the object store may still be waiting for their delivery."""
         return self.total > 0 and asyncio.get_running_loop().time() < self.downloaded_at + DOWNLOADED_IDLE_S
 
     def expire(self) -> None:
         """Evict the batches that have been unused for long. Call this periodically."""
-        long_ago = asyncio.get_running_loop().time() - (DOWNLOADED_IDLE_S if self.has_downloads() else IDLE_S)
+        long_ago = asyncio.get_running_loop().time() - (DOWNLOADED_IDLE_S if self.is_in_use() else IDLE_S)
         while self._used and next(iter(self._used.values()))[1] < long_ago:
             self._drop_oldest()
 
