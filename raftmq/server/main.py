@@ -60,6 +60,7 @@ from raftmq.node.replica.idle_cache_release import IdleMemory, trim_allocator, u
 from raftmq.node.replica.io_driver import Driver, SystemClock
 from raftmq.node.replica.resource_limits import SpaceWatch, Watermark, measure
 from raftmq.node.scheduling.memory_watch import MemoryWatch, resident_bytes, system_bytes
+from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.storage.disk_store import DiskStore
@@ -334,7 +335,8 @@ class Node:
             info, formation.cluster_id, self, rng, limits, self._security, self._slack
         )
         self._closers.push_async_callback(transport.close)
-        driver = self._driver = self._observed.driver = Driver(store, self._failed)
+        scheduler = Scheduler()
+        driver = self._driver = self._observed.driver = Driver(store, self._failed, scheduler)
         build = partial(
             NodeCore,
             self._config,
@@ -346,6 +348,7 @@ class Node:
             rearm=driver.rearm,
             clock=SystemClock(),
             rng=rng,
+            scheduler=scheduler,
             security=self._security,
             probes=ProcessProbes(
                 unready=self._observed.unready,

@@ -1,8 +1,9 @@
 """Runs the replicas' I/O on asyncio: writes on a storage thread, reads on reader threads, and periodic callbacks on
 event loop timers.
 
-One pass of the event loop makes one round. While the storage thread writes and syncs, further rounds queue up; the
-thread then takes them, writes one batch and syncs once: that is the group commit.
+One pass of the event loop makes one round, unless the node is busy (`BUSY_GATHER_S`). While the storage thread writes
+and syncs, further rounds queue up; the thread then takes them, writes one batch and syncs once: that is the group
+commit.
 
     loop:     inputs ── wake ──> round() ── frames leave ──┐            persisted() <── call_soon_threadsafe ──┐
     storage:                                               └─> queue ──> write (one batch) ──> sync ───────────┘
@@ -46,6 +47,7 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.scheduling.scheduler import Scheduler
 
 T = TypeVar("T")
 
@@ -67,6 +69,9 @@ IDLE_SETTLE_S = 0.05
 GATHER_S = 0.005
 """Maximum time that a round waits for a disk that is syncing. Inputs that arrive meanwhile could not be synced sooner
 anyway, and share the round's frames and writes. A hung disk delays heartbeats by no more than this."""
+BUSY_GATHER_S = 0.05
+"""On a busy node, a round waits this long for the scheduler's next turns, as long as each of them adds inputs. A turn
+is short, and a round for each would spend the node's time on small frames, writes and syncs."""
 WRITE_BYTES = 4 * 1024 * 1024
 """Rounds are combined into one write until their entries reach this size. RocksDB takes a batch with the GIL held, so
 writing the whole backlog of a disk that hung for seconds would block heartbeats for several more seconds."""
@@ -135,10 +140,13 @@ class Driver:
     """Runs the disk I/O and timers of a ``ReplicaManager`` on asyncio. ``failed`` is called at most once, on the event
     loop, when this process must stop."""
 
-    def __init__(self, store: Store, failed: Callable[[BaseException], None]) -> None:
+    def __init__(
+        self, store: Store, failed: Callable[[BaseException], None], scheduler: Scheduler | None = None
+    ) -> None:
         self.stats = DriverStats()
         self._store = store
         self._failed = failed
+        self._scheduler = scheduler or Scheduler()
         self._fatal_errors = FatalErrors(self.fail)
         self._replicas: ReplicaManager | None = None
         self._loop = asyncio.get_running_loop()
@@ -146,6 +154,8 @@ class Driver:
         """It is true until ``start``, so that ``wake`` does nothing while another thread loads the replicas."""
         self._gathering: asyncio.TimerHandle | None = None
         """The timer of the round that is waiting for a sync to end."""
+        self._has_new_inputs = False
+        self._gather_until_s = 0.0
         self._syncing = 0
         """Number of rounds whose sync has not been reported yet."""
         self._handed = 0
@@ -229,22 +239,32 @@ class Driver:
 
     def wake(self) -> None:
         """Schedule the replicas' pending work for the end of this event loop iteration, or shortly after if the disk is
-        syncing."""
+        syncing or the node is busy."""
+        self._has_new_inputs = True
         if self._round_due or self._stopped:
             return
         self._round_due = True
+        self._gather_until_s = self._loop.time() + BUSY_GATHER_S
         if self._syncing:
-            self._gathering = self._loop.call_later(GATHER_S, self._run_round)
+            self._gathering = self._loop.call_later(GATHER_S, self._gather)
         else:
-            self._loop.call_soon(self._run_round)
+            self._loop.call_soon(self._gather)
 
     # -- on the loop -------------------------------------------------------------------------------------------------
 
-    def _run_round(self) -> None:
-        self._round_due = False
+    def _gather(self) -> None:
+        """Run the round that is due, unless the scheduler's next turn is likely to add to it."""
         if self._gathering is not None:
             self._gathering.cancel()
             self._gathering = None
+        if self._scheduler.is_busy and self._has_new_inputs and self._loop.time() < self._gather_until_s:
+            self._has_new_inputs = False
+            self._scheduler.after_turn(self._gather)
+        else:
+            self._run_round()
+
+    def _run_round(self) -> None:
+        self._round_due = False
         if self._stopped or self._replicas is None:
             return
         try:
@@ -297,7 +317,7 @@ class Driver:
         except Exception as error:  # noqa: BLE001
             self.fail(error)
         if self._gathering is not None:
-            self._run_round()
+            self._gather()
 
     def _read_back(self, result: ReadResult) -> None:
         if not self._stopped and self._replicas is not None:

@@ -2,12 +2,12 @@
 
 A *step* is what a task does between two waits, or one callback. Every step belongs to a `Flow`, which stands for one
 client connection. Steps run at once until they have used up the budget of a pass. Later ones wait in a fair queue, and
-the scheduler runs one budget's worth of them in each pass::
+the scheduler runs one budget's worth of them at a time, which is a *turn*::
 
     a step is ready ──budget is left──> it runs
            └──────> its flow's lane ──its turn──> it runs
 
-Whatever is not scheduled never waits for more than one budget: consensus, heartbeats and health checks.
+Whatever is not scheduled never waits for more than one budget: messages from peers, heartbeats and health checks.
 
 The steps of one flow and class keep their order, because no step runs at once while any is waiting. Beyond that, a
 scheduled task sees nothing that asyncio does not allow anyway: it is resumed some time after what it waited for, and
@@ -42,6 +42,9 @@ LONG_BUDGET_S = 3 * BUDGET_S
 OVERRUN_S, REST_PASSES, REST_PAUSE_S = 0.03, 6, 0.001
 """After a step has exceeded the budget by over `OVERRUN_S`, users that have had their share sit out these passes.
 Another user's request needs several passes and a sync, and would otherwise wait for a long step in each."""
+FREE_PASSES = 2
+"""The passes between two turns. What a socket or gRPC has received needs them to reach the task that waits for it,
+whose step would otherwise just miss the next turn."""
 NEW_SHARE = 1 / 8
 """The part of the budget that new work gets in any case, so that nothing can starve it."""
 PASS_MAX_S = 0.1
@@ -122,6 +125,7 @@ class Scheduler:
         """The time that steps have taken since `_window_began_s`, which is on the event loop's clock."""
         self._window_began_s = self._loaded_until_s = self._idle_from_s = -math.inf
         self._rests_left = 0
+        self._after_turn: list[Callable[[], object]] = []
         self._context = contextvars.Context()
 
     def start(self) -> None:
@@ -143,19 +147,23 @@ class Scheduler:
         """Return the longest time that a step has recently waited."""
         return int(1000 * self.history.longest_wait_s(self.clock()))
 
+    def after_turn(self, callback: Callable[[], object]) -> None:
+        """Call `callback` once the next turn is over. The scheduler must be busy."""
+        self._after_turn.append(callback)
+
     def enqueue(self, flow: Flow, work_class: WorkClass, step: Callable[[], object]) -> None:
         self._queues[work_class].add(flow.client.user, flow.lanes[work_class], (flow, step, self.age_s))
         self.become_busy()
 
-    def become_busy(self) -> None:
+    def become_busy(self, free_passes: int = 0) -> None:
         if not self.is_busy:
             self.is_busy = True
             self._dispatched_s = self._ended_s = self.clock()
-            asyncio.get_running_loop().call_soon(self._dispatch, context=self._context)
+            self._dispatch_after(free_passes)
 
     def run_low(self) -> None:
         if self.left_s <= 0:
-            self.become_busy()
+            self.become_busy(FREE_PASSES)
         elif not self.is_busy:
             self.low_s = 0.0
             asyncio.get_running_loop().call_soon(self._renew, context=self._context)
@@ -181,6 +189,8 @@ class Scheduler:
         finally:
             self._ended_s = self.clock()
             self.is_busy = bool(releasing.size or new.size or self.left_s <= 0)
+            while self._after_turn:
+                asyncio.get_running_loop().call_soon(self._after_turn.pop(), context=self._context)
             if self.is_busy:
                 self._dispatch_again()
             else:
@@ -195,8 +205,12 @@ class Scheduler:
         if self._rests_left and self.left_s > 0:
             loop.call_later(REST_PAUSE_S, self._dispatch, context=self._context)
         else:
-            loop.call_soon(self._dispatch, context=self._context)
+            self._dispatch_after(FREE_PASSES)
         self.left_s = 0.0
+
+    def _dispatch_after(self, passes: int) -> None:
+        callback = partial(self._dispatch_after, passes - 1) if passes else self._dispatch
+        asyncio.get_running_loop().call_soon(callback, context=self._context)
 
     def _measure_load(self) -> None:
         now_s = asyncio.get_running_loop().time()

@@ -7,6 +7,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import cast
 
 import pytest
@@ -28,6 +29,7 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.io_driver import Driver, DriverStats, SystemClock
 from raftmq.node.replica.io_rounds import PersistMark, ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.node.storage.memory_store import MemoryStore
 from tests.node.storage.build import LogBuilder, put
 from tests.support.messages import message
@@ -147,11 +149,29 @@ class DriverHarness:
         self.disk, self.pump = FakeStore(), FakeReplicas()
         self.failures: list[BaseException] = []
         self.failed = asyncio.Event()
-        self.driver = Driver(cast(Store, self.disk), self._fail)
+        self.turns = 0
+        self.scheduler = Scheduler(lambda: self.turns * BUDGET_S)
+        self.driver = Driver(cast(Store, self.disk), self._fail, self.scheduler)
 
     def _fail(self, error: BaseException) -> None:
         self.failures.append(error)
         self.failed.set()
+
+    async def take_turns(self, count, *, appending):
+        """Keep the scheduler busy for `count` turns, of which the first `appending` have input for the replicas.
+        Return the rounds that were made before the last turn."""
+        flow, before, made = Flow(self.scheduler, "ann", ""), self.pump.rounds, asyncio.Future()
+
+        def turn(number):
+            self.turns += 2
+            if number < appending:
+                self.driver.wake()
+            if number == count - 1:
+                made.set_result(self.pump.rounds - before)
+
+        for number in range(count):
+            flow.defer(partial(turn, number))
+        return await made
 
     async def put(self, *numbers: int, must_sync: bool = True, more: Sequence[WriteOp] = ()) -> None:
         """Submit the rounds in order, each in its own iteration of the event loop."""
@@ -246,6 +266,20 @@ async def test_io_driver_polls_replicas_once_for_all_wakeups_that_arrive_during_
         bench.disk.gate.set()
         await bench.pump.until("persisted 1")
         assert bench.pump.rounds == before + 1
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "appending", "rounds"),
+    [(3_600, 10, 0), (3_600, 3, 1), (0, 10, 9)],
+    ids=["while turns add inputs", "but not for other work", "and not beyond its limit"],
+)
+async def test_round_of_a_busy_node_waits_for_further_turns(monkeypatch, limit_s, appending, rounds):
+    monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", limit_s)
+    async with running() as bench:
+        await bench.pump.went.wait()
+        assert await bench.take_turns(10, appending=appending) == rounds
+        await bench.put(1)
+        await bench.pump.until("persisted 1")
 
 
 async def test_io_driver_keeps_polling_replicas_for_work_while_an_fsync_hangs() -> None:

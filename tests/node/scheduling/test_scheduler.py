@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import Counter
 
 import pytest
@@ -12,6 +13,7 @@ from raftmq.node.broker.dispatch.overload import reject_if_overloaded
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
     BUDGET_S,
+    FREE_PASSES,
     LOAD_WINDOW_S,
     LOADED_FOR_S,
     LOADED_SHARE,
@@ -77,7 +79,7 @@ async def test_idle_cpu_scheduler_runs_a_submitted_callback_synchronously(node: 
 async def test_cpu_scheduler_limits_its_work_per_event_loop_iteration_even_with_1000_busy_clients(node: Node) -> None:
     for number in range(1_000):
         node.keep_busy(node.flow(f"user-{number}"), "busy")
-    for _ in range(200):
+    for _ in range(200 * (1 + FREE_PASSES)):
         before_s = node.now_s
         await asyncio.sleep(0)
         assert node.now_s - before_s <= BUDGET_S + 2 * STEP_S
@@ -121,6 +123,24 @@ async def test_scheduler_does_not_queue_a_quiet_client_behind_busy_ones(node: No
     began_s = node.now_s
     await asyncio.create_task(node.flow("quiet").task(request()))
     assert node.now_s - began_s <= 15 * BUDGET_S
+
+
+async def test_data_that_arrives_during_a_turn_is_handled_in_the_next_one(node):
+    ours, theirs = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=ours)
+    node.keep_busy(node.flow("busy"), "busy", steps=25)  # each step takes a whole turn
+    await node.run_for(0.1)
+
+    async def exchange():
+        for _ in range(20):
+            theirs.send(b"x")
+            await reader.readexactly(1)
+
+    before = node.used["busy"]
+    with theirs:
+        await asyncio.create_task(node.flow("quiet").task(exchange()))
+    writer.close()
+    assert (node.used["busy"] - before) / 25 <= 23
 
 
 @pytest.mark.parametrize("users", [1, 3])
@@ -207,7 +227,7 @@ async def test_cooperative_pause_yields_to_the_event_loop_only_when_the_time_sli
     while not task.done():
         await asyncio.sleep(0)
         passes += 1
-    assert 9 <= passes <= 13
+    assert 9 <= passes / (1 + FREE_PASSES) <= 13
 
 
 async def test_cpu_scheduler_reports_a_callbacks_exception_and_keeps_running(node: Node) -> None:
