@@ -509,11 +509,11 @@ class StrikeApplication(Timed):
     - acknowledged: when an acknowledgement or offset commit arrives, which then takes effect.
     """
     topic: str | None = None
-    """The topic whose messages count for ``when``. The default is any topic of the application."""
+    """The topic whose messages count for ``when``. The default is each queue that the process uses, in turn."""
     group: str | None = None
-    """The queue group or consumer group whose calls count for ``when``, if the process uses several.
+    """The queue group or consumer group whose calls count for ``when``. The default is each of the process's in turn.
 
-    A fetch from a partition names no group, so it does not count.
+    A fetch from a partition names no group, so it does not count if this is set.
     """
 
     @property

@@ -12,17 +12,20 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
-from raftmq.testing.chaos import proxies
+from raftmq.testing.chaos import proxies, topology
 from raftmq.testing.chaos.application.client_calls import Span
+from raftmq.testing.chaos.application.runner import Application
 from raftmq.testing.chaos.application.sessions import ClientSocket
 from raftmq.testing.chaos.application.traced_node import Tracer
-from raftmq.testing.chaos.application.triggers import Trigger, TriggerFiles
+from raftmq.testing.chaos.application.triggers import MessageEvent, Trigger, TriggerFiles
 from raftmq.testing.chaos.experiment import Experiment, parse
+from raftmq.testing.chaos.faults.application import KillAtMomentFault
 from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.chaos.proxies import Proxies
 from raftmq.testing.chaos.verdict import Level
@@ -166,6 +169,35 @@ def beside_a_bystander(protocol: str, *faults: dict[str, object]) -> Experiment:
         "settle": 2,
     }
     return parse(yaml.safe_dump(document), source="bystander.yml")
+
+
+AUDIT, BILLING, REFUNDS = ("worker", None, "audit"), ("worker", "orders", "billing"), ("worker", "refunds", "billing")
+
+
+@pytest.mark.parametrize(
+    ("keys", "aims"),
+    [
+        ({}, [BILLING, REFUNDS, AUDIT, ("bystander", "orders", "billing")]),
+        ({"process": "worker"}, [BILLING, REFUNDS, AUDIT]),
+        ({"process": "worker", "group": "billing"}, [BILLING, REFUNDS]),
+        ({"topic": "refunds"}, [("worker", "refunds", "audit"), REFUNDS]),
+        ({"when": "received"}, [("worker", None, "")]),
+        ({"process": "shop"}, [("shop", None, None)]),
+    ],
+)
+async def test_aimed_kill_hits_each_queue_and_group_that_its_plan_leaves_open(tmp_path, keys, aims):
+    plan = beside_a_bystander("grpc", {"when": "acknowledging"} | keys)
+    built = topology.build(plan.cluster, tmp_path, proxied=False, for_applications=True)
+    application = Application(plan.application, built, tmp_path, None, None)
+    application.instances["worker"][0].pids, application.instances["bystander"][0].pids = (10,), (20,)
+    application.triggers.events().extend(
+        MessageEvent(0, kind, topic, 0, 7, 8, group=group, pid=pid)
+        for topic in ("orders", "refunds")
+        for kind, group, pid in (("acknowledged", "billing", 10), ("committed", "audit", 10), ("delivered", "", 10))
+    )
+    application.triggers.events().append(MessageEvent(0, "acknowledged", "orders", 0, 7, 8, group="billing", pid=20))
+    parts = KillAtMomentFault.split(plan.faults[0], SimpleNamespace(application=application))
+    assert [(part.process, part.topic, part.group) for part in parts] == aims
 
 
 @pytest.mark.slow

@@ -89,11 +89,12 @@ class Application:
         """The name of the instance behind each process id that the application has had."""
         return {pid: one.name for instances in self.instances.values() for one in instances for pid in one.pids}
 
-    def commands_reaching(self, trigger: triggers.Trigger) -> list[str]:
-        """Return the consumer commands that have made a call at which `trigger` could have been aimed."""
-        anyone, names = replace(trigger, pids=list(self.names)), self.names
-        active = {command_of(names[event.pid]) for event in self.triggers.events() if anyone.matches(event)}
-        return [plan.name for plan in self._plan.processes if plan.role == "consumer" and plan.name in active]
+    def aims(self, trigger: triggers.Trigger, process: str | None) -> list[triggers.Aim]:
+        """Return the aims within `trigger` that the command `process`, or else each consumer, has reached so far."""
+        consumers = [plan.name for plan in self._plan.processes if plan.role == "consumer"]
+        commands = {pid: command_of(name) for pid, name in self.names.items()}
+        found = replace(trigger, pids=[*commands]).aims(self.triggers.events(), commands)
+        return [aim for name in ([process] if process else consumers) for aim in found if aim.process == name]
 
     def seem_detached(self) -> list[ApplicationProcess]:
         """Return the consumers whose command has received nothing while a client outside all commands has. Their work

@@ -10,7 +10,7 @@ the experiment would take longer than the window of the bug. Only a call of one 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -53,6 +53,14 @@ class MessageEvent(NamedTuple):
     """The moment of the trigger that this event fired. With "acknowledging", the event did not take effect."""
 
 
+class Aim(NamedTuple):
+    """One command's use of one queue or consumer group. Its plain fetches count as one, whose `group` is empty."""
+
+    process: str
+    topic: str | None
+    group: str
+
+
 @dataclass(frozen=True)
 class Trigger:
     """An order to stop the sessions `pids`, `delay_s` after one of them has reached `moment`.
@@ -73,6 +81,14 @@ class Trigger:
             and self.topic in (None, event.topic)
             and self.group in (None, event.group)
         )
+
+    def aims(self, events: Iterable[MessageEvent], commands: Mapping[int, str]) -> list[Aim]:
+        """Return the distinct aims of the matching events. `commands` has the command of each process id."""
+        found = {
+            Aim(commands[one.pid], one.topic if one.group and one.kind != "committed" else self.topic, one.group)
+            for one in filter(self.matches, events)
+        }
+        return sorted(found, key=str)
 
 
 class TriggerFiles:

@@ -108,13 +108,13 @@ class KillAtMomentFault(StrikeApplicationFault):
 
     @classmethod
     def split(cls, plan: StrikeApplication, arena: RunContext) -> Sequence[StrikeApplication]:
-        """Aim at each consumer in turn if the plan names none. Otherwise the busiest one would take every kill."""
+        """Aim at each consumer and at each of its queues and groups in turn, as far as the plan leaves them open.
+        Otherwise the busiest one would take every kill.
+        """
         assert plan.when is not None
         assert arena.application is not None
-        if plan.process is not None:
-            return [plan]
-        commands = arena.application.commands_reaching(Trigger(plan.when, plan.topic, [], group=plan.group))
-        return [plan.model_copy(update={"process": command}) for command in commands] or [plan]
+        aims = arena.application.aims(Trigger(plan.when, plan.topic, [], group=plan.group), plan.process)
+        return [plan.model_copy(update=aim._asdict()) for aim in aims] or [plan]
 
     @property
     def title(self) -> str:
@@ -161,7 +161,8 @@ class KillAtMomentFault(StrikeApplicationFault):
         if (call := self._call) is None:
             self._check_reachable(self._running)
             what = "received" if self.plan.when == "received" else "acknowledged"
-            raise NotAsPlanned(f"{self.subject} {what} no messages in time")
+            source = "/".join(filter(None, (self.plan.topic, self.plan.group)))
+            raise NotAsPlanned(f"{self.subject} {what} no messages{source and f' of {source}'} in time")
         caller = self._application.names[call.pid]
         if call.pid not in self._pids():
             raise NotAsPlanned(f"{caller} exited between its call and the kill")
