@@ -69,6 +69,24 @@ async def test_chaos_failure_timeline_omits_commits_and_kills_of_another_consume
     assert life.steps == [(1, "delivered to worker.1"), (5, "worker.1 killed"), (5, "never acknowledged")]
 
 
+async def test_failure_timeline_follows_the_named_message_in_the_group_that_mishandled_it():
+    audit = [
+        billing(1, "delivered", 0, "order a-1"),
+        billing(2, "acknowledged", 0),
+        billing(3, "delivered", 1, "order a-2"),
+        billing(4, "acknowledged", 1, fired="acknowledging"),
+    ]
+    events = [
+        *(event._replace(group="audit", pid=20) for event in audit),
+        billing(6, "delivered", 0, "order a-1"),
+        billing(7, "acknowledged", 0, fired="acknowledging"),
+        billing(9, "delivered", 0, "order a-1"),
+    ]
+    life = await message_life.describe(None, events, [Kill(5, "auditor.1"), Kill(8, "worker.1")], "a-1 twice", NAMES)
+    assert "billing" in life.title
+    assert [time for time, _ in life.steps] == [6, 7, 8, 9, 9]
+
+
 def test_chaos_failure_report_ranks_a_delivered_but_uncommitted_record_as_the_top_suspect() -> None:
     events = [
         MessageEvent(1, "delivered", "orders", 0, 0, 3),

@@ -12,6 +12,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import NamedTuple
 
 from raftmq.client import Client
@@ -56,8 +57,8 @@ async def describe(
 
     `names` has the application's instances by process id. The calls of other processes are ignored.
     """
-    likeliest = None
-    for own, own_kills in _by_consumer(events, kills, names):
+    lives = []
+    for consumer, own, own_kills in _by_consumer(events, kills, names):
         if not (found := suspects(own, own_kills)):
             continue
         known = {Position(event.topic, event.partition, event.first): event.text for event in own if event.text}
@@ -68,17 +69,18 @@ async def describe(
         position = named or found[0]
         which = "a message that the check names" if named else "a message that may be affected"
         content = f", {texts[position][:SHOWN_MAX]!r}" if position in texts else ""
-        title = f"The life of {which} ({position.topic}/{position.partition}, offset {position.offset}{content}):"
-        life = Life(title, steps(position, own, own_kills, names))
-        if named or not complaint:
+        where = f"({position.topic}/{position.partition}, offset {position.offset}{content}) in {consumer}"
+        life = Life(f"The life of {which} {where}:", steps(position, own, own_kills, names))
+        # Every group may have had the named message shortly before a kill, but usually only one has mishandled it.
+        if not complaint or named in suspects(own, ()):
             return life
-        likeliest = likeliest or life
-    return likeliest
+        lives.append((named is None, life))
+    return min(lives, key=itemgetter(0))[1] if lives else None
 
 
 def _by_consumer(
     events: Sequence[MessageEvent], kills: Sequence[Kill], names: Mapping[int, str]
-) -> list[tuple[list[MessageEvent], list[Kill]]]:
+) -> list[tuple[str, list[MessageEvent], list[Kill]]]:
     """Split the events by group, and add the kills of each group's processes. Groups that faults hit come first.
 
     A plain fetch belongs to the groups in which its command commits, and otherwise to that command alone.
@@ -93,10 +95,10 @@ def _by_consumer(
         for group in [event.group] if event.group else sorted(commits_in[command]) or [command]:
             by_group[group].append(event)
     found = []
-    for own in by_group.values():
+    for group, own in by_group.items():
         instances = {names[event.pid] for event in own}
-        found.append((own, [kill for kill in kills if instances & set(kill.processes.split(", "))]))
-    return sorted(found, key=lambda part: (not any(event.fired for event in part[0]), not part[1]))
+        found.append((group, own, [kill for kill in kills if instances & set(kill.processes.split(", "))]))
+    return sorted(found, key=lambda part: (not any(event.fired for event in part[1]), not part[2]))
 
 
 async def _read(client: Client, positions: Sequence[Position]) -> dict[Position, str]:
