@@ -17,7 +17,7 @@ from raftmq.testing.chaos.experiment import (
     Produce,
     planned_rate,
 )
-from raftmq.testing.chaos.fault_schema import Targeted
+from raftmq.testing.chaos.fault_schema import ClockJump, Pause, Targeted
 from raftmq.testing.chaos.load_figures import WorkloadFigures
 
 LATE_S = 3.0
@@ -55,7 +55,8 @@ def why_pointless(experiment: Experiment) -> list[str]:
         for name in experiment.properties
         if (needed := _missing_for(name, experiment))
     ]
-    return [*reasons, *_unreachable_minimums(experiment), *_unchecked_bounds(experiment), *_absent_targets(experiment)]
+    checks = _unreachable_minimums, _unchecked_bounds, _absent_targets, _faults_without_effect
+    return reasons + [reason for check in checks for reason in check(experiment)]
 
 
 def _missing_for(name: str, experiment: Experiment) -> str:
@@ -125,6 +126,14 @@ def _absent_targets(experiment: Experiment) -> Iterator[str]:
             yield f"faults[{number}] targets partition {plan.partition}, but the last one is {topics[topic] - 1}"
         elif plan.role == "follower" and cluster.replicas == 1:
             yield f"faults[{number}] targets a follower, but 'cluster.replicas' is 1"
+
+
+def _faults_without_effect(experiment: Experiment) -> Iterator[str]:
+    for number, plan in enumerate(experiment.faults):
+        if (isinstance(plan, Pause) or getattr(plan, "manner", "") == "pause") and not (plan.repeat or plan.lasts):
+            yield f"faults[{number}] is a pause of 0 s, which shows nothing; set 'lasts'"
+        elif isinstance(plan, ClockJump) and not plan.offset_s:
+            yield f"faults[{number}] moves the clock by 0 s, which shows nothing; set 'offset_s'"
 
 
 def missed_rates(workloads: Mapping[str, WorkloadFigures], minimum: Minimum) -> Iterator[str]:

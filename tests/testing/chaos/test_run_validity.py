@@ -143,6 +143,16 @@ def test_chaos_fault_whose_target_cannot_exist_is_reported_before_the_run(target
     assert named in reason
 
 
+@pytest.mark.parametrize(
+    "fault", ["pause, lasts: 0", "workers, manner: pause, lasts: 0", "clock-jump, offset_s: 0", "pause, lasts: 1"]
+)
+def test_fault_that_changes_nothing_is_reported_before_the_run(fault):
+    workloads = "[{workload: produce}, {workload: consume}, {workload: latest}, {workload: group, processes: true}]"
+    text = f"name: x\nshows: y\nworkloads: {workloads}\nfaults: [{{at: 1, fault: {fault}}}]"
+    reasons = why_pointless(experiment.parse(text, source="x"))
+    assert ["faults[0]" in reason for reason in reasons] == [True] * fault.endswith("0")
+
+
 def test_chaos_fault_may_target_a_topic_that_the_churn_workload_creates():
     workloads = "workloads: [{workload: produce}, {workload: consume}, {workload: latest}, {workload: churn}]"
     text = f"name: x\nshows: y\n{workloads}\nfaults: [{{fault: kill, at: 1, topic: churn-0-1}}]"
