@@ -178,7 +178,7 @@ async def test_call_over_the_in_flight_limit_is_rejected_with_retry_after(kind: 
         held = channel.stream_stream("/x.Y/M")()
         await held.write(b"")
         await until(lambda: interceptor.in_flight == 1)
-        error = await refused(channel.stream_stream("/x.Y/M")(iter([b""])))
+        error = await refused(channel.stream_stream("/x.Y/M")())  # a write could race with the rejection
         assert (type(error), error.outcome, error.retry_after_ms > 0) == (Overloaded, Outcome.NOT_APPLIED, True)
         held.cancel()
         await until(lambda: interceptor.in_flight == 0)
