@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 from raftmq.testing.chaos import faults
+from raftmq.testing.chaos.cluster_monitor import USAGE_EVERY_S
 from raftmq.testing.chaos.experiment import Experiment, Occurrence, schedule
 from raftmq.testing.chaos.fault_schema import FaultPlan, Targeted, Upgrade
 from raftmq.testing.chaos.fault_targets import RunContext
@@ -22,10 +24,22 @@ from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.load.tasks import in_background, run_all
 
 SILENT_WAIT_S = 5.0
+CALM_S, CALM_EVERY_S = 3 * USAGE_EVERY_S, 90.0
+"""The property ``growth`` needs two samples without a fault between them in each quarter of a run. On a slow machine,
+faults that take turns would otherwise follow each other without such a gap."""
 
 
 def described(error: Exception) -> str:
     return str(error) if isinstance(error, NotAsPlanned) else f"{type(error).__name__}: {error}"
+
+
+def calm_wait_s(log: Sequence[dict[str, Any]], now_s: float) -> float:
+    """Return how long the next fault must wait, so that a gap of `CALM_S` comes at least every `CALM_EVERY_S`."""
+    if not log:
+        return 0.0
+    gaps = (after for before, after in pairwise(log) if after["injected_s"] - before["healed_s"] >= CALM_S)
+    is_due = now_s - [log[0], *gaps][-1]["injected_s"] > CALM_EVERY_S
+    return max(0.0, log[-1]["healed_s"] + CALM_S - now_s) if is_due else 0.0
 
 
 @dataclass
@@ -82,6 +96,8 @@ class FaultScheduler:
         async with self._turn:
             if self._must_run(occurrence.plan) or loop.time() < began + self.experiment.duration:
                 plan = occurrence.plan
+                if "growth" in self.experiment.properties:
+                    await asyncio.sleep(calm_wait_s(self.log, self.recorder.now_us / 1e6))
                 storage = self.storage if isinstance(plan, Upgrade) and plan.raise_version else None
                 if storage is not None and storage.joins_late:
                     storage.configure()

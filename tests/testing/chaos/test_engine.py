@@ -7,8 +7,11 @@ import io
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from rich.console import Console
@@ -20,7 +23,7 @@ from raftmq.errors import NotReady
 from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Occurrence, parse
-from raftmq.testing.chaos.fault_scheduler import FaultScheduler
+from raftmq.testing.chaos.fault_scheduler import CALM_S, FaultScheduler
 from raftmq.testing.chaos.fault_schema import Kill
 from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.live_view import View
@@ -166,6 +169,27 @@ async def test_repeating_chaos_fault_stops_after_the_required_number_of_hits_or_
         run._run_fault = run_fault  # type: ignore[method-assign]
         await run._repeat_until_hit()
     assert len(run.log) == runs
+
+
+@pytest.mark.parametrize(("also", "paused"), [("[growth]", [4, 8]), ("[]", [])])
+async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_growth(monkeypatch, also, paused):
+    plan = parse(f"name: x\nshows: y\none_at_a_time: true\nalso: {also}\nfaults: [{{fault: kill, at: 0}}]", source="x")
+    clock, arena = SimpleNamespace(now_us=0), SimpleNamespace(processes=mock.AsyncMock())
+    run = FaultScheduler(plan, 1, arena, clock, None, [])
+
+    async def sleep(seconds):
+        clock.now_us += max(0, round(seconds * 1e6))
+
+    async def run_fault(*_):
+        run.log.append({"injected_s": clock.now_us / 1e6, "healed_s": clock.now_us / 1e6 + 25})
+        await sleep(25 + 1)
+
+    run._run_fault = run_fault
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    for _ in range(10):
+        await run._occur(Occurrence(0, 0, plan.faults[0]), began=0)
+    gaps = [after["injected_s"] - before["healed_s"] for before, after in pairwise(run.log)]
+    assert gaps == [CALM_S if number in paused else 1 for number in range(1, 10)]
 
 
 @pytest.mark.parametrize("waits", [True, False])
