@@ -188,8 +188,7 @@ class _Run:
             self.recorder.write("unconsumed", partitions=[*map(own.partition_name, range(own.partitions))])
         async with AsyncExitStack() as stack:
             stack.push_async_callback(clients.close)
-            if any(isinstance(plan, FlipBit) for plan in experiment.faults):
-                await stack.enter_async_context(in_background([disk.restart_after_repairs(arena.processes)]))
+            await stack.enter_async_context(in_background(self._supervisors()))
             if experiment.application is not None:
                 arena.application = Application(
                     experiment.application, arena.topology, arena.folder, arena.admin, self.recorder
@@ -235,6 +234,13 @@ class _Run:
             amqp_addresses=arena.topology.amqp_addresses,
             sqs_endpoints=arena.topology.sqs_endpoints,
         )
+
+    def _supervisors(self) -> Iterator[Work]:
+        kinds, processes = {type(plan) for plan in self.experiment.faults}, self.arena.processes
+        if FlipBit in kinds:
+            yield disk.restart_after(processes, disk.REPAIRED)
+        if DiskFull in kinds:  # An active fault restarts its node itself, once there is space.
+            yield disk.restart_after(processes, disk.NO_SPACE, lambda: not self.view.active)
 
     def _monitors(self) -> Iterator[Work]:
         yield cluster_monitor.watch_machine(self.arena.processes, self.recorder)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import json
+import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
@@ -30,6 +32,7 @@ from raftmq.testing.chaos.live_view import View
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import FAULTS_FILE, REPORT_FILE, VERDICT_FILE, Level, Verdict, judge_folder
 from raftmq.testing.history.jsonl_recorder import Recorder
+from raftmq.testing.load.tasks import in_background
 from tests.testing.chaos import fake_arena
 
 PLAN = parse("name: x\nshows: y\nduration: 1\nfaults: [{fault: kill, at: 0.1, lasts: 0.1}]", source="x")
@@ -190,6 +193,25 @@ async def test_faults_that_take_turns_leave_regular_gaps_for_the_samples_of_grow
         await run._occur(Occurrence(0, 0, plan.faults[0]), began=0)
     gaps = [after["injected_s"] - before["healed_s"] for before, after in pairwise(run.log)]
     assert gaps == [CALM_S if number in paused else 1 for number in range(1, 10)]
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "active", "restarts"),
+    [
+        (75, errno.ENOSPC, {}, 1),
+        (75, errno.ENOSPC, {0: "full"}, 0),
+        (75, errno.EMFILE, {}, 0),
+        (70, errno.ENOSPC, {}, 0),
+    ],
+)
+async def test_node_that_stops_for_a_full_disk_after_the_fault_is_restarted(tmp_path, status, error, active, restarts):
+    plan = parse("name: x\nshows: y\nfaults: [{fault: disk-full, at: 1}]", source="x")
+    (log := tmp_path / "log").write_text(f"a write failed: {os.strerror(error)}\n")
+    processes = SimpleNamespace(nodes=[1], exit_status=lambda _: status, log_file=lambda _: log, start=mock.AsyncMock())
+    run = engine._Run(plan, None, SimpleNamespace(processes=processes), None, SimpleNamespace(active=active), [])
+    async with in_background(run._supervisors()):
+        await asyncio.sleep(0)
+    assert processes.start.await_count == restarts
 
 
 @pytest.mark.parametrize("waits", [True, False])

@@ -10,7 +10,7 @@ import asyncio
 import errno
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -25,6 +25,7 @@ from raftmq.testing.chaos.shim.power_loss import Synced
 from raftmq.testing.cluster_launcher import Processes
 
 COMES_UP_SECONDS = 20.0
+REPAIRED, NO_SPACE = "repaired", os.strerror(errno.ENOSPC)
 SYNCED, UNSYNCED = "chaos-synced", "chaos-unsynced"
 _PATTERNS = {
     "wal": "*.log",
@@ -238,12 +239,13 @@ class FlipBitFault(Fault[FlipBit]):
         """The nodes repair the damage themselves."""
 
 
-async def restart_after_repairs(processes: Processes) -> None:
-    """Keep restarting the nodes that have repaired a file and ask for it with their exit code, as the systemd unit
-    does. A node may meet a flipped bit at any later time."""
+async def restart_after(processes: Processes, cause: str, is_allowed: Callable[[], bool] = lambda: True) -> None:
+    """Keep restarting the nodes that ask for it with their exit code, as the systemd unit does, if their last log line
+    has `cause`. A node may meet a flipped bit, or the error that a full disk has left in RocksDB, at any later time."""
     while True:
         for node in processes.nodes:
-            if processes.exit_status(node) == os.EX_TEMPFAIL and "repaired" in _last_line(processes.log_file(node)):
+            is_asked = processes.exit_status(node) == os.EX_TEMPFAIL and is_allowed()
+            if is_asked and cause in _last_line(processes.log_file(node)):
                 await processes.start(node)
         await asyncio.sleep(RESTART_S)
 
