@@ -44,6 +44,14 @@ class CallSlots:
     def used(self) -> int:
         return self._limit - self._slots.free
 
+    @property
+    def _is_memory_short(self) -> bool:
+        return self._budget is not None and self._budget.allowed < self._budget.capacity * FREE_MEMORY_MIN
+
+    def has_room_to_wait(self, unstarted: int = 0) -> bool:
+        """Return whether one more call may wait, beside those that wait for a slot and `unstarted` others."""
+        return unstarted + self._slots.waiting < WAITING_FACTOR * self._limit and not self._is_memory_short
+
     def check_total(self, unidentified: int) -> None:
         """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated."""
         if unidentified - self._slots.free >= self._limit // 2:
@@ -63,9 +71,9 @@ class CallSlots:
 
         Methods take turns as users do, so that acknowledgements do not wait behind their own user's flood.
         """
-        if self._budget is not None and self._budget.allowed < self._budget.capacity * FREE_MEMORY_MIN:
+        if self._is_memory_short:
             self._slots.reject(1, self._overloaded)  # so a flood that goes on frees the memory of those that wait
-        elif not self.may_reject() and self._slots.waiting < WAITING_FACTOR * self._limit:
+        elif not self.may_reject() and self.has_room_to_wait():
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_MAX_S):
                     await self._slots.acquire((user, method))

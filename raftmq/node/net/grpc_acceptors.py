@@ -4,6 +4,9 @@ gRPC's asyncio server asks its core for one call of each method at a time, and n
 another thread before it asks again. A busy node would accept only a few hundred calls a second. The others would wait
 in the core in the order of their arrival, where the scheduler cannot tell a flood from a quiet client.
 
+Accepting a call costs a fraction of starting it. So the acceptors multiply during a flood, and move the calls to a
+``CallQueue``, which starts them in a fair order.
+
 gRPC has no option for this, so the acceptors use its private functions, as its own loop does. If a release changes
 their parameters, only gRPC's own loop accepts calls, and a test fails.
 """
@@ -12,22 +15,27 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
 from grpc import aio
 
-from raftmq.node.background_tasks import supervised
+from raftmq.node.background_tasks import BackgroundTasks
+from raftmq.node.net.call_queue import CallQueue
 from raftmq.node.net.interceptor import CallInterceptor, Handler
 
-ACCEPTORS = 32
-"""The calls of one method that a pass can accept. Accepting is not scheduled, so this bounds the time that it takes."""
+ACCEPTORS, ACCEPTORS_MAX = 32, 512
+"""The calls of one method that a pass can accept: usually, and during a flood. Accepting is not scheduled, so this
+bounds the time that it takes."""
 
 _core: Any = import_module("grpc._cython.cygrpc")
 _PARAMETERS = {
     "AioServer._request_registered_call": "self method",
+    "_ServicerContext.peer": "self",
     "_handle_rpc": "method_name method_resolver interceptors rpc_state loop concurrency_exceeded",
     "_schedule_rpc_coro": "rpc_coro rpc_state loop method_name",
 }
@@ -38,33 +46,55 @@ class Acceptors:
 
     def __init__(self, interceptor: CallInterceptor) -> None:
         self._interceptors = (interceptor,)
+        self.queue = CallQueue(interceptor.slots)
         self._is_closed = False
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._acceptors = BackgroundTasks("acceptor")
+        self._counts: Counter[str] = Counter()
+        self._calls: set[asyncio.Task[None]] = set()
 
     def start(self, server: aio.Server, handlers: Mapping[str, Handler]) -> None:
         """Accept calls of a running server. `handlers` are its registered methods, by path."""
         self._is_closed = False
+        self._loop = asyncio.get_running_loop()
         try:
             found = {name: " ".join(inspect.signature(attrgetter(name)(_core)).parameters) for name in _PARAMETERS}
-            details = attrgetter("_server")(server), _core._MethodResolver([], dict(handlers)), _core._RequestCallError
+            self._server, self._shut_down = attrgetter("_server")(server), _core._RequestCallError
+            self._resolver = _core._MethodResolver([], dict(handlers))
         except (AttributeError, TypeError, ValueError):
             return
         if found == _PARAMETERS:
-            self._tasks |= {supervised(self._accept(path, *details), "acceptor") for path in [*handlers] * ACCEPTORS}
+            for path in [*handlers] * ACCEPTORS:
+                self._add_acceptor(path)
 
     def close(self) -> None:
         """Ask for no further calls. Call this before the server stops, which frees its core."""
         self._is_closed = True
 
-    async def _accept(self, path: str, server: Any, resolver: Any, shut_down: type[Exception]) -> None:
-        loop, method = asyncio.get_running_loop(), path.encode()
+    def _add_acceptor(self, path: str) -> None:
+        self._counts[path] += 1
+        self._acceptors.spawn(self._accept(path))
+
+    async def _accept(self, path: str) -> None:
+        method = path.encode()
         while not self._is_closed:
             try:
-                call = await server._request_registered_call(method)
-            except shut_down:
-                return
-            serving = _core._handle_rpc(path, resolver, self._interceptors, call, loop, False)
-            task = loop.create_task(_core._schedule_rpc_coro(serving, call, loop, path))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-            del call, serving, task  # they would stay in memory until the next call
+                call = await self._server._request_registered_call(method)
+            except self._shut_down:
+                break
+            is_backlog = self.queue.add(path, partial(self._peer, call), partial(self._start, path, call))
+            del call  # it would stay in memory until the next one
+            if is_backlog and self._counts[path] < ACCEPTORS_MAX:
+                self._add_acceptor(path)
+            elif not is_backlog and self._counts[path] > ACCEPTORS:
+                break
+        self._counts[path] -= 1
+
+    def _peer(self, call: Any) -> str:
+        return str(_core._ServicerContext(call, None, None, self._loop).peer())
+
+    def _start(self, path: str, call: Any) -> asyncio.Task[None]:
+        serving = _core._handle_rpc(path, self._resolver, self._interceptors, call, self._loop, False)
+        task: asyncio.Task[None] = self._loop.create_task(_core._schedule_rpc_coro(serving, call, self._loop, path))
+        self._calls.add(task)
+        task.add_done_callback(self._calls.discard)
+        return task

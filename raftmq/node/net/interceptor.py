@@ -32,6 +32,7 @@ from raftmq.errors import (
     RaftmqError,
     Unimplemented,
 )
+from raftmq.node.net.call_queue import leave_window
 from raftmq.node.net.call_slots import CallSlots
 from raftmq.node.net.request_admission import Arrivals, Budget, read
 from raftmq.v1 import types_pb2
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
 else:  # the stubs' generics cannot be subscripted at run time
     Context, Handler = aio.ServicerContext, grpc.RpcMethodHandler
 
-_GONE = cast(Any, aio).InternalError
-"""The exception that writing to or ending a call raises if the client has gone."""
+_GONE = cast(Any, aio).InternalError, getattr(cast(Any, grpc)._cython.cygrpc, "_ServerStoppedError", aio.AbortError)
+"""The exceptions that reading, writing or ending a call raises if the client has gone or the server has stopped."""
 _KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 UNKNOWN_METHOD = "unknown"
 """Calls of unknown methods are counted under this name, so that bad names cannot create unbounded metric labels."""
@@ -175,6 +176,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
             finally:
                 self._unidentified -= 1
             if not slots.take(caller.user):
+                leave_window()
                 await slots.wait(caller.user, method)
             try:
                 return await behaviour(caller, context)

@@ -21,7 +21,7 @@ from raftmq.errors import InternalError, MessageTooLarge, NotEnoughReplicas, Out
 from raftmq.node.broker import CallCounts, ClientServer
 from raftmq.node.broker.security.quotas import CLIENT_ID_METADATA
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.net import call_slots, grpc_acceptors
+from raftmq.node.net import call_queue, call_slots, grpc_acceptors
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
@@ -162,7 +162,7 @@ async def test_grpc_calls_that_wait_for_a_slot_do_not_lock_out_another_user(node
 async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(node: Node) -> None:
     """They use private functions of gRPC, and do nothing if those have changed."""
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
-    port, tasks = await server.start(), server._acceptors._tasks
+    port, tasks = await server.start(), server._acceptors._calls
     idle = len(tasks)
     node.host.stuck = True
     entered = asyncio.Semaphore(0)
@@ -174,6 +174,27 @@ async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(n
         assert len(tasks) - idle >= grpc_acceptors.ACCEPTORS // 2
         await server.stop(0)
     await asyncio.wait(tasks)
+
+
+async def test_calls_beyond_a_connections_window_hold_up_neither_another_connection_nor_the_stop(
+    node: Node, monkeypatch
+) -> None:
+    """The flood's calls never send their request, so they stay in their window."""
+    monkeypatch.setattr(call_queue, "FEW_CALLS", 0)
+    server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
+    target, queue = f"127.0.0.1:{await server.start()}", server._acceptors.queue
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    async with aio.insecure_channel(target, options) as flooding, aio.insecure_channel(target, options) as quiet:
+        flood = [flooding.stream_unary(PRODUCE)() for _ in range(20 * call_queue.WINDOW)]
+        while queue.waiting + server._interceptor.in_flight < len(flood):
+            await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
+        assert queue.waiting > len(flood) // 2
+        await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
+        with capture_logs() as logs:
+            await server.stop(0)
+            assert queue.waiting == 0
+            await asyncio.gather(*(call.code() for call in flood), *server._acceptors._calls)
+    assert logs == []
 
 
 async def test_connection_limit_rejects_only_new_connections(node: Node) -> None:

@@ -257,6 +257,18 @@ async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_
     assert max(used_s, key=used_s.get) == Client("flood", "grpc 10.0.0.1:5")
 
 
+@pytest.mark.parametrize("is_loaded", [True, False])
+async def test_call_that_was_held_behind_its_connections_calls_is_rejected_only_on_a_loaded_node(
+    node: Node, monkeypatch, is_loaded
+) -> None:
+    async def request() -> None:
+        reject_if_overloaded(held_s=2)
+
+    monkeypatch.setattr(Scheduler, "was_loaded", is_loaded)
+    (result,) = await asyncio.gather(node.flow("ann").task(request()), return_exceptions=True)
+    assert isinstance(result, Overloaded) is is_loaded
+
+
 async def test_scheduler_reports_saturation_only_under_a_sustained_backlog(node: Node) -> None:
     history, flow = node.scheduler.history, node.flow("ann")
     for _ in range(100):

@@ -26,6 +26,7 @@ from raftmq.node.broker.dispatch.overload import reject_if_overloaded, work_clas
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
+from raftmq.node.net.call_queue import leave_window
 from raftmq.node.net.call_slots import WAITING_FACTOR
 from raftmq.node.net.grpc_acceptors import Acceptors
 from raftmq.node.net.interceptor import (
@@ -233,6 +234,7 @@ class ClientServer:
             self._interceptor.slots.end_waits()
             self._dispatcher.end_streams()
             await server.stop(grace_s)
+            self._acceptors.queue.clear()  # gRPC has cancelled them
 
     # -- call handlers -----------------------------------------------------------------------------------------------
 
@@ -297,8 +299,9 @@ class ClientServer:
     async def _serve(self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity) -> bytes:
         """Serve a unary call that has got its first turn."""
         dispatcher, client = self._dispatcher, _client.get()
+        held_s = leave_window()
         if method.produces or method.fetches:
-            reject_if_overloaded(self._interceptor.slots.may_reject)
+            reject_if_overloaded(self._interceptor.slots.may_reject, held_s)
         if (method.reads or method.fetches) and not method.free:
             await Reservation(self._budget, Purpose.RESPONSES).wait_for_room()
         remaining_s = context.time_remaining()
@@ -315,6 +318,7 @@ class ClientServer:
         method, dispatcher, budget, identification = entry.method, self._dispatcher, self._budget, self._identification
 
         async def call(requests: AsyncIterator[bytes], context: Context) -> None:
+            leave_window()
             client = _client.get()
             # Quotas may be set while the stream is open.
             quotas, quota_principal = dispatcher.quotas, client.quota

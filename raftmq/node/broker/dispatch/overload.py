@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import AnyRpc
 from raftmq.errors import Overloaded
-from raftmq.node.scheduling.scheduler import OVERLOADED_S, WorkClass, collect_wait_s
+from raftmq.node.scheduling.scheduler import OVERLOADED_S, WorkClass, collect_wait_s, current_flow
 
 RETRY_AFTER_MAX_MS = 5_000
 _RELEASING: frozenset[AnyRpc] = frozenset(
@@ -29,12 +29,16 @@ def work_class_of(method: AnyRpc) -> WorkClass:
     return WorkClass.RELEASING if method.free or method in _RELEASING else WorkClass.NEW
 
 
-def reject_if_overloaded(may_reject: Callable[[], bool] = lambda: True) -> None:
+def reject_if_overloaded(may_reject: Callable[[], bool] = lambda: True, held_s: float = 0.0) -> None:
     """Raise Overloaded if the current request has waited long for its first turn. Call this before it has any effect.
 
-    Turns are fair, so only the clients that have asked for more than their share wait that long.
+    Turns are fair, so only the clients that have asked for more than their share wait that long. `held_s` is the
+    time that the request spent behind others of its connection. On an idle node, the cause of that is a slow link.
     """
-    if (waited_s := collect_wait_s()) >= OVERLOADED_S and may_reject():
+    waited_s = collect_wait_s()
+    if held_s and (flow := current_flow()) is not None and flow.scheduler.was_loaded:
+        waited_s += held_s
+    if waited_s >= OVERLOADED_S and may_reject():
         raise Overloaded(
             f"this node is saturated, and this client has asked for more than its share: the request has waited for "
             f"{waited_s:.1f} s",

@@ -1,0 +1,152 @@
+"""Decides when the gRPC calls that a node has accepted are started.
+
+Starting a call takes several tasks and timers, and its sender is not known until then. So a node with many calls starts
+only a few of each connection, and keeps the others as the library delivered them::
+
+    accepted ──> held ──its source's window has room──> ready ──`STARTS` in each pass──> started ──> its first turn
+                                   ^                                                                      │
+                                   └──────────────────────── ``leave_window`` ────────────────────────────┘
+
+A *source* is one method on one connection. Ready calls take turns by host, and then by source. A call that waits for
+records or for a quorum has left its window, so only requests that arrive slowly can hold up their own source.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import deque
+from collections.abc import Callable
+
+from raftmq.node.net.call_slots import CallSlots
+from raftmq.node.scheduling.fair_queue import FairQueue, Lane
+
+STARTS = 16
+"""The calls that a pass of the event loop can start. That is not scheduled, so this bounds the time that it takes."""
+WINDOW = 32
+"""The calls of one source that may be ready or started before their first turn."""
+FEW_CALLS = 256
+"""While fewer are in flight and none waits, a call needs no window."""
+START_COST_S = 0.001
+"""What the fair queue charges for a start. It sets how many calls a source that was idle may start ahead of others."""
+
+Start = Callable[[], asyncio.Task[None]]
+
+
+class _Source(Lane["_Call"]):
+    __slots__ = ("held", "in_window", "key")
+
+    def __init__(self, key: tuple[str, str]) -> None:
+        super().__init__()
+        self.key = key
+        self.held: deque[tuple[Start, float]] = deque()
+        """The calls beyond the window, each with the time of its arrival."""
+        self.in_window = 0
+
+
+class _Call:
+    """A call in its source's window."""
+
+    __slots__ = ("held_s", "on_leave", "source", "start")
+
+    def __init__(self, source: _Source, start: Start, held_s: float, on_leave: Callable[[_Source], None]) -> None:
+        self.source = source
+        self.start = start
+        self.held_s = held_s
+        self.on_leave: Callable[[_Source], None] | None = on_leave
+
+    def leave(self, _task: object = None) -> None:
+        if (on_leave := self.on_leave) is not None:
+            self.on_leave = None
+            on_leave(self.source)
+
+
+_current: contextvars.ContextVar[_Call | None] = contextvars.ContextVar("grpc_call", default=None)
+
+
+def leave_window() -> float:
+    """Let the current call's source start another call, and return for how many seconds this one was held."""
+    if (call := _current.get()) is None:
+        return 0.0
+    call.leave()
+    return call.held_s
+
+
+class CallQueue:
+    """The calls that are accepted but not started. They share the bound of those that wait for one of `slots`."""
+
+    def __init__(self, slots: CallSlots) -> None:
+        self.waiting = 0
+        self._slots = slots
+        self._sources: dict[tuple[str, str], _Source] = {}
+        self._ready: FairQueue[_Call] = FairQueue()
+        self._starts_left = STARTS
+        self._is_due = False
+
+    def add(self, method: str, peer: Callable[[], str], start: Start) -> bool:
+        """Start a call now or later, and return whether it joins others that wait. `peer` returns its client's address.
+
+        A call that has no room to wait is started, so that the interceptor can reject it.
+        """
+        is_backlog = bool(self.waiting or not self._starts_left)
+        if (not is_backlog and self._slots.used < FEW_CALLS) or not self._slots.has_room_to_wait(self.waiting):
+            self._starts_left = max(0, self._starts_left - 1)
+            if not self._starts_left:
+                self._start_soon()
+            start()
+            return False
+        key = peer(), method
+        if (source := self._sources.get(key)) is None:
+            source = self._sources[key] = _Source(key)
+        self.waiting += 1
+        if source.in_window < WINDOW:
+            source.in_window += 1
+            self._make_ready(source, start, 0.0)
+        else:
+            source.held.append((start, asyncio.get_running_loop().time()))
+        return is_backlog
+
+    def clear(self) -> None:
+        """Forget the calls that have not started."""
+        for source in self._sources.values():
+            source.held.clear()
+        while self._ready.size:
+            self._take().leave()
+        self.waiting = 0
+
+    def _take(self) -> _Call:
+        source, call = self._ready.take()
+        self._ready.served(source, START_COST_S)
+        return call
+
+    def _make_ready(self, source: _Source, start: Start, held_s: float) -> None:
+        host = source.key[0].rpartition(":")[0]
+        self._ready.add(host, source, _Call(source, start, held_s, self._left_window))
+        self._start_soon()
+
+    def _left_window(self, source: _Source) -> None:
+        if source.held:
+            start, since_s = source.held.popleft()
+            self._make_ready(source, start, asyncio.get_running_loop().time() - since_s)
+            return
+        source.in_window -= 1
+        if not source.in_window:
+            del self._sources[source.key]
+
+    def _start_soon(self) -> None:
+        if not self._is_due:
+            self._is_due = True
+            # A call must not inherit the context of the one that made room for it.
+            asyncio.get_running_loop().call_soon(self._start_ready, context=contextvars.Context())
+
+    def _start_ready(self) -> None:
+        self._is_due = False
+        starts = min(STARTS, self._ready.size)
+        self._starts_left = STARTS - starts
+        self.waiting -= starts
+        if not self._starts_left:
+            self._start_soon()
+        for _ in range(starts):
+            _current.set(call := self._take())
+            call.start().add_done_callback(call.leave)
+            del call.start  # the call's context would keep the library's state in a cycle
