@@ -509,7 +509,7 @@ class StrikeApplication(Timed):
     - acknowledged: when an acknowledgement or offset commit arrives, which then takes effect.
     """
     topic: str | None = None
-    """The topic whose messages count for ``when``. The default is each queue that the process uses, in turn."""
+    """The topic whose messages count for ``when``. The default is each queue that the process has used, in turn."""
     group: str | None = None
     """The queue group or consumer group whose calls count for ``when``. The default is each of the process's in turn.
 

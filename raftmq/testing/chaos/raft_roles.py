@@ -42,6 +42,15 @@ class Leadership(BaseModel):
     def leader(self) -> NodeId | None:
         return next((NodeId(node) for node, term in self.leading.items() if term == self.latest_term), None)
 
+    def __str__(self) -> str:
+        if self.leader is None:
+            return f"{self.group} had no leader"
+        return f"node {self.leader} led {self.group} in term {self.latest_term}"
+
+    @property
+    def group(self) -> str:
+        return "the controller" if self.partition == CONTROLLER else self.partition
+
     @property
     def followers(self) -> list[NodeId]:
         """The replicas that do not claim to lead. A partition without a leader has no followers."""
@@ -58,14 +67,13 @@ class RoleProof(BaseModel):
     def why_missed(self) -> str:
         """Return why the nodes' logs do not confirm the targeted role, or an empty string if they do."""
         seen, hit = self.seen, ", ".join(map(str, self.nodes))
-        group = "the controller" if seen.partition == CONTROLLER else seen.partition
         if seen.leader is None:
-            return f"{group} had no leader when node {hit} was hit"
+            return f"{seen} when node {hit} was hit"
         if self.role == "follower":
             is_follower = bool(self.nodes) and set(self.nodes) <= set(seen.followers)
-            return "" if is_follower else f"node {hit} was not a follower of {group} when it was hit"
+            return "" if is_follower else f"node {hit} was not a follower of {seen.group} when it was hit"
         if seen.leader not in self.nodes:
-            return f"node {hit} was hit, but node {seen.leader} led {group} in term {seen.latest_term}"
+            return f"node {hit} was hit, but {seen}"
         return ""
 
 

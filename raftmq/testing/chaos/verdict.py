@@ -292,13 +292,15 @@ def latencies(events: History) -> dict[str, Any]:
 
 
 def service(events: History) -> dict[str, Any]:
-    """Return the longest outage and the number of elections of the worst partition during the faults, and the
-    elections of each partition from the first fault on."""
+    """Return the longest outage and the number of elections of the worst partition during the faults, the longest
+    outage of the whole run, and the elections of each partition from the first fault on."""
     later = elections.since_first_fault(events)
     unavailable = [outage.seconds for outage in availability.longest_in_faults(events).values()]
+    whole = [outage.seconds for outages in availability.outages(events).values() for outage in outages]
     held = [sum(finding.terms for finding in found) for found in elections.in_faults(events).values()]
     return {
         "unavailable_in_faults_s": round(max(unavailable), 1) if unavailable else None,
+        "unavailable_s": round(max(whole, default=0), 1),
         "elections_in_faults": max(held, default=None),
         "elections": {partition: sum(one.terms for one in found) for partition, found in later.items()},
     }

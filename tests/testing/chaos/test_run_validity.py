@@ -19,7 +19,7 @@ from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge
 from raftmq.testing.history.jsonl_recorder import of
 from tests.support.chaos.verdict import FIRED, TEXT
 from tests.support.messages import says
-from tests.testing.history.events import Events, fault, good, history, observe
+from tests.testing.history.events import Events, fault, good, history, observe, send
 
 SECOND = 1_000_000
 NAME = "workloads[0] (produce)"
@@ -100,6 +100,14 @@ def test_chaos_summary_counts_elections_found_only_in_node_logs() -> None:
     figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
     assert (figures["elections_in_faults"], figures["elections"]) == (1, {"records/0": 3})
     assert "3 elections" in " ".join(summary.sentences(figures))
+
+
+def test_chaos_summary_gives_the_whole_outage_that_the_chart_shows_if_it_outlasts_the_fault() -> None:
+    second = 1_000_000
+    events = of(history(send(1, 1, t=2 * second, until=7 * second, offset=0), fault(1 * second, 4 * second)))
+    figures = judge(parse(TEXT, source="x"), events, [FIRED]).figures
+    assert (figures["unavailable_in_faults_s"], figures["unavailable_s"]) == (2, 5)
+    assert " 5 s." in " ".join(summary.sentences(figures))
 
 
 KILL = "name: x\nshows: y\nfaults: [{fault: kill, at: 1}]\n"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from html import escape
 from typing import Any
 
-from raftmq.testing.chaos.raft_roles import CONTROLLER, RoleProof
+from raftmq.testing.chaos.raft_roles import RoleProof
 
 _UNITS = {"ms": " (ms)", "s": " (s)"}
 _LABELS = {
@@ -29,14 +29,7 @@ def render(fault: dict[str, Any]) -> str:
 
 
 def _roles(proof: RoleProof) -> str:
-    seen = proof.seen
-    group = "the controller" if seen.partition == CONTROLLER else seen.partition
-    led = (
-        f"{group} had no leader"
-        if seen.leader is None
-        else f"node {seen.leader} led {group} in term {seen.latest_term}"
-    )
-    return f"The fault hit node {', '.join(map(str, proof.nodes))}. The nodes' logs show that {led}."
+    return f"The fault hit node {', '.join(map(str, proof.nodes))}. The nodes' logs show that {proof.seen}."
 
 
 def _value(value: Any) -> str:

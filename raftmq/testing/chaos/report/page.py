@@ -168,7 +168,7 @@ def _faults(verdict: Verdict) -> str:
         f"<td>{evidence.render(fault)}</td></tr>"
         for fault in verdict.faults
     )
-    head = "<tr><th>Fault</th><th>Time</th><th>Result</th><th>Caused by</th><th>Evidence</th></tr>"
+    head = "<tr><th>Fault</th><th>Time</th><th>Result</th><th>Injected by</th><th>Evidence</th></tr>"
     return f"<h2>Faults and their proofs</h2><table>{head}{rows}</table>"
 
 

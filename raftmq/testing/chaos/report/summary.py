@@ -51,6 +51,8 @@ def sentences(figures: dict[str, Any]) -> list[str]:
     said += _rates(figures.get("rates", {}))
     if (outage := figures.get("unavailable_in_faults_s")) is not None:
         said.append(f"During the faults, no partition went over {outage:g} s without an acknowledgement.")
+        if (whole := figures.get("unavailable_s", 0)) > outage:
+            said.append(f"Counting the time outside the faults too, the longest such wait was {whole:g} s.")
     if elections := figures.get("elections"):
         counts = elections.values()
         most = f", at most {max(counts)} in one partition" if any(counts) else ""
@@ -81,19 +83,24 @@ def sentences(figures: dict[str, Any]) -> list[str]:
     if storage.get("joined_late"):
         said.append("Tiered storage, the backup and the mirror only joined after the last upgrade.")
     if stalled := figures.get("stalled_s"):
-        said.append(f"The nodes or the experiment waited for a CPU for {stalled:g} s of {figures['seconds']:g} s.")
+        said.append(
+            f"A lack of free cores on this machine delayed a node or the experiment for {stalled:g} s of "
+            f"{figures['seconds']:g} s."
+        )
     return said
 
 
 def _rates(rates: dict[str, dict[str, Any]]) -> list[str]:
     """Describe each measured rate, and the fixed rates together."""
     said = []
+    measured = sum("capacities" in rate for rate in rates.values())
     for name, rate in rates.items():
         if "capacities" in rate:
+            which = f" from the experiment's {name}" if measured > 1 else ""
             capacities = ", then ".join(f"{capacity:,}" for capacity in rate["capacities"])
             load = "At full load" if rate["multiple"] == 1 else f"At {rate['multiple']:g} times that"
             said.append(
-                f"The nodes could carry {capacities} records/s of {name}. {load}, they "
+                f"The nodes could carry {capacities} records/s{which}. {load}, they "
                 f"acknowledged {rate['reached']:,.0f} records/s, and {rate['without_faults']:,.0f} between faults."
                 + (" The producers skipped the records for which they had no room." if rate["multiple"] > 1 else "")
             )
@@ -129,7 +136,7 @@ def _counted(count: int, noun: str) -> str:
 
 
 def _faults(verdict: Verdict) -> Table:
-    table = Table("FAULT", "FROM", "TO", "TOOK EFFECT", "CAUSED BY", box=None, pad_edge=False)
+    table = Table("FAULT", "FROM", "TO", "TOOK EFFECT", "INJECTED BY", box=None, pad_edge=False)
     for fault in verdict.faults:
         table.add_row(
             Text(fault["name"]),
