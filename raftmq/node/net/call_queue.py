@@ -72,6 +72,12 @@ def leave_window() -> float:
     return call.held_s
 
 
+def add_held_time(seconds: float) -> None:
+    """Count a wait of the current call for its turn to be read."""
+    if (call := _current.get()) is not None:
+        call.held_s += seconds
+
+
 class CallQueue:
     """The calls that are accepted but not started. They share the bound of those that wait for one of `slots`."""
 

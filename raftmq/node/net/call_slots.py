@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from raftmq.errors import Overloaded, ShuttingDown
 from raftmq.node.net.fair_semaphore import FairSemaphore
-from raftmq.node.net.request_admission import Budget
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 
 REJECTIONS_PER_S = 100
 RETRY_AFTER_MS = 1_000
@@ -32,17 +32,22 @@ class CallSlots:
     out.
     """
 
-    def __init__(self, limit: int, budget: Budget | None = None) -> None:
+    def __init__(self, limit: int, budget: MemoryBudget | None = None) -> None:
         self._limit = limit
         self._budget = budget
         self._slots = FairSemaphore(limit)
         self._by_user: dict[str, int] = {}
+        self.is_ended = False
         self._rejections = 0
         self._second_ends_s = -math.inf
 
     @property
     def used(self) -> int:
         return self._limit - self._slots.free
+
+    @property
+    def waiting(self) -> int:
+        return self._slots.waiting
 
     @property
     def _is_memory_short(self) -> bool:
@@ -53,7 +58,12 @@ class CallSlots:
         return unstarted + self._slots.waiting < WAITING_FACTOR * self._limit and not self._is_memory_short
 
     def check_total(self, unidentified: int) -> None:
-        """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated."""
+        """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated.
+
+        Raises ShuttingDown after ``end_waits``.
+        """
+        if self.is_ended:
+            raise _shutting_down()
         if unidentified - self._slots.free >= self._limit // 2:
             raise self._overloaded()
 
@@ -90,9 +100,8 @@ class CallSlots:
             self._slots.release()
 
     def end_waits(self) -> None:
-        self._slots.reject(
-            self._slots.waiting, lambda: ShuttingDown("this node is shutting down: connect to another node")
-        )
+        self.is_ended = True
+        self._slots.reject(self._slots.waiting, _shutting_down)
 
     def may_reject(self) -> bool:
         """Count a rejection, and return whether it is within `REJECTIONS_PER_S`."""
@@ -103,3 +112,7 @@ class CallSlots:
 
     def _overloaded(self) -> Overloaded:
         return Overloaded(f"{self._limit} calls are already in flight on this node", retry_after_ms=RETRY_AFTER_MS)
+
+
+def _shutting_down() -> ShuttingDown:
+    return ShuttingDown("this node is shutting down: connect to another node")

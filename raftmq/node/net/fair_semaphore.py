@@ -34,6 +34,11 @@ class FairSemaphore:
         finally:
             self.waiting -= 1
 
+    def is_crowded(self, lane: Hashable) -> bool:
+        """Return whether several tasks wait in `lane`, and no fewer than in the average lane."""
+        own = len(self._lanes.get(lane, ()))
+        return own > 1 and (own + 1) * len(self._lanes) > self.waiting
+
     def release(self) -> None:
         self.free += 1
         while self.free > 0 and self._lanes:

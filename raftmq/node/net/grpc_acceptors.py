@@ -25,7 +25,6 @@ from typing import Any
 from grpc import aio
 
 from raftmq.node.background_tasks import BackgroundTasks
-from raftmq.node.net.call_queue import CallQueue
 from raftmq.node.net.interceptor import CallInterceptor, Handler
 
 ACCEPTORS, ACCEPTORS_MAX = 32, 512
@@ -46,7 +45,7 @@ class Acceptors:
 
     def __init__(self, interceptor: CallInterceptor) -> None:
         self._interceptors = (interceptor,)
-        self.queue = CallQueue(interceptor.slots)
+        self._queue = interceptor.queue
         self._is_closed = False
         self._acceptors = BackgroundTasks("acceptor")
         self._counts: Counter[str] = Counter()
@@ -81,7 +80,7 @@ class Acceptors:
                 call = await self._server._request_registered_call(method)
             except self._shut_down:
                 break
-            is_backlog = self.queue.add(path, partial(self._peer, call), partial(self._start, path, call))
+            is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
             del call  # it would stay in memory until the next one
             if is_backlog and self._counts[path] < ACCEPTORS_MAX:
                 self._add_acceptor(path)

@@ -32,9 +32,10 @@ from raftmq.errors import (
     RaftmqError,
     Unimplemented,
 )
-from raftmq.node.net.call_queue import leave_window
+from raftmq.node.net.call_queue import CallQueue, leave_window
 from raftmq.node.net.call_slots import CallSlots
-from raftmq.node.net.request_admission import Arrivals, Budget, read
+from raftmq.node.net.request_admission import Arrivals, read
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.v1 import types_pb2
 
 _log = structlog.get_logger(__name__)
@@ -110,14 +111,17 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         counts: CallCounts,
         limits: CallLimits,
         admit: Callable[[str, Context], Awaitable[Admitted]] | None = None,
-        budget: Budget | None = None,
+        budget: MemoryBudget | None = None,
     ) -> None:
         self._admit = admit
-        self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget)
         self._counts = counts
         self._limits = limits
         self._unidentified = 0
         self.slots = CallSlots(limits.calls, budget)
+        self.queue = CallQueue(self.slots)
+        self._arrivals = Arrivals(
+            limits.message_bytes, limits.arrival_s, budget, lambda: self.queue.waiting + self.slots.waiting
+        )
         self._wrapped: dict[str, tuple[Handler, Handler]] = {}
 
     @property

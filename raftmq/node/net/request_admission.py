@@ -8,18 +8,23 @@ reads no more requests at a time than would fit if all had the maximum size:
                                              gives up its turn; if that does not fit, it is rejected
 
 Nearly all requests are small and arrive at once, so turns are short. Users and methods take them in rotation.
+
+gRPC buffers the beginning of each request that is not read yet. Its size is estimated from the latest requests. If the
+buffers would take too much memory, the lanes with the most waiting calls have their further calls rejected unread.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, Any, cast
 
 from grpc import aio
 
 from raftmq.errors import DeadlineExceeded, MemoryPressure, Outcome
+from raftmq.node.net.call_queue import add_held_time
 from raftmq.node.net.fair_semaphore import FairSemaphore
+from raftmq.node.scheduling.memory_budget import RETRY_AFTER_MS, MemoryBudget
 
 if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
@@ -31,33 +36,30 @@ GRACE_PERIOD_S = 0.25
 COPIES = 4
 """Number of copies of a request in memory while it arrives: gRPC's slices, the bytes and the parsed message."""
 AT_ONCE_MIN = 4
-
-
-class Budget(Protocol):
-    """The interface to the node's ``MemoryBudget`` that request admission needs."""
-
-    limit: int
-    capacity: int
-
-    @property
-    def allowed(self) -> int: ...
-    def check(self, size: int) -> None: ...
-    def take(self, size: int) -> None: ...
-    def give(self, size: int) -> None: ...
+UNREAD_BYTES = 512 * 1024
+"""Bytes that a client may send before its request is read, on a node with a memory limit."""
+UNREAD_DIVISOR = 8
+"""The unread requests of waiting calls may take the memory limit divided by this."""
+AVERAGED = 8
+"""The number of requests whose sizes make up most of the estimate."""
 
 
 class Arrivals:
     """Receives requests within a timeout and, optionally, within the node's memory budget."""
 
-    def __init__(self, largest: int, within_s: float, budget: Budget | None = None) -> None:
+    def __init__(
+        self, largest: int, within_s: float, budget: MemoryBudget | None = None, waiting: Callable[[], int] = lambda: 0
+    ) -> None:
         """Set the limits. `largest` is the maximum request size in bytes, and `within_s` is how long a request may take
-        to arrive.
+        to arrive. `waiting` returns the number of calls that wait elsewhere with an unread request.
 
         Without a limited `budget`, any number of requests may arrive at once.
         """
         self._largest = largest
         self._within_s = within_s
         self._budget = budget
+        self._waiting = waiting
+        self._usual_bytes = 0
         self._turns: FairSemaphore | None = None
         if budget is not None and budget.limit:
             self._turns = FairSemaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
@@ -67,11 +69,11 @@ class Arrivals:
         MemoryPressure."""
         arrival, turn = asyncio.timeout(self._within_s), None
         if self._turns is not None and self._budget is not None:
-            await self._turns.acquire(lane)
+            await self._take_turn(self._turns, lane, self._budget.limit // UNREAD_DIVISOR)
             turn = _Turn(self._turns, self._budget, self._largest, arrival)
         try:
             async with arrival:
-                return await read(context)
+                data = await read(context)
         except TimeoutError:
             if not arrival.expired():
                 raise
@@ -83,6 +85,20 @@ class Arrivals:
         finally:
             if turn is not None:
                 turn.end()
+        self._usual_bytes += (min(len(data or b""), UNREAD_BYTES) - self._usual_bytes) // AVERAGED
+        return data
+
+    async def _take_turn(self, turns: FairSemaphore, lane: Hashable, unread_max: int) -> None:
+        waiting = turns.waiting + self._waiting()
+        if waiting * self._usual_bytes > unread_max and turns.is_crowded(lane):
+            raise MemoryPressure(
+                f"this node is low on memory: {waiting} calls already wait for their large requests to be read",
+                retry_after_ms=RETRY_AFTER_MS,
+            )
+        loop = asyncio.get_running_loop()
+        since_s = loop.time()
+        await turns.acquire(lane)
+        add_held_time(loop.time() - since_s)
 
 
 async def read(context: Context) -> bytes | None:
@@ -96,7 +112,7 @@ class _Turn:
     request has arrived or the permit is released.
     """
 
-    def __init__(self, turns: FairSemaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
+    def __init__(self, turns: FairSemaphore, budget: MemoryBudget, size: int, arrival: asyncio.Timeout) -> None:
         self.rejection: MemoryPressure | None = None
         self._turns = turns
         self._budget = budget

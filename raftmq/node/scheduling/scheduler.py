@@ -147,6 +147,11 @@ class Scheduler:
         """Return the longest time that a step has recently waited."""
         return int(1000 * self.history.longest_wait_s(self.clock()))
 
+    def add_wait(self, flow: Flow, work_class: WorkClass, waited_s: float) -> None:
+        """Record a wait of `flow` for this node's time in a queue other than the scheduler's."""
+        now_s = self._dispatched_s if self.is_busy else self.clock()
+        self.history.add(now_s, flow.client, work_class, waited_s, 0.0)
+
     def after_turn(self, callback: Callable[[], object]) -> None:
         """Call `callback` once the next turn is over. The scheduler must be busy."""
         self._after_turn.append(callback)

@@ -182,7 +182,7 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
     """The flood's calls never send their request, so they stay in their window."""
     monkeypatch.setattr(call_queue, "FEW_CALLS", 0)
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
-    target, queue = f"127.0.0.1:{await server.start()}", server._acceptors.queue
+    target, queue = f"127.0.0.1:{await server.start()}", server._interceptor.queue
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with aio.insecure_channel(target, options) as flooding, aio.insecure_channel(target, options) as quiet:
         flood = [flooding.stream_unary(PRODUCE)() for _ in range(20 * call_queue.WINDOW)]

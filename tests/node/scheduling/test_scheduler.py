@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from raftmq.errors import Overloaded
-from raftmq.node.broker.dispatch.overload import reject_if_overloaded
+from raftmq.node.broker.dispatch.overload import counted_wait_s, reject_if_overloaded
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
     BUDGET_S,
@@ -258,15 +258,16 @@ async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_
 
 
 @pytest.mark.parametrize("is_loaded", [True, False])
-async def test_call_that_was_held_behind_its_connections_calls_is_rejected_only_on_a_loaded_node(
+async def test_call_that_was_held_behind_its_connections_calls_is_rejected_and_reported_only_on_a_loaded_node(
     node: Node, monkeypatch, is_loaded
 ) -> None:
     async def request() -> None:
-        reject_if_overloaded(held_s=2)
+        reject_if_overloaded(held_s=counted_wait_s(2, WorkClass.NEW))
 
     monkeypatch.setattr(Scheduler, "was_loaded", is_loaded)
     (result,) = await asyncio.gather(node.flow("ann").task(request()), return_exceptions=True)
     assert isinstance(result, Overloaded) is is_loaded
+    assert node.scheduler.waiting_ms() == 2_000 * is_loaded
 
 
 async def test_scheduler_reports_saturation_only_under_a_sustained_backlog(node: Node) -> None:

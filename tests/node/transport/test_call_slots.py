@@ -95,6 +95,8 @@ async def test_acknowledgement_does_not_wait_behind_all_produce_calls_of_its_use
     assert sum(task.done() for task in produces) == 1
     slots.end_waits()
     assert {type(error) for error in await asyncio.gather(*produces[1:], return_exceptions=True)} == {ShuttingDown}
+    with pytest.raises(ShuttingDown):
+        slots.check_total(0)
 
 
 async def test_user_with_few_grpc_calls_makes_progress_while_another_holds_all_regular_slots():

@@ -55,6 +55,25 @@ async def test_grpc_server_under_a_memory_limit_reads_only_a_few_request_bodies_
     await asyncio.gather(*reading)
 
 
+@pytest.mark.parametrize("size", [1, LARGEST])
+async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_another_user_still_waits(size) -> None:
+    held = 100
+    arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST), lambda: held)
+    (first,), (reading,) = await started(arrivals, 1)
+    first.data.set_result(bytes(size))
+    await reading
+    contexts, reading = await started(arrivals, AT_ONCE_MIN + 5)
+    contexts.append(PendingRequest())
+    reading.append(asyncio.create_task(arrivals.message(contexts[-1], "quiet")))
+    await asyncio.sleep(0)
+    for context in contexts:
+        context.data.set_result(b"")
+    results = await asyncio.gather(*reading, return_exceptions=True)
+    rejected = [isinstance(result, MemoryPressure) for result in results]
+    assert rejected == [False] * (AT_ONCE_MIN + 2) + [size == LARGEST] * 3 + [False]
+    assert [not context.is_asked_for for context in contexts] == rejected
+
+
 async def test_grpc_server_without_a_memory_limit_reads_all_request_bodies_concurrently() -> None:
     contexts, reading = await started(Arrivals(LARGEST, 10, MemoryBudget(0)), 99)
     assert all(context.is_asked_for for context in contexts)

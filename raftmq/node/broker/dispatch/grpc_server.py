@@ -22,7 +22,7 @@ from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_add
 from raftmq.node.broker.dispatch.connection_table import GrpcActivity
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import StreamHandler
-from raftmq.node.broker.dispatch.overload import reject_if_overloaded, work_class_of
+from raftmq.node.broker.dispatch.overload import counted_wait_s, reject_if_overloaded, work_class_of
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
@@ -39,6 +39,7 @@ from raftmq.node.net.interceptor import (
     Context,
     Handler,
 )
+from raftmq.node.net.request_admission import UNREAD_BYTES
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 
@@ -107,9 +108,6 @@ _FLOODED = frozenset(
 )
 """The methods that applications call thousands of times at once. They get `Acceptors`, but each one listed here makes
 the calls of all other methods a little more expensive."""
-
-UNREAD_BYTES = 512 * 1024
-"""Bytes that a client may send before its request is read, on a node with a memory limit."""
 
 
 def server_options(
@@ -204,6 +202,7 @@ class ClientServer:
             ),
             maximum_concurrent_rpcs=(BARE_FACTOR + WAITING_FACTOR) * self._limits.calls,
         )
+        self._interceptor.slots.is_ended = False
         registered = self._add_handlers(server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         if self._reflection:
@@ -234,7 +233,7 @@ class ClientServer:
             self._interceptor.slots.end_waits()
             self._dispatcher.end_streams()
             await server.stop(grace_s)
-            self._acceptors.queue.clear()  # gRPC has cancelled them
+            self._interceptor.queue.clear()  # gRPC has cancelled them
 
     # -- call handlers -----------------------------------------------------------------------------------------------
 
@@ -299,7 +298,8 @@ class ClientServer:
     async def _serve(self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity) -> bytes:
         """Serve a unary call that has got its first turn."""
         dispatcher, client = self._dispatcher, _client.get()
-        held_s = leave_window()
+        if held_s := leave_window():
+            held_s = counted_wait_s(held_s, work_class_of(method))
         if method.produces or method.fetches:
             reject_if_overloaded(self._interceptor.slots.may_reject, held_s)
         if (method.reads or method.fetches) and not method.free:
