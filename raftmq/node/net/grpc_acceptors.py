@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from functools import partial
 from importlib import import_module
 from operator import attrgetter
@@ -24,7 +24,6 @@ from typing import Any
 
 from grpc import aio
 
-from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.net.interceptor import CallInterceptor, Handler
 
 ACCEPTORS, ACCEPTORS_MAX = 32, 512
@@ -47,8 +46,8 @@ class Acceptors:
         self._interceptors = (interceptor,)
         self._queue = interceptor.queue
         self._is_closed = False
-        self._acceptors = BackgroundTasks("acceptor")
         self._counts: Counter[str] = Counter()
+        """The acceptors of each method. Each is one request to the core for the next call."""
         self._calls: set[asyncio.Task[None]] = set()
 
     def start(self, server: aio.Server, handlers: Mapping[str, Handler]) -> None:
@@ -70,23 +69,24 @@ class Acceptors:
         self._is_closed = True
 
     def _add_acceptor(self, path: str) -> None:
-        self._counts[path] += 1
-        self._acceptors.spawn(self._accept(path))
+        if not self._is_closed:
+            self._counts[path] += 1
+            self._resume(path, self._server._request_registered_call(path.encode()))
 
-    async def _accept(self, path: str) -> None:
-        method = path.encode()
-        while not self._is_closed:
-            try:
-                call = await self._server._request_registered_call(method)
-            except self._shut_down:
-                break
-            is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
-            del call  # it would stay in memory until the next one
-            if is_backlog and self._counts[path] < ACCEPTORS_MAX:
-                self._add_acceptor(path)
-            elif not is_backlog and self._counts[path] > ACCEPTORS:
-                break
+    def _resume(self, path: str, request: Coroutine[Any, None, Any], _done: object = None) -> None:
+        """Run a request without a task. It cannot be cancelled, so hundreds remain after a flood until calls come."""
+        try:
+            request.send(None).add_done_callback(partial(self._resume, path, request))
+            return
+        except StopIteration as accepted:
+            call = accepted.value
+        except self._shut_down:
+            call = None
         self._counts[path] -= 1
+        if call is not None:
+            is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
+            for _ in range(min(1 + is_backlog, (ACCEPTORS_MAX if is_backlog else ACCEPTORS) - self._counts[path])):
+                self._add_acceptor(path)
 
     def _peer(self, call: Any) -> str:
         return str(_core._ServicerContext(call, None, None, self._loop).peer())

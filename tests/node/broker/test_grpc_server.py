@@ -189,6 +189,7 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
         while queue.waiting + server._interceptor.in_flight < len(flood):
             await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         assert queue.waiting > len(flood) // 2
+        assert grpc_acceptors.ACCEPTORS < server._acceptors._counts[PRODUCE] <= grpc_acceptors.ACCEPTORS_MAX
         await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         with capture_logs() as logs:
             await server.stop(0)
