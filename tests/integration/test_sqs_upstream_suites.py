@@ -65,14 +65,14 @@ async def test_upstream_sqs_suite_of_moto_passes(cluster: LocalCluster, tmp_path
             "xf",
             f"{source}.tar.gz",
             f"{source}/tests/__init__.py",
-            f"{source}/tests/test_sqs_client_sends_and_receives_a_message",
+            f"{source}/tests/test_sqs",
         ],
         tmp_path,
     )
     shutil.copy(CLIENTS / "sqs-moto" / "in_place_of_conftest.py", tmp_path / source / "tests" / "conftest.py")
     files = (
-        "tests/test_sqs_client_sends_and_receives_a_message/test_sqs.py",
-        "tests/test_sqs_client_sends_and_receives_a_message/test_sqs_message_attributes.py",
+        "tests/test_sqs/test_sqs.py",
+        "tests/test_sqs/test_sqs_message_attributes.py",
     )
     said = await run(
         [*PYTEST, *files, "-k", f"not ({' or '.join((*MOTO_ELSEWHERE, *MOTO_DIFFERS))})"], tmp_path / source,

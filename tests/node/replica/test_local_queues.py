@@ -22,7 +22,9 @@ from tests.node.replica.world import GROUP, World
 async def test_node_discards_a_partitions_leader_side_queue_state_when_it_loses_leadership() -> None:
     world = World().create_group()
     leader = world.elect()
-    log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas, reader=None, scheduler=Scheduler())
+    log: Any = SimpleNamespace(
+        replicas=world.nodes[NodeId(leader)].replicas, reader=None, scheduler=Scheduler(lambda: 0.0)
+    )
     host = LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
     queues = host.driver(GROUP)
     assert host.drivers == {GROUP: queues}
@@ -37,7 +39,9 @@ async def test_receive_fails_at_once_during_a_leadership_transfer() -> None:
     """Otherwise its operation would be proposed again in every iteration of the event loop."""
     world = World().create_group()
     leader = world.elect()
-    log: Any = SimpleNamespace(replicas=world.nodes[NodeId(leader)].replicas, reader=None, scheduler=Scheduler())
+    log: Any = SimpleNamespace(
+        replicas=world.nodes[NodeId(leader)].replicas, reader=None, scheduler=Scheduler(lambda: 0.0)
+    )
     queues = LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION)).driver(GROUP)
     node = world.group(leader).node
     node.transfer_leadership(

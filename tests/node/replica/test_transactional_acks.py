@@ -35,7 +35,7 @@ class LeasedPartition:
         self.world.run(1_000)  # the others apply it, too
         self.number = self.world.elect()
         log: Any = SimpleNamespace(
-            replicas=self.world.nodes[NodeId(self.number)].replicas, reader=None, scheduler=Scheduler()
+            replicas=self.world.nodes[NodeId(self.number)].replicas, reader=None, scheduler=Scheduler(lambda: 0.0)
         )
         queues = LocalQueues(log, self.world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
         self.queues: Outputs = queues.driver(PARTITION).leader.outputs
