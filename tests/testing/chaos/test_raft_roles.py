@@ -147,7 +147,8 @@ def test_chaos_run_is_invalid_if_the_targeted_leader_was_replaced_before_the_fau
     proof.seen = nodes.arena.roles.now(proof.seen.partition)
     found = verdict(proof)
     assert found.level is Level.INVALID
-    assert says(found.reasons[0], "was-hit-but-node-led", leader=successor)
+    assert says(found.reasons[0], "was-hit-but-node-led", seen=proof.seen)
+    assert f"node {successor} led" in found.reasons[0]
 
 
 def test_chaos_run_is_invalid_if_the_targeted_follower_became_leader_before_the_fault(nodes: Nodes) -> None:
@@ -165,7 +166,7 @@ def test_chaos_run_reads_a_killed_nodes_own_log_to_tell_whether_it_was_still_lea
     assert nodes.arena.roles.at_stop(proof.seen, [NodeId(2)]).leader == 2
     nodes.log(2, "ended", 1, 1)
     proof.seen = nodes.arena.roles.at_stop(proof.seen, [NodeId(2)])
-    assert says(verdict(proof).reasons[0], "had-no-leader-when-node", group="records/0", hit=2)
+    assert says(verdict(proof).reasons[0], "had-no-leader-when-node", seen="records/0 had no leader", hit=2)
 
 
 def test_chaos_run_is_invalid_without_evidence_that_a_leader_fault_hit_the_leader() -> None:
