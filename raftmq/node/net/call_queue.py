@@ -82,7 +82,6 @@ class CallQueue:
     """The calls that are accepted but not started. They share the bound of those that wait for one of `slots`."""
 
     def __init__(self, slots: CallSlots) -> None:
-        self.waiting = 0
         self._slots = slots
         self._sources: dict[tuple[str, str], _Source] = {}
         self._ready: FairQueue[_Call] = FairQueue()
@@ -94,8 +93,8 @@ class CallQueue:
 
         A call that has no room to wait is started, so that the interceptor can reject it.
         """
-        is_backlog = bool(self.waiting or not self._starts_left)
-        if (not is_backlog and self._slots.used < FEW_CALLS) or not self._slots.has_room_to_wait(self.waiting):
+        is_backlog = bool(self._slots.unstarted or not self._starts_left)
+        if (not is_backlog and self._slots.used < FEW_CALLS) or not self._slots.has_room_to_wait():
             self._starts_left = max(0, self._starts_left - 1)
             if not self._starts_left:
                 self._start_soon()
@@ -104,7 +103,7 @@ class CallQueue:
         key = peer(), method
         if (source := self._sources.get(key)) is None:
             source = self._sources[key] = _Source(key)
-        self.waiting += 1
+        self._slots.unstarted += 1
         if source.in_window < WINDOW:
             source.in_window += 1
             self._make_ready(source, start, 0.0)
@@ -118,7 +117,7 @@ class CallQueue:
             source.held.clear()
         while self._ready.size:
             self._take().leave()
-        self.waiting = 0
+        self._slots.unstarted = 0
 
     def _take(self) -> _Call:
         source, call = self._ready.take()
@@ -149,7 +148,7 @@ class CallQueue:
         self._is_due = False
         starts = min(STARTS, self._ready.size)
         self._starts_left = STARTS - starts
-        self.waiting -= starts
+        self._slots.unstarted -= starts
         if not self._starts_left:
             self._start_soon()
         for _ in range(starts):

@@ -37,7 +37,9 @@ class CallSlots:
         self._budget = budget
         self._slots = FairSemaphore(limit)
         self._by_user: dict[str, int] = {}
-        self.is_ended = False
+        self.unstarted = 0
+        """The calls that wait in a ``CallQueue``."""
+        self._is_ended = False
         self._rejections = 0
         self._second_ends_s = -math.inf
 
@@ -47,22 +49,22 @@ class CallSlots:
 
     @property
     def waiting(self) -> int:
-        return self._slots.waiting
+        """The calls that wait for their start or for a slot. Their requests are not read yet."""
+        return self.unstarted + self._slots.waiting
 
     @property
     def _is_memory_short(self) -> bool:
         return self._budget is not None and self._budget.allowed < self._budget.capacity * FREE_MEMORY_MIN
 
-    def has_room_to_wait(self, unstarted: int = 0) -> bool:
-        """Return whether one more call may wait, beside those that wait for a slot and `unstarted` others."""
-        return unstarted + self._slots.waiting < WAITING_FACTOR * self._limit and not self._is_memory_short
+    def has_room_to_wait(self) -> bool:
+        return self.waiting < WAITING_FACTOR * self._limit and not self._is_memory_short
 
     def check_total(self, unidentified: int) -> None:
         """Raise Overloaded if even a user with few calls gets no slot. `unidentified` calls are being authenticated.
 
         Raises ShuttingDown after ``end_waits``.
         """
-        if self.is_ended:
+        if self._is_ended:
             raise _shutting_down()
         if unidentified - self._slots.free >= self._limit // 2:
             raise self._overloaded()
@@ -99,8 +101,12 @@ class CallSlots:
         if not (self._slots.waiting and has_few and self._slots.hand_over((user, method))):
             self._slots.release()
 
+    def open(self) -> None:
+        """Admit calls again after ``end_waits``."""
+        self._is_ended = False
+
     def end_waits(self) -> None:
-        self.is_ended = True
+        self._is_ended = True
         self._slots.reject(self._slots.waiting, _shutting_down)
 
     def may_reject(self) -> bool:

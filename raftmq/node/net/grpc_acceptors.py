@@ -14,29 +14,20 @@ their parameters, only gRPC's own loop accepts calls, and a test fails.
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections import Counter
 from collections.abc import Coroutine, Mapping
 from functools import partial
-from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
 from grpc import aio
 
+from raftmq.node.net.grpc_internals import can_accept_calls, core
 from raftmq.node.net.interceptor import CallInterceptor, Handler
 
 ACCEPTORS, ACCEPTORS_MAX = 32, 512
 """The calls of one method that a pass can accept: usually, and during a flood. Accepting is not scheduled, so this
 bounds the time that it takes."""
-
-_core: Any = import_module("grpc._cython.cygrpc")
-_PARAMETERS = {
-    "AioServer._request_registered_call": "self method",
-    "_ServicerContext.peer": "self",
-    "_handle_rpc": "method_name method_resolver interceptors rpc_state loop concurrency_exceeded",
-    "_schedule_rpc_coro": "rpc_coro rpc_state loop method_name",
-}
 
 
 class Acceptors:
@@ -55,12 +46,11 @@ class Acceptors:
         self._is_closed = False
         self._loop = asyncio.get_running_loop()
         try:
-            found = {name: " ".join(inspect.signature(attrgetter(name)(_core)).parameters) for name in _PARAMETERS}
-            self._server, self._shut_down = attrgetter("_server")(server), _core._RequestCallError
-            self._resolver = _core._MethodResolver([], dict(handlers))
+            self._server, self._shut_down = attrgetter("_server")(server), core._RequestCallError
+            self._resolver = core._MethodResolver([], dict(handlers))
         except (AttributeError, TypeError, ValueError):
             return
-        if found == _PARAMETERS:
+        if can_accept_calls():
             for path in [*handlers] * ACCEPTORS:
                 self._add_acceptor(path)
 
@@ -82,6 +72,9 @@ class Acceptors:
             call = accepted.value
         except self._shut_down:
             call = None
+        except Exception:
+            self._counts[path] -= 1  # so that the next accepted call replaces this acceptor
+            raise
         self._counts[path] -= 1
         if call is not None:
             is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
@@ -89,11 +82,11 @@ class Acceptors:
                 self._add_acceptor(path)
 
     def _peer(self, call: Any) -> str:
-        return str(_core._ServicerContext(call, None, None, self._loop).peer())
+        return str(core._ServicerContext(call, None, None, self._loop).peer())
 
     def _start(self, path: str, call: Any) -> asyncio.Task[None]:
-        serving = _core._handle_rpc(path, self._resolver, self._interceptors, call, self._loop, False)
-        task: asyncio.Task[None] = self._loop.create_task(_core._schedule_rpc_coro(serving, call, self._loop, path))
+        serving = core._handle_rpc(path, self._resolver, self._interceptors, call, self._loop, False)
+        task: asyncio.Task[None] = self._loop.create_task(core._schedule_rpc_coro(serving, call, self._loop, path))
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
         return task

@@ -34,6 +34,7 @@ from raftmq.errors import (
 )
 from raftmq.node.net.call_queue import CallQueue, leave_window
 from raftmq.node.net.call_slots import CallSlots
+from raftmq.node.net.grpc_internals import CALL_IS_GONE
 from raftmq.node.net.request_admission import Arrivals, read
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.v1 import types_pb2
@@ -46,8 +47,6 @@ if TYPE_CHECKING:
 else:  # the stubs' generics cannot be subscripted at run time
     Context, Handler = aio.ServicerContext, grpc.RpcMethodHandler
 
-_GONE = cast(Any, aio).InternalError, getattr(cast(Any, grpc)._cython.cygrpc, "_ServerStoppedError", aio.AbortError)
-"""The exceptions that reading, writing or ending a call raises if the client has gone or the server has stopped."""
 _KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 UNKNOWN_METHOD = "unknown"
 """Calls of unknown methods are counted under this name, so that bad names cannot create unbounded metric labels."""
@@ -119,9 +118,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._unidentified = 0
         self.slots = CallSlots(limits.calls, budget)
         self.queue = CallQueue(self.slots)
-        self._arrivals = Arrivals(
-            limits.message_bytes, limits.arrival_s, budget, lambda: self.queue.waiting + self.slots.waiting
-        )
+        self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting)
         self._wrapped: dict[str, tuple[Handler, Handler]] = {}
 
     @property
@@ -252,7 +249,7 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
         except aio.AbortError:
             counts.add(method, "ABORTED")
             raise
-        except _GONE:
+        except CALL_IS_GONE:
             # The client left during a response. This is a cancellation that gRPC has not reported yet.
             raise asyncio.CancelledError from None
         except Exception as error:  # noqa: BLE001  the edge of the process
@@ -265,7 +262,7 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
             await context.abort(
                 grpc.StatusCode[rejection.code], rejection.message, trailing_metadata=rejection.trailers
             )
-        except _GONE:
+        except CALL_IS_GONE:
             raise asyncio.CancelledError from None  # the client is gone
 
     return call

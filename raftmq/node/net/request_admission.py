@@ -24,7 +24,7 @@ from grpc import aio
 from raftmq.errors import DeadlineExceeded, MemoryPressure, Outcome
 from raftmq.node.net.call_queue import add_held_time
 from raftmq.node.net.fair_semaphore import FairSemaphore
-from raftmq.node.scheduling.memory_budget import RETRY_AFTER_MS, MemoryBudget
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 
 if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
@@ -69,7 +69,7 @@ class Arrivals:
         MemoryPressure."""
         arrival, turn = asyncio.timeout(self._within_s), None
         if self._turns is not None and self._budget is not None:
-            await self._take_turn(self._turns, lane, self._budget.limit // UNREAD_DIVISOR)
+            await self._take_turn(self._turns, self._budget, lane)
             turn = _Turn(self._turns, self._budget, self._largest, arrival)
         try:
             async with arrival:
@@ -85,15 +85,15 @@ class Arrivals:
         finally:
             if turn is not None:
                 turn.end()
-        self._usual_bytes += (min(len(data or b""), UNREAD_BYTES) - self._usual_bytes) // AVERAGED
+        if turn is not None:
+            self._usual_bytes += (min(len(data or b""), UNREAD_BYTES) - self._usual_bytes) // AVERAGED
         return data
 
-    async def _take_turn(self, turns: FairSemaphore, lane: Hashable, unread_max: int) -> None:
+    async def _take_turn(self, turns: FairSemaphore, budget: MemoryBudget, lane: Hashable) -> None:
         waiting = turns.waiting + self._waiting()
-        if waiting * self._usual_bytes > unread_max and turns.is_crowded(lane):
-            raise MemoryPressure(
-                f"this node is low on memory: {waiting} calls already wait for their large requests to be read",
-                retry_after_ms=RETRY_AFTER_MS,
+        if waiting * self._usual_bytes > budget.limit // UNREAD_DIVISOR and turns.is_crowded(lane):
+            budget.reject(
+                f"this node is low on memory: {waiting} calls already wait for their large requests to be read"
             )
         loop = asyncio.get_running_loop()
         since_s = loop.time()

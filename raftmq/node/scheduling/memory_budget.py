@@ -25,7 +25,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 from raftmq.errors import MemoryPressure
 from raftmq.node.scheduling.load_history import Client
@@ -170,24 +170,28 @@ class MemoryBudget:
     def check(self, size: int, *, is_admitted: bool = False) -> None:
         """Raise MemoryPressure if a limit is configured and there is no room for a request of `size` bytes."""
         if self.limit and not self.has_room(size, is_admitted=is_admitted):
-            self.refused += 1
-            raise MemoryPressure(
+            self.reject(
                 f"this node is low on memory: calls in flight use {self.used} of the {self.allowed} bytes allowed",
-                retry_after_ms=RETRY_AFTER_MS,
-                metadata={"used": str(self.used), "allowed": str(self.allowed), "limit": str(self.limit)},
+                used=self.used,
+                allowed=self.allowed,
             )
 
     def check_state(self, partition_bytes: int) -> None:
         """Raise MemoryPressure unless the state of a partition, which takes `partition_bytes`, may grow."""
         if self.is_full and partition_bytes >= SMALL_STATE_BYTES:
-            self.refused += 1
-            raise MemoryPressure(
+            self.reject(
                 f"this node is at its memory limit of {self.limit} bytes: message ids, producers and queued messages "
                 f"take {self.state_bytes} bytes, {partition_bytes} of them in this partition. Let them expire or be "
                 "consumed, or raise limits.memory_bytes",
-                retry_after_ms=RETRY_AFTER_MS,
-                metadata={"state": str(self.state_bytes), "partition": str(partition_bytes), "limit": str(self.limit)},
+                state=self.state_bytes,
+                partition=partition_bytes,
             )
+
+    def reject(self, message: str, **sizes: int) -> NoReturn:
+        """Count a rejected request, and raise MemoryPressure with `sizes` and the limit as its metadata."""
+        self.refused += 1
+        metadata = {name: str(size) for name, size in (sizes | {"limit": self.limit}).items()}
+        raise MemoryPressure(message, retry_after_ms=RETRY_AFTER_MS, metadata=metadata)
 
     # -- steering ----------------------------------------------------------------------------------------------------
 

@@ -147,11 +147,6 @@ class Scheduler:
         """Return the longest time that a step has recently waited."""
         return int(1000 * self.history.longest_wait_s(self.clock()))
 
-    def add_wait(self, flow: Flow, work_class: WorkClass, waited_s: float) -> None:
-        """Record a wait of `flow` for this node's time in a queue other than the scheduler's."""
-        now_s = self._dispatched_s if self.is_busy else self.clock()
-        self.history.add(now_s, flow.client, work_class, waited_s, 0.0)
-
     def after_turn(self, callback: Callable[[], object]) -> None:
         """Call `callback` once the next turn is over. The scheduler must be busy."""
         self._after_turn.append(callback)
@@ -387,6 +382,17 @@ def current_flow() -> Flow | None:
     """Return the flow of the running step, or None in code that is not scheduled."""
     step = _running.step
     return None if step is None else step.flow
+
+
+def add_wait_s(waited_s: float) -> None:
+    """Count a wait of the current task in another queue of this node like a wait for its turn.
+
+    On a node that is not loaded, the cause is a slow link, and the wait does not count.
+    """
+    if (step := _running.step) is not None and (scheduler := step.flow.scheduler).was_loaded:
+        step.waited_s += waited_s
+        now_s = scheduler._dispatched_s if scheduler.is_busy else scheduler.clock()
+        scheduler.history.add(now_s, step.flow.client, step.work_class, waited_s, 0.0)
 
 
 def collect_wait_s() -> float:

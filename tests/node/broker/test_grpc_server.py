@@ -182,18 +182,18 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
     """The flood's calls never send their request, so they stay in their window."""
     monkeypatch.setattr(call_queue, "FEW_CALLS", 0)
     server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
-    target, queue = f"127.0.0.1:{await server.start()}", server._interceptor.queue
+    target, slots = f"127.0.0.1:{await server.start()}", server._interceptor.slots
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with aio.insecure_channel(target, options) as flooding, aio.insecure_channel(target, options) as quiet:
         flood = [flooding.stream_unary(PRODUCE)() for _ in range(20 * call_queue.WINDOW)]
-        while queue.waiting + server._interceptor.in_flight < len(flood):
+        while slots.waiting + server._interceptor.in_flight < len(flood):
             await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
-        assert queue.waiting > len(flood) // 2
+        assert slots.waiting > len(flood) // 2
         assert grpc_acceptors.ACCEPTORS < server._acceptors._counts[PRODUCE] <= grpc_acceptors.ACCEPTORS_MAX
         await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         with capture_logs() as logs:
             await server.stop(0)
-            assert queue.waiting == 0
+            assert slots.waiting == 0
             await asyncio.gather(*(call.code() for call in flood), *server._acceptors._calls)
     assert logs == []
 

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from raftmq.errors import Overloaded
-from raftmq.node.broker.dispatch.overload import counted_wait_s, reject_if_overloaded
+from raftmq.node.broker.dispatch.overload import reject_if_overloaded
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
     BUDGET_S,
@@ -22,6 +22,7 @@ from raftmq.node.scheduling.scheduler import (
     Flow,
     Scheduler,
     WorkClass,
+    add_wait_s,
     current_flow,
     pause,
 )
@@ -262,7 +263,8 @@ async def test_call_that_was_held_behind_its_connections_calls_is_rejected_and_r
     node: Node, monkeypatch, is_loaded
 ) -> None:
     async def request() -> None:
-        reject_if_overloaded(held_s=counted_wait_s(2, WorkClass.NEW))
+        add_wait_s(2)
+        reject_if_overloaded()
 
     monkeypatch.setattr(Scheduler, "was_loaded", is_loaded)
     (result,) = await asyncio.gather(node.flow("ann").task(request()), return_exceptions=True)

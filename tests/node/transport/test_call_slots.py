@@ -86,6 +86,13 @@ async def test_grpc_call_rejected_for_lack_of_memory_also_ends_a_waiting_call():
             await call
 
 
+async def test_calls_that_wait_for_their_start_leave_no_room_to_wait_for_a_slot():
+    slots = await flooded()
+    slots.unstarted = WAITING_FACTOR * LIMIT
+    (waiting,) = await start(slots.wait("flood", "Produce"))
+    assert isinstance(waiting.exception(), Overloaded)
+
+
 async def test_acknowledgement_does_not_wait_behind_all_produce_calls_of_its_user():
     slots = await flooded()
     *produces, ack = await start(*(slots.wait("flood", method) for method in ["Produce"] * 9 + ["Ack"]))

@@ -57,8 +57,8 @@ async def test_grpc_server_under_a_memory_limit_reads_only_a_few_request_bodies_
 
 @pytest.mark.parametrize("size", [1, LARGEST])
 async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_another_user_still_waits(size) -> None:
-    held = 100
-    arrivals = Arrivals(LARGEST, 10, MemoryBudget(4 * AT_ONCE_MIN * LARGEST), lambda: held)
+    held, budget = 100, MemoryBudget(4 * AT_ONCE_MIN * LARGEST)
+    arrivals = Arrivals(LARGEST, 10, budget, lambda: held)
     (first,), (reading,) = await started(arrivals, 1)
     first.data.set_result(bytes(size))
     await reading
@@ -72,6 +72,7 @@ async def test_flood_is_rejected_unread_only_if_its_requests_are_large_and_anoth
     rejected = [isinstance(result, MemoryPressure) for result in results]
     assert rejected == [False] * (AT_ONCE_MIN + 2) + [size == LARGEST] * 3 + [False]
     assert [not context.is_asked_for for context in contexts] == rejected
+    assert budget.refused == sum(rejected)
 
 
 async def test_grpc_server_without_a_memory_limit_reads_all_request_bodies_concurrently() -> None:

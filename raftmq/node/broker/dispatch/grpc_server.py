@@ -22,7 +22,7 @@ from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_add
 from raftmq.node.broker.dispatch.connection_table import GrpcActivity
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import StreamHandler
-from raftmq.node.broker.dispatch.overload import counted_wait_s, reject_if_overloaded, work_class_of
+from raftmq.node.broker.dispatch.overload import reject_if_overloaded, work_class_of
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
@@ -42,6 +42,7 @@ from raftmq.node.net.interceptor import (
 from raftmq.node.net.request_admission import UNREAD_BYTES
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling.scheduler import add_wait_s
 
 HEALTH_SERVICE = "grpc.health.v1.Health"
 _SERVING = health_pb2.HealthCheckResponse.SERVING
@@ -202,7 +203,7 @@ class ClientServer:
             ),
             maximum_concurrent_rpcs=(BARE_FACTOR + WAITING_FACTOR) * self._limits.calls,
         )
-        self._interceptor.slots.is_ended = False
+        self._interceptor.slots.open()
         registered = self._add_handlers(server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         if self._reflection:
@@ -299,9 +300,9 @@ class ClientServer:
         """Serve a unary call that has got its first turn."""
         dispatcher, client = self._dispatcher, _client.get()
         if held_s := leave_window():
-            held_s = counted_wait_s(held_s, work_class_of(method))
+            add_wait_s(held_s)
         if method.produces or method.fetches:
-            reject_if_overloaded(self._interceptor.slots.may_reject, held_s)
+            reject_if_overloaded(self._interceptor.slots.may_reject)
         if (method.reads or method.fetches) and not method.free:
             await Reservation(self._budget, Purpose.RESPONSES).wait_for_room()
         remaining_s = context.time_remaining()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import AnyRpc
 from raftmq.errors import Overloaded
-from raftmq.node.scheduling.scheduler import OVERLOADED_S, WorkClass, collect_wait_s, current_flow
+from raftmq.node.scheduling.scheduler import OVERLOADED_S, WorkClass, collect_wait_s
 
 RETRY_AFTER_MAX_MS = 5_000
 _RELEASING: frozenset[AnyRpc] = frozenset(
@@ -29,24 +29,12 @@ def work_class_of(method: AnyRpc) -> WorkClass:
     return WorkClass.RELEASING if method.free or method in _RELEASING else WorkClass.NEW
 
 
-def counted_wait_s(held_s: float, work_class: WorkClass) -> float:
-    """Record that the current call has spent `held_s` behind other calls before its first turn, and return that time.
-
-    On a node that is not loaded, the cause is a slow link, and the wait does not count.
-    """
-    if (flow := current_flow()) is None or not flow.scheduler.was_loaded:
-        return 0.0
-    flow.scheduler.add_wait(flow, work_class, held_s)
-    return held_s
-
-
-def reject_if_overloaded(may_reject: Callable[[], bool] = lambda: True, held_s: float = 0.0) -> None:
+def reject_if_overloaded(may_reject: Callable[[], bool] = lambda: True) -> None:
     """Raise Overloaded if the current request has waited long for its first turn. Call this before it has any effect.
 
-    Turns are fair, so only the clients that have asked for more than their share wait that long. `held_s` is an
-    earlier wait of the request.
+    Turns are fair, so only the clients that have asked for more than their share wait that long.
     """
-    if (waited_s := held_s + collect_wait_s()) >= OVERLOADED_S and may_reject():
+    if (waited_s := collect_wait_s()) >= OVERLOADED_S and may_reject():
         raise Overloaded(
             f"this node is saturated, and this client has asked for more than its share: the request has waited for "
             f"{waited_s:.1f} s",
