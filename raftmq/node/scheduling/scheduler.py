@@ -74,6 +74,11 @@ class Flow:
         self.held_bytes = 0
         """The memory that is reserved for this connection."""
 
+    @property
+    def has_new_work(self) -> bool:
+        """Whether a step of the class NEW waits for its turn."""
+        return bool(self.lanes[WorkClass.NEW].steps)
+
     def set_user(self, user: str) -> None:
         if user != self.client.user:
             self.client = Client(user, self.client.connection)

@@ -157,10 +157,11 @@ class DriverHarness:
         self.failures.append(error)
         self.failed.set()
 
-    async def take_turns(self, count, *, appending):
+    async def take_turns(self, count, *, appending, connections=2):
         """Keep the scheduler busy for `count` turns, of which the first `appending` have input for the replicas.
         Return the rounds that were made before the last turn."""
-        flow, before, made = Flow(self.scheduler, "ann", ""), self.pump.rounds, asyncio.Future()
+        flows = [Flow(self.scheduler, "ann", str(number)) for number in range(connections)]
+        before, made = self.pump.rounds, asyncio.Future()
 
         def turn(number):
             self.turns += 2
@@ -170,7 +171,7 @@ class DriverHarness:
                 made.set_result(self.pump.rounds - before)
 
         for number in range(count):
-            flow.defer(partial(turn, number))
+            flows[number % connections].defer(partial(turn, number))
         return await made
 
     async def put(self, *numbers: int, must_sync: bool = True, more: Sequence[WriteOp] = ()) -> None:
@@ -275,11 +276,25 @@ async def test_io_driver_polls_replicas_once_for_all_wakeups_that_arrive_during_
 )
 async def test_round_of_a_busy_node_waits_for_further_turns(monkeypatch, limit_s, appending, rounds):
     monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", limit_s)
+    monkeypatch.setattr("raftmq.node.replica.io_driver.PIPELINE_GATHER_S", limit_s)
     async with running() as bench:
         await bench.pump.went.wait()
         assert await bench.take_turns(10, appending=appending) == rounds
         await bench.put(1)
         await bench.pump.until("persisted 1")
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "connections", "rounds"),
+    [(3_600, 1, 0), (3_600, 2, 5), (0, 1, 9)],
+    ids=["for its waiting requests", "until another connection adds to it", "and not beyond its limit"],
+)
+async def test_round_of_a_single_connection_waits_longer(monkeypatch, limit_s, connections, rounds):
+    monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", 0)
+    monkeypatch.setattr("raftmq.node.replica.io_driver.PIPELINE_GATHER_S", limit_s)
+    async with running() as bench:
+        await bench.pump.went.wait()
+        assert await bench.take_turns(10, appending=10, connections=connections) == rounds
 
 
 async def test_io_driver_keeps_polling_replicas_for_work_while_an_fsync_hangs() -> None:
