@@ -1,21 +1,17 @@
-"""Limits the concurrent gRPC calls of a node, and the rate at which it rejects calls because it is overloaded.
-
-Rejecting a call costs almost as much as serving a small one, and lets its client send the next. So a node rejects only
-enough calls to tell clients to slow down. The other calls wait. That slows even a client that ignores retry delays,
-because HTTP/2 limits the calls in flight on each connection.
-"""
+"""Limits the concurrent gRPC calls of a node. A few of the calls beyond the limit are rejected, and the others wait."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import suppress
 
 from raftmq.errors import Overloaded, ShuttingDown
 from raftmq.node.net.fair_semaphore import FairSemaphore
+from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 
 REJECTIONS_PER_S = 100
+"""With fewer, so many calls of a flood pile up that the node serves less."""
 RETRY_AFTER_MS = 1_000
 FEW_CALLS_DIVISOR = 32
 """A user has few calls if they are less than the limit divided by this."""
@@ -40,8 +36,7 @@ class CallSlots:
         self.unstarted = 0
         """The calls that wait in a ``CallQueue``."""
         self._is_ended = False
-        self._rejections = 0
-        self._second_ends_s = -math.inf
+        self.rejections = RejectionLimit(REJECTIONS_PER_S)
 
     @property
     def used(self) -> int:
@@ -85,7 +80,7 @@ class CallSlots:
         """
         if self._is_memory_short:
             self._slots.reject(1, self._overloaded)  # so a flood that goes on frees the memory of those that wait
-        elif not self.may_reject() and self.has_room_to_wait():
+        elif not self.rejections.may_reject() and self.has_room_to_wait():
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_MAX_S):
                     await self._slots.acquire((user, method))
@@ -108,13 +103,6 @@ class CallSlots:
     def end_waits(self) -> None:
         self._is_ended = True
         self._slots.reject(self._slots.waiting, _shutting_down)
-
-    def may_reject(self) -> bool:
-        """Count a rejection, and return whether it is within `REJECTIONS_PER_S`."""
-        if (now_s := asyncio.get_running_loop().time()) >= self._second_ends_s:
-            self._rejections, self._second_ends_s = 0, now_s + 1
-        self._rejections += 1
-        return self._rejections <= REJECTIONS_PER_S
 
     def _overloaded(self) -> Overloaded:
         return Overloaded(f"{self._limit} calls are already in flight on this node", retry_after_ms=RETRY_AFTER_MS)

@@ -8,12 +8,15 @@ from collections.abc import Iterator
 import pytest
 from pamqp.commands import Channel, Tx
 
+from raftmq.node.broker.dispatch import overload
 from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.protocols.amqp.stream_delivery import Stream
 from raftmq.protocols.kafka import request_handler
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.share_acquisition import Acquisition
+from raftmq.protocols.sqs.handler import THROTTLED_PER_S
 from tests.protocols.amqp.client import Client, rejection
+from tests.protocols.sqs.speaker import refused
 from tests.support.kafka.share import ShareMember, delete_group
 from tests.support.kafka.simulated import batch, fetch_response, new_topic, one_node, produce
 from tests.support.protocols.simulated import FrontEndCluster
@@ -109,6 +112,19 @@ def test_delayed_kafka_fetch_returns_a_throttle_time(cluster: FrontEndCluster, m
             assert (await kafka.call(ApiKey.METADATA, topics=[])).throttle_time_ms == 0
 
     cluster.run(fetch_twice())
+
+
+def test_only_a_few_delayed_sqs_requests_are_throttled_each_second(cluster: FrontEndCluster, monkeypatch) -> None:
+    async def flood() -> None:
+        monkeypatch.setattr(overload, "collect_wait_s", lambda: 1.0)
+        async with cluster.sqs(1) as sqs:
+            for _ in range(2):
+                for _ in range(THROTTLED_PER_S):
+                    assert await refused(sqs.ask("ListQueues")) == "RequestThrottled"
+                await sqs.ask("ListQueues")
+                await asyncio.sleep(1)
+
+    cluster.run(flood())
 
 
 def test_amqp_transaction_over_the_memory_limit_fails_without_blocking_others(cluster: FrontEndCluster) -> None:

@@ -302,7 +302,7 @@ class ClientServer:
         if held_s := leave_window():
             add_wait_s(held_s)
         if method.produces or method.fetches:
-            reject_if_overloaded(self._interceptor.slots.may_reject)
+            reject_if_overloaded(self._interceptor.slots.rejections.may_reject)
         if (method.reads or method.fetches) and not method.free:
             await Reservation(self._budget, Purpose.RESPONSES).wait_for_room()
         remaining_s = context.time_remaining()
