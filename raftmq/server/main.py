@@ -61,6 +61,7 @@ from raftmq.node.replica.io_driver import Driver, SystemClock
 from raftmq.node.replica.resource_limits import SpaceWatch, Watermark, measure
 from raftmq.node.scheduling.memory_watch import MemoryWatch, resident_bytes, system_bytes
 from raftmq.node.scheduling.scheduler import Scheduler
+from raftmq.node.scheduling.work_clock import work_time
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.storage.disk_store import DiskStore
@@ -335,7 +336,7 @@ class Node:
             info, formation.cluster_id, self, rng, limits, self._security, self._slack
         )
         self._closers.push_async_callback(transport.close)
-        scheduler = Scheduler()
+        scheduler = Scheduler(work_clock=work_time)
         driver = self._driver = self._observed.driver = Driver(store, self._failed, scheduler)
         build = partial(
             NodeCore,

@@ -45,14 +45,15 @@ class Acceptors:
         """Accept calls of a running server. `handlers` are its registered methods, by path."""
         self._is_closed = False
         self._loop = asyncio.get_running_loop()
+        if not can_accept_calls():
+            return
         try:
             self._server, self._shut_down = attrgetter("_server")(server), core._RequestCallError
             self._resolver = core._MethodResolver([], dict(handlers))
-        except (AttributeError, TypeError, ValueError):
+        except (AttributeError, TypeError):
             return
-        if can_accept_calls():
-            for path in [*handlers] * ACCEPTORS:
-                self._add_acceptor(path)
+        for path in [*handlers] * ACCEPTORS:
+            self._add_acceptor(path)
 
     def close(self) -> None:
         """Ask for no further calls. Call this before the server stops, which frees its core."""
@@ -65,21 +66,19 @@ class Acceptors:
 
     def _resume(self, path: str, request: Coroutine[Any, None, Any], _done: object = None) -> None:
         """Run a request without a task. It cannot be cancelled, so hundreds remain after a flood until calls come."""
+        self._counts[path] -= 1
         try:
             request.send(None).add_done_callback(partial(self._resume, path, request))
-            return
         except StopIteration as accepted:
             call = accepted.value
         except self._shut_down:
-            call = None
-        except Exception:
-            self._counts[path] -= 1  # so that the next accepted call replaces this acceptor
-            raise
-        self._counts[path] -= 1
-        if call is not None:
-            is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
-            for _ in range(min(1 + is_backlog, (ACCEPTORS_MAX if is_backlog else ACCEPTORS) - self._counts[path])):
-                self._add_acceptor(path)
+            return
+        else:
+            self._counts[path] += 1
+            return
+        is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
+        for _ in range(min(1 + is_backlog, (ACCEPTORS_MAX if is_backlog else ACCEPTORS) - self._counts[path])):
+            self._add_acceptor(path)
 
     def _peer(self, call: Any) -> str:
         return str(core._ServicerContext(call, None, None, self._loop).peer())

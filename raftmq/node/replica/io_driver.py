@@ -73,8 +73,8 @@ BUSY_GATHER_S = 0.05
 """On a busy node, a round waits this long for the scheduler's next turns, as long as each of them adds inputs. A turn
 is short, and a round for each would spend the node's time on small frames, writes and syncs."""
 PIPELINE_GATHER_S = 0.15
-"""A round to which only one connection has added waits this long for that connection's other waiting requests, so that
-they share each partition's append. No other client of this node has anything in such a round."""
+"""A round to which only one connection has added since the node became busy waits this long for that connection's other
+waiting requests, so that they share each partition's append. What peers have sent meanwhile waits with it."""
 WRITE_BYTES = 4 * 1024 * 1024
 """Rounds are combined into one write until their entries reach this size. RocksDB takes a batch with the GIL held, so
 writing the whole backlog of a disk that hung for seconds would block heartbeats for several more seconds."""
@@ -160,7 +160,7 @@ class Driver:
         self._has_new_inputs = False
         self._due_since_s = 0.0
         self._senders: set[Flow] = set()
-        """The connections that have added to the next round while the node was busy."""
+        """The flows that have added to the next round while the node was busy."""
         self._syncing = 0
         """Number of rounds whose sync has not been reported yet."""
         self._handed = 0

@@ -21,10 +21,12 @@ StepT = TypeVar("StepT")
 
 
 class _Member:
-    __slots__ = ("is_listed", "tag")
+    __slots__ = ("is_listed", "joined_at", "tag")
 
     def __init__(self) -> None:
         self.tag = -inf
+        self.joined_at = 0.0
+        """The virtual time of its first step. While its tag is lower, it spends the credit that it joined with."""
         self.is_listed = False
         """Whether the member is in its level's heap, or is being served."""
 
@@ -47,6 +49,8 @@ class _Level(Generic[MemberT]):
         return self.heap[0][0] > self._now
 
     def add(self, member: MemberT) -> None:
+        if member.tag == -inf:
+            member.joined_at = self._now
         member.tag = max(member.tag, self._now - CREDIT_S)
         member.is_listed = True
         self._count += 1
@@ -55,10 +59,14 @@ class _Level(Generic[MemberT]):
     def served(self, member: MemberT, cost_s: float, *, has_more: bool) -> None:
         """Charge a step to a member that was taken from the heap.
 
-        Virtual time advances by each member's share of the step, whoever was served. So a stream of new members, which
-        all have credit, cannot starve the old ones. A long step counts only in part, which leaves its member ahead.
+        Virtual time follows the tags of the busy members. If it ran ahead of them, they would have as much credit as an
+        idle one. Only two kinds of step advance it by each member's share: one on a new member's credit, so that a
+        stream of new members cannot starve the old ones, and one that nobody waits behind, which costs no credit. A
+        long step counts only in part, which leaves its member ahead.
         """
-        self._now = max(self._now + min(cost_s, CREDIT_S) / (len(self.heap) + 1), member.tag)
+        if member.tag < member.joined_at or not (has_more or self.heap):
+            self._now += min(cost_s, CREDIT_S) / (len(self.heap) + 1)
+        self._now = max(self._now, member.tag)
         member.tag += cost_s
         member.is_listed = False
         if has_more:

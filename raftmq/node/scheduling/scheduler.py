@@ -107,17 +107,22 @@ class Flow:
 class Scheduler:
     """The scheduler of one node. `clock` returns seconds; the simulator passes one that counts steps.
 
+    The budget is measured with `clock`. Shares are measured with `work_clock`, if it is given.
+
     It may be created on any thread, and is used on the event loop after ``start``.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = time.perf_counter, work_clock: Callable[[], float] | None = None
+    ) -> None:
         self.clock = clock
+        self._work_clock = work_clock or (lambda: -self.left_s)
         self.history = LoadHistory()
         self.background = Flow(self, "", "background tasks")
         """The flow of work that belongs to no connection, such as expiries. It counts as one user."""
         self.is_busy = False
         """Whether steps have to wait. ``_dispatch`` is then due or running."""
-        self.left_s = BUDGET_S
+        self.left_s: float = BUDGET_S
         """What is left of the budget."""
         self.low_s = RENEW_BELOW_S
         """A step that leaves no more than this calls ``run_low``. It is 0 while a renewal is due."""
@@ -151,6 +156,11 @@ class Scheduler:
     def waiting_ms(self) -> int:
         """Return the longest time that a step has recently waited."""
         return int(1000 * self.history.longest_wait_s(self.clock()))
+
+    def add_wait(self, step: _Step, waited_s: float) -> None:
+        step.waited_s += waited_s
+        now_s = self._dispatched_s if self.is_busy else self.clock()
+        self.history.add(now_s, step.flow.client, step.work_class, waited_s, 0.0)
 
     def after_turn(self, callback: Callable[[], object]) -> None:
         """Call `callback` once the next turn is over. The scheduler must be busy."""
@@ -230,13 +240,14 @@ class Scheduler:
         queue = self._queues[work_class]
         while queue.size and self.left_s > until_left_s and not (self._rests_left and queue.is_next_ahead):
             lane, (flow, step, since_s) = queue.take()
-            before_s = self.left_s
+            left_s, worked_s = self.left_s, self._work_clock()
             try:
                 step()
             finally:
-                cost_s = before_s - self.left_s
-                queue.served(lane, cost_s)
-                self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, cost_s)
+                queue.served(lane, self._work_clock() - worked_s)
+                self.history.add(
+                    self._dispatched_s, flow.client, work_class, self.age_s - since_s, left_s - self.left_s
+                )
 
 
 class _Step:
@@ -394,10 +405,8 @@ def add_wait_s(waited_s: float) -> None:
 
     On a node that is not loaded, the cause is a slow link, and the wait does not count.
     """
-    if (step := _running.step) is not None and (scheduler := step.flow.scheduler).was_loaded:
-        step.waited_s += waited_s
-        now_s = scheduler._dispatched_s if scheduler.is_busy else scheduler.clock()
-        scheduler.history.add(now_s, step.flow.client, step.work_class, waited_s, 0.0)
+    if (step := _running.step) is not None and step.flow.scheduler.was_loaded:
+        step.flow.scheduler.add_wait(step, waited_s)
 
 
 def collect_wait_s() -> float:

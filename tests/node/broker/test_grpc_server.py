@@ -186,9 +186,9 @@ async def test_calls_beyond_a_connections_window_hold_up_neither_another_connect
     options = [("grpc.use_local_subchannel_pool", 1)]
     async with aio.insecure_channel(target, options) as flooding, aio.insecure_channel(target, options) as quiet:
         flood = [flooding.stream_unary(PRODUCE)() for _ in range(20 * call_queue.WINDOW)]
-        while slots.waiting + server._interceptor.in_flight < len(flood):
+        while slots.unstarted + server._interceptor.in_flight < len(flood):
             await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
-        assert slots.waiting > len(flood) // 2
+        assert slots.unstarted > len(flood) // 2
         assert grpc_acceptors.ACCEPTORS < server._acceptors._counts[PRODUCE] <= grpc_acceptors.ACCEPTORS_MAX
         await broker_pb2_grpc.BrokerStub(quiet).Produce(produce())
         with capture_logs() as logs:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
+import time
 from collections import Counter
 
 import pytest
 
 from raftmq.errors import Overloaded
 from raftmq.node.broker.dispatch.overload import reject_if_overloaded
+from raftmq.node.scheduling.fair_queue import CREDIT_S, FairQueue, Lane
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
     BUDGET_S,
@@ -26,14 +29,15 @@ from raftmq.node.scheduling.scheduler import (
     current_flow,
     pause,
 )
+from raftmq.node.scheduling.work_clock import work_time
 
 STEP_S = BUDGET_S / 10
 
 
 class Node:
     def __init__(self) -> None:
-        self.now_s = 0.0
-        self.scheduler = Scheduler(lambda: self.now_s)
+        self.now_s = self.paused_s = 0.0
+        self.scheduler = Scheduler(lambda: self.now_s + self.paused_s, lambda: self.now_s)
         self.scheduler.start()
         self.used: Counter[str] = Counter()
         self.tasks: list[asyncio.Task] = []
@@ -115,15 +119,56 @@ async def test_scheduler_does_not_queue_a_quiet_client_behind_busy_ones(node: No
     for number in range(1_000):
         node.keep_busy(node.flow("busy", str(number)), "busy")
     await node.run_for(1)
+    assert await wait_of_quiet_request(node, "quiet") <= 15 * BUDGET_S
 
-    async def request() -> None:
+
+async def wait_of_quiet_request(node, user, *, pause_s=0.0):
+    """Return how long a request of five steps takes, whose first step is interrupted for `pause_s`."""
+
+    async def request():
+        node.paused_s += pause_s
         for _ in range(5):
             node.spend("quiet")
             await asyncio.sleep(0)
 
     began_s = node.now_s
-    await asyncio.create_task(node.flow("quiet").task(request()))
-    assert node.now_s - began_s <= 15 * BUDGET_S
+    await asyncio.create_task(node.flow(user, "quiet").task(request()))
+    return node.now_s - began_s
+
+
+@pytest.mark.parametrize(("user", "users"), [("busy-0", 1), ("quiet", 200)])
+@pytest.mark.parametrize("pause_s", [0, 0.1])
+async def test_quiet_connection_is_not_queued_behind_busy_ones_even_after_a_pause_of_the_process(
+    node, user, users, pause_s
+):
+    for number in range(200):
+        node.keep_busy(node.flow(f"busy-{number % users}", str(number)), "busy")
+    await node.run_for(200 * CREDIT_S * 3)
+    assert await wait_of_quiet_request(node, user, pause_s=pause_s) <= 15 * BUDGET_S
+
+
+def test_stream_of_new_connections_does_not_starve_an_old_one():
+    queue, old = FairQueue(), Lane()
+    for _ in range(1_000):
+        queue.add("ann", old, "old")
+    served = Counter()
+    for _ in range(2_000):
+        if queue.size == len(old.steps):
+            new = Lane()
+            for _ in range(4):
+                queue.add("ann", new, "new")
+        lane, name = queue.take()
+        queue.served(lane, CREDIT_S / 5)
+        served[name] += 1
+    assert served["old"] >= served.total() / 4
+
+
+def test_work_clock_does_not_count_garbage_collections():
+    objects = [[] for _ in range(300_000)]
+    cpu_s, worked_s = time.thread_time(), work_time()
+    gc.collect()
+    assert work_time() - worked_s < (time.thread_time() - cpu_s) / 2
+    del objects
 
 
 async def test_data_that_arrives_during_a_turn_is_handled_in_the_next_one(node):
@@ -244,7 +289,7 @@ async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_
     node: Node,
 ) -> None:
     async def request(user: str) -> None:
-        reject_if_overloaded()
+        reject_if_overloaded(lambda: True)
         node.spend(user, 10)
 
     flood = node.flow("flood", "grpc 10.0.0.1:5")
@@ -264,7 +309,7 @@ async def test_call_that_was_held_behind_its_connections_calls_is_rejected_and_r
 ) -> None:
     async def request() -> None:
         add_wait_s(2)
-        reject_if_overloaded()
+        reject_if_overloaded(lambda: True)
 
     monkeypatch.setattr(Scheduler, "was_loaded", is_loaded)
     (result,) = await asyncio.gather(node.flow("ann").task(request()), return_exceptions=True)

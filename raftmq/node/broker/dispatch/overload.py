@@ -29,7 +29,7 @@ def work_class_of(method: AnyRpc) -> WorkClass:
     return WorkClass.RELEASING if method.free or method in _RELEASING else WorkClass.NEW
 
 
-def reject_if_overloaded(may_reject: Callable[[], bool] = lambda: True) -> None:
+def reject_if_overloaded(may_reject: Callable[[], bool]) -> None:
     """Raise Overloaded if the current request has waited long for its first turn. Call this before it has any effect.
 
     Turns are fair, so only the clients that have asked for more than their share wait that long.
