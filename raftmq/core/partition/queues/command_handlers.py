@@ -362,16 +362,41 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
     """
     count = 0
     for lease in group.leases.expire(now.log_tick, most):
-        for offset in lease.open_offsets():
-            count += 1
+        offsets = lease.open_offsets()
+        count += len(offsets)
+        group.counters[QueueCounter.LEASE_EXPIRED] += len(offsets)
+        if len(offsets) > 1 and _requeue_together(group, lease, offsets):
+            continue
+        for offset in offsets:
             group.unlease(offset)
             group.count_delivery(offset, lease)
-            group.counters[QueueCounter.LEASE_EXPIRED] += 1
             if group.settings.expiry_is_failure:
                 _fail(group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now)
             else:
                 _come_back(group, offset, "", now)
     return count
+
+
+def _requeue_together(group: QueueGroup, lease: Lease, offsets: list[int]) -> bool:
+    """Requeue the records of an expired lease in bulk, if all of them simply become ready, and return whether they do.
+
+    The result is the same as for one record after another, which takes ten times as long.
+    """
+    settings, records = group.settings, group.records
+    if settings.breaker_failures or not group.are_plain(offsets):
+        return False
+    deliveries = [count + 1 for count in records.deliveries.get_all(offsets)]
+    failures = [count + 1 for count in records.failures.get_all(offsets)]
+    if 0 < settings.deliveries_max <= max(deliveries) or 0 < settings.attempts_max <= max(failures):
+        return False
+    first = [offset for offset, count in zip(offsets, deliveries, strict=True) if count == 1]
+    records.set_all(records.first_delivered, first, [lease.granted_ms] * len(first))
+    records.set_all(records.deliveries, offsets, deliveries)
+    if settings.expiry_is_failure:
+        records.set_all(records.failures, offsets, failures)
+        group.breaker.count(len(offsets))
+    group.dispatch.ready.add_sorted(offsets)
+    return True
 
 
 def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Rejected:

@@ -256,6 +256,17 @@ class QueueGroup:
         records, limit = self.records, self.settings.deliveries_max
         return bool(limit) and records.deliveries[offset] >= limit * (1 + records.redrives[offset])
 
+    def are_plain(self, offsets: Sequence[int]) -> bool:
+        """Return whether no key, lane, priority, delivery time or expiry can affect the ascending `offsets`.
+
+        It looks at whole pages, so a neighbouring record with such an attribute makes it return False.
+        """
+        records, pages = self.records, {offset >> SHIFT for offset in offsets}
+        columns = records.priorities, records.due, records.first_due, records.expires
+        if self.is_ordered or self.settings.is_fair or offsets[0] < self.expired_below:
+            return False
+        return all(column.pages.keys().isdisjoint(pages) for column in columns)
+
     def value_bytes(self, below: int, *, leased: bool = False) -> int:
         """Return the total size of the message values in the backlog before the offset `below`. Delayed and
         dead-lettered records do not count, and records in flight count only if `leased` is set.

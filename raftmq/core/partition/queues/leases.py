@@ -411,9 +411,13 @@ class Breaker:
         """Record an acknowledgement, which closes the breaker."""
         self.failures = self.until = 0
 
+    def count(self, failures: int) -> None:
+        """Record failures without opening the breaker."""
+        self.failures = min(self.failures + failures, 2**31)
+
     def failed(self, limit: int, log_tick: int, pause_ms: int) -> bool:
         """Record a failure, and return whether it opened the breaker. With a `limit` of 0 the breaker never opens."""
-        self.failures = min(self.failures + 1, 2**31)
+        self.count(1)
         if limit == 0 or self.failures < limit or log_tick < self.until:
             return False
         self.until = log_tick + pause_ms

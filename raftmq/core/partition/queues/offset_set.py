@@ -87,6 +87,12 @@ class OffsetSet:
         for number, mask in _masks(first, after):
             self._put(number, mask)
 
+    def add_sorted(self, offsets: Sequence[int]) -> None:
+        """Add the ascending `offsets`, of which there must be at least one."""
+        is_range = offsets[-1] - offsets[0] == len(offsets) - 1
+        for number, mask in _masks(offsets[0], offsets[-1] + 1) if is_range else _gathered(offsets):
+            self._put(number, mask)
+
     def discard_range(self, first: int, after: int) -> int:
         """Remove the offsets in [first, after) and return their count. The cost depends on that count, not the
         range.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import compress, islice
@@ -19,6 +20,7 @@ WIDTH = 1 << SHIFT
 """The number of records in a page."""
 SPARSE_MAX = 10
 _LAST = WIDTH - 1
+_ZEROS = bytes(WIDTH)
 _BYTES = {"Q": 8, "I": 4, "B": 1}
 
 
@@ -81,6 +83,21 @@ class Column:
         elif len(page) == SPARSE_MAX:
             page = self.pages[offset >> SHIFT] = self._as_array(page)
         page[offset & _LAST] = min(value, self._limit)
+
+    def get_all(self, offsets: Sequence[int]) -> list[int]:
+        page_of = self.pages.get
+        return [page_of(offset >> SHIFT, _ZEROS)[offset & _LAST] for offset in offsets]
+
+    def set_in_page(self, offsets: Sequence[int], values: Sequence[int]) -> None:
+        """Set the numbers of offsets that are all in one page."""
+        if len(offsets) <= SPARSE_MAX or not all(values) or max(values) > self._limit:
+            for offset, value in zip(offsets, values, strict=True):
+                self[offset] = value
+            return
+        number = offsets[0] >> SHIFT
+        page = self.pages[number] = self._as_array(self.pages.get(number, _SparsePage()))
+        for offset, value in zip(offsets, values, strict=True):
+            page[offset & _LAST] = value
 
     def set_page(self, number: int, values: Sequence[int]) -> None:
         """Restore one fixed-size chunk (page) of the array from storage. Raises ValueError unless it is empty or has
@@ -164,6 +181,15 @@ class Records:
         if column[offset] != value:
             column[offset] = value
             self.changed.add(offset >> SHIFT)
+
+    def set_all(self, column: Column, offsets: Sequence[int], values: Sequence[int]) -> None:
+        """Set the numbers of the ascending `offsets`."""
+        begin = 0
+        while begin < len(offsets):
+            end = bisect_right(offsets, offsets[begin] | _LAST, begin)
+            column.set_in_page(offsets[begin:end], values[begin:end])
+            self.changed.add(offsets[begin] >> SHIFT)
+            begin = end
 
     def __bool__(self) -> bool:
         return any(map(_pages_of, self._columns.values()))

@@ -27,6 +27,8 @@ from raftmq.node.replica.queues.views import GroupView
 GRACE_MS = 50_000
 SILENT_MS = 10_000
 """A holder that has not been heard for this long has no excuse."""
+STEP_MESSAGES = ENTRY_MESSAGES // 2
+"""An entry ends the leases of this many messages, and also requeues as many from the entry before."""
 _WORKER = re.compile(r"amqp-node-([0-9]{1,9})-")
 
 
@@ -50,7 +52,7 @@ def is_excused(heartbeats: NodeHeartbeats, me: NodeId, now: Tick, holder: NodeId
 
 
 class LapsedLeases:
-    """Ends one queue group's leases that are in their grace period, `ENTRY_MESSAGES` records at a time."""
+    """Ends one queue group's leases that are in their grace period, `STEP_MESSAGES` records at a time."""
 
     def __init__(self, group: GroupView, scope: LeaseScope) -> None:
         self._group = group
@@ -70,7 +72,7 @@ class LapsedLeases:
         if deadline is None or deadline > limit:
             return deadline and deadline - limit
         ops: list[Retime] = []
-        left = ENTRY_MESSAGES
+        left = STEP_MESSAGES
         for number, lease in state.leases:
             is_late = lease.outstanding and lease.deadline <= limit and not lease.origin
             holder = node_of(lease.worker) if is_late and self._scope.has_grace(lease.secret) else None

@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+import random
+from dataclasses import replace
+
 import pytest
 
 from raftmq.common.ids import LeaseId, Offset, QueueId
 from raftmq.core.partition.queues import state_machine
-from raftmq.core.partition.queues.commands import Configure, DeliveryOptions, Drop, Enqueue, Status
+from raftmq.core.partition.queues.commands import (
+    Cause,
+    Configure,
+    DeliveryOptions,
+    Drop,
+    Enqueue,
+    SettleKind,
+    Status,
+    Sweep,
+)
 from raftmq.core.partition.queues.delivery_index import Schedule
-from raftmq.core.partition.queues.delivery_state import QueueCounter
+from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.record_state import WIDTH
-from raftmq.core.partition.queues.settings import RULES, QueueSettings
+from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Ordering, QueueSettings
 from tests.core.partition.queues.build import GROUP, Partition
 
 STEPWISE = QueueSettings(rules=RULES, lease_ms=50)
@@ -95,3 +107,52 @@ def test_delayed_message_timer_index_frees_obsolete_timers_even_if_an_earlier_on
     assert len(schedule._pages) == 1
     assert len(schedule._first) <= WIDTH + 2
     assert schedule.next() == (5, 0)
+
+
+def test_expired_lease_of_plain_messages_is_requeued_without_work_for_each(monkeypatch):
+    partition = Partition(STEPWISE, 10_000)
+    partition.grant(10_000)
+    monkeypatch.delattr(QueueGroup, "give_back")
+    partition.wait(50)
+    assert partition.group.ready == 10_000
+
+
+def rows_after_expiries(seed):
+    """Return the stored rows after each of several leases, which are partly settled and then expire.
+
+    Seed 0 has only plain messages.
+    """
+    rng, rows = random.Random(seed), []
+    rare = {
+        "ordering": Ordering.KEY,
+        "is_fair": True,
+        "breaker_failures": 50,
+        "expiry_is_failure": False,
+        "attempts_max": 3,
+        "deliveries_max": 3,
+        "at_end": AtEnd.DROP,
+    }
+    chosen = {name: value for name, value in rare.items() if seed and rng.random() < 0.2}
+    partition = Partition(replace(STEPWISE, rules=RULES if seed % 4 == 3 else DUE_RULES, **chosen))
+    partition.publish(700)
+    soon = partition.log.wall + 120
+    kinds = [{"priority": 1}, {"deliver_at_ms": soon}, {"expires_at_ms": soon}]
+    options = [DeliveryOptions(Offset(at), **rng.choice(kinds)) for at in (200, 600) if seed and rng.random() < 0.3]
+    partition.introduce(0, 700, options=options, keys=[rng.randrange(400) for _ in range(700)])
+    for _ in range(6):
+        granted = partition.grant(rng.choice((2, 10, 11, 300, 700)))
+        if settled := [offset for offset in granted.offsets if rng.random() < 0.01]:
+            partition.settle(granted.lease, rng.choice(list(SettleKind)), *settled)
+        if rng.random() < 0.1:
+            partition.ask(Sweep(GROUP, Cause.EXPIRED, Offset(100)))
+        partition.wait(50)
+        partition.flush()
+        rows.append((dict(partition.disk), list(partition.group.dispatch.upcoming())))
+    return rows
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_requeueing_an_expired_lease_in_bulk_gives_the_same_state_as_one_by_one(monkeypatch, seed):
+    in_bulk = rows_after_expiries(seed)
+    monkeypatch.setattr(QueueGroup, "are_plain", lambda *_: False)
+    assert in_bulk == rows_after_expiries(seed)
