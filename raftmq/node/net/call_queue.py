@@ -23,8 +23,10 @@ from raftmq.node.scheduling.fair_queue import FairQueue, Lane
 
 STARTS = 16
 """The calls that a pass of the event loop can start. That is not scheduled, so this bounds the time that it takes."""
-WINDOW = 32
-"""The calls of one source that may be ready or started before their first turn."""
+WINDOW, WINDOW_MIN = 32, 4
+"""The calls of one source that may be ready or started before their first turn: at most, and at least."""
+ALL_WINDOWS = 256
+"""The sources share this many such calls. Starting more would only take time from serving those that have started."""
 FEW_CALLS = 256
 """While fewer are in flight and none waits, a call needs no window."""
 START_COST_S = 0.001
@@ -104,11 +106,8 @@ class CallQueue:
         if (source := self._sources.get(key)) is None:
             source = self._sources[key] = _Source(key)
         self._slots.unstarted += 1
-        if source.in_window < WINDOW:
-            source.in_window += 1
-            self._make_ready(source, start, 0.0)
-        else:
-            source.held.append((start, asyncio.get_running_loop().time()))
+        source.held.append((start, asyncio.get_running_loop().time()))
+        self._fill_window(source)
         return is_backlog
 
     def clear(self) -> None:
@@ -124,17 +123,18 @@ class CallQueue:
         self._ready.served(source, START_COST_S)
         return call
 
-    def _make_ready(self, source: _Source, start: Start, held_s: float) -> None:
-        host = source.key[0].rpartition(":")[0]
-        self._ready.add(host, source, _Call(source, start, held_s, self._left_window))
-        self._start_soon()
+    def _fill_window(self, source: _Source) -> None:
+        window = max(WINDOW_MIN, min(WINDOW, ALL_WINDOWS // len(self._sources)))
+        while source.held and source.in_window < window:
+            start, since_s = source.held.popleft()
+            call = _Call(source, start, asyncio.get_running_loop().time() - since_s, self._left_window)
+            source.in_window += 1
+            self._ready.add(source.key[0].rpartition(":")[0], source, call)
+            self._start_soon()
 
     def _left_window(self, source: _Source) -> None:
-        if source.held:
-            start, since_s = source.held.popleft()
-            self._make_ready(source, start, asyncio.get_running_loop().time() - since_s)
-            return
         source.in_window -= 1
+        self._fill_window(source)
         if not source.in_window:
             del self._sources[source.key]
 

@@ -11,7 +11,6 @@ from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 
 REJECTIONS_PER_S = 100
-"""With fewer, so many calls of a flood pile up that the node serves less."""
 RETRY_AFTER_MS = 1_000
 FEW_CALLS_DIVISOR = 32
 """A user has few calls if they are less than the limit divided by this."""
@@ -36,7 +35,7 @@ class CallSlots:
         self.unstarted = 0
         """The calls that wait in a ``CallQueue``."""
         self._is_ended = False
-        self.rejections = RejectionLimit(REJECTIONS_PER_S)
+        self._rejections = RejectionLimit(REJECTIONS_PER_S)
 
     @property
     def used(self) -> int:
@@ -80,7 +79,7 @@ class CallSlots:
         """
         if self._is_memory_short:
             self._slots.reject(1, self._overloaded)  # so a flood that goes on frees the memory of those that wait
-        elif not self.rejections.may_reject() and self.has_room_to_wait():
+        elif not self._rejections.may_reject() and self.has_room_to_wait():
             with suppress(TimeoutError):
                 async with asyncio.timeout(WAIT_MAX_S):
                     await self._slots.acquire((user, method))

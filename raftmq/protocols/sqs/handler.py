@@ -15,7 +15,7 @@ from aiohttp import web
 
 from raftmq.common.auth.audit import client_address
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.dispatch.overload import reject_if_overloaded
+from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded
 from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.scheduling.scheduler import WorkClass, continue_as
 from raftmq.protocols.listener import ConnectionRegistry
@@ -37,8 +37,6 @@ _RELEASING = frozenset(
     {"DeleteMessage", "DeleteMessageBatch", "ChangeMessageVisibility", "ChangeMessageVisibilityBatch"}
 )
 """The operations that go before new work on a busy node, and are never throttled."""
-THROTTLED_PER_S = 10
-"""A connection has one request in flight, so a request that waits slows its client too, and costs the node nothing."""
 _HOST = re.compile(r"[A-Za-z0-9._:\[\]-]{1,261}")
 _PATH = re.compile(r"/[A-Za-z0-9._~%/-]{0,255}")
 _QUEUE_PATH = re.compile(r"/[0-9]{12}/[^/]*/?$")
@@ -74,7 +72,7 @@ class RequestHandler:
             if name in _RELEASING:
                 await continue_as(WorkClass.RELEASING)
             else:
-                reject_if_overloaded(self._rejections.may_reject)
+                reject_if_overloaded(self._rejections)
             if name == "ReceiveMessage":
                 connection.require_memory(0)
             session = Session(self._context, caller, connection.host, *_place(request), _trace(request))

@@ -9,12 +9,12 @@ import pytest
 from pamqp.commands import Channel, Tx
 
 from raftmq.node.broker.dispatch import overload
+from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S
 from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.protocols.amqp.stream_delivery import Stream
 from raftmq.protocols.kafka import request_handler
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.share_acquisition import Acquisition
-from raftmq.protocols.sqs.handler import THROTTLED_PER_S
 from tests.protocols.amqp.client import Client, rejection
 from tests.protocols.sqs.speaker import refused
 from tests.support.kafka.share import ShareMember, delete_group

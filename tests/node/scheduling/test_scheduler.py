@@ -12,6 +12,7 @@ import pytest
 
 from raftmq.errors import Overloaded
 from raftmq.node.broker.dispatch.overload import reject_if_overloaded
+from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.scheduling.fair_queue import CREDIT_S, FairQueue, Lane
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
@@ -289,7 +290,7 @@ async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_
     node: Node,
 ) -> None:
     async def request(user: str) -> None:
-        reject_if_overloaded(lambda: True)
+        reject_if_overloaded(RejectionLimit(1))
         node.spend(user, 10)
 
     flood = node.flow("flood", "grpc 10.0.0.1:5")
@@ -309,7 +310,7 @@ async def test_call_that_was_held_behind_its_connections_calls_is_rejected_and_r
 ) -> None:
     async def request() -> None:
         add_wait_s(2)
-        reject_if_overloaded(lambda: True)
+        reject_if_overloaded(RejectionLimit(1))
 
     monkeypatch.setattr(Scheduler, "was_loaded", is_loaded)
     (result,) = await asyncio.gather(node.flow("ann").task(request()), return_exceptions=True)

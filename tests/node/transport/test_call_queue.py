@@ -4,7 +4,9 @@ import asyncio
 from collections import Counter
 from itertools import pairwise
 
-from raftmq.node.net.call_queue import FEW_CALLS, STARTS, WINDOW, CallQueue, leave_window
+import pytest
+
+from raftmq.node.net.call_queue import ALL_WINDOWS, FEW_CALLS, STARTS, WINDOW, WINDOW_MIN, CallQueue, leave_window
 from raftmq.node.net.call_slots import WAITING_FACTOR, CallSlots
 from tests.clock import LoopClock
 
@@ -67,6 +69,18 @@ async def test_flood_starts_only_its_window_and_holds_up_no_other_connection_or_
     calls.add(QUIET)
     await calls.settle()
     assert Counter(calls.started) == {(FLOOD, "Produce"): WINDOW, (FLOOD, "Fetch"): 1, (QUIET, "Produce"): 1}
+    await calls.finish()
+
+
+@pytest.mark.parametrize("connections", [32, 100])
+async def test_flood_from_many_connections_shares_one_allowance_of_started_calls(connections):
+    calls = Calls()
+    for _ in range(12):
+        for port in range(connections):
+            calls.add(f"ipv4:10.0.0.1:{port}")
+    calls.add(QUIET, WINDOW_MIN)
+    await calls.settle()
+    assert len(calls.started) == max(ALL_WINDOWS, connections * WINDOW_MIN) + WINDOW_MIN
     await calls.finish()
 
 

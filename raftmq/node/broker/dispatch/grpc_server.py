@@ -22,7 +22,7 @@ from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_add
 from raftmq.node.broker.dispatch.connection_table import GrpcActivity
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import StreamHandler
-from raftmq.node.broker.dispatch.overload import reject_if_overloaded, work_class_of
+from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded, work_class_of
 from raftmq.node.broker.security.identity import Client, Identification
 from raftmq.node.broker.security.quotas import Allowance
 from raftmq.node.net.bind import Listener
@@ -39,6 +39,7 @@ from raftmq.node.net.interceptor import (
     Context,
     Handler,
 )
+from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.net.request_admission import UNREAD_BYTES
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
@@ -189,6 +190,7 @@ class ClientServer:
         self._budget = MemoryBudget(0) if budget is None else budget
         self._interceptor = CallInterceptor(self.counts, self._limits, admit=self._admit, budget=self._budget)
         self._acceptors = Acceptors(self._interceptor)
+        self._rejections = RejectionLimit(THROTTLED_PER_S)
         self._reflection = reflection
         self._services = tuple(service.full_name for service in services())
         self._health = Health(self._services)
@@ -302,7 +304,7 @@ class ClientServer:
         if held_s := leave_window():
             add_wait_s(held_s)
         if method.produces or method.fetches:
-            reject_if_overloaded(self._interceptor.slots.rejections.may_reject)
+            reject_if_overloaded(self._rejections)
         if (method.reads or method.fetches) and not method.free:
             await Reservation(self._budget, Purpose.RESPONSES).wait_for_room()
         remaining_s = context.time_remaining()
