@@ -26,7 +26,7 @@ STARTS = 16
 WINDOW, WINDOW_MIN = 32, 4
 """The calls of one source that may be ready or started before their first turn: at most, and at least."""
 ALL_WINDOWS = 256
-"""The sources share this many such calls. Starting more would only take time from serving those that have started."""
+"""Divided by the number of sources, this is the window. Starting more calls takes time from those that have started."""
 FEW_CALLS = 256
 """While fewer are in flight and none waits, a call needs no window."""
 START_COST_S = 0.001

@@ -16,17 +16,21 @@ from weakref import WeakValueDictionary
 CREDIT_S = 0.02
 """How much of its share a member can save up while it is idle. A request takes many short steps, and with this credit
 none of them waits for the busy members to have a turn each."""
+ALL_CREDIT_S = 10 * CREDIT_S
+"""The waiting members share this much credit, so that a wave of them cannot hold up those that have none."""
 
 StepT = TypeVar("StepT")
 
 
 class _Member:
-    __slots__ = ("is_listed", "joined_at", "tag")
+    __slots__ = ("has_credit", "is_listed", "joined_at", "tag")
 
     def __init__(self) -> None:
         self.tag = -inf
         self.joined_at = 0.0
         """The virtual time of its first step. While its tag is lower, it spends the credit that it joined with."""
+        self.has_credit = False
+        """Whether its tag was below the virtual time when it was last listed."""
         self.is_listed = False
         """Whether the member is in its level's heap, or is being served."""
 
@@ -37,12 +41,12 @@ MemberT = TypeVar("MemberT", bound=_Member)
 class _Level(Generic[MemberT]):
     """The members that have waiting steps, by tag, and then in order of arrival."""
 
-    __slots__ = ("_count", "_now", "heap")
+    __slots__ = ("_count", "_now", "_with_credit", "heap")
 
     def __init__(self) -> None:
         self.heap: list[tuple[float, int, MemberT]] = []
         self._now = 0.0
-        self._count = 0
+        self._count = self._with_credit = 0
 
     @property
     def is_next_ahead(self) -> bool:
@@ -51,7 +55,9 @@ class _Level(Generic[MemberT]):
     def add(self, member: MemberT) -> None:
         if member.tag == -inf:
             member.joined_at = self._now
-        member.tag = max(member.tag, self._now - CREDIT_S)
+        member.tag = max(member.tag, self._now - min(CREDIT_S, ALL_CREDIT_S / (self._with_credit + 1)))
+        member.has_credit = member.tag < self._now
+        self._with_credit += member.has_credit
         member.is_listed = True
         self._count += 1
         heappush(self.heap, (member.tag, self._count, member))
@@ -67,6 +73,7 @@ class _Level(Generic[MemberT]):
         if member.tag < member.joined_at or not (has_more or self.heap):
             self._now += min(cost_s, CREDIT_S) / (len(self.heap) + 1)
         self._now = max(self._now, member.tag)
+        self._with_credit -= member.has_credit
         member.tag += cost_s
         member.is_listed = False
         if has_more:

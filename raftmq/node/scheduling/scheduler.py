@@ -47,6 +47,8 @@ FREE_PASSES = 2
 whose step would otherwise just miss the next turn."""
 NEW_SHARE = 1 / 8
 """The part of the budget that new work gets in any case, so that nothing can starve it."""
+PAUSE_CHARGED_S = 0.001
+"""A step is charged for its CPU time, or for its elapsed time up to this, so that blocking the loop is not free."""
 PASS_MAX_S = 0.1
 """A longer pass adds only this much to the waits. A process that was frozen has not been overloaded."""
 LOADED_SHARE, LOAD_WINDOW_S = 0.15, 0.1
@@ -244,10 +246,9 @@ class Scheduler:
             try:
                 step()
             finally:
-                queue.served(lane, self._work_clock() - worked_s)
-                self.history.add(
-                    self._dispatched_s, flow.client, work_class, self.age_s - since_s, left_s - self.left_s
-                )
+                elapsed_s = left_s - self.left_s
+                queue.served(lane, max(self._work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S)))
+                self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, elapsed_s)
 
 
 class _Step:

@@ -13,7 +13,7 @@ import pytest
 from raftmq.errors import Overloaded
 from raftmq.node.broker.dispatch.overload import reject_if_overloaded
 from raftmq.node.net.rejection_limit import RejectionLimit
-from raftmq.node.scheduling.fair_queue import CREDIT_S, FairQueue, Lane
+from raftmq.node.scheduling.fair_queue import ALL_CREDIT_S, CREDIT_S, FairQueue, Lane
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
     BUDGET_S,
@@ -162,6 +162,28 @@ def test_stream_of_new_connections_does_not_starve_an_old_one():
         queue.served(lane, CREDIT_S / 5)
         served[name] += 1
     assert served["old"] >= served.total() / 4
+
+
+@pytest.mark.parametrize("users", [1, 200])
+@pytest.mark.parametrize("is_still_busy", [True, False])
+def test_wave_of_connections_with_credit_holds_up_one_without_for_a_bounded_time(users, is_still_busy):
+    queue, old = FairQueue(), Lane()
+
+    def serve():
+        lane, name = queue.take()
+        queue.served(lane, STEP_S)
+        return name
+
+    for _ in range(200 + is_still_busy):
+        queue.add("user-0", old, "old")
+    for _ in range(200):
+        serve()
+    for number in range(200):
+        lane = Lane()
+        for _ in range(100):
+            queue.add(f"user-{users > 1 and number + 1:d}", lane, "wave")
+    queue.add("user-0", old, "old")
+    assert len([*iter(serve, "old")]) * STEP_S <= 2 * 200 * STEP_S + ALL_CREDIT_S
 
 
 def test_work_clock_does_not_count_garbage_collections():
