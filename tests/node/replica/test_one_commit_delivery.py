@@ -106,6 +106,18 @@ def test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitt
     flow.deliver(flow.wait(), b"kept")
 
 
+@pytest.mark.parametrize("is_lease_in_flight", [False, True])
+def test_deposed_leader_reports_the_committed_acks_of_a_waiting_receive(flow, is_lease_in_flight):
+    old, task = flow.lead, flow.wait(flow.deliver(flow.wait(), b"first"))
+    flow.pass_time(ACK_LINGER_MS / 1000 + MOMENT_S)
+    assert flow.acknowledged == 1
+    flow.cut_off(old)
+    lost = [flow.begin(old, b"lost")] if is_lease_in_flight else []
+    flow.until(lambda: all(one.done() for one in (task, *lost)))
+    assert (task.result().acked, task.result().deliveries) == ([Status.OK], [])
+    assert all(one.exception() for one in lost)
+
+
 def test_record_of_an_open_transaction_is_not_leased():
     with formed(Queues()) as cluster:
         cluster.begin()

@@ -41,6 +41,7 @@ from raftmq.errors import (
     Outcome,
     PreconditionFailed,
     RaftmqError,
+    Unavailable,
 )
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
@@ -90,13 +91,18 @@ class GroupCalls:
 
         `acks` share an entry with the lease if they can. If they fail, or the caller is cancelled, the messages that it
         was about to get are released.
+
+        Once `acks` are committed, the end of leadership gives a result without messages. An error would make the node
+        repeat them at the next leader, which may have forgotten their lease, and would report them as rejected.
         """
-        leader, loop = self.leader, asyncio.get_running_loop()
+        leader, loop, acked = self.leader, asyncio.get_running_loop(), None
         if self.driver.is_closed:
             raise leadership_over()
         if acks is not None and (request.leaves or leader.record.settings.paused):
             statuses = await self.settle(acks)
-            return replace(await self.receive(request), acked=statuses)
+            with suppress(NotLeader, Unavailable):
+                return replace(await self.receive(request), acked=statuses)
+            return Received(b"", 0, 0, [], acked=statuses)
         if request.leaves:
             leader.leave(request.worker)
             return Received(b"", 0, 0, [], leader.ready)
@@ -117,6 +123,8 @@ class GroupCalls:
         except BaseException as error:
             if call.respond is respond:  # otherwise a retry has taken over the call
                 leader.abandon(call, has_failed=not isinstance(error, asyncio.CancelledError))
+            if acked is not None and isinstance(error, NotLeader | Unavailable):
+                return Received(b"", 0, 0, [], acked=acked)
             raise
         finally:
             for timer in timers:
