@@ -30,7 +30,7 @@ from raftmq.node.wiring import NodeCore
 from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, run
 from raftmq.server.observe.logs import logging_to
 from tests.integration.clusters import alone, configuration
-from tests.integration.workload import Workload, until
+from tests.integration.workload import Workload, until, until_logged
 from tests.support.messages import says
 
 pytestmark = pytest.mark.integration
@@ -302,12 +302,7 @@ async def test_wiped_node_waits_for_repair_while_the_others_keep_serving(three: 
         await three.stop(NodeId(3))
         shutil.rmtree(three.config.node(3).data_directory)
         await three.start(NodeId(3))
-
-        async def said_why() -> bool:
-            return "another disk" in three.log_file(NodeId(3)).read_text()
-
-        await until(said_why)
-        assert "repair-node 3" in three.log_file(NodeId(3)).read_text()
+        await until_logged(three, NodeId(3), lambda log: "another disk" in log and "repair-node 3" in log)
         await load.more()
         assert not await in_sync(load, 3)
         await load.stop()

@@ -23,6 +23,7 @@ from raftmq.protocols.amqp.field_tables import table
 from raftmq.protocols.amqp.message_envelope import write_properties
 from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end, free_ports
+from tests.integration.workload import until_logged
 from tests.protocols.amqp.client import connected, dialled, rejection
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -132,7 +133,7 @@ async def test_amqp_client_over_the_connection_limit_is_rejected_with_the_reason
 
         refused = await rejection(connect_all())
         assert (refused.code, f"connection limit ({len(admitted)})" in refused.text) == (530, True)
-        assert "connection rejected" in small.log_file(NodeId(1)).read_text()
+        await until_logged(small, NodeId(1), lambda log: "connection rejected" in log)
 
 
 async def test_amqp_client_that_sends_no_heartbeats_is_disconnected(node: LocalCluster) -> None:

@@ -18,7 +18,7 @@ from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
 from raftmq.errors import PreconditionFailed
 from tests.integration.clusters import configuration, free_ports
-from tests.integration.workload import TOPIC, Workload, until
+from tests.integration.workload import TOPIC, Workload, until, until_logged
 from tests.server.observe.asking import page
 
 pytestmark = pytest.mark.integration
@@ -167,14 +167,10 @@ async def test_node_with_a_wiped_disk_rejoins_only_after_repair_node(cluster: Lo
         assert refused.value.field == "node_id"  # nothing is lost
         await cluster.kill(NodeId(3))
         shutil.rmtree(cluster.config.node(3).data_directory)
-        log = cluster.log_file(NodeId(3))
-        log.write_text("")  # a node that starts before there is a controller leader gives similar advice
+        # A node that starts before there is a controller leader gives similar advice.
+        cluster.log_file(NodeId(3)).write_text("")
         await cluster.start(NodeId(3))
-
-        async def says_why() -> bool:
-            return "repair-node 3" in log.read_text()
-
-        await until(says_why)
+        await until_logged(cluster, NodeId(3), lambda log: "repair-node 3" in log)
         await load.more()
         assert (await wait_for_operation(load, await load.client.cluster.repair_node(3))).state == "done"
         await cluster.kill(NodeId(2))  # now the new disk is needed for a quorum, here and of the metadata

@@ -20,7 +20,7 @@ from raftmq.protocols.kafka.errors import ErrorCode
 from tests.differential.kafka_driver import RETRIED, error_codes, error_of
 from tests.differential.kafka_records import NOW, Producer, read_records, visible_time, write_batch
 from tests.differential.kafka_sequences import EPOCH_MS, Record
-from tests.integration.workload import until
+from tests.integration.workload import until, until_logged
 from tests.support.integration.kafka import until_newest_version
 from tests.support.kafka.connection import Connection, connect
 from tests.support.messages import says
@@ -198,7 +198,7 @@ async def test_kafka_create_topics_honours_manual_replica_assignments_and_delete
     for invalid in ([[1, 1]], [[1], [1, 2]], [[9]], [[-1]], [[]]):
         assert error_of(await nodes.create(*invalid)) == "INVALID_REPLICA_ASSIGNMENT"
     created = await nodes.create([3, 1], [2, 3], min_insync_replicas="1")
-    assert says(cluster.log_tail(1, 40), "tolerates-no-node-failure")
+    await until_logged(cluster, 1, lambda log: says(log, "tolerates-no-node-failure"))
     more = {"name": TOPIC, "count": 3, "assignments": [{"broker_ids": [1, 2]}]}
     assert not error_of(await nodes.call(ApiKey.CREATE_PARTITIONS, topics=[more], timeout_ms=TIMEOUT_MS))
 

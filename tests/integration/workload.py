@@ -11,6 +11,7 @@ from typing import Self
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client.types import RecordReceipt
+from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
 from raftmq.testing.history.history import FinalLog, History
 from raftmq.testing.history.properties.log_integrity import no_duplicate, no_lost_write
@@ -28,6 +29,15 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 90) -
     async with asyncio.timeout(seconds):
         while not await condition():  # noqa: ASYNC110  it happens in another process
             await asyncio.sleep(0.05)
+
+
+async def until_logged(cluster: LocalCluster, node: NodeId, has_line: Callable[[str], bool]) -> None:
+    """Wait until `has_line` is true of a node's log. A thread writes it, so a line can follow the response."""
+
+    async def is_logged() -> bool:
+        return has_line(cluster.log_file(node).read_text(errors="replace"))
+
+    await until(is_logged)
 
 
 class Workload:
