@@ -8,7 +8,7 @@ from raftmq.common.ids import QueueId
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues.commands import SettleKind, Status
 from raftmq.core.partition.queues.delivery_state import QueueCounter
-from raftmq.errors import NotLeader
+from raftmq.errors import NotLeader, Outcome, QueuePaused
 from raftmq.node.replica.queues.group_leader import ACK_LINGER_MS, LEASE_MARGIN_MS
 from raftmq.node.replica.queues.request_types import ReceiveRequest, SettleRequest
 from raftmq.settings import QueueSettings
@@ -22,9 +22,9 @@ MOMENT_S = 0.02
 
 
 class Flow(Queue):
-    def wait(self, after=None, lease_ms=30_000):
+    def wait(self, after=None, lease_ms=30_000, **options):
         """Start a long poll that acknowledges the messages of the response `after`."""
-        request = ReceiveRequest("w", 10, 1 << 20, lease_ms, wait_ms=20_000)
+        request = ReceiveRequest("w", 10, 1 << 20, lease_ms, wait_ms=20_000, **options)
         acks = after and SettleRequest(tokens_of(after), SettleKind.ACK, 10_000)
         work = ask(self.node_core(self.lead).queues, self.known, lambda group: group.receive(request, acks))
         task = self.process(self.lead).loop.create_task(work)
@@ -116,6 +116,28 @@ def test_deposed_leader_reports_the_committed_acks_of_a_waiting_receive(flow, is
     flow.until(lambda: all(one.done() for one in (task, *lost)))
     assert (task.result().acked, task.result().deliveries) == ([Status.OK], [])
     assert all(one.exception() for one in lost)
+
+
+@pytest.mark.parametrize("is_paused_first", [False, True])
+def test_receive_that_fails_after_its_acks_are_committed_has_an_unknown_outcome(flow, is_paused_first):
+    def pause():
+        change = SetQueueGroup("orders", "workers", QueueSettings(paused=True))
+        flow.do(flow.leader(), flow.at(flow.leader()).queue_groups.set(change, 10_000))
+        flow.pass_time(1)
+
+    first = flow.deliver(flow.wait(), b"first")
+    if is_paused_first:
+        pause()
+    task = flow.wait(first)
+    pause()
+    assert (type(task.exception()), task.exception().outcome, flow.acknowledged) == (QueuePaused, Outcome.UNKNOWN, 1)
+    assert flow.wait().exception().outcome is Outcome.NOT_APPLIED
+
+
+def test_leaving_worker_gets_the_results_of_its_acks(flow):
+    task = flow.wait(flow.deliver(flow.wait(), b"first"), leaves=True)
+    flow.until(task.done)
+    assert (task.result().acked, flow.acknowledged) == ([Status.OK], 1)
 
 
 def test_record_of_an_open_transaction_is_not_leased():

@@ -92,17 +92,30 @@ class GroupCalls:
         `acks` share an entry with the lease if they can. If they fail, or the caller is cancelled, the messages that it
         was about to get are released.
 
-        Once `acks` are committed, the end of leadership gives a result without messages. An error would make the node
-        repeat them at the next leader, which may have forgotten their lease, and would report them as rejected.
+        Once `acks` are committed, NotLeader and Unavailable give a result without messages. The node would otherwise
+        repeat the call at the next leader, which may have forgotten their lease, and would report them as rejected.
+        Any other error then has an unknown outcome.
         """
-        leader, loop, acked = self.leader, asyncio.get_running_loop(), None
         if self.driver.is_closed:
             raise leadership_over()
-        if acks is not None and (request.leaves or leader.record.settings.paused):
-            statuses = await self.settle(acks)
-            with suppress(NotLeader, Unavailable):
-                return replace(await self.receive(request), acked=statuses)
-            return Received(b"", 0, 0, [], acked=statuses)
+        acked: list[Status] = []
+        try:
+            if acks is not None and (request.leaves or self.leader.record.settings.paused):
+                acked = await self.settle(acks)
+                return replace(await self.receive(request), acked=acked)
+            return await self._receive(request, acks, acked)
+        except RaftmqError as error:
+            if not acked:
+                raise
+            if isinstance(error, NotLeader | Unavailable):
+                return Received(b"", 0, 0, [], acked=acked)
+            partly_applied = error.copy()
+            partly_applied.outcome = Outcome.UNKNOWN
+            raise partly_applied from None
+
+    async def _receive(self, request: ReceiveRequest, acks: SettleRequest | None, acked: list[Status]) -> Received:
+        """Add the statuses of `acks` to `acked` as soon as they are committed, so that they outlast an error."""
+        leader, loop = self.leader, asyncio.get_running_loop()
         if request.leaves:
             leader.leave(request.worker)
             return Received(b"", 0, 0, [], leader.ready)
@@ -115,23 +128,22 @@ class GroupCalls:
         else:
             leader.end_wait(call)
         try:
-            acked = None if acks is None else await self.settle(acks, call)
-            if acks is not None and self.driver.remote_reads:
-                leader.give_up(call)  # a worker that waits for the results of its acks lets its other leases run out
+            if acks is not None:
+                acked += await self.settle(acks, call)
+                if self.driver.remote_reads:
+                    leader.give_up(call)  # a worker that waits for its acks' results lets its other leases run out
             leased = _lease_of(await answer)
             deliveries = await self._deliveries(leased, call)
         except BaseException as error:
             if call.respond is respond:  # otherwise a retry has taken over the call
                 leader.abandon(call, has_failed=not isinstance(error, asyncio.CancelledError))
-            if acked is not None and isinstance(error, NotLeader | Unavailable):
-                return Received(b"", 0, 0, [], acked=acked)
             raise
         finally:
             for timer in timers:
                 timer.cancel()
         waited_ms = call.proposed - arrived  # below 0: the lease is older than this attempt
         lease_ms = max(0, call.request.lease_ms + min(0, waited_ms))
-        return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked)
+        return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked or None)
 
     async def _deliveries(self, leased: Leased, call: PendingReceive) -> list[Delivery]:
         """Read a lease's records once there is memory for the response. If that takes a quarter of the lease, release
