@@ -75,6 +75,13 @@ class ParityFiles:
                         found[entry.name] = entry.stat().st_size
         return dict(sorted(found.items(), key=lambda item: item[1]))
 
+    def modified_ns(self) -> int:
+        """Return when a file was last added or removed, or 0 if that is unknown."""
+        try:
+            return self._database.stat().st_mtime_ns
+        except OSError:
+            return 0
+
     # -- writing parity ----------------------------------------------------------------------------------------------
 
     def protect(self, sizes: dict[str, int]) -> Iterator[int]:

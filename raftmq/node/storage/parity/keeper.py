@@ -28,6 +28,10 @@ class ParityKeeper:
         self._thread = threading.Thread(target=self._run, name="raftmq-parity", daemon=True)
         self._turns = 0
         self._old_logs: set[str] = set()
+        self._other_sizes: dict[str, int] = {}
+        """The sizes of all files except the logs, when they were last listed."""
+        self._quiet_since_ns: int | None = None
+        """The directory's modification time, if those sizes had not changed."""
         self._verification = self._verify_in_turns()
 
     def start(self) -> None:
@@ -39,15 +43,21 @@ class ParityKeeper:
         self._thread.join()
 
     def turn(self) -> Iterator[int]:
-        """Do one second's work, a stripe in each step."""
+        """Do one second's work, a stripe in each step.
+
+        Once the files have stopped growing, they are listed only in the logs' turns, or when one is added or removed.
+        """
         self._turns += 1
-        sizes = self._files.sizes()
-        logs = {name for name in sizes if name.endswith(".log")}
-        skipped = logs
-        if self._turns % LOG_TURNS == 0:
-            skipped, self._old_logs = logs - self._old_logs, logs
-        self._files.remove_unused()
-        yield from self._files.protect({name: size for name, size in sizes.items() if name not in skipped})
+        is_for_logs, modified_ns = self._turns % LOG_TURNS == 0, self._files.modified_ns()
+        if is_for_logs or modified_ns != self._quiet_since_ns:
+            sizes = self._files.sizes()
+            others = {name: size for name, size in sizes.items() if not name.endswith(".log")}
+            self._quiet_since_ns = modified_ns if others == self._other_sizes else None
+            self._other_sizes, skipped = others, sizes.keys() - others
+            if is_for_logs:
+                skipped, self._old_logs = skipped - self._old_logs, skipped
+            self._files.remove_unused()
+            yield from self._files.protect({name: size for name, size in sizes.items() if name not in skipped})
         while self._bytes_per_s and (size := next(self._verification)) is not None:
             yield size
 

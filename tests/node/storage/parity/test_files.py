@@ -271,3 +271,17 @@ def test_rate_limited_background_scrub_repairs_an_unread_file_from_its_parity(pr
         run(thread.turn())
         turns += 1
     assert turns == keeper.FIRST_PASS_TURNS + 5
+
+
+def test_keeper_rarely_lists_an_unchanged_directory_but_protects_new_and_growing_files_at_once(tmp_path, monkeypatch):
+    files, listings, list_sizes = ParityFiles(tmp_path), [], ParityFiles.sizes
+    monkeypatch.setattr(ParityFiles, "sizes", lambda self: listings.append(1) or list_sizes(self))
+    thread = ParityKeeper(files, 0, pytest.fail)
+    os.utime(tmp_path, (1, 1))  # Two changes within a tick of the kernel's clock would get the same time.
+    for _ in range(3 * keeper.LOG_TURNS):
+        run(thread.turn())
+    assert len(listings) == 1 + 3
+    with (tmp_path / "7.sst").open("wb", buffering=0) as file:
+        for pages in range(1, 5):
+            file.write(bytes(PAGE_BYTES))
+            assert list(thread.turn()) == [pages * PAGE_BYTES]
