@@ -61,7 +61,7 @@ from raftmq.node.replica.io_driver import Driver, SystemClock
 from raftmq.node.replica.resource_limits import SpaceWatch, Watermark, measure
 from raftmq.node.scheduling.memory_watch import MemoryWatch, resident_bytes, system_bytes
 from raftmq.node.scheduling.scheduler import Scheduler
-from raftmq.node.scheduling.work_clock import work_time
+from raftmq.node.scheduling.work_clock import count_collection, work_time
 from raftmq.node.storage import file_descriptors
 from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.storage.disk_store import DiskStore
@@ -621,6 +621,7 @@ def _tune_garbage_collector() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 2, 160)
+    gc.callbacks.append(count_collection)
 
 
 def _end_failed(error: BaseException, sink: LogSink) -> None:

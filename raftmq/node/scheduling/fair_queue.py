@@ -17,7 +17,8 @@ CREDIT_S = 0.02
 """How much of its share a member can save up while it is idle. A request takes many short steps, and with this credit
 none of them waits for the busy members to have a turn each."""
 ALL_CREDIT_S = 10 * CREDIT_S
-"""The waiting members share this much credit, so that a wave of them cannot hold up those that have none."""
+"""The waiting members share this much credit, so that a wave of them cannot hold up those that have none. Those that
+arrived early in a wave keep their larger part for one step."""
 
 StepT = TypeVar("StepT")
 

@@ -109,7 +109,8 @@ class Flow:
 class Scheduler:
     """The scheduler of one node. `clock` returns seconds; the simulator passes one that counts steps.
 
-    The budget is measured with `clock`. Shares are measured with `work_clock`, if it is given.
+    The budget is measured with `clock`. So are shares, unless `work_clock` is given: a step then costs what that clock
+    shows, or its elapsed time up to `PAUSE_CHARGED_S` if that is more.
 
     It may be created on any thread, and is used on the event loop after ``start``.
     """
@@ -118,7 +119,7 @@ class Scheduler:
         self, clock: Callable[[], float] = time.perf_counter, work_clock: Callable[[], float] | None = None
     ) -> None:
         self.clock = clock
-        self._work_clock = work_clock or (lambda: -self.left_s)
+        self._work_clock = work_clock
         self.history = LoadHistory()
         self.background = Flow(self, "", "background tasks")
         """The flow of work that belongs to no connection, such as expiries. It counts as one user."""
@@ -239,15 +240,17 @@ class Scheduler:
             self._spent_s, self._window_began_s = 0.0, now_s
 
     def _serve(self, work_class: WorkClass, until_left_s: float) -> None:
-        queue = self._queues[work_class]
+        queue, work_clock = self._queues[work_class], self._work_clock
         while queue.size and self.left_s > until_left_s and not (self._rests_left and queue.is_next_ahead):
             lane, (flow, step, since_s) = queue.take()
-            left_s, worked_s = self.left_s, self._work_clock()
+            left_s, worked_s = self.left_s, work_clock() if work_clock else 0.0
             try:
                 step()
             finally:
-                elapsed_s = left_s - self.left_s
-                queue.served(lane, max(self._work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S)))
+                cost_s = elapsed_s = left_s - self.left_s
+                if work_clock:
+                    cost_s = max(work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S))
+                queue.served(lane, cost_s)
                 self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, elapsed_s)
 
 

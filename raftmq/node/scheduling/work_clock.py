@@ -6,7 +6,6 @@ connection's next step by that time once for each busy connection. A pause of 50
 
 from __future__ import annotations
 
-import gc
 import threading
 import time
 
@@ -20,14 +19,12 @@ class _Collections(threading.local):
 _collections = _Collections()
 
 
-def _count_collection(phase: str, _info: dict[str, int]) -> None:
+def count_collection(phase: str, _info: dict[str, int]) -> None:
+    """Add this to ``gc.callbacks`` to keep garbage collections out of ``work_time``."""
     if phase == "start":
         _collections.began_s = time.thread_time()
     else:
         _collections.total_s += time.thread_time() - _collections.began_s
-
-
-gc.callbacks.append(_count_collection)
 
 
 def work_time() -> float:

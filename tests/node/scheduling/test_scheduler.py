@@ -30,7 +30,7 @@ from raftmq.node.scheduling.scheduler import (
     current_flow,
     pause,
 )
-from raftmq.node.scheduling.work_clock import work_time
+from raftmq.node.scheduling.work_clock import count_collection, work_time
 
 STEP_S = BUDGET_S / 10
 
@@ -189,9 +189,24 @@ def test_wave_of_connections_with_credit_holds_up_one_without_for_a_bounded_time
 def test_work_clock_does_not_count_garbage_collections():
     objects = [[] for _ in range(300_000)]
     cpu_s, worked_s = time.thread_time(), work_time()
+    gc.callbacks.append(count_collection)
     gc.collect()
+    gc.callbacks.remove(count_collection)
     assert work_time() - worked_s < (time.thread_time() - cpu_s) / 2
     del objects
+
+
+async def test_user_whose_steps_block_without_using_cpu_time_gets_no_larger_share(node):
+    async def block():
+        for _ in range(20):
+            node.paused_s += STEP_S
+            await asyncio.sleep(0)
+
+    busy, blocking = node.flow("busy"), node.flow("blocking")
+    for _ in range(50):
+        node.keep_busy(busy, "busy")
+    await asyncio.gather(*(blocking.task(block()) for _ in range(50)))
+    assert node.used["busy"] == pytest.approx(1_000, rel=0.1)
 
 
 async def test_data_that_arrives_during_a_turn_is_handled_in_the_next_one(node):
@@ -312,7 +327,7 @@ async def test_cpu_scheduler_rejects_only_the_flooding_client_and_reports_it_as_
     node: Node,
 ) -> None:
     async def request(user: str) -> None:
-        reject_if_overloaded(RejectionLimit(1))
+        reject_if_overloaded(RejectionLimit(10**6))
         node.spend(user, 10)
 
     flood = node.flow("flood", "grpc 10.0.0.1:5")
@@ -332,7 +347,7 @@ async def test_call_that_was_held_behind_its_connections_calls_is_rejected_and_r
 ) -> None:
     async def request() -> None:
         add_wait_s(2)
-        reject_if_overloaded(RejectionLimit(1))
+        reject_if_overloaded(RejectionLimit(10**6))
 
     monkeypatch.setattr(Scheduler, "was_loaded", is_loaded)
     (result,) = await asyncio.gather(node.flow("ann").task(request()), return_exceptions=True)
