@@ -380,7 +380,8 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
 def _requeue_together(group: QueueGroup, lease: Lease, offsets: list[int]) -> bool:
     """Requeue the records of an expired lease in bulk, if all of them simply become ready, and return whether they do.
 
-    The result is the same as for one record after another, which takes ten times as long.
+    The result must be the same as that of ``count_delivery`` and ``_fail`` for each record. A test compares the two
+    ways, so add to it any new setting that affects an expiry.
     """
     settings, records = group.settings, group.records
     if settings.breaker_failures or not group.are_plain(offsets):

@@ -261,10 +261,10 @@ class QueueGroup:
 
         It looks at whole pages, so a neighbouring record with such an attribute makes it return False.
         """
-        records, pages = self.records, {offset >> SHIFT for offset in offsets}
-        columns = records.priorities, records.due, records.first_due, records.expires
         if self.is_ordered or self.settings.is_fair or offsets[0] < self.expired_below:
             return False
+        records, pages = self.records, {offset >> SHIFT for offset in offsets}
+        columns = records.priorities, records.due, records.first_due, records.expires
         return all(column.pages.keys().isdisjoint(pages) for column in columns)
 
     def value_bytes(self, below: int, *, leased: bool = False) -> int:

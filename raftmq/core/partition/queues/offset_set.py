@@ -88,10 +88,14 @@ class OffsetSet:
             self._put(number, mask)
 
     def add_sorted(self, offsets: Sequence[int]) -> None:
-        """Add the ascending `offsets`, of which there must be at least one."""
-        is_range = offsets[-1] - offsets[0] == len(offsets) - 1
-        for number, mask in _masks(offsets[0], offsets[-1] + 1) if is_range else _gathered(offsets):
-            self._put(number, mask)
+        """Add the ascending `offsets`."""
+        if not offsets:
+            return
+        if offsets[-1] - offsets[0] == len(offsets) - 1:
+            self.add_range(offsets[0], offsets[-1] + 1)
+        else:
+            for number, mask in _gathered(offsets):
+                self._put(number, mask)
 
     def discard_range(self, first: int, after: int) -> int:
         """Remove the offsets in [first, after) and return their count. The cost depends on that count, not the
