@@ -323,6 +323,8 @@ class Generator:
             return None
         dead = [handle for handle in sorted(messages) if self._queue_of[handle[0]] == self._dead]
         message = messages[self._rng.choice(dead or sorted(messages))]
+        if (message.properties.priority or 0) > 4 and any(map(self._is_quorum, self.queues)):
+            return None  # Documented: a quorum queue counts its turns differently.
         return Publish("", self._a, [self._body()], False, dict(iter(message.properties)))
 
     def _transaction(self) -> Operation:
