@@ -324,15 +324,19 @@ def node_id(value: int) -> NodeId:
     return NodeId(value)
 
 
+_DISK_LEVELS = {level.value: level for level in DiskLevel}
+
+
 def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
     version = _number(wire.led_version, "version of a led set")
     since = _number(wire.led_since, "version of a led set")
     led = LedSet(version, _decode_terms(wire.led_set), since) if wire.HasField("led_set") else None
     # Treat an unknown disk level from a newer release as the worst known level.
-    disk = DiskLevel(min(wire.disk_level, DiskLevel.FULL))
+    disk = _DISK_LEVELS.get(wire.disk_level, DiskLevel.FULL)
     wall_ms = _number(wire.wall_ms, "wall clock", WALL_MS_MAX)
     window_ms = _number(wire.downgrade_window_ms, "downgrade window")
     kafka_port = _number(wire.kafka_port, "port for Kafka's clients", PORT_MAX)
+    addresses = wire.listener_addresses
     return NodeHeartbeat(
         _number(wire.sequence, "sequence"),
         version,
@@ -343,12 +347,14 @@ def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
         window_ms,
         wire.lateness_ms,
         (wire.kafka_host, kafka_port) if kafka_port else None,
-        tuple(
-            (one.key, one.host, _number(one.port, "port of a listener", PORT_MAX)) for one in wire.listener_addresses
-        ),
+        tuple(map(_decode_listener_address, addresses)) if addresses else (),
         wire.is_backlogged,
         wire.waiting_ms,
     )
+
+
+def _decode_listener_address(wire: peer_pb2.ListenerAddress) -> tuple[str, str, int]:
+    return wire.key, wire.host, _number(wire.port, "port of a listener", PORT_MAX)
 
 
 def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:

@@ -168,16 +168,20 @@ class AdaptiveTimeout:
         heartbeats = self._heartbeats
         own = self._own.expected
         heartbeats.lateness, heartbeats.loop_delay = own, self._any.expected
-        nodes = heartbeats.nodes
-        self._answers = {node: self._answers.get(node) or HeartbeatAcks(self._new_lag()) for node in nodes}
-        self._of = {
-            node: self._timeout(max(own + heartbeats.peer(node).lateness, answers.lateness.expected))
-            for node, answers in self._answers.items()
-        }
-        there = [node for node in nodes if heartbeats.silence(node, now) <= self._most]
-        half = (len(nodes) + 1) // 2  # this node and the fastest half of the others form a majority
-        self._majority = max(sorted([self._of[node] for node in there])[:half], default=self._timeout(own))
-        others = max(sorted([heartbeats.peer(node).lateness for node in there])[:half], default=0)
+        known, self._answers, self._of = self._answers, {}, {}
+        timeouts, delays = [], []  # of the nodes that are still heard
+        for node in heartbeats.nodes:
+            answers = self._answers[node] = known.get(node) or HeartbeatAcks(self._new_lag())
+            delay = heartbeats.peer(node).lateness
+            self._of[node] = self._timeout(max(own + delay, answers.lateness.expected))
+            if heartbeats.silence(node, now) <= self._most:
+                timeouts.append(self._of[node])
+                delays.append(delay)
+        if timeouts:
+            slowest = min(len(timeouts), (len(self._of) + 1) // 2) - 1  # this node and the fastest half are a majority
+            self._majority, others = sorted(timeouts)[slowest], sorted(delays)[slowest]
+        else:
+            self._majority, others = self._timeout(own), 0
         self._quorum = max(self._majority, self._timeout(BURST * max(others, self._sustained.expected)))
         self.shortest = min([self._majority, *self._of.values()])
 
