@@ -180,6 +180,34 @@ def test_leadership_is_stable_while_all_event_loops_stall(seed: int) -> None:
     assert world.time.now - died < 2 * LEAST + 500, "in quiet times a silent leader is replaced as soon as ever"
 
 
+@pytest.mark.parametrize("pauses", [(1_300, 1_600, 1_600), (1_600, 1_300, 1_300), (30_000, 30_300, 30_600)])
+def test_pause_of_a_shared_machine_causes_no_election_whichever_node_resumes_first(pauses):
+    world = World().create_group()
+    assert world.elect() == 1
+    term = world.group(1).node.term
+    for phase in range(0, INTERVAL, 10):
+        world.run(30_000 + phase)
+        for node, pause in zip(world.nodes.values(), pauses, strict=True):
+            node.busy_until = world.time.now + pause
+        assert not world.run(max(pauses) + 3 * LEAST, lambda: world.leaders() != [1])
+    assert world.group(1).node.term == term
+
+
+@pytest.mark.parametrize(("pause", "times"), [(3_000, 1), (500, 1_000)])
+def test_isolated_leader_steps_down_although_it_pauses(pause, times):
+    world = World().create_group()
+    assert world.elect() == 1
+    world.run(2_000)
+    world.cut_off(1)
+    cut_at = world.time.now
+    for _ in range(times):
+        world.nodes[NodeId(1)].busy_until = world.time.now + pause
+        if world.run(pause + INTERVAL, lambda: 1 not in world.leaders()):
+            break
+    assert world.run(LEAST + INTERVAL, lambda: 1 not in world.leaders())
+    assert world.time.now - cut_at < CEILING * LEAST
+
+
 def test_leader_waits_longer_before_stepping_down_only_if_it_or_most_followers_are_cpu_starved() -> None:
     me, node = ReplicaId(NodeId(1), StoreId(1)), Node()
     timeout = node.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), node.heartbeats, me)

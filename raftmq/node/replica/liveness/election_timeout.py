@@ -156,6 +156,9 @@ class AdaptiveTimeout:
             return False
         if self.next_beat:  # the first heartbeat is delayed by start-up, which does not count
             delay = now - self.next_beat
+            # The timeouts already allow for the expected delay, which must not count twice.
+            if (pause := delay - self._own.expected) > self._interval:
+                self._heartbeats.discount_pause(pause, now)
             self._own.note_at(delay, now)
             self._any.note(delay)
             self._sustained.note(min(delay, self._last_delay))

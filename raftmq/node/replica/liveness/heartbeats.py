@@ -41,7 +41,7 @@ class PeerState:
     store: StoreId = StoreId(0)
     """The id of the peer's store."""
     heard: Tick = NEVER
-    """When its last frame of any kind arrived."""
+    """When its last frame of any kind arrived. See ``discount_pause``."""
     disk: DiskLevel = DiskLevel.AMPLE
     is_leaving: bool = False
     downgrade_window_ms: int = 0
@@ -140,6 +140,18 @@ class NodeHeartbeats:
         """Return how late this node has recently been in handling clients' requests, or 0 if it was about on time."""
         delay_ms = self.loop_delay + self.waiting_ms()
         return delay_ms if delay_ms >= LATE_MS else 0
+
+    def discount_pause(self, pause_ms: int, now: Tick) -> None:
+        """Move the last contact with each peer forward by `pause_ms`, for which this node did not run.
+
+        That silence says nothing about the peers: they acknowledge only the heartbeats that they are sent, and those on
+        the same machine may have been paused too.
+        """
+        for peer in self._peers.values():
+            if peer.heard != NEVER:
+                peer.heard = Tick(min(now, peer.heard + pause_ms))
+            if peer.acked != NEVER:
+                peer.acked = Tick(min(now, peer.acked + pause_ms))
 
     def set_disk(self, level: DiskLevel) -> None:
         """Set the free-space level of this node's disk."""
