@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
-.PHONY: help demo test test-all durations upgrade life clients slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
+.PHONY: help demo test test-all durations overload upgrade life clients slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -57,6 +57,9 @@ durations: $(STAMP) ## Time the tests on an idle machine, and choose the files t
 	@$(PYTEST) -m 'not slow and not integration' --junitxml build/durations.xml
 	@$(BIN)/python -m tools.extended_tests build/durations.xml
 
+overload: $(STAMP) ## Overload real clusters in ten ways, one at a time, because each takes the whole machine
+	@$(BIN)/python -m pytest tests/integration/test_bench_overload.py
+
 upgrade: $(STAMP) ## Upgrade real clusters from the two newest releases, and downgrade them again
 	@$(BIN)/python -m pytest tests/integration/test_rolling_upgrade.py
 
@@ -84,7 +87,8 @@ mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it
 	@$(BIN)/python -m tests.mutants --table
 
 # These have targets of their own, which CI runs for every commit.
-UNROTATED := $(addprefix tests/integration/,client_libraries test_cluster_lifecycle.py test_rolling_upgrade.py)
+UNROTATED := $(addprefix tests/integration/,client_libraries test_bench_overload.py test_cluster_lifecycle.py \
+	test_rolling_upgrade.py)
 
 rotation: TURN ?= $(shell git rev-list --count HEAD)
 rotation: $(STAMP) ## Run a tenth of the mutants and of the slow tests; TURN (default: the commit's number) selects it

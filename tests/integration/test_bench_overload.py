@@ -1,4 +1,8 @@
-"""Runs a small part of ``raftmq bench overload``: each scenario once or twice, and each protocol at least twice."""
+"""Runs a small part of ``raftmq bench overload``: each scenario once or twice, and each protocol at least twice.
+
+``make overload`` runs one cell at a time. Each takes all cores, and a leader that other tests keep off the CPU for an
+election timeout is rightly replaced.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 CELLS = [
     ("kafka", "catch-up"),
