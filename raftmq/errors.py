@@ -73,6 +73,13 @@ class RaftmqError(Exception):
         )
 
 
+def with_outcome(error: RaftmqError, outcome: Outcome) -> RaftmqError:
+    """Return a copy of `error` with the given `outcome`."""
+    copy = error.copy()
+    copy.outcome = outcome
+    return copy
+
+
 class _NotAppliedError(RaftmqError):
     """The base class of errors whose default outcome is NOT_APPLIED."""
 

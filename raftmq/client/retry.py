@@ -18,6 +18,7 @@ from raftmq.errors import (
     TlsFailed,
     Unavailable,
     WrongPort,
+    with_outcome,
 )
 
 if TYPE_CHECKING:
@@ -171,10 +172,3 @@ def too_late(last: RaftmqError, timeout_ms: int) -> DeadlineExceeded:
         retry_after_ms=last.retry_after_ms,
         metadata={**last.metadata, "last_reason": last.reason},
     )
-
-
-def with_outcome(error: RaftmqError, outcome: Outcome) -> RaftmqError:
-    """Return a copy of `error` with the given `outcome`."""
-    copy = error.copy()
-    copy.outcome = outcome
-    return copy

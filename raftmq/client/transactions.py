@@ -25,9 +25,8 @@ from raftmq.client._produce.transaction_producer import TransactionProducer
 from raftmq.client._queue.acknowledgements import Settler
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.queue_message import QueueMessage, after_earlier_ones
-from raftmq.client.retry import with_outcome
 from raftmq.client.types import ConsumedRecord, Headers, RecordReceipt
-from raftmq.errors import FencedProducer, InvalidArgument, Outcome, RaftmqError, TransactionAborted
+from raftmq.errors import FencedProducer, InvalidArgument, Outcome, RaftmqError, TransactionAborted, with_outcome
 from raftmq.v1 import types_pb2
 
 

@@ -8,9 +8,8 @@ from raftmq.client._consume.fetcher import PartitionFetcher
 from raftmq.client._produce import sender
 from raftmq.client._produce.accumulator import ProducerBatch
 from raftmq.client._produce.sender import PartitionSender
-from raftmq.client.retry import with_outcome
 from raftmq.client.types import RecordReceipt
-from raftmq.errors import Outcome
+from raftmq.errors import Outcome, with_outcome
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "client"

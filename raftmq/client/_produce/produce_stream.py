@@ -33,10 +33,9 @@ import grpc.aio
 from raftmq.client._net.event_loop import is_cancelled
 from raftmq.client._net.protobuf_conversion import set_duration
 from raftmq.client._net.stream_status import StreamStatus
-from raftmq.client.retry import with_outcome
 from raftmq.common import grpc_status
 from raftmq.common.wakeup_event import Wakeup
-from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError, Unauthenticated, Unavailable
+from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError, Unauthenticated, Unavailable, with_outcome
 from raftmq.v1 import broker_pb2
 
 if TYPE_CHECKING:

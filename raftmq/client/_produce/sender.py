@@ -41,7 +41,7 @@ from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client._net.router import Router
 from raftmq.client._produce.accumulator import BufferBudget, Identity, ProducerBatch, ProducerSettings
 from raftmq.client._produce.produce_stream import Abandon
-from raftmq.client.retry import leader_epoch, may_retry_read, most_telling, too_late, with_outcome
+from raftmq.client.retry import leader_epoch, may_retry_read, most_telling, too_late
 from raftmq.client.types import BatchReceipt, RecordReceipt
 from raftmq.common import rpc_methods
 from raftmq.errors import (
@@ -58,6 +58,7 @@ from raftmq.errors import (
     UnknownPartition,
     UnknownProducer,
     UnknownTopic,
+    with_outcome,
 )
 from raftmq.v1 import broker_pb2, types_pb2
 

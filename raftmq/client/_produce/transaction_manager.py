@@ -16,7 +16,6 @@ from raftmq.client._instrumentation import traced
 from raftmq.client._net.router import Request, Router
 from raftmq.client._produce.accumulator import Identity, ProducerSettings
 from raftmq.client._produce.transaction_producer import TransactionProducer
-from raftmq.client.retry import with_outcome
 from raftmq.client.types import Acks, Compression
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
@@ -28,6 +27,7 @@ from raftmq.errors import (
     TransactionAborted,
     Unavailable,
     UnknownTransaction,
+    with_outcome,
 )
 from raftmq.v1 import transactions_pb2, types_pb2
 

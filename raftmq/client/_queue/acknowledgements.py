@@ -19,11 +19,11 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.protobuf_conversion import checked, to_duration
 from raftmq.client._net.router import Reply, Request, Router
 from raftmq.client._produce.record_encoding import check_acks, to_record
-from raftmq.client.retry import OutcomeTracker, with_outcome
+from raftmq.client.retry import OutcomeTracker
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import AnyMethod, Method
-from raftmq.errors import InvalidArgument, Outcome, RaftmqError
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError, with_outcome
 from raftmq.v1 import queue_pb2, types_pb2
 
 CALL_TIMEOUT_MS = 10_000

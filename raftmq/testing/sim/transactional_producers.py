@@ -14,7 +14,6 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from raftmq.client._net import protobuf_conversion
-from raftmq.client.retry import with_outcome
 from raftmq.client.types import Acks, RecordReceipt
 from raftmq.common import rpc_methods
 from raftmq.common.ids import NodeId
@@ -29,6 +28,7 @@ from raftmq.errors import (
     RaftmqError,
     TransactionAborted,
     UnknownTransaction,
+    with_outcome,
 )
 from raftmq.testing.sim.client_history import Partition, Unit
 from raftmq.testing.sim.transaction_history import Claim

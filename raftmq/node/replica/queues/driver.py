@@ -30,7 +30,16 @@ from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.records.batch import MIRRORED_VERSION, TRANSACTION_VERSION
-from raftmq.errors import DeadlineExceeded, LeadershipLost, MessageTooLarge, NotLeader, NotReady, Outcome, RaftmqError
+from raftmq.errors import (
+    DeadlineExceeded,
+    LeadershipLost,
+    MessageTooLarge,
+    NotLeader,
+    NotReady,
+    Outcome,
+    RaftmqError,
+    with_outcome,
+)
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.replica.clock_checkpoints import tick_draft
@@ -422,6 +431,5 @@ def _error_of_all(errors: Sequence[RaftmqError], *, is_partial: bool) -> RaftmqE
         if isinstance(first, NotLeader):
             detail = "leadership was lost after part of the request had been applied"
             return LeadershipLost(detail, outcome=Outcome.UNKNOWN)
-        first = first.copy()
-        first.outcome = Outcome.UNKNOWN
+        return with_outcome(first, Outcome.UNKNOWN)
     return first

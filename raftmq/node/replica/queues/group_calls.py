@@ -42,6 +42,7 @@ from raftmq.errors import (
     PreconditionFailed,
     RaftmqError,
     Unavailable,
+    with_outcome,
 )
 from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
@@ -109,9 +110,7 @@ class GroupCalls:
                 raise
             if isinstance(error, NotLeader | Unavailable):
                 return Received(b"", 0, 0, [], acked=acked)
-            partly_applied = error.copy()
-            partly_applied.outcome = Outcome.UNKNOWN
-            raise partly_applied from None
+            raise with_outcome(error, Outcome.UNKNOWN) from None
 
     async def _receive(self, request: ReceiveRequest, acks: SettleRequest | None, acked: list[Status]) -> Received:
         """Add the statuses of `acks` to `acked` as soon as they are committed, so that they outlast an error."""
