@@ -18,6 +18,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.config import load
 from raftmq.testing import cluster_launcher
 from tests.integration.clusters import free_ports
+from tests.integration.workload import until_logged
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
 
@@ -61,9 +62,7 @@ async def test_definitions_file_creates_missing_resources_and_never_alters_exist
     (file := tmp_path / "cluster.yml").write_text(CONFIG.format(*ports))
     (definitions := tmp_path / "definitions.yml").write_text(EXAMPLE)
     async with cluster_launcher.started(LocalCluster(load(file), config_file=file)) as cluster:
-        async with asyncio.timeout(60):
-            while "definitions applied" not in cluster.log_file(cluster.nodes[0]).read_text():  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until_logged(cluster, cluster.nodes[0], lambda log: "definitions applied" in log)
         await asyncio.to_thread(_use_through_amqp_and_kafka, amqp_port, kafka_port)
 
         changed = EXAMPLE.replace("30d", "1s").replace("queues: ", "  audit:\n  huge: {replicas: 3}\nqueues: ")

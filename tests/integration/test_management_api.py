@@ -23,7 +23,8 @@ from raftmq.config import load
 from raftmq.server.definitions.rabbitmq.export_schema import validated
 from raftmq.server.definitions.rabbitmq.import_plan import plan_of
 from tests.integration.clusters import end, free_ports
-from tests.protocols.amqp.client import dialled, rejection, until
+from tests.integration.workload import until_logged
+from tests.protocols.amqp.client import dialled, rejection
 from tests.rabbitmq.exports import binding, exchange, permission, policy, queue, user
 from tests.support.cli.subprocesses import run
 
@@ -92,13 +93,10 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
         http_port, amqp_port, ssl.create_default_context(cafile=cluster.config.node(NodeId(1)).tls_files.roots)
     )
 
-    async def is_loaded() -> bool:
-        return "definitions applied" in cluster.log_tail(NodeId(1), 1_000)
-
     try:
         await cluster.start_all()
         await cluster.wait_ready()
-        await until(is_loaded)
+        await until_logged(cluster, NodeId(1), lambda log: "definitions applied" in log)
         yield found
     finally:
         await end(cluster)
