@@ -30,8 +30,8 @@ class ParityKeeper:
         self._old_logs: set[str] = set()
         self._other_sizes: dict[str, int] = {}
         """The sizes of all files except the logs, when they were last listed."""
-        self._quiet_since_ns: int | None = None
-        """The directory's modification time, if those sizes had not changed."""
+        self._listed_mtime_ns: int | None = None
+        """The directory's modification time at that listing, or None if a file was still growing."""
         self._verification = self._verify_in_turns()
 
     def start(self) -> None:
@@ -49,10 +49,10 @@ class ParityKeeper:
         """
         self._turns += 1
         is_for_logs, modified_ns = self._turns % LOG_TURNS == 0, self._files.modified_ns()
-        if is_for_logs or modified_ns != self._quiet_since_ns:
+        if is_for_logs or modified_ns != self._listed_mtime_ns:
             sizes = self._files.sizes()
             others = {name: size for name, size in sizes.items() if not name.endswith(".log")}
-            self._quiet_since_ns = modified_ns if others == self._other_sizes else None
+            self._listed_mtime_ns = modified_ns if others == self._other_sizes else None
             self._other_sizes, skipped = others, sizes.keys() - others
             if is_for_logs:
                 skipped, self._old_logs = skipped - self._old_logs, skipped
