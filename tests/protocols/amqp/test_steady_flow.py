@@ -233,6 +233,34 @@ def test_leases_of_a_dead_node_expire_despite_overload(monkeypatch):
         cluster.run(scenario())
 
 
+def test_lapsed_leases_end_in_bounded_steps(monkeypatch):
+    step, count, steps = 4, 30, []
+    retime = lease_grace.Retime
+
+    def counted(queue, number, secret, offsets, lease_ms):
+        steps.append(len(offsets))
+        return retime(queue, number, secret, offsets, lease_ms)
+
+    monkeypatch.setattr(lease_grace, "STEP_MESSAGES", step)
+    monkeypatch.setattr(lease_grace, "Retime", counted)
+
+    async def scenario():
+        async with cluster.amqp(1) as amqp:
+            await amqp.declare("jobs")
+            await amqp.publish("jobs", *[b"held"] * count)
+        replica, state = leading(cluster)
+        holder = replica.me.node % 3 + 1
+        async with cluster.amqp(holder) as amqp:
+            await amqp.consume("jobs", no_ack=False)
+            await asyncio.sleep(1)
+            cluster.sim.nodes[holder].kill()
+            await asyncio.sleep(LEASE_MS / 1000 + 3)
+        assert (max(steps), sum(steps), state.counters[QueueCounter.LEASE_EXPIRED]) == (step, count, count)
+
+    with front_end_cluster() as cluster:
+        cluster.run(scenario())
+
+
 @pytest.mark.parametrize("is_upgraded", [True, False])
 def test_amqp_receive_without_the_lease_grace_flag_gets_extra_lease_time_only_before_the_upgrade(
     monkeypatch, is_upgraded
