@@ -37,6 +37,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
 
 CACHES = {
     # These drop entries when they reach a cap.
+    "AdaptiveTimeout._pauses": 3 * 200,  # pairs, one for each heartbeat of the longest election timer
     "EntryCache._entries": TAIL_CACHE_BYTES // 100,
     "FairQueue._users": 2 * (CAP + 2),  # those of the flows
     "Flow.lanes": 2 * (CAP + 6),  # of remote flows, and of the node's own
@@ -86,6 +87,7 @@ LIMITS = {
     "LocalQueues._drivers": GROUPS,
     "LogMaintenance._prepared": GROUPS,
     "QueueDriver.settings_context": GROUPS,
+    "ReplicaTimers._resting": (NODES - 1) * (1 + GROUPS),  # by peer
     "Traffic.fetched": GROUPS,
     "Traffic.produced": GROUPS,
     "TransactionCoordinator._next_forget": 1,

@@ -645,6 +645,9 @@ class ReplicaManager:
         """Return the wall time for new entries and terms: this node's, unless most nodes disagree with it."""
         return self.heartbeats.plausible_wall(now, self._clock.wall_ms())
 
+    def before_pauses(self, contact: Tick) -> Tick:
+        return self.adaptive_timeout.before_pauses(contact)
+
     def takes_records(self, node: NodeId) -> bool:
         """Return whether the disk of `node` has space for records, as far as is known."""
         return self.heartbeats.peer(node).disk is not DiskLevel.FULL
@@ -663,5 +666,5 @@ class ReplicaManager:
         return self.heartbeats.has_lost(node, Tick(self._clock.tick() - for_ms))
 
     def silence(self, node: NodeId) -> int:
-        """Return the milliseconds since `node` was last heard, or 0 for this node."""
+        """Return the milliseconds since `node` was last heard, without this node's pauses, or 0 for this node."""
         return 0 if node == self.me.node else self.heartbeats.silence(node, self._clock.tick())

@@ -84,6 +84,7 @@ class ReplicaOwner(Rounds, Protocol):
     cluster_id: str
 
     def wall_ms(self, now: Tick) -> int: ...
+    def before_pauses(self, contact: Tick) -> Tick: ...
     def takes_records(self, node: NodeId) -> bool: ...
     def leadership_changed(self, replica: Replica) -> None: ...
     def damage_found(self, replica: Replica, damage: StorageError | str) -> None: ...
@@ -466,7 +467,8 @@ class Replica:
         self._seen = (ready.role, ready.term, ready.leader)
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (changed_term or not was_leader):
-            self._end.start_term(self._now, self._owner.wall_ms(self._now), self.node.led_until)
+            led_until = self._owner.before_pauses(self.node.led_until)
+            self._end.start_term(self._now, self._owner.wall_ms(self._now), led_until)
             self._replication.start_term()
         elif ready.role is not Role.LEADER:
             self._replication.end_term()

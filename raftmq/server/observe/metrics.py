@@ -390,7 +390,7 @@ CLUSTER_VERSION_NEWEST = _gauge(
 )
 CLUSTER_PARTITIONS = _gauge("cluster_partitions", "Partitions of all topics.")
 CLUSTER_LEADERLESS = _gauge("cluster_partitions_leaderless", "Partitions for which this node knows no leader.")
-NODE_SILENCE = _gauge("node_silence_seconds", "Time since the last message from the peer.", "peer")
+NODE_SILENCE = _gauge("node_silence_seconds", "Time that this node has run since the peer's last message.", "peer")
 
 # -- links to and from other nodes
 LINK_UP = _gauge("link_up", "1 if the stream to the peer is established.", "peer", "channel")

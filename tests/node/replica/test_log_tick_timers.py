@@ -11,6 +11,7 @@ from raftmq.node.replica import clock_checkpoints
 from raftmq.v1 import transactions_pb2, types_pb2
 from tests.node.controller.nodes import SECOND, formed
 from tests.node.replica.queue_calls import receive
+from tests.node.replica.world import World
 from tests.support.coordinator.transactions import Cluster
 from tests.support.replica.queue_holding import GROUP, Queue
 
@@ -95,6 +96,28 @@ def test_replicated_logical_clock_of_a_partition_does_not_advance_without_a_lead
     leased.pass_time(30)
     leased.nodes[stopped[0]].boot()
     assert leased.log_tick_s < before + 0.5
+
+
+@pytest.mark.parametrize("dies_after_ms", [0, 300])
+@pytest.mark.parametrize("pauses", [(20_000,), (2_000, 20_000)])
+def test_log_tick_leaves_out_a_pause_of_the_followers_in_which_the_leader_died(dies_after_ms, pauses):
+    """What the leader sent before it died is read only after the pause."""
+    world = World().create_group()
+
+    def log_tick():
+        return world.group(world.elect()).stamp(world.time.tick(), world.time.wall_ms())[0]
+
+    assert world.elect() == 1
+    world.run(10_000)
+    before = log_tick()
+    for pause in pauses:
+        for follower in (2, 3):
+            world.nodes[NodeId(follower)].busy_until = world.time.now + pause
+        if world.nodes[NodeId(1)].up:
+            world.run(dies_after_ms)
+            world.crash(1)
+        world.run(world.nodes[NodeId(2)].busy_until + 300 - world.time.now)
+    assert before - 300 < log_tick() < before + dies_after_ms + 300
 
 
 def test_partition_without_leases_or_timers_writes_no_raft_entries_to_checkpoint_its_clock(leased: LeaseQueue) -> None:

@@ -144,6 +144,8 @@ class AdaptiveTimeout:
         self._sustained = LoopLag(self._most)
         """The delay that two consecutive heartbeats had in common, to which a single pause adds nothing."""
         self._last_delay = 0
+        self._pauses: deque[tuple[Tick, int]] = deque(maxlen=2 * self._most // self._interval)
+        """The end and length of the latest pauses: one for each heartbeat until a follower's longest timer expires."""
         self._answers: dict[NodeId, HeartbeatAcks] = {}
         self._of: dict[NodeId, int] = {}
         self._majority = self._quorum = self._least
@@ -159,6 +161,7 @@ class AdaptiveTimeout:
             # The timeouts already allow for the expected delay, which must not count twice.
             if (pause := delay - self._own.expected) > self._interval:
                 self._heartbeats.discount_pause(pause, now)
+                self._pauses.append((now, pause))
             self._own.note_at(delay, now)
             self._any.note(delay)
             self._sustained.note(min(delay, self._last_delay))
@@ -166,6 +169,18 @@ class AdaptiveTimeout:
         self.next_beat = turn_after(now, self._interval)
         self._recompute(now)
         return True
+
+    def before_pauses(self, contact: Tick) -> Tick:
+        """Return the time `contact`, less this node's pauses since a peer was last heard while it ran.
+
+        A pause moves contacts forward, and what arrives during it is read only after it. Delays that were expected are
+        not subtracted, nor is a pause whose messages took longer than a heartbeat interval to read.
+        """
+        for end, length in reversed(self._pauses):
+            if contact > end + self._interval:
+                break
+            contact = Tick(contact - length)
+        return contact
 
     def _recompute(self, now: Tick) -> None:
         heartbeats = self._heartbeats

@@ -400,7 +400,8 @@ class NodeHeartbeats:
         return NEVER < self.peer(node).acked < since
 
     def silence(self, node: NodeId, now: Tick) -> int:
-        """Return the milliseconds since `node` was last heard, which exceed any timeout if it never was."""
+        """Return the milliseconds since `node` was last heard, without this node's own pauses. They exceed any timeout
+        if it never was."""
         return now - self.peer(node).heard
 
     def is_gone(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:

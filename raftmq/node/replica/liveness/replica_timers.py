@@ -84,6 +84,9 @@ class ReplicaTimers:
     def forget(self, group_id: GroupId) -> None:
         """Cancel the timer of a Raft group."""
         self._scheduled.pop(group_id, None)
+        if group_id not in self._hosted:
+            for resting in self._resting.values():
+                resting.discard(group_id)
 
     def nearest(self, otherwise: Tick) -> Tick:
         """Return the earliest deadline, or `otherwise` if that is earlier. A busy Raft group moves its deadline with
