@@ -368,7 +368,10 @@ class _Turn:
         step = self._step
         step.waited_s += step.flow.scheduler.age_s - self._since_s
         step.is_prompt = True
-        self._context.run(self._callback, self)
+        try:
+            self._context.run(self._callback, self)
+        finally:
+            del self._callback  # If the task fails, its traceback leads here, and the cycle would keep its variables.
 
     def result(self) -> None:
         """Do nothing, because a turn cannot fail."""

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import socket
 import time
+import weakref
 from collections import Counter
 
 import pytest
@@ -312,6 +313,33 @@ async def test_cooperative_pause_yields_to_the_event_loop_only_when_the_time_sli
         await asyncio.sleep(0)
         passes += 1
     assert 9 <= passes / (1 + FREE_PASSES) <= 13
+
+
+@pytest.mark.parametrize("error", [ConnectionResetError, asyncio.CancelledError])
+async def test_task_that_fails_in_its_turn_frees_its_variables_without_a_garbage_collection(node: Node, error) -> None:
+    """A response whose client has gone is no longer reserved, so it must not stay in memory."""
+
+    class Response:
+        pass
+
+    async def send(response):
+        responses.add(response)
+        node.spend("ann", 20)
+        await pause()
+        raise error
+
+    responses = weakref.WeakSet()
+    gc.disable()
+    try:
+        task = asyncio.create_task(node.flow("ann").task(send(Response())))
+        await asyncio.wait([task])
+        assert len(responses) == 1
+        assert task.cancelled() or isinstance(task.exception(), error)
+        del task
+        await asyncio.sleep(0)
+        assert not responses
+    finally:
+        gc.enable()
 
 
 async def test_cpu_scheduler_reports_a_callbacks_exception_and_keeps_running(node: Node) -> None:
