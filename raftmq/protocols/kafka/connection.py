@@ -245,13 +245,15 @@ class _Connection:
                 response.cancel()
                 raise
             if isinstance(data, list):
-                await self._write(ready + data)
+                data[:0] = ready
                 ready.clear()
+                await self._write(data)
             elif data is not None:
                 ready.append(data)
             if ready and (self._responses.empty() or len(ready[-1]) > TOGETHER_BYTES):
                 await self._flush(ready)
             self._unsent -= 1
+            del response, data  # the next response may be a long time in coming
         if ready:
             await self._flush(ready)
 
@@ -261,13 +263,18 @@ class _Connection:
         await self._write(data)
 
     async def _write(self, data: Encoded) -> None:
-        if self._writer.is_closing():  # uvloop would raise RuntimeError, which counts as a bug
-            raise ConnectionResetError("the client has disconnected")
-        if isinstance(data, list):
-            self._writer.writelines(data)
-        else:
-            self._writer.write(data)
-        if self._writer.transport.get_write_buffer_size():
-            with Reservation(self._server.budget, Purpose.RESPONSES) as memory:
-                memory.resize(sum(map(len, data)) if isinstance(data, list) else len(data))
-                await self._writer.drain()
+        """Send a response. A list is emptied, so that no waiting or failed caller keeps what is no longer reserved."""
+        try:
+            if self._writer.is_closing():  # uvloop would raise RuntimeError, which counts as a bug
+                raise ConnectionResetError("the client has disconnected")
+            if isinstance(data, list):
+                self._writer.writelines(data)
+            else:
+                self._writer.write(data)
+            if self._writer.transport.get_write_buffer_size():
+                with Reservation(self._server.budget, Purpose.RESPONSES) as memory:
+                    memory.resize(sum(map(len, data)) if isinstance(data, list) else len(data))
+                    await self._writer.drain()
+        finally:
+            if isinstance(data, list):
+                data.clear()

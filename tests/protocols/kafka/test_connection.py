@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+import weakref
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from random import Random
@@ -28,7 +29,7 @@ from raftmq.protocols.kafka.connection import KafkaServer, _Connection
 from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed
 from raftmq.protocols.kafka.frames import CHUNK_BYTES
 from raftmq.protocols.kafka.message_schemas import APIS
-from raftmq.protocols.kafka.request_handler import Handler
+from raftmq.protocols.kafka.request_handler import Handler, RequestHandler
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, Listener
@@ -178,6 +179,42 @@ async def test_announced_request_size_reserves_no_memory_before_the_bytes_arrive
         writer.close()
         while budget.used:  # noqa: ASYNC110
             await asyncio.sleep(0)
+
+
+async def test_idle_connection_does_not_keep_its_last_response(monkeypatch) -> None:
+    class Response(list):
+        pass
+
+    async def handle(*_):
+        sent.append(weakref.ref(response := Response([framed(b"records")])))
+        return response
+
+    sent = []
+    monkeypatch.setattr(RequestHandler, "handle", handle)
+    async with running(1) as (node,), listening(node, {}) as (reader, writer):
+        writer.write(request(1, b""))
+        assert await frame(reader) == b"records"
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert [response() for response in sent] == [None]
+
+
+@pytest.mark.parametrize("key", [ApiKey.FETCH, ApiKey.API_VERSIONS])
+@pytest.mark.parametrize("is_read", [True, False])
+async def test_large_response_is_emptied_when_its_memory_is_released(monkeypatch, key, is_read) -> None:
+    budget, response = MemoryBudget(0), [framed(bytes(32 * MIB))]
+    monkeypatch.setattr(RequestHandler, "handle", AsyncMock(return_value=response))
+    async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
+        writer.write(request(1, b"", key))
+        while budget.used < 32 * MIB:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        if is_read:
+            assert len(await frame(reader)) == 32 * MIB
+        else:
+            writer.transport.abort()
+        while budget.used:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        assert len(response) == 0
 
 
 async def test_shutdown_with_an_open_kafka_connection_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
