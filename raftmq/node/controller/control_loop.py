@@ -27,7 +27,6 @@ from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFaile
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
 from raftmq.node.replica import membership
-from raftmq.node.replica.liveness.leader_tracking import PLACES
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
@@ -39,8 +38,11 @@ INTERVAL_S = 0.3
 CALL_TIMEOUT_MS = 3_000
 BALANCE_EVERY = 7
 """Every this many rounds, or about every two seconds, some leaderships move back to their preferred replicas."""
-RETURNED_AT_ONCE = PLACES
-"""How many leaderships move back together. Each causes an election, and a node holds this many at once anyway."""
+RETURN_EVERY = 2
+"""Once leaderships are moving back, more follow after this many rounds."""
+RETURNED_AT_ONCE = 10
+"""How many leaderships move back together. Their elections all reach one node, whose timeouts do not allow for a burst
+yet. If it is short of CPU time, other replicas overtake a large batch."""
 TRANSFERS_AT_ONCE = 10
 """How many leaderships leave a bad disk or a saturated node in one round."""
 REST_AFTER_TRANSFER_MS = 60_000
@@ -74,6 +76,7 @@ class ControlLoop:
         self._term: Term | None = None
         self._sessions: Sessions | None = None
         self._resting: dict[GroupId, int] = {}
+        self._is_returning = False
         self._balanced: tuple[object, int] = None, 0
         """The topics and the value of ``leader_news`` when every partition last had its preferred leader."""
         self._yielded: dict[GroupId, int] = {}
@@ -105,7 +108,7 @@ class ControlLoop:
                     await self._controller.upgrade.rise(CALL_TIMEOUT_MS)
                     await self._controller.require_seals(self._clock.wall_ms(), CALL_TIMEOUT_MS)
                     await self._watch_sessions()
-                    if rounds % BALANCE_EVERY == 0:
+                    if rounds % (RETURN_EVERY if self._is_returning else BALANCE_EVERY) == 0:
                         await self._balance()
                 if self._registered_in is not None:
                     await self._controller.producer_ids.stock(CALL_TIMEOUT_MS)
@@ -241,6 +244,7 @@ class ControlLoop:
     async def _balance(self) -> None:
         """Move some leaderships back to their preferred replicas, unless partitions are waiting to elect a leader."""
         assert self._sessions is not None
+        self._is_returning = False
         if self._local_partitions.replicas.elections.has_waiting:
             return
         now = self._clock.tick()
@@ -260,6 +264,7 @@ class ControlLoop:
             limit=RETURNED_AT_ONCE,
             resting=self._resting,
         )
+        self._is_returning = len(planned) == RETURNED_AT_ONCE
         self._resting.update((transfer.group, now + REST_AFTER_TRANSFER_MS) for transfer in planned)
         # The requests go out together: on busy nodes, a round trip for each would hold up this loop for long.
         for outcome in await asyncio.gather(*map(self._transfer, planned), return_exceptions=True):

@@ -66,7 +66,9 @@ def leaderships_ended(cluster: Nodes) -> int:
     return sum(cluster.node_core(number).elections.leaderships_ended for number in cluster.up())
 
 
-def test_cpu_starved_cluster_moves_only_the_leaderships_of_a_crashed_node(cluster: Nodes) -> None:
+@pytest.mark.parametrize("crash_after_s", [0, 0.9, 2.2])
+def test_cpu_starved_cluster_moves_only_the_leaderships_of_a_crashed_node(cluster: Nodes, crash_after_s) -> None:
+    cluster.pass_time(crash_after_s)
     victim = cluster.others(cluster.leader())[0]
     share = led_by(cluster, victim)
     cluster.stop(victim)
