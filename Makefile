@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
-.PHONY: help demo test test-all durations overload upgrade life clients slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
+.PHONY: help demo test test-all overload upgrade life clients slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -52,10 +52,6 @@ test: $(STAMP) ## Run the quick tests, which cover every package, and each proto
 test-all: JOBS ?= 4
 test-all: $(STAMP) ## Run all tests except the slow ones; SUITE=extended leaves out those of 'make test'
 	@$(PYTEST) -m 'not slow' $(if $(SUITE),--suite $(SUITE))
-
-durations: $(STAMP) ## Time the tests on an idle machine, and choose the files that 'make test' leaves out
-	@$(PYTEST) -m 'not slow and not integration' --junitxml build/durations.xml
-	@$(BIN)/python -m tools.extended_tests build/durations.xml
 
 overload: $(STAMP) ## Overload real clusters in ten ways, one at a time, because each takes the whole machine
 	@$(BIN)/python -m pytest tests/integration/test_bench_overload.py

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import rotation, suites
+from tests import rotation
 from tests.forking import Forks, forked_commands, startup_variables_restored
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ settings.register_profile("random", deadline=None, derandomize=False, suppress_h
 settings.register_profile("seeded", settings.get_profile("random"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
+_EXTENDED_MODULE = re.compile(r"^pytestmark = (.*|\[(\n .*)+)\bmark\.(extended|integration)\b", re.MULTILINE)
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=("quick", "extended"), help="Run only the tests of 'make test', or the others.")
@@ -48,15 +51,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def suite_of(item: pytest.Item) -> str:
+    markers = {marker.name for marker in item.iter_markers()}
+    return "extended" if markers & {"extended", "integration"} and "quick" not in markers else "quick"
+
+
+def has_quick_tests(file: Path) -> bool:
+    """Return whether a test module may have quick tests. This reads its text, because importing it is slow."""
+    source = file.read_text(encoding="utf-8")
+    return "mark.quick" in source or not _EXTENDED_MODULE.search(source)
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return (config.getoption("suite") == "quick" and suites.is_extended_file(collection_path)) or None
+    if config.getoption("suite") == "quick" and collection_path.match("test_*.py"):
+        return not has_quick_tests(collection_path) or None
+    return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     suite, turn = config.getoption("suite"), config.getoption("turn")
 
     def is_selected(item: pytest.Item) -> bool:
-        is_in_suite = suite is None or suites.suite_of(item) == suite
+        is_in_suite = suite is None or suite_of(item) == suite
         return is_in_suite and (turn is None or rotation.is_in_share(item.nodeid, turn))
 
     if deselected := [item for item in items if not is_selected(item)]:

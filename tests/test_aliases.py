@@ -9,6 +9,8 @@ import pytest
 
 from raftmq._aliases import ALIASES
 
+pytestmark = pytest.mark.extended
+
 
 def test_old_import_path_resolves_to_the_same_module():
     assert [old for old, new in ALIASES.items() if import_module(old) is not import_module(new)] == []

@@ -17,6 +17,8 @@ from tests.integration.clusters import configuration
 from tests.support.distributions import ROOT, commit, copy_sources, run
 from tests.support.integration.logins import PASSWORD, running
 
+pytestmark = pytest.mark.extended
+
 FULL = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 CLIENT = tomllib.loads((ROOT / "deploy/client/pyproject.toml").read_text())
 SHIPPED = [

@@ -12,6 +12,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from tools.descriptors import slim
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parent.parent
 BIN = Path(sys.executable).parent
 

@@ -13,6 +13,8 @@ import yaml
 from raftmq.config.loader import parse
 from tools import helm_schema
 
+pytestmark = pytest.mark.extended
+
 CHART = helm_schema.FILE.parent
 GIB = 2**30
 HELM = shutil.which(Path(__file__).parents[1] / ".tools/helm/bin/helm") or shutil.which("helm")

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from raftmq.common.histogram import SECONDS, Histogram
 
+pytestmark = pytest.mark.extended
+
 
 @settings(max_examples=50)
 @given(st.lists(st.floats(0, 100)))

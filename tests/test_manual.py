@@ -19,6 +19,8 @@ from tools.manual.references import grpc_api
 from tools.manual.references.configuration import SECTIONS, attribute_docstrings
 from tools.manual.sources import BrokenLinks, collect
 
+pytestmark = pytest.mark.extended
+
 
 def test_every_cluster_yml_key_is_documented() -> None:
     assert set(SECTIONS.values()) == {

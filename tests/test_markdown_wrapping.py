@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[1]
 WIDTH = 120
 WORDS = " ".join(["word"] * 40)

@@ -7,6 +7,8 @@ import pytest
 from tests.support import messages
 from tests.support.messages.update import missing, updated
 
+pytestmark = pytest.mark.extended
+
 PLACE = "raftmq/example.py::read"
 TEXT = "offset {offset} is beyond {end}"
 

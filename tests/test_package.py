@@ -14,6 +14,8 @@ from packaging.requirements import Requirement
 
 from tests.support.distributions import build_wheel, copy_sources, run
 
+pytestmark = pytest.mark.extended
+
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 INSTALL = ("install", "--no-index", "--no-deps", "--no-compile")
 DESCRIBE = """

@@ -11,6 +11,8 @@ import pytest
 from tests.mutants.table import all_mutants
 from tests.rotation import SHARES, is_in_share
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[1]
 
 

@@ -1,74 +1,69 @@
-"""``make test`` covers every package, and its tests are chosen by their value first and their durations second."""
+"""``make test`` runs the tests that guard safety, covers every package, and imports no file that it does not need."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.suites import KEPT, LISTED, PINNED, TESTS
-from tools.extended_tests import MUTANT_TEST_MAX_S, choose, is_for_a_package, named_by_mutants, read_durations
+import pytest
+
+from tests.conftest import has_quick_tests
+
+TESTS = Path(__file__).parent
+SAFETY = (
+    "core/raft/test_checklist.py",
+    "core/raft/test_membership.py",
+    "core/raft/test_network_partitions.py",
+    "core/raft/test_storm.py",
+    "node/controller/test_cluster_bootstrap.py",
+    "node/controller/test_disk_rollback_detection.py",
+    "node/controller/test_operations.py",
+    "node/controller/test_recovery.py",
+    "node/coordinator/test_transactions.py",
+    "node/replica/test_catch_up.py",
+    "node/replica/test_elections.py",
+    "node/replica/test_local_partitions.py",
+    "node/replica/test_readded_replica.py",
+    "node/replica/test_repair.py",
+    "node/replica/test_replica.py",
+    "node/replica/test_replica_rebuild.py",
+    "node/replica/test_replication.py",
+    "node/replica/test_snapshots.py",
+    "node/storage/segments/test_crashes.py",
+    "node/storage/test_lost_write_detection.py",
+    "test_architecture.py",
+    "test_guarantees.py",
+)
+"""The files that ``make test`` runs, however long they take."""
+HEAD = "from pytest import mark\n"
+SAMPLES = {
+    "test_plain.py": "def test_plain(): ...\n@mark.extended\ndef test_long(): ...\n",
+    "test_mixed.py": "pytestmark = mark.extended\n@mark.quick\ndef test_kept(): ...\ndef test_left(): ...\n",
+    "test_nodes.py": "pytestmark = [\n    mark.integration,\n]\nprint('imported')\ndef test_nodes(): ...\n",
+}
 
 
-def test_files_listed_in_the_extended_suite_exist() -> None:
-    assert sorted(path for path in LISTED if not path.is_file()) == [], "correct tests/extended.txt"
+@pytest.mark.parametrize("name", SAFETY)
+def test_tests_that_guard_safety_are_in_the_quick_suite(name: str) -> None:
+    assert not re.search(r"\bmark\.(extended|integration)\b", (TESTS / name).read_text())
 
 
-def test_every_package_has_at_least_one_test_file_in_the_quick_test_suite() -> None:
-    emptied = {path.parent for path in LISTED if is_for_a_package(path.parent)}
-    assert emptied - {path.parent for path in TESTS.rglob("test_*.py") if path not in LISTED} == set()
+def test_every_package_with_extended_tests_also_has_quick_ones() -> None:
+    files = [
+        path for path in TESTS.rglob("test_*.py") if (TESTS.parent / "raftmq" / path.parent.relative_to(TESTS)).is_dir()
+    ]
+    extended = {path.parent for path in files if "mark.extended" in path.read_text()}
+    assert extended - {path.parent for path in files if has_quick_tests(path)} == set()
 
 
-def test_files_pinned_to_the_quick_test_suite_exist_and_are_not_listed_as_extended() -> None:
-    assert sorted(path for path in PINNED if not path.is_file() or path in LISTED) == []
-
-
-def test_tests_of_slow_files_stay_in_the_quick_suite_only_if_mutation_testing_needs_them() -> None:
-    assert sorted(KEPT - named_by_mutants()) == [], "correct tests/extended.txt"
-
-
-def collected(suite: str, file: Path) -> set[str]:
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "--suite", suite, file]
-    lines = subprocess.check_output(command, cwd=TESTS.parent, text=True).splitlines()
-    return {line.partition("[")[0].rpartition("::")[2] for line in lines if "::" in line}
-
-
-def test_quick_test_suite_runs_only_the_allowlisted_tests_of_a_file_assigned_to_the_slow_suite() -> None:
-    file, _ = min(KEPT)
-    kept = {name for path, name in KEPT if path == file}
-    assert collected("quick", file) == kept
-    assert collected("extended", file).isdisjoint(kept)
-
-
-def test_quick_test_suite_takes_each_packages_fastest_file_then_the_fastest_tests_that_fit() -> None:
-    seconds = {"cli/many": [0.5] * 6, "cli/few": [2.0], "cli/short": [1.0], "node/slow": [5.0], "fuzz/slow": [5.0]}
-    durations = {TESTS / name: {"test": times} for name, times in seconds.items()}
-    assert choose(durations, 10, set(), ()) == ({TESTS / "cli/few", TESTS / "fuzz/slow"}, set())
-    assert choose(durations, 0, set(), ()) == ({TESTS / "cli/few", TESTS / "cli/many", TESTS / "fuzz/slow"}, set())
-
-
-def test_file_pinned_to_the_quick_suite_stays_in_it_even_if_it_exceeds_the_time_budget() -> None:
-    safety, cheap = TESTS / "fuzz/safety", TESTS / "fuzz/cheap"
-    assert choose({safety: {"test": [9.0]}, cheap: {"test": [1.0]}}, 5, {safety}, ()) == ({cheap}, set())
-
-
-def test_quick_suite_selection_prefers_tests_that_kill_mutants_over_faster_files() -> None:
-    guard, cheap = TESTS / "fuzz/guard", TESTS / "fuzz/cheap"
-    durations = {guard: {"named": [2.0, 2.0], "other": [9.0]}, cheap: {"test": [2.0]}}
-    named = {(guard, "named")}
-    assert choose(durations, 3, set(), named) == ({guard}, set())
-    assert choose(durations, 5, set(), named) == ({guard, cheap}, named)
-    assert choose(durations, 15, set(), named) == (set(), set())
-
-
-def test_suite_split_puts_a_very_slow_test_in_the_extended_suite_even_if_it_kills_mutants() -> None:
-    guard = TESTS / "fuzz/guard"
-    durations = {guard: {"named": [MUTANT_TEST_MAX_S + 1], "other": [100.0]}}
-    assert choose(durations, 100, set(), {(guard, "named")}) == ({guard}, set())
-
-
-def test_junit_report_durations_are_grouped_by_file(tmp_path: Path) -> None:
-    names = ("test_suites", "test_suites.TestClass", "integration.test_smoke", "test_removed")
-    cases = "".join(f'<testcase classname="tests.{name}" name="test_a[1]" time="1.5"/>' for name in names)
-    (tmp_path / "report.xml").write_text(f"<testsuites><testsuite>{cases}</testsuite></testsuites>")
-    assert read_durations(tmp_path / "report.xml") == {Path(__file__): {"test_a": [1.5, 1.5]}}
+@pytest.mark.extended
+@pytest.mark.parametrize(("suite", "expected"), [("quick", {"plain", "kept"}), ("extended", {"long", "left", "nodes"})])
+def test_markers_divide_the_tests_into_two_suites(tmp_path: Path, suite: str, expected: set[str]) -> None:
+    for name, source in SAMPLES.items():
+        (tmp_path / name).write_text(HEAD + source)
+    options = ["-p", "tests.conftest", "--collect-only", "--quiet", "--capture=no", "--suite", suite]
+    output = subprocess.check_output([sys.executable, "-m", "pytest", *options, tmp_path], cwd=TESTS.parent, text=True)
+    assert set(re.findall(r"::test_(\w+)$", output, re.MULTILINE)) == expected
+    assert ("imported" in output) == (suite == "extended")

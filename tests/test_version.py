@@ -14,6 +14,8 @@ from raftmq.version import NEXT_RELEASE
 from tests.support.distributions import GIT, ROOT, commit, copy_sources, run
 from tests.support.releases import RELEASES
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

@@ -7,6 +7,10 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 PACKAGE = Path(__file__).parent.parent / "raftmq"
 
 PEER_METHODS = {

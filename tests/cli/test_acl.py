@@ -12,6 +12,8 @@ from tests.cli.conftest import Command, against
 from tests.integration.clusters import Spare
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
 
 

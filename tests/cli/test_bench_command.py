@@ -19,6 +19,8 @@ from raftmq.client import Acks
 from tests.cli.conftest import Command
 from tests.support.cli.bench_loads import FLOORS
 
+pytestmark = pytest.mark.extended
+
 OK, FAILED, USAGE = range(3)
 CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "the last committed offset is stored"}
 """Of the checks of queues, those that hold on however slow a machine."""

@@ -32,6 +32,8 @@ from tests.support.cli.bench_loads import FLOORS
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 class InProcessSignals(Signals):
     """Signals for a load in this process, which starts immediately and ends when the test says so."""

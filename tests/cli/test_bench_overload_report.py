@@ -10,6 +10,8 @@ from raftmq.cli.commands.bench.overload.scenarios import Scenario
 from raftmq.testing.load.client import Protocol
 from tests.cli.conftest import Command
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("measurement", "at_goal", "beyond"),

@@ -13,6 +13,8 @@ from raftmq.common.tls.certificates import is_signed_by, parse
 from raftmq.common.tls.client import read_bundle
 from tests.common.tls.files import write_client
 
+pytestmark = pytest.mark.extended
+
 NODE = "  - {{id: {0}, client_port: 940{0}, peer_port: 950{0}, http_port: 960{0}, data: n{0}, host: mq{0}}}\n"
 
 

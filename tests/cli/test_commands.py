@@ -23,6 +23,8 @@ from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 OK, FAILED, USAGE, UNAVAILABLE, REFUSED = range(5)
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.cli.conftest import Command
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(("shell", "begins"), [("bash", "complete -o"), ("zsh", "#compdef"), ("fish", "complete --")])
 async def test_completion_script_exists_for_bash_zsh_and_fish(raftmq_command: Command, shell: str, begins: str) -> None:

@@ -14,6 +14,8 @@ from raftmq.cli.input.csv_reader import CsvTable
 from raftmq.cli.input.line_splitter import Lines, ReadOptions, RowError
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 ORDERS = [{"id": "1", "name": "Müller, Jörg"}, {"id": "2", "name": "Ana"}]
 
 

@@ -18,6 +18,8 @@ from raftmq.cli.commands.demo.failover import Report
 from raftmq.cli.main import build
 from raftmq.testing.statistics import Percentiles
 
+pytestmark = pytest.mark.extended
+
 GOOD = Report(
     dataset="flights.csv.zip",
     records=1000,

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import raftmq
 from raftmq.errors import MessageTooLarge
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
 from tests.support.messages import says
+
+pytestmark = pytest.mark.extended
 
 OK, USAGE, REFUSED = 0, 2, 4
 

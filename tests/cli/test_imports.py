@@ -17,6 +17,8 @@ from raftmq.testing import cluster_launcher
 from tests.integration.clusters import free_ports
 from tests.server.observe.asking import ask, get
 
+pytestmark = pytest.mark.extended
+
 OF_NOBODY = {"raftmq.testing", "cramjam", "cryptography", "jwt", "urllib.request"}
 """But of those who use them."""
 OF_THE_HTTP_PORT = {"aiohttp", "prometheus_client", "raftmq.server.console"}

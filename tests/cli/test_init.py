@@ -16,6 +16,8 @@ from raftmq.config.template import KAFKA_PORTS_FROM, Layout, render
 from tests.cli.conftest import ENVIRONMENT, ROOT, Command
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 
 def test_repository_cluster_yml_matches_the_init_template() -> None:
     """If this fails, change raftmq/config/template.py, and run 'raftmq init --force' in the repository's root."""

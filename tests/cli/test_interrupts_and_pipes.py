@@ -26,6 +26,8 @@ from tests.cli.conftest import ENVIRONMENT, Command
 from tests.node.storage.whole_disk import make_disk
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 OK, FAILED, INTERRUPTED = 0, 1, 130
 REFUSED = Fault(refuse=NotEnoughReplicas("1 of 2"))
 

@@ -16,6 +16,8 @@ from raftmq.cli.input.line_reader import CHUNK_BYTES, chunks, read_lines
 from raftmq.cli.input.line_splitter import ReadOptions
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 async def lines(file: Path, reading: ReadOptions | None = None) -> list[bytes]:
     return [line async for some in read_lines([file], reading) for line in some]

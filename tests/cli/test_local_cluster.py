@@ -20,6 +20,8 @@ from raftmq.testing.chaos.faults.processes import stopped
 from raftmq.testing.cluster_launcher import free_ports
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
 
 

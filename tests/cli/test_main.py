@@ -10,6 +10,8 @@ from typer.testing import CliRunner
 
 from raftmq.cli.main import VERBS, build
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("verb", VERBS)
 def test_help_of_each_cli_command_contains_its_one_line_summary_from_the_top_level_help(verb: str) -> None:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from typer.testing import CliRunner
 
 from raftmq.cli.commands.logs import LogFile
 from raftmq.cli.main import build
 from tests.cli.conftest import ROOT, Command
+
+pytestmark = pytest.mark.extended
 
 
 def test_protos_command_overwrites_edited_files_only_with_force(tmp_path: Path) -> None:

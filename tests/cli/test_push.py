@@ -25,6 +25,8 @@ from tests.cli.conftest import Command
 from tests.clock import LoopClock
 from tests.support.cli.webhooks import NEW, OLD, receiving
 
+pytestmark = pytest.mark.extended
+
 TLS = TlsFiles()
 
 

@@ -22,6 +22,8 @@ from tests.integration.workload import until
 from tests.support.integration.observe import CLOCK
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
 TIMEOUT_MS = "60000"
 KEPT_S = 30

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.common import rpc_methods
 from raftmq.v1.admin_pb2 import Quota
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
 from tests.support.messages import says
+
+pytestmark = pytest.mark.extended
 
 OK, USAGE = 0, 2
 

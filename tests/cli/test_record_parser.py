@@ -18,6 +18,8 @@ from raftmq.cli.input.line_splitter import RowError
 from raftmq.cli.input.record_parser import Input, InputFormat
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def rows(form: InputFormat, text: bytes, key: str | None = None) -> list[tuple[bytes | None, bytes]]:
     parser = Input(form, key).parser()

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.common import rpc_methods
 from raftmq.v1.cluster_pb2 import RecoverResponse
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import says
+
+pytestmark = pytest.mark.extended
 
 OK, REFUSED = 0, 4
 GROUP = {"leader_node_id": 1, "lost_node_ids": [2, 3], "high_watermark": 90, "log_end_offset": 100}

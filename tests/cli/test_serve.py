@@ -10,6 +10,8 @@ from raftmq.config import load
 from raftmq.server.bind_addresses import ForeignAddress, with_bind_address
 from tests.cli.conftest import Command
 
+pytestmark = pytest.mark.extended
+
 
 async def test_serve_exits_with_78_for_a_bad_config_and_75_for_an_address_that_may_appear_later(
     raftmq_command: Command, tmp_path: Path

@@ -11,6 +11,8 @@ from raftmq.errors import TransactionAborted
 from tests.cli.conftest import Command
 from tests.support.client.cluster import Cluster
 
+pytestmark = pytest.mark.extended
+
 OK, USAGE, REFUSED = 0, 2, 4
 
 

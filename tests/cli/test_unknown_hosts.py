@@ -12,6 +12,8 @@ from raftmq.cli.exit_codes import ExitCode, explain_unknown_name
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import NoLeader, Unavailable
 
+pytestmark = pytest.mark.extended
+
 
 async def test_unresolvable_host_name_is_reported_as_a_dns_failure(
     monkeypatch: pytest.MonkeyPatch, closed_address: str

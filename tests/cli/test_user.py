@@ -14,6 +14,8 @@ import pytest
 from tests.cli.conftest import ENVIRONMENT, Command
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 USAGE = 2
 
 

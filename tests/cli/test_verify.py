@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from raftmq.common.ids import NodeId
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restore_writer import plan_restore, restore_node
@@ -11,6 +13,8 @@ from tests.cli.conftest import Command
 from tests.node.backup.cluster import RESTORE_ID, ClusterWithLostDisks, back_up, config, created, running
 from tests.node.storage.whole_disk import make_disk
 from tests.support.messages import says
+
+pytestmark = pytest.mark.extended
 
 
 async def test_verify_reports_an_intact_data_directory_as_sound(raftmq_command: Command, tmp_path: Path) -> None:

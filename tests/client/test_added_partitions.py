@@ -12,6 +12,8 @@ from raftmq.errors import UnknownPartition
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.consumer import fill, take
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_producer_spreads_keys_over_the_new_partitions(cluster: Cluster, client: Client) -> None:
     cluster.create("t", partitions=1)

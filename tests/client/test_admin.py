@@ -20,6 +20,8 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, MoreTopicSetti
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.consumer import fill
 
+pytestmark = pytest.mark.extended
+
 
 async def test_topics_are_created_listed_altered_and_deleted(client: Client) -> None:
     created = await client.admin.create_topic("b", partitions=2)

@@ -20,6 +20,8 @@ from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.consumer import fill
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 End = raftmq.RecordReceipt | RaftmqError
 
 

@@ -17,6 +17,8 @@ from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.transacting import Queue, TransactionalCoordinator
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 async def test_blocking_transaction_commits_all_of_its_records_or_none(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch

@@ -13,6 +13,8 @@ from raftmq.errors import Outcome
 from tests.client.conftest import QUICK
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def opened(cluster: Cluster) -> Client:

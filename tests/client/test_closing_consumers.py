@@ -12,7 +12,7 @@ from raftmq.client.blocking import BlockingGroupConsumer
 from tests.client.fake_group import Coordinator, PartitionListener, consumer
 from tests.support.client.cluster import Cluster
 
-pytestmark = pytest.mark.usefixtures("records")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("records")]
 
 
 async def test_closing_a_consumer_ends_a_pending_read(cluster: Cluster, client: Client) -> None:

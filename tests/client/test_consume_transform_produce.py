@@ -17,6 +17,8 @@ from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.client.transacting import Queue, TransactionalCoordinator
 
+pytestmark = pytest.mark.extended
+
 BILLING = "billing"
 
 

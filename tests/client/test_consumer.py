@@ -24,6 +24,8 @@ from tests.support.client.cluster import Cluster, Fault, Partition
 from tests.support.client.consumer import fill, take
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def fill_each_second(cluster: Cluster, partitions: list[Partition]) -> Callable[[float], datetime]:
     """Append a batch after 1, 2 and 3 seconds. Return a function that converts such seconds to a time."""
@@ -133,6 +135,7 @@ async def test_consuming_by_batch_yields_every_record_in_order(cluster: Cluster,
     assert {batch.high_watermark for batch in batches} == {12}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "start, first", [("earliest", 0), ("latest", 12), (4, 4), ({0: 7}, 7)], ids=["earliest", "latest", "4", "map"]
 )

@@ -16,6 +16,8 @@ from raftmq.errors import Outcome
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 
 async def declare_events_exchange(cluster: Cluster, client: Client) -> None:
     """Declare the exchange "events", which routes ``x.#`` to the topics "a" and "b", and ``y`` to "b" only."""

@@ -5,7 +5,11 @@ from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 import raftmq.client
+
+pytestmark = pytest.mark.extended
 
 PACKAGE = Path(raftmq.client.__file__).parent
 MODULES = {

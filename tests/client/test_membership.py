@@ -6,12 +6,16 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from raftmq.client._consume.membership import Assignment, CoordinatorCalls, MemberSettings, Membership
 from raftmq.client._net.router import Router
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import FencedMember, RaftmqError
 from raftmq.v1 import groups_pb2
 from tests.clock import LoopClock
+
+pytestmark = pytest.mark.extended
 
 SESSION_MS = 500
 

@@ -28,6 +28,8 @@ from tests.support.client.cluster import Cluster, Fault
 if TYPE_CHECKING:
     from raftmq.client._produce.produce_stream import Call
 
+pytestmark = pytest.mark.extended
+
 LOST = Fault(lose_answer=True)
 
 

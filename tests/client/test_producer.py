@@ -19,6 +19,8 @@ from raftmq.v1 import types_pb2
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 LOST = Fault(lose_answer=True)
 UNAVAILABLE = Fault(bare=grpc.StatusCode.UNAVAILABLE)
 BY_LEADER = {"leader_epoch": "1"}
@@ -410,6 +412,7 @@ async def test_non_idempotent_producer_raises_after_a_lost_response(cluster: Clu
     assert cluster.count("InitProducer") == 0
 
 
+@pytest.mark.quick
 async def test_pipelined_non_idempotent_producer_raises_instead_of_resending_after_a_lost_response(
     cluster: Cluster, client: Client
 ) -> None:
@@ -473,6 +476,7 @@ async def test_producer_bumps_its_epoch_after_a_batch_with_an_unknown_outcome(
     assert cluster.count("InitProducer") == 2
 
 
+@pytest.mark.quick
 async def test_produce_batches_in_flight_behind_a_timed_out_batch_fail_with_an_unknown_outcome(
     cluster: Cluster, client: Client, clock: LoopClock
 ) -> None:

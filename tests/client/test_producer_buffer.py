@@ -12,6 +12,8 @@ from raftmq.client import Client
 from raftmq.errors import Outcome
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("key", [None, b"", b"key"])
 async def test_send_nowait_and_enqueue_count_the_same_buffer_bytes(

@@ -12,6 +12,8 @@ import pytest
 import raftmq
 from raftmq.errors import RaftmqError
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[2]
 
 

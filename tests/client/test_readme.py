@@ -13,6 +13,8 @@ import raftmq
 from raftmq.client import Client
 from tests.support.client.cluster import Cluster
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[2]
 
 

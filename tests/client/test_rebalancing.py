@@ -17,7 +17,7 @@ from tests.client.fake_group import HOUR_MS, KEY, Coordinator, PartitionListener
 
 BOTH, ONE = [0, 1], [0]
 
-pytestmark = pytest.mark.usefixtures("records")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("records")]
 
 
 async def test_no_record_is_delivered_before_on_assigned_returns() -> None:
@@ -64,6 +64,7 @@ class NoOffsetsCoordinator(Coordinator):
         return await super().once(method, request, timeout_ms=timeout_ms)
 
 
+@pytest.mark.quick
 async def test_start_offset_is_committed_before_the_first_record_is_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
     async def begin(*_: object) -> dict[Partition, int]:
         return {KEY: 5}

@@ -14,6 +14,8 @@ from raftmq.client._produce.record_encoding import encode, encode_batch, to_reco
 from raftmq.core.records.batch import plain_records
 from raftmq.errors import InvalidArgument
 
+pytestmark = pytest.mark.extended
+
 VALUES = st.binary(max_size=150)
 KEYED = st.tuples(VALUES, VALUES).map(lambda pair: NewRecord(*pair))
 PLAIN = st.lists(VALUES.map(NewRecord), min_size=1, max_size=9) | st.lists(KEYED, min_size=1, max_size=9)

@@ -11,6 +11,8 @@ from raftmq.core.records.batch import partition_for_key
 from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault, Partition
 
+pytestmark = pytest.mark.extended
+
 KEY = b"k1"
 LIMIT_MS = 20_000
 """The timeout that ends a test in which the client never notices the new topic."""

@@ -13,6 +13,8 @@ from raftmq.client._net.router import ClusterClock, elapsed_ms
 from raftmq.core.records.batch import decode_records
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 NOW_MS = 4_000_000_000_000
 """By the cluster's clock: a century from here."""
 HOUR_MS = 3_600_000

@@ -12,6 +12,8 @@ from raftmq.core.records.batch import decode_records
 from raftmq.errors import Outcome
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 RECORDS = [raftmq.NewRecord(b"a"), raftmq.NewRecord(b"b")]
 
 

@@ -29,6 +29,8 @@ from tests.clock import LoopClock
 from tests.node.transport.relay import Relay
 from tests.support.client.cluster import Cluster, Fault
 
+pytestmark = pytest.mark.extended
+
 MIB = 1024 * 1024
 ASKED = broker_pb2.GetMetadataRequest()
 

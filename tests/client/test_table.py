@@ -21,6 +21,8 @@ from tests.support.client.blocking import program
 from tests.support.client.cluster import Cluster, Fault, Partition
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def put(partition: Partition, **values: str | None) -> None:
     """Append a batch with these keys and values, where None is a tombstone."""

@@ -27,6 +27,8 @@ from tests.clock import LoopClock
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def fail_on_wait(error: RaftmqError, _: int) -> None:
     raise AssertionError(f"the next attempt after {error!r} would come too late")

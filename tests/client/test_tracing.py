@@ -26,6 +26,8 @@ from tests.support.client.cluster import Cluster
 from tests.support.client.leases import Partition
 from tests.support.client.tracing import Spans, name, parent, spans
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["spans"]  # fixtures
 
 OWN = ("traceparent", b"00-0123456789abcdef0123456789abcdef-0123456789abcdef-01")

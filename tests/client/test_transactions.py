@@ -14,6 +14,8 @@ from raftmq.errors import Outcome, RaftmqError
 from tests.support.client.cluster import Cluster, Fault
 from tests.support.messages import field, message
 
+pytestmark = pytest.mark.extended
+
 
 async def test_transactional_records_become_visible_at_commit(cluster: Cluster, client: Client) -> None:
     bills, mails = cluster.create("bills", partitions=1), cluster.create("mails", partitions=1)

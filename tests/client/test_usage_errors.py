@@ -19,6 +19,8 @@ from tests.support.client.cluster import Cluster
 from tests.support.client.settling import Holder
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 MAKERS: dict[str, Callable[[Any], Any]] = {
     "consumer": lambda client: client.consumer("t", start="earliest"),
     "member": lambda client: client.group_consumer("t", "g"),

@@ -11,6 +11,8 @@ from raftmq.client import Client, NewRecord
 from tests.support.client.cluster import Cluster
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("given", "field"),

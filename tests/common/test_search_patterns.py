@@ -10,6 +10,8 @@ import pytest
 from raftmq.common.search_patterns import STEPS_MAX, SearchPattern
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 NAMES = ["", "amq.gen-1", "work.mails", "work.mails.dlq", "Work.Bills", "retry.5s", "celery@höst.pidbox", "orders"]
 COMMON = [
     "", ".*", "^", r"^work\.", r"^(?!amq\.).*", r"^(?!.*\.dlq$).*", r".*(?<!\.dlq)$", "^((?!dlq).)*$", r"(?i)^WORK\.b",

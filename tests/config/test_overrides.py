@@ -15,6 +15,8 @@ from raftmq.config.overrides import _keys, variables_without_prefix
 from raftmq.config.validation import check
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 FILE = """
 cluster: shop
 nodes:

@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from raftmq.core.records.log_entry import crc32c
 from tests.fuzz.decoders import CORPUS, DECODERS, Decoder, corpus
 
+pytestmark = pytest.mark.extended
+
 EXTREMES = [0, 1, 0x7F, 0x80, 0xFF, 2**31 - 1, 2**31, 2**32 - 1, 2**63 - 1, 2**63, 2**64 - 1]
 WITH_CRC = {"entry_header", "offset_row", "identity", "marker"}
 MEMORY_MAX = 32 * 1024 * 1024

@@ -21,7 +21,11 @@ from raftmq.config import ClusterConfig
 from raftmq.testing.cluster_launcher import HOST, entry
 from tests.integration.clusters import end, free_ports
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated"),
+    pytest.mark.quick,
+]
 
 TIMEOUT_S = 240
 

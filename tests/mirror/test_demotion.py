@@ -24,6 +24,8 @@ from raftmq.v1 import broker_pb2, mirrors_pb2, transactions_pb2
 from tests.support.messages import field, message
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
+pytestmark = pytest.mark.extended
+
 T = TypeVar("T")
 SOURCE = "another cluster"
 

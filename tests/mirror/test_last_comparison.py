@@ -17,6 +17,8 @@ from tests.support.mirrored_copies import COPY, mirrored_topic
 from tests.support.mirrors import records_at
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 OLD, NEW = Finding(Kind.POLICIES, "a policy is missing"), Finding(Kind.BINDINGS, "a binding is missing", COPY)
 
 

@@ -10,6 +10,8 @@ from tests.support.mirrored_copies import COPY, catch_up
 from tests.support.mirrors import TOPIC
 from tests.support.tiering import VALUES, TieredCluster, new_cluster
 
+pytestmark = pytest.mark.extended
+
 DAY_MS = 86_400_000
 LIMIT_MS = 400 * DAY_MS
 COPIED_ON_DAY = 365

@@ -11,6 +11,8 @@ from tests.support.mirrors import differences
 from tests.support.switch.scenario import MirrorProcess
 from tests.support.switch.sites import two_sites
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("is_in_source", "expected"), [(True, [Kind.POLICIES]), (False, [Kind.POLICIES, Kind.VIRTUAL_HOSTS])]

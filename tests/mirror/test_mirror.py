@@ -36,6 +36,8 @@ from tests.support.messages import message, says
 from tests.support.mirrored_copies import COPY, catch_up, differences, mirror, mirrored_topic, mirroring, mirroring_all
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write
 
+pytestmark = pytest.mark.extended
+
 
 def test_mirror_fills_batches_to_their_maximum_record_count_despite_offset_gaps() -> None:
     appends = list(pack(records_at(*range(0, 4 * BATCH_RECORDS, 2), end=4 * BATCH_RECORDS), 0))

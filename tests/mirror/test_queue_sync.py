@@ -26,6 +26,8 @@ from raftmq.v1.mirrored_queues_pb2 import QueueRange
 from tests.support.mirrored_copies import COPY, catch_up, differences, mirrored_topic, mirroring_all
 from tests.support.mirrors import TOPIC, records_at, simulate, write
 
+pytestmark = pytest.mark.extended
+
 GROUP = "work"
 SETTINGS = QueueSettings(lease_ms=600_000)
 BOTH = [(Kind.ACKNOWLEDGEMENTS, COPY), (Kind.DEAD_LETTERS, COPY)]

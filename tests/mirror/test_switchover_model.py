@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.switch.scenario import run_seed
 
+pytestmark = pytest.mark.extended
+
 QUICK_SEEDS = range(5)
 EXPECTED_EVENTS = {
     "produce", "alter topic", "transact", "abort", "add partition", "delete records", "commit offsets",

@@ -12,6 +12,8 @@ from tests.mutants.gate import ROOT, Found, Results, Unfit, files_of, search, to
 from tests.mutants.report import table
 from tests.mutants.table import Mutant, all_mutants
 
+pytestmark = pytest.mark.extended
+
 SAMPLE = (
     "answer-before-sync", "leader-counts-itself-unsynced", "commit-earlier-terms-by-counting", "majority-is-half",
     "leader-rewrites-its-log", "acknowledge-on-append",

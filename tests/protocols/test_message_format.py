@@ -27,6 +27,8 @@ from raftmq.protocols.amqp.record_mapping import PROPERTIES_BYTES_MAX, UNVERIFIE
 from raftmq.protocols.sqs import record_mapping
 from raftmq.v1 import types_pb2
 
+pytestmark = pytest.mark.extended
+
 SEEDED = settings(max_examples=60, derandomize=True, deadline=None)
 SEALS = Seals(b"secret", required_since_ms=1_000)
 

@@ -19,6 +19,8 @@ from tests.protocols.sqs.speaker import redrive
 from tests.support.integration.sqs import bodies
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[FrontEndCluster]:

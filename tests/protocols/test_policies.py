@@ -14,6 +14,8 @@ from raftmq.settings import QueueSettings
 from tests.protocols.amqp.client import rejection
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 SETTLE_S = 3
 """Virtual time in which every node applies a change and routes dead letters."""
 

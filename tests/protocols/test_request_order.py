@@ -17,6 +17,8 @@ from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 COUNT = 30
 SMALL, LARGE = b"small", b"large" * 4_000
 """Batches with the small value can be merged."""

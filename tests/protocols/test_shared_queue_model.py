@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.protocols.shared_queue import run_seed
 
+pytestmark = pytest.mark.extended
+
 QUICK_SEEDS = range(4)
 EXPECTED_EVENTS = {
     *(f"sent by {protocol}" for protocol in ("grpc", "kafka", "amqp", "sqs")),

@@ -18,6 +18,8 @@ from tests.protocols.sqs.speaker import SqsJsonClient, arn, redrive, refused
 from tests.support.integration.sqs import bodies, status_of, wait_for_value
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass
 class Clients:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from tests.year.bounds import CACHES, GROUPS, leaks
 from tests.year.census import Census
 from tests.year.lifetime import run_seed
+
+pytestmark = pytest.mark.extended
 
 
 def test_nodes_leak_no_state_over_a_simulated_year_of_churn() -> None:

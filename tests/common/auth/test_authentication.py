@@ -19,6 +19,8 @@ from raftmq.core.metadata.users import UserEvent, delete_user, end_session, set_
 from raftmq.errors import NotReady, Overloaded, Unauthenticated
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 RIGHT, OTHER = make_verifiers("right"), make_verifiers("other")
 

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import grpc
+import pytest
 from grpc import aio
 
 from raftmq.client._net.connection import Address, NodeChannel
@@ -18,6 +19,8 @@ from raftmq.errors import Unavailable, Unimplemented
 from raftmq.v1 import broker_pb2
 
 from .files import write_client
+
+pytestmark = pytest.mark.extended
 
 
 @asynccontextmanager

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
@@ -17,6 +18,8 @@ from raftmq.core.consumer_groups.types import Assignor, Position, TopicMetadata,
 from raftmq.errors import RaftmqError
 from tests.core.consumer_groups.build import Log, joining
 from tests.states import restarted
+
+pytestmark = pytest.mark.extended
 
 TOPICS = (TopicMetadata("orders", 7, 5), TopicMetadata("bills", 8, 2))
 PARTITIONS = [key for topic in TOPICS for key in topic.every()]

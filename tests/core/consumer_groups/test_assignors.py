@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 from raftmq.core.consumer_groups.assignors import Assignment, assign
 from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
 
+pytestmark = pytest.mark.extended
+
 NAMES = ("apples", "bananas", "cherries")
 RACKS = ("", "a", "b")
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import struct
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.core.consumer_groups.classic_assignments import parse_assignment
+
+pytestmark = pytest.mark.extended
 
 ASSIGNMENT = struct.pack(">hih6si2ih1sii", 3, 2, 6, b"orders", 2, 4, 1, 1, b"a", 0, -1)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.commands import Changes, Commit, Trim
@@ -11,6 +13,8 @@ from raftmq.node.replica.log import Extents
 from raftmq.node.replica.log_maintenance import RECLAIM_BYTES, Retention, plan_trim, trim_draft
 from tests.core.consumer_groups.build import GROUP, key
 from tests.node.coordinator.fakes import entry
+
+pytestmark = pytest.mark.extended
 
 
 def test_consumer_group_raft_log_size_stays_bounded_under_continuous_offset_commits() -> None:

@@ -12,6 +12,8 @@ from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.errors import InvalidArgument
 from tests.support.messages import field
 
+pytestmark = pytest.mark.extended
+
 KEYS = [f"order-{number}" for number in range(2_000)]
 
 

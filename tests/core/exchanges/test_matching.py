@@ -12,6 +12,8 @@ from raftmq.core.exchanges import matching
 from raftmq.core.exchanges.matching import Matcher, words_of
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 
+pytestmark = pytest.mark.extended
+
 Pairs = Sequence[tuple[str, bytes]]
 
 

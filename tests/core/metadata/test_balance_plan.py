@@ -17,6 +17,8 @@ from raftmq.core.metadata.image import MetadataImage, PartitionRecord
 from tests.support.metadata.balance_plan import InSync, cluster, healthy, topic
 from tests.support.metadata.decisions import registration, replayed
 
+pytestmark = pytest.mark.extended
+
 GIB = 1 << 30
 NOTHING = Measurements({}, {}, {})
 BALANCED = BalancePlan((), {}, 0)

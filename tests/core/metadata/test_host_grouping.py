@@ -25,6 +25,8 @@ from tests.support.messages import message
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import POLICY, registration, replayed, replica
 
+pytestmark = pytest.mark.extended
+
 
 def process(node: int, rack: str = "") -> NodeRegistered:
     return registration(node, parent=node % 1000 if node > 1000 else 0, rack=rack, max_cluster_version=13)

@@ -10,6 +10,8 @@ import pytest
 from raftmq.core.metadata import immutable_maps
 from raftmq.core.metadata.immutable_maps import SharedMap, differences, touched, with_changes, without
 
+pytestmark = pytest.mark.extended
+
 
 class Key(int):
     """Counts how often a dict requests its hash, which is once for each key that is inserted individually."""

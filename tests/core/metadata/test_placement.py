@@ -18,6 +18,8 @@ from raftmq.core.metadata.placement import Assignment, Candidate, led_by, place
 from raftmq.errors import NotEnoughReplicas
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def node(number: int, rack: str = "", *, fenced: bool = False) -> Candidate:
     return Candidate(ReplicaId(NodeId(number), StoreId(100 + number)), rack, fenced)

@@ -39,6 +39,8 @@ from tests.support.metadata.image import created, registered, replica
 from tests.support.metadata.metadata_machine import entry
 from tests.support.metadata.rows import FIRST, HISTORY, RAISED
 
+pytestmark = pytest.mark.extended
+
 RESIZE = events.OperationKind.CHANGE_REPLICATION_FACTOR
 LATER_EVENTS: list[Event] = [
     events.ClusterVersionRaised(INCARNATIONS),
@@ -106,6 +108,7 @@ def state_of(machine: MetadataMachine) -> dict[str, Any]:
     return {name: value for name, value in vars(machine).items() if not name.startswith("_")} | {"order": order}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(6))
 def test_restored_metadata_equals_the_replayed_log(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 0 restarts after every event. Odd seeds make mappings forget which of their keys have changed."""

@@ -4,6 +4,8 @@ import pytest
 
 from raftmq.core.partition.queues.delivery_index import Dispatch
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("is_fair", [False, True])
 def test_queue_dispatcher_previews_ready_records_in_the_order_it_delivers_them(is_fair: bool) -> None:

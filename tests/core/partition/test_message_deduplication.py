@@ -14,6 +14,8 @@ from raftmq.core.partition.named_batch import NamedBatch
 from raftmq.core.partition.producer_state import LogPosition
 from raftmq.errors import InvalidArgument
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Batch:

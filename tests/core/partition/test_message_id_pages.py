@@ -20,6 +20,8 @@ from raftmq.v1 import types_pb2
 from tests.states import restarted
 from tests.support.partition.partition_machine import LogBuilder
 
+pytestmark = pytest.mark.extended
+
 PAGE = commands.encode(commands.PageCommand())
 WIDE = Window(1_000_000, 1_000_000)
 

@@ -15,6 +15,8 @@ from tests.states import restarted, state_of
 from tests.support.partition.partition_machine import LogBuilder
 from tests.support.partition.transactions import SHOP, Partition, numbered
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("seed", range(5))
 def test_keeping_idle_producers_serialized_in_memory_does_not_change_partition_state(

@@ -22,6 +22,8 @@ from raftmq.core.partition.producer_state import (
 from raftmq.core.records.batch import Sequencing
 from raftmq.errors import OutOfOrderSequence, RaftmqError
 
+pytestmark = pytest.mark.extended
+
 EXPIRY_MS = 20
 
 
@@ -112,6 +114,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.quick
 @settings(max_examples=200)
 @given(st.lists(steps, max_size=60))
 def test_sequence_checks_with_uncommitted_batches_match_those_with_all_batches_applied(
@@ -133,6 +136,7 @@ def at(index: int, log_tick: int = 0) -> LogPosition:
     return LogPosition(Offset(index), LogIndex(index), Term(1), WallMs(0), log_tick)
 
 
+@pytest.mark.quick
 def test_uncommitted_batch_counts_for_producer_sequence_checks() -> None:
     overlay = ProducerOverlay(ProducerTable())
     overlay.note(batch(0), at(5))

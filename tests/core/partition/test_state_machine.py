@@ -25,6 +25,8 @@ from tests.states import state_of
 from tests.support.messages import message
 from tests.support.partition.partition_machine import LogBuilder
 
+pytestmark = pytest.mark.extended
+
 EXPIRY_MS = 50
 
 
@@ -55,6 +57,7 @@ def test_partition_advances_its_next_offset_from_an_entry_header_without_the_pay
     assert machine.next_offset == 3
 
 
+@pytest.mark.quick
 def test_trim_advances_the_log_start_but_not_past_the_committed_end() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(10))
@@ -80,6 +83,7 @@ def test_raft_log_start_never_moves_back_or_beyond_the_index_of_the_entry_that_t
     assert (restored.raft_start, restored.log_start_offset) == (6, 0)
 
 
+@pytest.mark.quick
 def test_noop_log_entry_advances_partition_time_and_expires_idle_producers() -> None:
     log, machine = LogBuilder(), PartitionMachine(EXPIRY_MS)
     machine.apply(log.data(1, producer=(1, 0, 0)))
@@ -283,6 +287,7 @@ def test_applying_an_invalid_log_entry_raises_and_leaves_the_partition_unchanged
     assert machine.take_rows() == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("producer", "reason"),
     [

@@ -3,13 +3,17 @@ unchanged entries."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Term
 from raftmq.core.raft.log_terms import Durability
 
+pytestmark = pytest.mark.extended
 
+
+@pytest.mark.quick
 def test_late_fsync_confirmation_does_not_make_rewritten_raft_entries_durable() -> None:
     """The entries are truncated and appended again with the same index and term (ABA), so they are in the log but not
     yet on disk."""

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from raftmq.common.ids import LogIndex, Term
 from raftmq.core.raft.log_terms import LogTerms
 
+pytestmark = pytest.mark.extended
+
 
 class Model:
     """A naive model of ``LogTerms``: a dict from index to term."""

@@ -14,6 +14,8 @@ from raftmq.core.raft.types import Membership
 from .harness import members
 from .walk import Budget, start, walk
 
+pytestmark = pytest.mark.extended
+
 STATES = int(os.environ.get("RAFTMQ_WALK_STATES", "500"))
 """In each scope. 500 states are a second, and some five steps deep."""
 DEPTH = 6

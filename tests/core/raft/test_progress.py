@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.common.ids import LogIndex, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.progress import Progress, ProgressState, RetryTimes
+
+pytestmark = pytest.mark.extended
 
 CONFIG = RaftConfig(1000, 100, max_inflight_messages=3, max_inflight_bytes=30)
 LAST, COMMIT = LogIndex(20), LogIndex(10)
@@ -94,6 +97,7 @@ def stalled() -> Progress:
     return progress
 
 
+@pytest.mark.quick
 def test_raft_leader_sends_an_empty_append_when_in_flight_appends_stay_unanswered() -> None:
     progress, checks = stalled(), []
     for _ in range(3):

@@ -13,6 +13,8 @@ from raftmq.core.records.protobuf_wire import varint
 from raftmq.errors import CorruptBatch
 from raftmq.v1 import types_pb2
 
+pytestmark = pytest.mark.extended
+
 BYTES = st.none() | st.binary(max_size=5)
 HEADERS = st.lists(st.builds(types_pb2.Header, name=st.text(max_size=3), value=st.binary(max_size=3)), max_size=2)
 RECORDS = st.builds(

@@ -17,6 +17,8 @@ from raftmq.errors import CorruptBatch, InvalidArgument, RaftmqError, Unimplemen
 from raftmq.v1 import types_pb2
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 MIB = 1024 * 1024
 ZSTD, LZ4 = types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4
 CODECS = pytest.mark.parametrize("codec", [ZSTD, LZ4])

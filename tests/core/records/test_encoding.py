@@ -1,11 +1,14 @@
 """The custom record encoder writes the same bytes as protobuf."""
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftmq.core.records.batch import TIMESTAMP_MAX_MS
 from raftmq.core.records.protobuf_wire import encode_record, encode_records, encoded_size, varint
 from raftmq.v1 import types_pb2
+
+pytestmark = pytest.mark.extended
 
 BYTES = st.none() | st.binary(max_size=300)
 

@@ -14,6 +14,8 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, crc32c, decode, seal
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def sealed(previous_chain: bytes = CHAIN_START, inline: bytes = b"header", payload: bytes = b"records") -> LogEntry:
     return seal(
@@ -77,6 +79,7 @@ def test_log_entry_header_decodes_without_its_payload() -> None:
     assert (bare.payload, bare.payload_crc, bare.row) == (b"", crc32c(b"records"), entry.row)
 
 
+@pytest.mark.quick
 @given(entries, st.data())
 def test_bit_flipped_or_truncated_log_entry_is_corrupt(entry: LogEntry, data: st.DataObject) -> None:
     row = bytearray(entry.row)

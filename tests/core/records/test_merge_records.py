@@ -15,6 +15,8 @@ from raftmq.core.records.batch import (
 from raftmq.errors import InvalidArgument
 from raftmq.v1 import types_pb2
 
+pytestmark = pytest.mark.extended
+
 RECORDS = st.lists(
     st.builds(
         types_pb2.Record,

@@ -38,6 +38,8 @@ from tests.node.backup.cluster import (
 from tests.node.replica.world import GROUP
 from tests.support.backup.backup import produce
 
+pytestmark = pytest.mark.extended
+
 
 async def test_restored_cluster_has_the_records_and_their_deduplication_state(tmp_path: Path) -> None:
     source = running()

@@ -27,6 +27,8 @@ from tests.node.backup.cluster import RESTORE_ID, Running, back_up, config, runn
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import MINUTE_MS, Bucket
 
+pytestmark = pytest.mark.extended
+
 
 def forked() -> tuple[Running, Running]:
     """Return two clusters with equal logs."""

@@ -16,6 +16,8 @@ from raftmq.node.backup.bucket.encoding import ChainCodec, Key, digest_of, part_
 from raftmq.node.backup.bucket.expiry import expired_chains
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 
+pytestmark = pytest.mark.extended
+
 ID = layout.new_id(1_800_000_000_123, Random(1))
 KEYS = (f"chains/a/{ID}/points/{ID}.25.incomplete", f"chains/a/{ID}/packs/{ID}.00000001")
 KEY = Key(bytes(32))

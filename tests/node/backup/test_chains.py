@@ -22,6 +22,8 @@ from tests.node.replica.world import GROUP
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import CLUSTER_ID, MINUTE_MS, Bucket
 
+pytestmark = pytest.mark.extended
+
 
 class Killed(BaseException):
     """Ends the backup without giving it a chance to clean up."""

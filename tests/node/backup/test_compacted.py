@@ -19,6 +19,8 @@ from tests.support.backup.restoring import restore
 from tests.support.replica.folding import Table, fill, settled
 from tests.support.replica.trimming import TRIM_INTERVAL
 
+pytestmark = pytest.mark.extended
+
 COMPACTION = Compaction(delete_retention_ms=60_000)
 
 

@@ -29,6 +29,8 @@ from raftmq.testing.sim.pairs.restore import restored_cluster
 from tests.support.backup.bucket import Bucket
 from tests.support.mirrors import TOPIC, read, records_at, write
 
+pytestmark = pytest.mark.extended
+
 T = TypeVar("T")
 
 

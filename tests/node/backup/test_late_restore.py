@@ -13,6 +13,8 @@ from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from tests.support.tiering import VALUES, TieredCluster, new_cluster
 
+pytestmark = pytest.mark.extended
+
 YEAR_MS, LIMIT_MS = 365 * 86_400_000, 60_000
 QUEUES = {
     "ttl": QueueSettings(message_ttl_ms=LIMIT_MS),
@@ -63,6 +65,7 @@ def test_ttls_and_retention_of_an_old_backup_continue_from_the_restore(
         new.cluster.close()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("early", [[], [1]], ids=["all nodes start late", "one node waits for the others"])
 def test_retention_and_ttls_of_restored_records_count_from_when_the_restored_cluster_first_runs(
     original: tuple[TieredCluster, Path], early: list[int]
@@ -93,6 +96,7 @@ def test_retention_and_ttls_of_restored_records_count_from_when_the_restored_clu
         cluster.close()
 
 
+@pytest.mark.quick
 def test_restored_node_that_starts_late_records_the_same_restore_time_as_its_peers(
     original: tuple[TieredCluster, Path],
 ) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.node.backup.backup_reader import check
@@ -16,6 +18,8 @@ from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import back_up, config, restored, running, started
 from tests.support.backup.backup import produce
 from tests.support.backup.restoring import restore
+
+pytestmark = pytest.mark.extended
 
 
 def format_of(backup: Path) -> int:

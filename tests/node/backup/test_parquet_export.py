@@ -29,6 +29,8 @@ from tests.support.mirrors import simulate
 from tests.support.replica.folding import settled
 from tests.support.replica.trimming import TRIM_INTERVAL
 
+pytestmark = pytest.mark.extended
+
 
 def query(backup: Path, topic: str, columns: str) -> list[tuple[Any, ...]]:
     file = backup.with_suffix(".parquet")

@@ -20,6 +20,8 @@ from tests.support.backup.bucket import Bucket
 from tests.support.replica.folding import Table, fill, settled
 from tests.support.replica.trimming import TRIM_INTERVAL
 
+pytestmark = pytest.mark.extended
+
 KEY, OTHER_KEY = Key(bytes(32)), Key(bytes(31) + b"\1")
 
 

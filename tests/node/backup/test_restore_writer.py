@@ -21,6 +21,8 @@ from tests.node.backup.cluster import back_up, running
 from tests.support.backup.backup import produce
 from tests.support.backup.restoring import ONE, restore
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def backup(tmp_path: Path) -> Path:

@@ -36,6 +36,8 @@ from tests.node.backup.transacting import (
     key_of,
 )
 
+pytestmark = pytest.mark.extended
+
 SEEDS = 6
 
 
@@ -48,6 +50,7 @@ async def back_up(cluster: TransactingCluster, directory: Path) -> Manifest:
     return await BackupJob(cluster, directory, lambda: cluster.now_ms).run("old", "0" * 32)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("keeps_epoch", [False, True], ids=["new epochs", "numbered ends"])
 @pytest.mark.parametrize("disturbance", ["none", "truncated logs", "new producer ids"])
 async def test_transactions_running_during_a_backup_are_restored_atomically(
@@ -101,6 +104,7 @@ def commit(cluster: TransactingCluster, name: str, row: Transaction, *groups: in
 BOOKINGS = {f"booking {group}" for group in LEDGER}
 
 
+@pytest.mark.quick
 async def test_restore_commits_a_decided_transaction_that_has_no_markers_yet(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     row = cluster.take_over("a")
@@ -115,6 +119,7 @@ async def test_restore_commits_a_decided_transaction_that_has_no_markers_yet(tmp
     assert f'"format": {CUT_FORMAT}' in (tmp_path / MANIFEST).read_text()
 
 
+@pytest.mark.quick
 async def test_backup_with_a_consume_transform_produce_transaction_also_has_the_one_that_wrote_its_input(
     tmp_path: Path,
 ) -> None:

@@ -26,6 +26,8 @@ from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.transport.snapshot_codec import encode_part
 from tests.node.backup.cluster import RESTORE_ID, TOPIC, Running, back_up, config, disk, restored, running, started
 
+pytestmark = pytest.mark.extended
+
 
 class Truncating(Running):
     """The metadata log begins at `start`."""
@@ -127,6 +129,7 @@ async def test_backup_whose_metadata_file_lacks_a_part_is_damaged(tmp_path: Path
 TOPIC_CREATED_AT = 4
 
 
+@pytest.mark.quick
 async def test_backup_restores_a_topic_whose_creation_entry_is_missing_from_the_metadata_log(tmp_path: Path) -> None:
     source = Truncating()
     source.lose(TOPIC_CREATED_AT)
@@ -136,6 +139,7 @@ async def test_backup_restores_a_topic_whose_creation_entry_is_missing_from_the_
         assert TOPIC in node.replicas.group(CONTROLLER_GROUP).machine.image.topics
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("fault", ["placeholder", "partition without a topic"])
 async def test_a_backup_whose_metadata_is_incomplete_fails_verification(tmp_path: Path, fault: str) -> None:
     source = Truncating()

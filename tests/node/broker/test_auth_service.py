@@ -36,6 +36,8 @@ from tests.common.tls.files import write_client
 from tests.node.broker.cluster import Node, running
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 PASSWORD = "right password"
 
 

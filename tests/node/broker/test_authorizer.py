@@ -62,6 +62,8 @@ from tests.support.broker.group_service import lead
 from tests.support.messages import says
 from tests.support.rpc import METHODS
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["guarded"]  # fixtures
 
 READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)

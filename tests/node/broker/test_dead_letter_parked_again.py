@@ -22,6 +22,8 @@ from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import receive, settle, tokens_of
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 Meanwhile = Callable[[], Coroutine[Any, Any, None]]
 
 

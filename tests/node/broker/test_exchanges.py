@@ -30,6 +30,8 @@ from tests.clock import LoopClock
 from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import image_of, topic_record
 
+pytestmark = pytest.mark.extended
+
 Publish = exchanges_pb2.PublishRequest
 WireBinding = exchanges_pb2.Binding
 TOPIC, FANOUT = exchanges_pb2.EXCHANGE_KIND_TOPIC, exchanges_pb2.EXCHANGE_KIND_FANOUT

@@ -15,6 +15,8 @@ from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, running
 from tests.node.broker.fakes import TERM
 
+pytestmark = pytest.mark.extended
+
 GROUP = GroupId(1)
 
 

@@ -27,6 +27,8 @@ from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import LEADER_WAIT_S, LEADERS, Node, rejection, running
 
+pytestmark = pytest.mark.extended
+
 Pair = tuple[Node, Node]
 PRODUCE = "/raftmq.v1.Broker/Produce"
 RECORDS = [types_pb2.Record(value=b"v")]

@@ -34,6 +34,8 @@ from tests.clock import LoopClock
 from tests.node.broker.cluster import Node
 from tests.node.broker.fakes import CLUSTER_ID
 
+pytestmark = pytest.mark.extended
+
 PRODUCE = "/raftmq.v1.Broker/Produce"
 FORWARD = "/raftmq.internal.v1.Peer/Forward"
 

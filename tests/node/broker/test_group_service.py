@@ -29,6 +29,8 @@ from tests.node.broker.fakes import image_of
 from tests.support.broker.group_service import COORDINATORS, commit, committed, join, lead
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 
 async def test_first_member_of_a_new_consumer_group_gets_all_partitions_and_the_group_is_listed(node: Node) -> None:
     lead(node)

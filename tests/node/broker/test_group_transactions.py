@@ -17,6 +17,8 @@ from tests.node.broker.fakes import FakeTransactions
 from tests.support.broker.group_service import commit, committed, join, lead
 from tests.support.broker.polling import poll, produce
 
+pytestmark = pytest.mark.extended
+
 PRODUCER = 1001
 
 

@@ -16,6 +16,8 @@ from raftmq.common.rpc import services
 from raftmq.node.broker import ClientServer
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node
 
+pytestmark = pytest.mark.extended
+
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 SERVICE_UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN

@@ -27,6 +27,8 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 PRODUCE = "/raftmq.v1.Broker/Produce"
 SECRET = "the password is swordfish"
 

@@ -11,6 +11,8 @@ from raftmq.v1 import broker_pb2, groups_pb2
 from tests.node.broker.cluster import Node
 from tests.support.broker.group_service import commit, lead
 
+pytestmark = pytest.mark.extended
+
 
 async def test_lag_metrics_skip_a_leaderless_partition_without_waiting(
     node: Node, monkeypatch: pytest.MonkeyPatch

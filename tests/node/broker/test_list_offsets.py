@@ -13,6 +13,8 @@ from tests.clock import LoopClock
 from tests.node.broker.cluster import LEADER_WAIT_S, Node, rejection
 from tests.node.broker.fakes import TERM
 
+pytestmark = pytest.mark.extended
+
 Pair = tuple[Node, Node]
 
 

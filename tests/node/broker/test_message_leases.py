@@ -16,6 +16,8 @@ from raftmq.node.replica.queues import settings
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def queues() -> Iterator[Queues]:
@@ -23,6 +25,7 @@ def queues() -> Iterator[Queues]:
         yield cluster
 
 
+@pytest.mark.quick
 def test_lease_of_a_single_message_can_be_extended_or_shortened(queues: Queues) -> None:
     queues.declare(lease_ms=4_000)
     queues.send(0, 1, 2, 3)
@@ -55,6 +58,7 @@ def test_extending_the_lease_of_a_single_message_does_not_create_a_second_valid_
     assert queues.ask("AckAndPublish", tokens=[message.token], records=records).receipt.base_offset == 2
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("late_acks", [False, True])
 def test_ack_after_lease_expiry_succeeds_only_if_enabled_and_the_message_was_not_redelivered(
     queues: Queues, late_acks: bool
@@ -99,6 +103,7 @@ def test_queue_receive_can_fill_its_batch_from_all_partitions_that_the_node_lead
     assert len(Counter(message.partition for message in queues.take(10, "wide"))) == 1, "only where it is asked for"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("has_times", [True, False])
 def test_first_delivery_time_survives_redelivery_and_failover(
     queues: Queues, has_times: bool, monkeypatch: pytest.MonkeyPatch
@@ -133,6 +138,7 @@ def test_delayed_messages_are_counted_before_the_first_receive(queues: Queues) -
     assert (queues.counts().ready, queues.counts().delayed) == (3, 0)
 
 
+@pytest.mark.quick
 def test_ack_after_lease_expiry_fails_while_an_earlier_message_of_its_key_is_leased_again(queues: Queues) -> None:
     """Otherwise another worker would process the first message after the second, and the second would not follow it
     again."""

@@ -14,6 +14,8 @@ from tests.clock import LoopClock
 from tests.node.broker.cluster import FACTS, LEADER_WAIT_S, ORDERS, SINGLE, Node, rejection
 from tests.node.broker.fakes import CLUSTER_ID, image_of, topic_record
 
+pytestmark = pytest.mark.extended
+
 
 async def test_get_metadata_lists_nodes_topics_and_partition_leaders(node: Node) -> None:
     answer = await node.broker.GetMetadata(broker_pb2.GetMetadataRequest())

@@ -12,6 +12,8 @@ from raftmq.errors import InvalidArgument, Outcome
 from raftmq.node.broker.dispatch.method_table import build_table
 from tests.node.broker.cluster import Node, rejection
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("method", [rpc_methods.FETCH, rpc_methods.SUBSCRIBE], ids=repr)
 @pytest.mark.parametrize("count", [0, 2])

@@ -13,6 +13,8 @@ from raftmq.v1 import plans_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 HEADERS = [types_pb2.Header(name="tenant", value=b"7")]
 
 

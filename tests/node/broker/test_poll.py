@@ -24,6 +24,8 @@ from tests.node.broker.fakes import image_of, topic_record
 from tests.support.broker.group_service import commit, committed, join, lead
 from tests.support.broker.polling import poll, produce
 
+pytestmark = pytest.mark.extended
+
 
 async def test_fetch_of_plain_records_decompresses_and_respects_max_bytes(node: Node) -> None:
     await produce(node, 0, b"a" * 1000, b"b" * 1000, b"c" * 1000, codec=types_pb2.CODEC_ZSTD)

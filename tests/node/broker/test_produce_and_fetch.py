@@ -14,6 +14,8 @@ from tests.node.broker.cluster import LEADERS, Node, rejection, running
 from tests.node.broker.fakes import CLUSTER_ID, TERM, RecordedFetch
 from tests.support.broker.produce_and_fetch import keys_of
 
+pytestmark = pytest.mark.extended
+
 Produce = broker_pb2.ProduceRequest
 Fetch = broker_pb2.FetchRequest
 

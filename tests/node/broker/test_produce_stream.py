@@ -41,6 +41,8 @@ from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, open_streams, rejection, running
 from tests.support.broker.produce_and_fetch import keys_of
 
+pytestmark = pytest.mark.extended
+
 METHOD = "/raftmq.v1.Broker/ProduceStream"
 Request = broker_pb2.ProduceStreamRequest
 Response = broker_pb2.ProduceStreamResponse

@@ -19,6 +19,8 @@ from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import TERM, FakeGroup, FakeMachine
 
+pytestmark = pytest.mark.extended
+
 Pair = tuple[Node, Node]
 
 

@@ -13,6 +13,8 @@ from raftmq.node.replica.queues.single_active_worker import GONE_AFTER_MS
 from raftmq.v1 import queue_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def queues() -> Iterator[Queues]:
@@ -29,6 +31,7 @@ def test_new_high_priority_message_is_delivered_next(queues: Queues) -> None:
         assert values(queues.take(1)) == [priority]
 
 
+@pytest.mark.quick
 def test_high_priority_message_overtakes_a_long_backlog(queues: Queues) -> None:
     queues.declare()
     for _ in range(4):
@@ -107,6 +110,7 @@ def test_silent_single_active_consumer_is_replaced_only_after_its_lease_plus_a_g
     assert values(other.result().messages) == [0, 1]
 
 
+@pytest.mark.quick
 def test_single_active_worker_stays_active_after_a_leader_change(queues: Queues) -> None:
     queues.declare(single_active_worker=True)
     queues.send(0, 1)

@@ -16,6 +16,8 @@ from raftmq.node.replica.queues import read_ahead, settings
 from raftmq.v1 import exchanges_pb2
 from tests.node.broker.queue_nodes import ORDERS, Queues, running, values
 
+pytestmark = pytest.mark.extended
+
 ON_TIME_S = 0.1
 EXACT = {"max_depth_records": 2, "overflow": "drop_oldest", "depth_counts_leased": False}
 
@@ -66,6 +68,7 @@ def test_new_leader_dead_letters_an_expired_message_on_time_after_a_failover(que
     assert 0 <= queues.wall_ms - ends <= 1000 * ON_TIME_S
 
 
+@pytest.mark.quick
 def test_message_ttl_does_not_expire_a_leased_message_or_a_redriven_dead_letter(queues: Queues) -> None:
     queues.declare(at_expiry="park", message_ttl_ms=200)
     queues.send(0, 1, 2)
@@ -125,6 +128,7 @@ def test_waiting_worker_receives_a_message_with_a_1_ms_ttl(queues: Queues) -> No
     assert values(waiting.result().messages) == [0]
 
 
+@pytest.mark.quick
 def test_message_awaiting_a_retry_expires_by_its_ttl_even_after_the_log_was_trimmed_past_it(queues: Queues) -> None:
     """The start of the log says nothing about a message that the log no longer contains."""
     queues.declare(message_ttl_ms=12_000, at_expiry="park", retention="delete_on_ack")
@@ -141,6 +145,7 @@ def test_message_awaiting_a_retry_expires_by_its_ttl_even_after_the_log_was_trim
 # -- overflow ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_drop_oldest_keeps_the_newest_ready_messages(queues: Queues) -> None:
     queues.declare(**EXACT)
     for first in (0, 3, 6):  # the later ones while the leader rests
@@ -220,6 +225,7 @@ def test_full_queue_can_dead_letter_its_lowest_priority_message_instead_of_dropp
 # -- deliveries --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_released_message_counts_toward_the_delivery_limit_unless_flagged_as_undelivered(queues: Queues) -> None:
     queues.declare(deliveries_max=2)
     queues.send(0, 1)
@@ -233,6 +239,7 @@ def test_released_message_counts_toward_the_delivery_limit_unless_flagged_as_und
     assert queues.parked() == {0: "TOO_MANY_DELIVERIES"}
 
 
+@pytest.mark.quick
 def test_messages_left_out_of_a_receive_by_max_bytes_do_not_use_up_a_delivery_attempt(queues: Queues) -> None:
     queues.declare(deliveries_max=1)
     queues.send(0, key=bytes(10_000))
@@ -294,6 +301,7 @@ def test_ttl_queue_and_dead_letter_exchange_implement_delayed_retry(queues: Queu
     assert (queues.parked(), queues.counts("waiting").done) == ({}, 150)
 
 
+@pytest.mark.quick
 def test_dead_letters_stay_in_the_source_queue_until_their_exchange_exists_then_are_routed(queues: Queues) -> None:
     queues.declare(at_overflow="park", **EXACT, **dead_letter_settings("key"))
     queues.declare("letters")

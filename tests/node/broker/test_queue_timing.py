@@ -17,6 +17,8 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 
+pytestmark = pytest.mark.extended
+
 PADDING = [types_pb2.Header(name="trace", value=bytes(200))]
 VALUES_ONLY = {"max_depth_bytes": 10, "depth_values_only": True, "depth_counts_leased": False}
 
@@ -27,6 +29,7 @@ def queues() -> Iterator[Queues]:
         yield cluster
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("at_expiry", ["drop", "park"])
 def test_the_ttl_of_a_delayed_message_runs_from_its_due_time(queues: Queues, at_expiry: str) -> None:
     queues.declare(message_ttl_ms=1_000, at_expiry=at_expiry)
@@ -57,6 +60,7 @@ def test_raising_a_queues_ttl_also_extends_the_life_of_already_delayed_messages(
     assert queues.take() == []
 
 
+@pytest.mark.quick
 def test_queue_delivery_delay_applies_unless_a_message_has_its_own_delivery_time(queues: Queues) -> None:
     queues.declare()
     queues.send(0)

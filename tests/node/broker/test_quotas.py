@@ -28,6 +28,8 @@ from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import FakeCluster, image_of
 
+pytestmark = pytest.mark.extended
+
 PRODUCE, FETCH, LIST = rpc_methods.PRODUCE, rpc_methods.FETCH, rpc_methods.LIST_OFFSETS
 WORK = rpc_methods.WORK
 

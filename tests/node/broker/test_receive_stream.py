@@ -23,6 +23,8 @@ from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, open_streams, rejection, running
 from tests.node.broker.fakes import FakeQueues
 
+pytestmark = pytest.mark.extended
+
 TIMEOUT_MS = 600_000
 
 

@@ -17,6 +17,8 @@ from tests.node.broker.queue_nodes import Queues, running, values
 from tests.states import restarted
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def queues() -> Iterator[Queues]:
@@ -35,6 +37,7 @@ def places(response: broker_pb2.ProduceResponse) -> list[tuple[int, bool]]:
     return [(place.offset, place.duplicate) for place in response.receipt.places]
 
 
+@pytest.mark.quick
 def test_record_with_a_repeated_deduplication_id_gets_the_offset_of_the_first_record(queues: Queues) -> None:
     first = queues.call("Broker/Produce", request_with_ids("aba"))
     assert places(first) == [(0, False), (1, False), (0, True)]
@@ -48,6 +51,7 @@ def test_record_with_a_repeated_deduplication_id_gets_the_offset_of_the_first_re
     assert values(queues.take()) == [0, 1, 10, 12]
 
 
+@pytest.mark.quick
 def test_records_with_equal_deduplication_ids_are_deduplicated_across_concurrent_produces(queues: Queues) -> None:
     async def both() -> Any:
         return await asyncio.gather(

@@ -20,6 +20,8 @@ from raftmq.errors import (
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 
+pytestmark = pytest.mark.extended
+
 Produce = broker_pb2.ProduceRequest
 Fetch = broker_pb2.FetchRequest
 RECORD = types_pb2.Record(value=b"v")

@@ -18,6 +18,8 @@ from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, values
 from tests.node.controller.nodes import formed
 
+pytestmark = pytest.mark.extended
+
 
 class RecreatableQueues(Queues):
     """Any node takes the calls, because "orders" gets another Raft group when it is created again."""
@@ -38,6 +40,7 @@ def queues() -> Iterator[RecreatableQueues]:
         yield cluster
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("origin", ["deleted topic", "deleted group", "other group"])
 def test_lease_token_is_valid_only_for_its_own_queue_group(queues: RecreatableQueues, origin: str) -> None:
     queues.declare(late_acks=True)
@@ -92,6 +95,7 @@ def test_ack_after_lease_expiry_is_rejected_if_an_older_release_or_another_clust
     assert values(queues.take()) == [2]
 
 
+@pytest.mark.quick
 def test_queue_requests_with_a_deleted_topics_id_change_nothing(queues: RecreatableQueues) -> None:
     def fill() -> tuple[int, int]:
         """Park offset 0 and schedule offset 1. Returns the topic id, as the receipt and as Peek tell it."""

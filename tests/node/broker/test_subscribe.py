@@ -26,6 +26,8 @@ from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, open_streams, rejection
 from tests.node.broker.fakes import FakeHost, image_of, topic_record
 
+pytestmark = pytest.mark.extended
+
 METHOD = "/raftmq.v1.Broker/Subscribe"
 Request = broker_pb2.SubscribeRequest
 PLENTY = 2**40

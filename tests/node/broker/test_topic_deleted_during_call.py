@@ -19,6 +19,8 @@ from raftmq.v1 import broker_pb2, queue_pb2
 from tests.node.broker.cluster import SINGLE, Node, rejection
 from tests.node.broker.fakes import FakeQueues, image_of, topic_record
 
+pytestmark = pytest.mark.extended
+
 LONG = Duration(seconds=50)
 NOTHING = Received(b"", 0, 0, [])
 NEXT = GroupId(9)

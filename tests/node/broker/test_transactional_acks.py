@@ -19,6 +19,8 @@ from tests.node.broker.cluster import Node, rejection, running
 from tests.node.broker.fakes import FakeQueues, FakeTransactions
 from tests.support.broker.work import Request, opened, result
 
+pytestmark = pytest.mark.extended
+
 PRODUCER = 1001
 TRANSACTION = types_pb2.Transaction(id="till", producer_id=PRODUCER, producer_epoch=3)
 

@@ -29,6 +29,8 @@ from tests.node.broker.cluster import Node, open_streams, rejection, running
 from tests.node.broker.fakes import FakeQueues
 from tests.support.broker.work import Request, opened, result
 
+pytestmark = pytest.mark.extended
+
 TOKEN = pack_token(0, 1, 7, bytes(16))
 ACK = Ack(Offset(8), 1, Term(2), LogIndex(9), 5, (NodeId(1), NodeId(2)), False, 0, 0, 0)
 

@@ -21,6 +21,8 @@ from tests.node.broker.fakes import topic_record
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.unused import ask
 
+pytestmark = pytest.mark.extended
+
 
 def grow(cluster: Nodes, partitions: int, *, validate_only: bool = False) -> TopicRecord:
     leader = cluster.leader()

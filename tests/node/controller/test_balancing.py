@@ -24,6 +24,8 @@ from tests.support.metadata.balance_plan import cluster as registered
 from tests.support.metadata.balance_plan import healthy, topic
 from tests.support.metadata.decisions import replayed
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:

@@ -20,6 +20,8 @@ from raftmq.server.observe.node_components import NodeParts
 from raftmq.v1 import admin_pb2, exchanges_pb2
 from tests.node.controller.nodes import Nodes, running
 
+pytestmark = pytest.mark.extended
+
 OLD = 3
 """The node that runs an older version."""
 

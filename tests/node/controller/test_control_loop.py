@@ -17,6 +17,8 @@ from raftmq.node.controller.controller import IMAGE_VERSION
 from tests.node.controller.nodes import Nodes, running
 from tests.support.messages import says
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:

@@ -26,6 +26,8 @@ from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.decisions_in_order import allocating
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:
@@ -89,6 +91,7 @@ def test_controller_does_not_reuse_producer_ids_of_a_timed_out_proposal_that_com
     assert cluster.image(leader).next_producer_id == before + 2 * nodes.PRODUCER_ID_BLOCK
 
 
+@pytest.mark.quick
 def test_metadata_change_still_commits_if_its_caller_is_cancelled_and_does_not_block_the_next(cluster: Nodes) -> None:
     leader = cluster.leader()
 

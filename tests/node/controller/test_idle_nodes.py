@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftmq.common.aligned_timers import next_turn, turn_after
 from raftmq.common.ids import Tick
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from tests.node.controller.nodes import running
+
+pytestmark = pytest.mark.extended
 
 
 def test_group_and_transaction_coordinators_do_no_periodic_work_until_their_internal_topic_exists(monkeypatch):

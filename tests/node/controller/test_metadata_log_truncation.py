@@ -26,6 +26,8 @@ from tests.node.controller.nodes import Nodes, formed
 from tests.support.controller.operations import ask, move, spare, until_over
 from tests.support.controller.recovery import produce, recover, repair, values
 
+pytestmark = pytest.mark.extended
+
 LOG_BYTES = 500
 
 

@@ -13,6 +13,8 @@ from raftmq.core.metadata.image import OperationState
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import ask, until_over
 
+pytestmark = pytest.mark.extended
+
 PARTITIONS = 6
 
 

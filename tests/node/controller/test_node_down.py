@@ -13,6 +13,8 @@ from tests.node.controller.nodes import ELECTION_MS, Nodes, running
 from tests.support.controller.operations import ask, until_over
 from tests.support.controller.recovery import produce, recover, repair, values
 
+pytestmark = pytest.mark.extended
+
 
 def stop_a_follower(cluster: Nodes, *, until_fenced: bool = True) -> int:
     """Stop a node that does not lead the controller, and return its number."""

@@ -14,6 +14,8 @@ from tests.node.controller.nodes import SECOND, running
 from tests.support.controller.operations import ask
 from tests.support.steps import tracing
 
+pytestmark = pytest.mark.extended
+
 FEW, MANY = SMALL_MOVES_AT_ONCE, 3 * SMALL_MOVES_AT_ONCE
 
 

@@ -14,6 +14,8 @@ from raftmq.node.controller.peer_addresses import REMEDY, PeerAddresses
 from raftmq.testing.sim.world.node import MOVED, PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 
+pytestmark = pytest.mark.extended
+
 
 def move(cluster: Nodes, going: Collection[int], *, files: dict[int, Collection[int]]) -> None:
     """Restart nodes on new ports. `files` maps each node to the nodes whose new ports its configuration file has."""

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.common.ids import NodeId
 from tests.node.controller.nodes import SECOND, Nodes, running
 from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
+
+pytestmark = pytest.mark.extended
 
 
 def test_node_discovers_a_controller_that_joined_while_it_was_isolated() -> None:

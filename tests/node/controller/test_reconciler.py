@@ -21,6 +21,8 @@ from raftmq.node.replica.replica import Replica
 from raftmq.settings import TopicSettings
 from tests.node.controller.nodes import Nodes, running
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:
@@ -73,6 +75,7 @@ def test_compact_only_topic_has_no_age_or_size_retention() -> None:
     assert kept(cleanup_policy="compact") is None
 
 
+@pytest.mark.quick
 def test_replicas_are_created_and_removed_with_their_topic(cluster: Nodes, log: list[tuple[str, int, GroupId]]) -> None:
     cluster.create_topic("orders", partitions=2)
     cluster.until(lambda: all(running_groups(cluster, number) == [1, 2] for number in (1, 2, 3)))
@@ -107,6 +110,7 @@ def test_replicas_of_a_large_topic_are_created_a_few_at_a_time(
     assert sorted(count for count in made if count) == [1, 1, 1, 2, 2, 2, 2, 2, 2]
 
 
+@pytest.mark.quick
 def test_metadata_replay_after_a_restart_creates_and_removes_no_replica(
     cluster: Nodes, log: list[tuple[str, int, GroupId]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,6 +249,7 @@ def test_node_that_once_lost_disk_writes_does_not_treat_replicas_of_newer_topics
 # -- what a node can say of topics -----------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_restarted_node_considers_its_metadata_stale_until_a_controller_is_elected(cluster: Nodes) -> None:
     cluster.create_topic("orders")
     assert all(cluster.at(number).is_current() for number in (1, 2, 3))

@@ -12,6 +12,8 @@ from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 def operate(cluster: Nodes, method: str, node: int) -> None:
     leader = next(number for number in cluster.up() if number != node and cluster.group(number).can_serve())

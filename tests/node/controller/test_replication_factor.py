@@ -18,6 +18,8 @@ from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:

@@ -11,6 +11,8 @@ from raftmq.node.replica.replica import Replica
 from raftmq.testing.sim.world.node import NodeProcess
 from tests.node.controller.nodes import Nodes, running
 
+pytestmark = pytest.mark.extended
+
 PARTITIONS = 150
 TURN_MICROS, STEP_MICROS = 5_000, 8_000
 

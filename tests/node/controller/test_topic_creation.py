@@ -18,6 +18,8 @@ from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.decisions_in_order import allocating
 from tests.support.controller.unused import ask, call
 
+pytestmark = pytest.mark.extended
+
 HEARTBEAT = 50_000
 
 

@@ -13,6 +13,8 @@ from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 from tests.node.controller.nodes import SECOND, Nodes, running
 from tests.support.controller.unused import ask, call
 
+pytestmark = pytest.mark.extended
+
 UNUSED_S = 5
 PRODUCE = broker_pb2.ProduceRequest(topic="t", records=[types_pb2.Record(value=b"v")])
 TOUCH = admin_pb2.DescribeTopicRequest(name="t", touch=True)

@@ -19,6 +19,8 @@ from tests.limits import settings_for
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.positions import GROUP, LIMIT, NEWS_S, Cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
@@ -113,6 +115,7 @@ async def transfer(cluster: Cluster, source: int, target: int) -> None:
     cluster.node_core(source).local_partitions.transfer(GROUP, NodeId(target))
 
 
+@pytest.mark.quick
 def test_consumed_records_are_not_trimmed_while_a_group_coordinator_is_unreachable(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from raftmq.settings import DepthLimit
 from tests.node.controller.nodes import formed
 from tests.support.coordinator.positions import Cluster
 
+pytestmark = pytest.mark.extended
+
 NAME = "readers"
 SESSION_MS = 3_600_000
 

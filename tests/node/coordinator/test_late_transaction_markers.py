@@ -24,6 +24,8 @@ from tests.support.coordinator.transacted_offsets import GROUP, Groups
 from tests.support.coordinator.transacted_queues import Queues, values
 from tests.support.coordinator.transactions import SETTLES_S
 
+pytestmark = pytest.mark.extended
+
 
 class MarkerRecordingCluster(Groups, Queues):
     """A cluster with the queue's messages in partition 0, and the records produced from them in partition 1."""
@@ -71,6 +73,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MarkerRecordingCluster]
         yield cluster
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_empty", [False, True], ids=["after work", "after nothing"])
 def test_duplicate_commit_marker_does_not_commit_the_next_transaction(
     cluster: MarkerRecordingCluster, is_empty: bool
@@ -114,6 +117,7 @@ def test_duplicate_abort_marker_does_not_abort_the_next_transaction(cluster: Mar
     assert (cluster.read(1), cluster.committed(), cluster.counts()) == (["bill 2"], [2], (0, 0, 0, 1))
 
 
+@pytest.mark.quick
 def test_batch_overtaken_by_its_transactions_end_marker_is_rejected(
     cluster: MarkerRecordingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

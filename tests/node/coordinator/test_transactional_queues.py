@@ -14,6 +14,8 @@ from tests.node.controller.nodes import formed
 from tests.support.coordinator.transacted_queues import Queues, values
 from tests.support.coordinator.transactions import SETTLES_S
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster() -> Iterator[Queues]:

@@ -15,6 +15,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.monitoring import overview
 from raftmq.v1 import cluster_pb2, types_pb2
 
+pytestmark = pytest.mark.extended
+
 
 async def test_cluster_overview_cache_lifetime_is_not_extended_by_a_slow_thread_pool(
     monkeypatch: pytest.MonkeyPatch,

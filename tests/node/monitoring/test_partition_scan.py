@@ -14,6 +14,8 @@ from raftmq.node.broker.monitoring.partition_scan import LISTED_BYTES, Scan, pag
 from raftmq.v1 import broker_pb2, types_pb2
 from raftmq.v1.monitoring_pb2 import OffsetRange, ScanPartitionResponse, SearchRecordsRequest
 
+pytestmark = pytest.mark.extended
+
 Log = Sequence[types_pb2.StoredRecord]
 READ = 7
 

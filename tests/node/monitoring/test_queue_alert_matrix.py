@@ -29,7 +29,7 @@ from raftmq.v1 import monitoring_pb2 as wire
 from tests.support.protocols.queue_applications import APPLICATIONS
 from tests.support.protocols.simulated import front_end_cluster
 
-pytestmark = pytest.mark.timeout(900)  # The first test runs the whole table.
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]  # The first test runs the whole table.
 
 
 class Workload(NamedTuple):

@@ -23,6 +23,8 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import monitoring_pb2 as wire
 from tests.support.protocols.simulated import front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 PROTOCOLS = ("grpc", "amqp", "sqs")
 CAUSES = {
     "keeps_up": "HEALTHY",

@@ -33,6 +33,8 @@ from raftmq.node.object_store.options import StoreOptions
 from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 
+pytestmark = pytest.mark.extended
+
 UNUSED = StoreOptions("http://127.0.0.1:1", access_key_id="id", secret_access_key="hidden")
 """Options for stores that get no request."""
 

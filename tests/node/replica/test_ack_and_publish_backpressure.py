@@ -20,6 +20,8 @@ from tests.node.replica.queue_calls import publish, receive, settle, tokens_of
 from tests.support.replica.depth import batch
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 LIMIT = DepthLimit(max_records=3, overflow=Overflow.BLOCK)
 LEASE_MS = 30_000
 

@@ -23,6 +23,8 @@ from tests.node.replica.world import GROUP as PARTITION
 from tests.support.replica.handing_over import drive, host_of
 from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased
 
+pytestmark = pytest.mark.extended
+
 RECORD = QueueGroupRecord(int(GROUP), 1, "workers", QueueSettings())
 LIMIT_MS = 60_000
 

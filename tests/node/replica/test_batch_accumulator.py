@@ -10,6 +10,8 @@ from raftmq.node.replica.leader.append import Ack, Acks, PendingAppend
 from tests.node.replica.appends import acked, refused, request
 from tests.node.replica.world import World
 
+pytestmark = pytest.mark.extended
+
 
 def start_in_flight_request(world: World, leader: int) -> list[Ack | RaftmqError]:
     """Send a request that stays in flight, so that later requests are accumulated."""

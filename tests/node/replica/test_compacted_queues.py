@@ -16,6 +16,8 @@ from tests.node.replica.queue_calls import receive, settle, tokens_of
 from tests.support.replica.compacted_reading import GROUP, Table
 from tests.support.replica.queue_holding import TRIMMED_S, Queue
 
+pytestmark = pytest.mark.extended
+
 PRICES = {0: b"a", 1: b"b", 2: b"c"}
 """Values by key, which is also the offset."""
 
@@ -48,6 +50,7 @@ def prices() -> Iterator[Prices]:
         yield cluster
 
 
+@pytest.mark.quick
 def test_delete_on_ack_removes_nothing_while_the_topic_is_compacted(prices: Prices) -> None:
     prices.alter(cleanup_policy="compact")
     prices.add_group(QueueSettings(retention="delete_on_ack"))

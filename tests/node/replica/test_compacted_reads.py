@@ -21,6 +21,8 @@ from tests.support.replica.compacted_reading import GROUP, Table, made, values
 from tests.support.replica.deleting_records import delete
 from tests.support.replica.queue_holding import Queue
 
+pytestmark = pytest.mark.extended
+
 KEYS = 4
 
 
@@ -142,6 +144,7 @@ def test_log_compaction_stops_at_the_first_undelivered_queue_message_but_not_at_
         assert len(tokens_of(again)) >= 1
 
 
+@pytest.mark.quick
 def test_compaction_keeps_tombstones_and_timestamps_after_adding_partitions() -> None:
     """The deleted value may be in another partition, and readers decide by append time which record is newer."""
     with made(cleanup_policy="compact", delete_retention_ms=1_000) as table:
@@ -155,6 +158,7 @@ def test_compaction_keeps_tombstones_and_timestamps_after_adding_partitions() ->
         assert [row.wall_ms for row in rows for _ in values(row)] == written
 
 
+@pytest.mark.quick
 def test_tombstone_at_the_end_of_an_idle_compacted_log_removes_the_value_and_then_expires() -> None:
     with made(cleanup_policy="compact", max_compaction_lag_ms=1_000, delete_retention_ms=20_000) as table:
         table.put(0, b"address")

@@ -30,6 +30,8 @@ from tests.node.storage.build import GENERATION, NODE
 from tests.support.messages import message
 from tests.support.replica.base import GENERATIONS, Log, Written, random_log
 
+pytestmark = pytest.mark.extended
+
 EVERYTHING = 1 << 40
 
 

@@ -16,6 +16,8 @@ from tests.node.replica.world import GROUP, World
 from tests.support.replica.folding import Table, fill, settled
 from tests.support.replica.trimming import TRIM_INTERVAL, WAITED_FOR
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,8 @@ from raftmq.client import Client
 from raftmq.node.replica.compaction import expiry
 from raftmq.testing.sim import Cluster
 
+pytestmark = pytest.mark.extended
+
 
 async def offsets(client: Client) -> list[int]:
     async with client.consumer("prices", start="earliest", until="high_watermark") as consumer:

@@ -5,12 +5,16 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from raftmq.common.ids import GroupId, Offset, Term, Tick
 from raftmq.core.consumer_groups.retention_offsets import Consumers
 from raftmq.core.partition.queues.commands import SettleKind
 from raftmq.core.partition.queues.settings import QueueRetention, QueueSettings
 from raftmq.node.replica.leader.depth_limits import FRESH_MS, ConsumedPositions
 from tests.core.partition.queues.build import Partition
+
+pytestmark = pytest.mark.extended
 
 GROUP = GroupId(1)
 TOLD_AT = Tick(5_000)

@@ -16,6 +16,8 @@ from tests.support.replica.deleting_records import delete
 from tests.support.replica.host import GROUP, Partition
 from tests.support.replica.queue_holding import Queue
 
+pytestmark = pytest.mark.extended
+
 RECORDS = 10
 
 

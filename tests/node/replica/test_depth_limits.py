@@ -33,6 +33,8 @@ from tests.node.storage.build import LogBuilder, sealed
 from tests.support.replica.depth import SIZE, batch
 from tests.support.replica.host import GROUP, Partition, error
 
+pytestmark = pytest.mark.extended
+
 
 def entries(counts: list[int], wall_ms: int = 0) -> list[LogEntry]:
     """Entries with the given numbers of records, one millisecond apart."""
@@ -295,6 +297,7 @@ def trim(partition: Partition, to: int) -> None:
     partition.do(lead, partition.host(lead).command(GROUP, Proposal(commands.VERSION, 0, body), 5_000))
 
 
+@pytest.mark.quick
 def test_uncommitted_records_count_toward_the_depth_limit(partition: Partition) -> None:
     limit = DepthLimit(max_records=3)
     lead = partition.lead

@@ -22,6 +22,8 @@ from tests.node.controller.nodes import formed
 from tests.node.replica.world import World
 from tests.support.replica.host import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 AMPLE, LOW, FULL = DiskLevel
 CAPACITY = 10_000
 

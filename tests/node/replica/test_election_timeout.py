@@ -13,6 +13,8 @@ from raftmq.node.replica.liveness.election_timeout import AHEAD, CEILING, Adapti
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from tests.node.replica.world import World
 
+pytestmark = pytest.mark.extended
+
 LEAST, INTERVAL = 1000, 100
 NODES = [NodeId(number) for number in (2, 3)]
 SLOW, QUICK = (ReplicaId(node, StoreId(node)) for node in NODES)

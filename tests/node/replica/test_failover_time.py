@@ -16,6 +16,8 @@ from raftmq.v1 import broker_pb2
 from tests.protocols.sqs.speaker import Refused
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 ACCEPTS_S = 2.5
 RESUMES_S = ACCEPTS_S + 1
 Send = Callable[[], Awaitable[object]]

@@ -13,6 +13,8 @@ from raftmq.node.replica.partition_reader import Fetched
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def partition() -> Iterator[Partition]:

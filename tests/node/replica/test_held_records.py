@@ -21,6 +21,8 @@ from tests.node.replica.appends import append
 from tests.node.replica.queue_calls import ask, receive, redrive, settle, tokens_of
 from tests.support.replica.queue_holding import GROUP, TRIMMED_S, Queue
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def queue() -> Iterator[Queue]:

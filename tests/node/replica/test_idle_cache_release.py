@@ -11,6 +11,8 @@ import pytest
 from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica.idle_cache_release import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
 
+pytestmark = pytest.mark.extended
+
 
 class FakeCaches:
     """The memory that a node holds in memtables and entry caches."""

@@ -12,6 +12,8 @@ from raftmq.core.raft.types import Membership
 from raftmq.node.replica.replica import Replica
 from tests.node.replica.world import GROUP, World
 
+pytestmark = pytest.mark.extended
+
 TIMEOUT = 1000
 """The election timeout of the world."""
 LONG = 60_000

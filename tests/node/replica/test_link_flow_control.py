@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
 from raftmq.common.ids import GroupId, NodeId, Tick
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch
@@ -16,6 +18,8 @@ from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.v1 import types_pb2
 from tests.node.replica.appends import request
 from tests.node.replica.world import World
+
+pytestmark = pytest.mark.extended
 
 GROUPS = [GroupId(number) for number in range(1, 31)]
 LEADER, DOWN = NodeId(1), NodeId(3)

@@ -9,6 +9,8 @@ from raftmq.settings import TopicSettings
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 DAY_MS = 86_400_000
 
 

@@ -15,6 +15,8 @@ from tests.node.replica.world import World
 from tests.support.coordinator.transactions import Cluster
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 LEASE_S = 20
 
 
@@ -83,10 +85,12 @@ def test_lease_expires_on_time_across_transfers_to_a_restarted_node(leased: Leas
     assert LEASE_S <= leased.lease_lasts_s(LeaseQueue.hand_over_to_a_restarted_node, every_s=3) < LEASE_S + 3
 
 
+@pytest.mark.quick
 def test_lease_expires_despite_repeated_restarts_of_all_nodes(leased: LeaseQueue) -> None:
     assert LEASE_S <= leased.lease_lasts_s(LeaseQueue.restart_all, every_s=12) < 3 * LEASE_S
 
 
+@pytest.mark.quick
 def test_replicated_logical_clock_of_a_partition_does_not_advance_without_a_leader(leased: LeaseQueue) -> None:
     leased.pass_time(10)
     before, survivor = leased.log_tick_s, leased.others(leased.lead)[0]
@@ -120,6 +124,7 @@ def test_log_tick_leaves_out_a_pause_of_the_followers_in_which_the_leader_died(d
     assert before - 300 < log_tick() < before + dies_after_ms + 300
 
 
+@pytest.mark.quick
 def test_partition_without_leases_or_timers_writes_no_raft_entries_to_checkpoint_its_clock(leased: LeaseQueue) -> None:
     leased.pass_time(2)
     last_index = leased.group(leased.lead, GROUP).node.last_index

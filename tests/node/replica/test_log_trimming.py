@@ -12,6 +12,8 @@ from raftmq.node.replica.log_maintenance import Retention
 from tests.node.replica.world import World
 from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, check_disk, fill
 
+pytestmark = pytest.mark.extended
+
 
 def starts(world: World) -> set[tuple[int, int]]:
     """Return the log start offset and the first stored log index of every running replica."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
 from raftmq.core.raft.messages import AppendEntries, AppendReply, RequestVote
 from raftmq.core.raft.node import TERM_JUMP_MAX
@@ -13,6 +15,8 @@ from raftmq.node.io_interfaces import Channel, DropReplica, Frame, GroupMessage,
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.leader.append import Ack, Acks
 from tests.node.replica.world import GROUP, Node, World
+
+pytestmark = pytest.mark.extended
 
 
 def node(world: World, number: int) -> Node:
@@ -223,6 +227,7 @@ def test_restarted_follower_rejoins_the_in_sync_set_without_a_reconnect_event(wo
     assert world.run(3_000, lambda: follower.replica in world.leadership(leader).in_sync.members(world.time.tick()))
 
 
+@pytest.mark.quick
 def test_restarted_follower_is_in_sync_only_after_an_append_reply(world: World) -> None:
     """Neither its heartbeat nor the previous process's progress shows what is on its disk now."""
     leader = world.elect()
@@ -251,6 +256,7 @@ def test_restarted_follower_stays_in_sync_despite_a_late_disconnect_event_from_b
     assert follower.replica in world.leadership(leader).in_sync.members(world.time.tick())
 
 
+@pytest.mark.quick
 def test_raft_frames_sent_before_a_peers_restart_or_by_an_unknown_node_are_ignored(world: World) -> None:
     leader = world.elect()
     follower = node(world, follower_of(leader))

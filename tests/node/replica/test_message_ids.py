@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.io_interfaces import StateKind
 from raftmq.node.replica.leader.append import Ack, Acks
 from tests.node.replica.appends import acked
 from tests.node.replica.world import GROUP, World
+
+pytestmark = pytest.mark.extended
 
 
 def produced(world: World, value: bytes, message_id: str, acks: Acks = Acks.QUORUM) -> Ack:

@@ -18,6 +18,8 @@ from tests.support.coordinator.transacted_queues import GROUP as WORKERS
 from tests.support.coordinator.transacted_queues import Queues
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 MOMENT_S = 0.02
 
 
@@ -51,6 +53,7 @@ def flow():
         yield cluster
 
 
+@pytest.mark.quick
 def test_ack_piggybacked_on_a_long_poll_commits_together_with_the_next_record_and_its_lease(flow):
     first = flow.deliver(flow.wait(), b"first")
     node = flow.group(flow.lead, GROUP).node
@@ -71,6 +74,7 @@ def test_ack_piggybacked_on_a_long_poll_commits_after_a_short_delay_if_no_record
     assert not task.done()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("settings", "lease_ms"),
     [
@@ -91,6 +95,7 @@ def test_ack_sent_with_a_long_poll_commits_at_once_if_its_lease_is_short_or_it_m
     assert flow.acknowledged == 1
 
 
+@pytest.mark.quick
 def test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitted_record(flow):
     old = flow.lead
     task, driver = flow.wait(), flow.node_core(old).queues.driver(GROUP)
@@ -140,6 +145,7 @@ def test_leaving_worker_gets_the_results_of_its_acks(flow):
     assert (task.result().acked, flow.acknowledged) == ([Status.OK], 1)
 
 
+@pytest.mark.quick
 def test_record_of_an_open_transaction_is_not_leased():
     with formed(Queues()) as cluster:
         cluster.begin()

@@ -29,6 +29,8 @@ from tests.node.replica.queue_calls import receive, redrive, settle, tokens_of
 from tests.support.replica.large_state import LargeState
 from tests.support.replica.queue_holding import GROUP
 
+pytestmark = pytest.mark.extended
+
 COUNT = 300
 
 
@@ -48,6 +50,7 @@ def redriven_values(cluster: LargeState) -> list[bytes]:
     return [message.record.value for message in received.deliveries]
 
 
+@pytest.mark.quick
 def test_replica_pages_its_state_to_disk_only_after_the_cluster_version_is_raised(cluster: LargeState) -> None:
     version = PAGED_STATE - 1
     for number in cluster.up():
@@ -80,6 +83,7 @@ def test_replica_rebuilt_from_a_snapshot_delivers_dead_letters_kept_past_log_ret
     assert cluster.send_ids(range(COUNT)).duplicate
 
 
+@pytest.mark.quick
 def test_backup_includes_unflushed_state_and_dead_letters_kept_past_log_retention(cluster: LargeState) -> None:
     cluster.park_ids(COUNT)
     cluster.until_trimmed()

@@ -30,6 +30,8 @@ from tests.node.replica.queue_calls import ask, publish, receive, tokens_of
 from tests.support.messages import message
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 DROPPING = (Overflow.DROP_OLDEST, Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
 

@@ -38,6 +38,8 @@ from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 
+pytestmark = pytest.mark.extended
+
 PARTITION, QUEUE = GroupId(5), QueueId(7)
 PLAIN, KEYED = types_pb2.Record(), types_pb2.Record(key=b"k")
 SCHEDULED = types_pb2.Record(key=b"k", deliver_at_ms=10**12)

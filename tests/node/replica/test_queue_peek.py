@@ -19,6 +19,8 @@ from tests.node.replica import queue_calls
 from tests.node.replica.appends import append
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 FAR_MS = 4_000_000_000_000
 
 
@@ -48,6 +50,7 @@ def test_peek_shows_messages_of_a_queue_without_workers(queue: Queue) -> None:
     assert ([one.offset for one in delayed], after) == ([1], 3)
 
 
+@pytest.mark.quick
 def test_listing_dead_letters_that_await_forwarding_returns_their_offsets_and_records(queue: Queue) -> None:
     queue.park([b"first", b"second"])
     found, _ = queue.do(queue.lead, queue_calls.unrouted(queue.node_core(queue.lead).queues, queue.known))

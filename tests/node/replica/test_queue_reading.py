@@ -23,6 +23,8 @@ from tests.node.replica.queue_calls import ask, peek, settle, tokens_of, unroute
 from tests.support.replica.queue_holding import GROUP, Queue
 from tests.support.replica.queue_records import compressed, garbage
 
+pytestmark = pytest.mark.extended
+
 MIB = 1024 * 1024
 LARGE = 12
 """Records of 1 MiB: more than are kept in memory."""

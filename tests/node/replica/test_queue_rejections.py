@@ -33,6 +33,8 @@ from tests.node.replica.queue_calls import ask, peek, publish, receive, redrive,
 from tests.support.replica.host import batch
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 LIMIT_MS = 5_000
 SECRET = bytes(16)
 

@@ -19,6 +19,8 @@ from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import ask
 from tests.support.replica.queue_holding import GROUP, Queue
 
+pytestmark = pytest.mark.extended
+
 LEASE_MS = 30_000
 
 

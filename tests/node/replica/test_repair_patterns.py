@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.replica.repair import with_files
 
+pytestmark = pytest.mark.extended
+
 NODES = 1, 2, 3
 PATTERNS = list(product(product((False, True), repeat=len(NODES)), repeat=4))
 PER_CLUSTER = 8

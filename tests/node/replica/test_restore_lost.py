@@ -11,6 +11,8 @@ from raftmq.v1 import cluster_pb2
 from tests.support.replica.host import GROUP
 from tests.support.replica.repair import with_files
 
+pytestmark = pytest.mark.extended
+
 RECORDS = 30
 ALL = range(RECORDS)
 
@@ -62,6 +64,7 @@ def test_replica_that_was_down_gets_restored_records_from_the_others(cluster):
     cluster.eventually(lambda: cluster.is_whole(down))
 
 
+@pytest.mark.quick
 def test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges(cluster):
     lost, chain, other = lose_everywhere(cluster, RECORDS - 1), committed(cluster)[0].chain, []
     for entry in committed(cluster)[1:]:
@@ -78,6 +81,7 @@ def test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges(c
     assert cluster.lost_among(ALL) == lost
 
 
+@pytest.mark.quick
 def test_placeholder_entries_for_a_lost_segment_keep_the_original_raft_terms():
     with with_files(1, summary_every=1_000) as alone:  # A log's summary has its terms too.
         for _ in range(3):
@@ -96,6 +100,7 @@ def test_placeholder_entries_for_a_lost_segment_keep_the_original_raft_terms():
         assert [entry.term for entry in stored][: len(terms)] == terms
 
 
+@pytest.mark.quick
 def test_replicas_that_lost_an_old_format_segment_recover_its_raft_terms_from_a_peer():
     with with_files(format_version=SEGMENT_FILES, summary_every=1_000) as cluster:
         cluster.fill(1)

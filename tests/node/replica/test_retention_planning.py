@@ -15,6 +15,8 @@ from raftmq.node.replica.log_maintenance import RECLAIM_BYTES, Retention, plan_t
 from tests.node.replica.appends import extents_of
 from tests.node.storage.build import sealed
 
+pytestmark = pytest.mark.extended
+
 EVERYTHING = 2**62
 
 

@@ -13,6 +13,8 @@ from raftmq.testing.sim.world.segment_mover import draw_segments
 from tests.node.controller.nodes import formed
 from tests.support.replica.host import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 RECORDS = 30
 
 

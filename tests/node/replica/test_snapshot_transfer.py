@@ -21,6 +21,8 @@ from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.snapshots import assert_replicas_converge, generations, give, lagging, left_behind
 from tests.support.replica.trimming import BATCH, fill
 
+pytestmark = pytest.mark.extended
+
 FAST = 1 << 40
 
 

@@ -28,6 +28,8 @@ from tests.support.replica.large_state import LargeState
 from tests.support.replica.queue_holding import GROUP, TRIMMED_S
 from tests.support.steps import LongestStep, longest_step
 
+pytestmark = pytest.mark.extended
+
 SMALL, LARGE = 1_024, 4_096
 GROWTH_MAX = 1.25
 ABORTED_SHARE = 8

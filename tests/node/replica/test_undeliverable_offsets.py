@@ -16,7 +16,10 @@ from raftmq.node.replica.leader.depth_limits import QueueGroupDepth
 from raftmq.settings import DepthLimit, Overflow
 from tests.support.replica.transactional_log import Log
 
+pytestmark = pytest.mark.extended
 
+
+@pytest.mark.quick
 def test_queue_depth_counts_records_of_an_open_transaction_but_not_of_an_aborted_one() -> None:
     log = Log()
     log.write(99, producer=7)

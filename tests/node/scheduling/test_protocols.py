@@ -21,6 +21,8 @@ from tests.support.kafka.share import ShareMember, delete_group
 from tests.support.kafka.simulated import batch, fetch_response, new_topic, one_node, produce
 from tests.support.protocols.simulated import FrontEndCluster
 
+pytestmark = pytest.mark.extended
+
 MB = 2**20
 
 

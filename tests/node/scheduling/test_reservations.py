@@ -9,6 +9,8 @@ from raftmq.node.scheduling.memory_budget import SMALL_BYTES, MemoryBudget, Purp
 from raftmq.node.scheduling.memory_watch import MemoryWatch, system_bytes
 from raftmq.node.scheduling.scheduler import Flow, Scheduler
 
+pytestmark = pytest.mark.extended
+
 MB = 2**20
 CAPACITY = 512 * MB
 

@@ -33,6 +33,8 @@ from raftmq.node.scheduling.scheduler import (
 )
 from raftmq.node.scheduling.work_clock import count_collection, work_time
 
+pytestmark = pytest.mark.extended
+
 STEP_S = BUDGET_S / 10
 
 

@@ -18,6 +18,8 @@ from tests.support.kafka.simulated import fetch, new_topic, one_node
 from tests.support.protocols.simulated import FrontEndCluster
 from tests.support.work_bounds import PASS_CALLS_MAX, bounded_work
 
+pytestmark = pytest.mark.extended
+
 CLIENTS = 40
 Load = Callable[[], Awaitable[object]]
 

@@ -12,6 +12,8 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.rocksdb_wrapper import Cursor
 from tests.node.storage.build import GENERATION, held
 
+pytestmark = pytest.mark.extended
+
 SKIPS_MAX = 16
 
 

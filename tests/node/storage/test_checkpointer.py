@@ -24,6 +24,8 @@ from tests.node.storage.conformance import read_all
 from tests.support.messages import message
 from tests.support.storage.rocks_store import abandon
 
+pytestmark = pytest.mark.extended
+
 MB = 1 << 20
 TUNING = Tuning(data_memtable=2 * MB, small_memtable=MB, wal_total=8 * MB)
 SIZES = SegmentSizes(move_bytes_min=16_000, move_bytes_max=MB // 4, segment_bytes_min=MB // 8, segment_bytes_max=MB)

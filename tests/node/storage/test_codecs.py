@@ -27,6 +27,8 @@ from tests.node.storage.build import GENERATION, LogBuilder, row
 from tests.support import messages
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 U63 = st.integers(0, 2**63 - 1)
 GENERATIONS = U63.map(Generation)
 REPLICA_IDS = st.builds(ReplicaId, st.integers(1, 2**31 - 1).map(NodeId), st.integers(1, 2**63 - 1).map(StoreId))

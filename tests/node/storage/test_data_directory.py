@@ -23,6 +23,8 @@ from tests.node.storage.build import NODE, row
 from tests.support.messages import message, says
 from tests.support.storage.rocks_store import abandon
 
+pytestmark = pytest.mark.extended
+
 OPEN = "import sys; from raftmq.node.storage.rocksdb_store import RocksStore; RocksStore(sys.argv[1], node=1).close()"
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -17,6 +18,8 @@ from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import EVERYTHING, NODE, LogBuilder, held, put, put_row
 from tests.support.storage.rocks_store import abandon
+
+pytestmark = pytest.mark.extended
 
 GENERATIONS = st.integers(0, 2)
 

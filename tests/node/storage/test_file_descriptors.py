@@ -25,6 +25,8 @@ from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, put, put_row
 
+pytestmark = pytest.mark.extended
+
 FILES = 150
 
 

@@ -29,6 +29,8 @@ from tests.node.storage.build import (
 from tests.support.storage.rocks_store import remove_parity
 from tests.support.storage.verify import flip
 
+pytestmark = pytest.mark.extended
+
 ENTRIES = 40
 SIZE = 100_000
 

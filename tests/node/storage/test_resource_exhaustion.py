@@ -20,6 +20,8 @@ from tests.node.storage.build import NODE, mixed_log, put
 from tests.node.storage.conformance import read_all
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 SHORT = (errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 

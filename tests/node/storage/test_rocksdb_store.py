@@ -35,6 +35,8 @@ from tests.node.storage.conformance import Harness, StoreConformance, read_all
 from tests.support.messages import message
 from tests.support.storage.rocks_store import abandon
 
+pytestmark = pytest.mark.extended
+
 
 class _RocksHarness:
     def __init__(self, path: Path) -> None:

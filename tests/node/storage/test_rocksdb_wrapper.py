@@ -26,6 +26,8 @@ from tests.node.storage.conformance import read_all
 from tests.support.messages import message
 from tests.support.storage.rocks_store import remove_parity
 
+pytestmark = pytest.mark.extended
+
 
 def number(value: int) -> bytes:
     return value.to_bytes(8, "big")

@@ -19,6 +19,8 @@ from raftmq.node.storage.space_reserve import SpaceReserve
 from tests.node.storage.build import NODE, drop, mixed_log, put, put_row
 from tests.node.storage.conformance import read_all
 
+pytestmark = pytest.mark.extended
+
 TUNING = Tuning.of(128 * MIB)
 LOG = mixed_log(4)
 

@@ -11,6 +11,8 @@ from raftmq.node.storage.rocksdb_store import RocksStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, drop, put
 from tests.support.storage.rocks_store import abandon
 
+pytestmark = pytest.mark.extended
+
 
 def rows(store: RocksStore) -> list[tuple[int, int]]:
     with store._database.scan(Family.TIMES, *generation_range(GENERATION)) as cursor:

@@ -24,6 +24,8 @@ from tests.node.storage.whole_disk import GROUPS, TRIMMED, TRIMMED_TO, make_disk
 from tests.support.messages import message, says
 from tests.support.storage.verify import errors, flip, write
 
+pytestmark = pytest.mark.extended
+
 GENERATION = Generation(2)
 GROUP = GROUPS[0]
 

@@ -21,6 +21,8 @@ from tests.support.metadata.metadata_machine import entry
 from tests.support.metadata.rows import HISTORY
 from tests.support.storage.verify import errors, write
 
+pytestmark = pytest.mark.extended
+
 GENERATION = Generation(1)
 ROW = ReplicaRow(CONTROLLER_GROUP, GENERATION, HardState(Term(4)), ((LogIndex(0), MEMBERS),), LogIndex(len(HISTORY)))
 

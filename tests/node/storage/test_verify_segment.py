@@ -19,6 +19,8 @@ from raftmq.node.storage.verify import Severity, verify
 from tests.node.storage.build import GENERATION, MEMBERS, NODE, put
 from tests.support.replica.base import random_log
 
+pytestmark = pytest.mark.extended
+
 GROUP = GroupId(1)
 
 

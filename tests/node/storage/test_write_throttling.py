@@ -15,6 +15,8 @@ from raftmq.node.storage.rocksdb_options import Tuning
 from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.write_throttling import Pace
 
+pytestmark = pytest.mark.extended
+
 RATE = 1_000_000
 SIZE = 250_000
 

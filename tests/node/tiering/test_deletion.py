@@ -19,6 +19,8 @@ from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 from tests.support.tiering import DELAY_S, SWEEP_S, VALUES, TieredCluster
 
+pytestmark = pytest.mark.extended
+
 
 def fill(one: TieredCluster) -> set[str]:
     one.create()
@@ -58,6 +60,7 @@ def test_tiered_storage_cleanup_deletes_objects_of_failed_uploads_but_not_unrela
     assert one.store.objects.keys() >= set(foreign)
 
 
+@pytest.mark.quick
 def test_tiered_storage_cleanup_keeps_an_upload_that_is_not_in_the_manifest_yet(
     one: TieredCluster, monkeypatch
 ) -> None:
@@ -188,6 +191,7 @@ def test_cloning_a_nodes_disk_blocks_tiered_storage_deletion_on_both_the_origina
     asyncio.run(run())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("log_start", [0, 10])
 def test_backup_includes_tiered_records_and_the_restored_cluster_leaves_the_originals_objects_alone(
     one: TieredCluster, start, tmp_path: Path, log_start: int

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.node.tiering import layout
 from tests.support.tiering import VALUES, TieredCluster
+
+pytestmark = pytest.mark.extended
 
 
 def test_tiered_partition_keeps_offloading_new_records_after_all_its_objects_are_lost(one: TieredCluster) -> None:

@@ -21,6 +21,8 @@ from raftmq.testing.sim.pairs.restore import restored_cluster
 from tests.support.backup.bucket import MINUTE_MS, Bucket
 from tests.support.tiering import SWEEP_S, VALUES, TieredCluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def filled(one: TieredCluster) -> TieredCluster:

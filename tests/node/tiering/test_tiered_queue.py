@@ -13,6 +13,8 @@ from raftmq.settings import QueueSettings
 from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.support.tiering import CONFIG, VALUES, TieredCluster, new_cluster
 
+pytestmark = pytest.mark.extended
+
 LEASE_MS = 300
 KINDS: dict[str, tuple[dict[str, Any], Callable[[int], dict[str, Any]]]] = {
     "plain": ({}, lambda _: {}),
@@ -52,6 +54,7 @@ def drain(one: TieredCluster, **options: Any) -> asyncio.Task[list[tuple[bytes, 
     return one.cluster.spawn(one.process, work())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", KINDS)
 def test_tiered_messages_are_loaded_from_a_slow_store_before_they_are_leased(one: TieredCluster, kind: str) -> None:
     cold_queue(one, *KINDS[kind])

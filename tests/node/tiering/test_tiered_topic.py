@@ -16,6 +16,8 @@ from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 from tests.support.tiering import VALUES, TieredCluster, new_cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("fault_rate", [0, 0.1])
 def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredCluster, fault_rate: float) -> None:
@@ -44,6 +46,7 @@ def test_tiered_partition_reports_the_same_total_size_after_eviction_and_a_resta
     assert one.leader.extents.record_bytes == before
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("faults", [StoreFaults(is_down=True), StoreFaults(hangs=1.0), StoreFaults(lost_puts=1.0)])
 def test_tiering_evicts_nothing_while_uploads_fail(three: TieredCluster, faults: StoreFaults) -> None:
     three.create()

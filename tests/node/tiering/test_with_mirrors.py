@@ -2,12 +2,16 @@
 
 import asyncio
 
+import pytest
+
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.promotion import wait_until_complete
 from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.support.mirrored_copies import COPY, mirror, mirrored_topic
 from tests.support.mirrors import TOPIC, read, records_at
 from tests.support.tiering import VALUES, new_cluster
+
+pytestmark = pytest.mark.extended
 
 
 def test_mirror_waits_for_the_object_store_and_skips_no_evicted_record(start):

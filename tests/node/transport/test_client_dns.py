@@ -15,6 +15,8 @@ from grpc import ChannelConnectivity, aio
 
 from raftmq.client._net.connection import CHANNEL_OPTIONS
 
+pytestmark = pytest.mark.extended
+
 GRPC_WOULD_WAIT_S = 30.0
 A_RECORD = 1
 

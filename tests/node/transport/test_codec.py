@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -30,6 +31,8 @@ from raftmq.node.io_interfaces import (
 )
 from raftmq.node.transport.codec import TERM_MAX, Decoded, Lane, decode_frame, encode_frame, parse_frame
 from tests.node.storage.build import sealed
+
+pytestmark = pytest.mark.extended
 
 ME = ReplicaId(NodeId(2), StoreId(2_000))
 PEER = ReplicaId(NodeId(1), StoreId(1_000))

@@ -6,6 +6,10 @@ import subprocess
 import sys
 import textwrap
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 PROGRAM = textwrap.dedent(
     """
     import asyncio, os, threading

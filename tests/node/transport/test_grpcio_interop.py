@@ -23,6 +23,8 @@ from tests.support.transport.tls import secured
 from .library import OPTIONS, REJECTION, GrpcioServer
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, hello, info, open_stream
 
+pytestmark = pytest.mark.extended
+
 TWO = NodeId(2)
 SIZES = (0, 1, 16_379, 16_384, 65_535, 1 << 20, CALL_WINDOW + 1)
 """About the edges of frames and windows."""

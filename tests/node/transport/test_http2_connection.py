@@ -25,6 +25,8 @@ from raftmq.node.transport.wire.outbound import CallRefused, OutboundCall, Outbo
 from tests.support.messages import message, says
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening
 
+pytestmark = pytest.mark.extended
+
 
 def response(number: int, status: str, *flags: str) -> bytes:
     return frames.HeadersFrame(number, headers.pack([(":status", status)]), flags=["END_HEADERS", *flags]).serialize()
@@ -253,6 +255,7 @@ async def test_goaway_lets_accepted_calls_finish_and_refuses_new_ones():
     assert wire.connection.reason
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("code", [http2.CANCEL, http2.REFUSED_STREAM])
 async def test_call_reset_by_rst_stream_has_an_unknown_outcome(code):
     """This includes REFUSED_STREAM, which haproxy also sends for calls that have reached the node."""
@@ -264,6 +267,7 @@ async def test_call_reset_by_rst_stream_has_an_unknown_outcome(code):
     assert raised.value.outcome is Outcome.UNKNOWN
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("body", [b"", b"<html>An error page</html>"])
 @pytest.mark.parametrize(
     ("http", "code"),
@@ -280,6 +284,7 @@ async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
     assert wire.connection.takes_calls
 
 
+@pytest.mark.quick
 async def test_hpack_table_size_update_is_sent_once_after_the_size_shrinks():
     """The decoder raises if its table is larger than it allows after a block."""
     wire, decoder = dialled(), hpack.Decoder()
@@ -294,6 +299,7 @@ async def test_hpack_table_size_update_is_sent_once_after_the_size_shrinks():
     assert blocks[0] == b"\x20" + blocks[1]
 
 
+@pytest.mark.quick
 async def test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arriving():
     """On a slow link the credit is the only sign of life, because the sender's ping waits behind the frame."""
     wire, message = echoing(), random.Random(1).randbytes(900_000)
@@ -307,6 +313,7 @@ async def test_http2_window_update_is_sent_while_a_large_data_frame_is_still_arr
     assert message[:1_000] in wire.take()
 
 
+@pytest.mark.quick
 async def test_http2_connection_window_is_replenished(monkeypatch):
     """With the real window a link would stall after 2 GiB, so this test uses a small one."""
     window = 2**20 - 1

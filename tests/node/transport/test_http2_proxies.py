@@ -21,6 +21,8 @@ from tests.support.messages import message
 from .nodes import CLUSTER, TIMEOUT_S, Node
 from .relay import Relay
 
+pytestmark = pytest.mark.extended
+
 TWO = NodeId(2)
 STREAMS_MAX = 4
 
@@ -122,6 +124,7 @@ async def call(channel: ForwardChannel, content: bytes) -> bytes:
     return (await channel.forward(request(content), TIMEOUT_S)).response
 
 
+@pytest.mark.quick
 async def test_calls_beyond_the_stream_limit_use_more_connections_until_the_load_falls(
     upstream: Upstream, channel: ForwardChannel
 ) -> None:
@@ -143,6 +146,7 @@ async def test_number_of_forwarding_connections_is_bounded(upstream: Upstream, c
     await polls
 
 
+@pytest.mark.quick
 async def test_call_rejected_by_goaway_is_retried_and_earlier_calls_finish(
     upstream: Upstream, channel: ForwardChannel
 ) -> None:
@@ -161,6 +165,7 @@ async def test_call_rejected_by_goaway_twice_is_not_applied(upstream: Upstream, 
     assert (raised.value.outcome, upstream.arrived.qsize()) == (Outcome.NOT_APPLIED, 0)
 
 
+@pytest.mark.quick
 async def test_peer_is_not_reported_lost_when_the_proxy_cuts_its_stream(upstream: Upstream) -> None:
     """The probe must greet the proxy in a way that it answers."""
     one = await Node(1).start()
@@ -174,6 +179,7 @@ async def test_peer_is_not_reported_lost_when_the_proxy_cuts_its_stream(upstream
         await one.stop()
 
 
+@pytest.mark.quick
 async def test_unresponsive_peer_behind_a_proxy_fails_calls_with_unknown_outcome_and_later_reconnects(
     upstream: Upstream, monkeypatch: pytest.MonkeyPatch
 ) -> None:

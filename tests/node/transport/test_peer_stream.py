@@ -26,6 +26,8 @@ from tests.support.messages import says
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
 from .relay import Relay
 
+pytestmark = pytest.mark.extended
+
 ONE, TWO = NodeId(1), NodeId(2)
 
 
@@ -119,6 +121,7 @@ async def test_killed_peer_is_reported_lost_once_with_its_boot_count(link: Link)
     await link.one.recorder.until(lambda: link.one.recorder.losses == [(TWO, 1), (TWO, 5)])
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("patient_probe")
 async def test_peer_is_not_reported_lost_when_its_proxy_restarts(link: Link) -> None:
     await link.relay.refuse()
@@ -137,6 +140,7 @@ async def test_peer_is_reported_lost_on_a_refused_direct_connection(pair: tuple[
     await one.recorder.until(lambda: one.recorder.losses == [(TWO, 1)])
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("patient_probe")
 async def test_a_node_that_was_wrongly_reported_lost_is_reported_again_when_it_dies(link: Link) -> None:
     await link.two.server.close()

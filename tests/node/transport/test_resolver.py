@@ -24,6 +24,8 @@ from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node
 
+pytestmark = pytest.mark.extended
+
 NAME = "node-2.test"
 TWO = NodeId(2)
 
@@ -109,6 +111,7 @@ async def test_resolver_returns_a_changed_address_on_the_next_lookup(prompt_dns:
     assert await address(names) == "127.0.0.2"
 
 
+@pytest.mark.quick
 async def test_cached_address_survives_a_dns_failure_but_not_name_removal(prompt_dns: NameServer) -> None:
     names = Resolver()
     await address(names)

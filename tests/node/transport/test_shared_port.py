@@ -20,6 +20,8 @@ from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append
 
+pytestmark = pytest.mark.extended
+
 LARGE = bytes(3_000_000)
 
 

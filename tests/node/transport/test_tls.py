@@ -26,6 +26,8 @@ from tests.support.transport.tls import AUTHORITY, secured
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, heartbeat, hello, open_stream
 
+pytestmark = pytest.mark.extended
+
 
 @pytest_asyncio.fixture
 async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:

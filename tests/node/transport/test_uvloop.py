@@ -14,6 +14,8 @@ from raftmq.node.transport import peer_stream
 
 from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat
 
+pytestmark = pytest.mark.extended
+
 TWO = NodeId(2)
 
 

@@ -12,6 +12,8 @@ from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.transient.remote_client import RemoteQueue
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 async def close_after_a_late_acknowledgement(cluster: FrontEndCluster) -> list[type]:
     """Return the types of all frames that the node sends after ``channel.close``."""

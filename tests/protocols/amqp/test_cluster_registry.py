@@ -11,6 +11,8 @@ from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, binding_text, place_of
 
+pytestmark = pytest.mark.extended
+
 HERE, THERE = NodeId(1), NodeId(2)
 EVENTS = ExchangeRecord("events", ExchangeKind.TOPIC)
 QUEUES = ("a", "b", "c")

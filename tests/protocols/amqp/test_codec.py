@@ -20,6 +20,8 @@ from raftmq.protocols.amqp.record_mapping import PROPERTIES_BYTES_MAX, envelope_
 from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
 from raftmq.v1 import types_pb2
 
+pytestmark = pytest.mark.extended
+
 SEEDED = settings(max_examples=100, derandomize=True, deadline=None)
 NAMES = st.text("abcxyz-é", max_size=12)
 VALUES = st.recursive(

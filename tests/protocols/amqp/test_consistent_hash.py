@@ -9,6 +9,8 @@ import pytest
 from tests.protocols.amqp.client import rejection
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 HASH = "x-consistent-hash"
 KEYS = [f"key-{number}" for number in range(20)]
 

@@ -13,6 +13,8 @@ from raftmq.protocols.amqp import delayed_messages
 from tests.protocols.amqp.client import Client
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 DELAY = {"x-delay": 10_000}
 DUE_S = 12
 

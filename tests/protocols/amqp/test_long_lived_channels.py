@@ -9,6 +9,8 @@ from raftmq.protocols.amqp import queue_set
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 PRUNE_FROM = 5
 
 

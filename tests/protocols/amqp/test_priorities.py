@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.protocols.simulated import front_end_cluster
+
+pytestmark = pytest.mark.extended
 
 
 def test_high_priorities_overtake_in_a_quorum_queue_without_starving_the_others() -> None:

@@ -25,6 +25,8 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2
 from tests.support.protocols.simulated import front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 MESSAGES = 50
 
 

@@ -22,6 +22,8 @@ from raftmq.v1.monitoring_pb2 import ListTopicActivityRequest
 from tests.protocols.amqp.client import Client, Message, rejection, until
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 STREAM = {"x_queue_type": "stream"}
 QUIET_S = 5
 YEAR_MS = 365 * 86_400_000

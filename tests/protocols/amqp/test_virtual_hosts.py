@@ -17,6 +17,8 @@ from raftmq.v1 import admin_pb2
 from tests.protocols.amqp.client import Client, rejection
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 LIVE, TEST, REPLIES = "live", "/test é", "amq.rabbitmq.reply-to"
 
 

@@ -32,6 +32,8 @@ from tests.node.broker.fakes import FakeQueues, image_of, topic_record
 from tests.support.broker.group_service import lead
 from tests.support.kafka.admin import CLUSTER
 
+pytestmark = pytest.mark.extended
+
 THERE, CLASSIC, MISSING = "known", "classic", "missing"
 """A topic and a group with members; a group with members of the classic protocol; nothing."""
 

@@ -8,6 +8,8 @@ from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode
 from tests.support.protocols.simulated import NODES, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cluster():

@@ -35,6 +35,8 @@ from raftmq.protocols.kafka.session import Session
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, Listener
 from tests.node.broker.cluster import Node, running
 
+pytestmark = pytest.mark.extended
+
 MIB = 2**20
 
 

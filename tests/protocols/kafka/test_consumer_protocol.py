@@ -33,6 +33,8 @@ from tests.node.broker.cluster import ORDERS, Node, running
 from tests.node.broker.fakes import FakeQueues, FakeTransactions, image_of, topic_record
 from tests.support.broker.group_service import commit, committed, join, lead
 
+pytestmark = pytest.mark.extended
+
 GROUP = "g"
 TOPIC_ID = UUID(int=ORDERS.topic_id)
 
@@ -363,6 +365,7 @@ async def test_offset_commit_without_a_member_id_gets_unknown_member_id_while_a_
     assert await clients.commit("", -1, p0=1) == {"p0": ErrorCode.UNKNOWN_MEMBER_ID}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_classic", [True, False])
 async def test_offset_commit_forwarded_by_a_former_coordinator_can_advance_but_never_rewind_the_offset(
     is_classic: bool,

@@ -40,6 +40,8 @@ from tests.support.kafka.simulated import (
 )
 from tests.support.protocols.simulated import FrontEndCluster
 
+pytestmark = pytest.mark.extended
+
 NOT_FOUND, WRONG_EPOCH = ErrorCode.FETCH_SESSION_ID_NOT_FOUND, ErrorCode.INVALID_FETCH_SESSION_EPOCH
 LARGE = batch(b"x" * 20_000)
 
@@ -57,6 +59,7 @@ STEPS = st.tuples(
 )
 
 
+@pytest.mark.quick
 @settings(max_examples=30, deadline=None)
 @given(steps=st.lists(STEPS, min_size=10, max_size=30), version=st.sampled_from([7, 11, 12]))
 def test_incremental_fetch_session_matches_full_fetches(

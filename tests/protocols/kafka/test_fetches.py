@@ -43,6 +43,8 @@ from tests.support.kafka.simulated import (
 from tests.support.protocols.simulated import FrontEndCluster
 from tests.support.steps import total_steps, tracing
 
+pytestmark = pytest.mark.extended
+
 LARGE = batch(b"x" * 20_000)
 """It is stored in Kafka's format, unlike a small one."""
 SMALL = batch(b"an order")

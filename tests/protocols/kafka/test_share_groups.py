@@ -48,6 +48,8 @@ from tests.support.kafka.simulated import (
 )
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 GAP, ACCEPT, RELEASE, REJECT, RENEW = AcknowledgeType
 
 

@@ -9,6 +9,8 @@ import pytest
 from raftmq.protocols.sqs import receive_and_delete
 from tests.support.protocols.simulated import front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 def test_messages_received_as_an_sqs_client_disconnects_are_released(monkeypatch: pytest.MonkeyPatch) -> None:
     poll = receive_and_delete._poll

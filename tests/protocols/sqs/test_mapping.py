@@ -21,6 +21,8 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.v1 import types_pb2
 from tests.protocols.sqs.speaker import arn, redrive
 
+pytestmark = pytest.mark.extended
+
 WORDS = st.sampled_from(
     ["Statement", "Effect", "Allow", "maxReceiveCount", "deadLetterTargetArn", arn("q"), "redrivePermission", "byQueue",
      "sourceQueueArns", "String", "Binary", "a", "delay_s", "moves", "texts", "true", "60"]

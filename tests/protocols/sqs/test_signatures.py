@@ -19,6 +19,8 @@ from raftmq.protocols.sqs import signatures
 from raftmq.protocols.sqs.errors import SqsError
 from raftmq.protocols.sqs.signatures import SKEW_S, Head, SigningKeys, claim_of, string_to_sign
 
+pytestmark = pytest.mark.extended
+
 KEY, SECRET, HOST = "RMQKAAAAAAAAAAAAAAAA", "secret", "127.0.0.1:9901"
 TARGET = {"X-Amz-Target": "AmazonSQS.SendMessage"}
 

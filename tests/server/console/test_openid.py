@@ -20,6 +20,8 @@ from raftmq.server.console.openid import LOGINS_MAX, RESPONSE_BYTES_MAX, Attempt
 from tests.support.messages import message
 from tests.support.openid import Scripted, serving, trusted_certificate
 
+pytestmark = pytest.mark.extended
+
 CONSOLE = "https://mq.test/"
 GROUPS = token_groups("issuer", [("platform", rules_of(Role.ADMINISTRATOR, EVERYONE))])
 EMAIL = {"email": "ada@example.com", "email_verified": True}

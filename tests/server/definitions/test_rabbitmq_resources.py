@@ -24,6 +24,8 @@ from raftmq.v1 import admin_pb2, rules_pb2
 from tests.rabbitmq.exports import binding, permission, policy, queue, user
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[FrontEndCluster]:

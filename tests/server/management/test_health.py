@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import pytest
+
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.node.net.interceptor import CallCounts
@@ -15,6 +17,8 @@ from raftmq.server.management.cluster_view import ApiError
 from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import admin_pb2
+
+pytestmark = pytest.mark.extended
 
 
 def test_quorum_critical_check_fails_if_stopping_the_host_loses_metadata_or_queue_quorum() -> None:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.server.observe import metrics
 from tests.node.controller.nodes import running
 from tests.support.observe.alerts import read
+
+pytestmark = pytest.mark.extended
 
 
 def test_node_metrics_count_its_halted_replicas_and_those_that_may_have_lost_writes() -> None:

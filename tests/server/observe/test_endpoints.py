@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from pathlib import Path
 
+import pytest
 from aiohttp import web
 
 from raftmq.common.tls.node_credentials import PLAIN_TEXT, NodeTls
@@ -19,6 +20,8 @@ from raftmq.server.observe.http_listener import HttpFrontEnd
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.testing.cluster_launcher import free_ports
 from tests.server.observe.asking import ask, get
+
+pytestmark = pytest.mark.extended
 
 PLAIN = "cluster: c\nnodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, data: n1}}]"
 TEXT = """

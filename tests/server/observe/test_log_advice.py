@@ -6,7 +6,11 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from raftmq.server.observe.log_advice import ADVICE
+
+pytestmark = pytest.mark.extended
 
 PACKAGE = Path(__file__).parents[3] / "raftmq"
 NO_NODE = ("client", "cli", "chaos", "sim")

@@ -17,6 +17,8 @@ from raftmq.common.ids import NodeId
 from raftmq.server.observe.log_advice import ADVICE
 from raftmq.server.observe.logs import LINE_BYTES_MAX, QUEUE_BYTES_MAX, LogSink, logging_to
 
+pytestmark = pytest.mark.extended
+
 PIPE_BYTES = 4096
 """The least that the kernel gives."""
 

@@ -28,6 +28,8 @@ from raftmq.testing.sim import Cluster
 from tests.core.partition.queues.build import Partition
 from tests.support.observe.scraping import families
 
+pytestmark = pytest.mark.extended
+
 TOPIC, GROUP = "orders", "workers"
 Told = Counter[tuple[str, ...]]
 """Values by the name without its prefix, and the labels behind topic and group."""

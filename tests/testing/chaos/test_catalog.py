@@ -11,6 +11,8 @@ from typer.testing import CliRunner
 from raftmq.cli.main import build
 from raftmq.testing.chaos import catalog, experiment
 
+pytestmark = pytest.mark.extended
+
 README = Path(__file__).parents[3] / "chaos/README.md"
 
 

@@ -18,6 +18,8 @@ from tests.support.chaos.verdict import write_run_directory
 from tests.support.messages import says
 from tests.testing.history.events import final, good
 
+pytestmark = pytest.mark.extended
+
 runner = CliRunner()
 
 

@@ -35,6 +35,8 @@ from raftmq.testing.history.jsonl_recorder import Recorder
 from raftmq.testing.load.tasks import in_background
 from tests.testing.chaos import fake_arena
 
+pytestmark = pytest.mark.extended
+
 PLAN = parse("name: x\nshows: y\nduration: 1\nfaults: [{fault: kill, at: 0.1, lasts: 0.1}]", source="x")
 
 

@@ -22,6 +22,8 @@ from raftmq.testing.chaos.node_faults import Order, Write
 from tests.support.messages import message
 from tests.testing.chaos import fake_arena
 
+pytestmark = pytest.mark.extended
+
 PLAN: TypeAdapter[Any] = TypeAdapter(FaultPlan)
 
 PROXIED: list[dict[str, Any]] = [

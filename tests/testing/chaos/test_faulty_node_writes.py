@@ -21,6 +21,8 @@ from raftmq.testing.chaos.faulty_node import CrashInjector, group_of
 from raftmq.testing.chaos.node_faults import Count, Frames, Order, Write
 from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
 
+pytestmark = pytest.mark.extended
+
 OLD = row()
 NEXT = Generation(GENERATION + 1)
 INSTALLING, BEGIN = replica.installing_row(OLD, NEXT)

@@ -14,6 +14,8 @@ from raftmq.testing.cluster_launcher import Processes
 from raftmq.testing.history.jsonl_recorder import Recorder, of
 from tests.testing.history.events import Events, fault, history, machine, poll, resources, send
 
+pytestmark = pytest.mark.extended
+
 SECOND = 1_000_000
 
 

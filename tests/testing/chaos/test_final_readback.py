@@ -16,6 +16,8 @@ from raftmq.testing.sim import Cluster
 from raftmq.v1 import broker_pb2, broker_pb2_grpc
 from tests.testing.chaos import fake_arena
 
+pytestmark = pytest.mark.extended
+
 
 async def test_chaos_final_replica_read_retries_at_a_later_offset_if_retention_moves_the_log_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -15,6 +15,8 @@ from raftmq.sim import Cluster
 from raftmq.testing.chaos import failover_routing, mirror_failover, proxies
 from raftmq.testing.chaos.mirror_failover import History
 
+pytestmark = pytest.mark.extended
+
 COPIED = {(0, 0): b"a", (0, 2): b"b", (0, 3): b"c"}
 GOOD = History(
     consumed={(0, 0): b"a", (0, 2): b"b"},

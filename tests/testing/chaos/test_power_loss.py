@@ -13,6 +13,8 @@ from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.shim.power_loss import Synced
 from tests.support.chaos.shim import library, process, run_with
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["library"]
 RDWR = "os.O_RDWR | os.O_CREAT"
 

@@ -12,6 +12,8 @@ from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
 from tests.support.chaos.shim import library, process, run_with
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["library"]  # fixtures
 
 

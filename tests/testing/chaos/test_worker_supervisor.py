@@ -15,6 +15,8 @@ from raftmq.testing.history.jsonl_recorder import beside
 from tests.integration.workload import until
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 NAME = "worker-1.1"
 
 

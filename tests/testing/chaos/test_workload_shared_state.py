@@ -6,8 +6,12 @@ import asyncio
 from contextlib import aclosing
 from pathlib import Path
 
+import pytest
+
 from raftmq.testing.chaos.workloads.shared_state import TICK_S, Load
 from raftmq.testing.history.jsonl_recorder import Recorder
+
+pytestmark = pytest.mark.extended
 
 
 async def test_sleeping_chaos_workload_task_is_cancelled_even_if_the_load_stops_at_that_moment(tmp_path: Path) -> None:

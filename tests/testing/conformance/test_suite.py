@@ -9,6 +9,8 @@ import pytest
 from raftmq.testing.conformance import suite
 from raftmq.testing.history.history import History, Progress, Window
 
+pytestmark = pytest.mark.extended
+
 SECOND = 1_000_000
 
 

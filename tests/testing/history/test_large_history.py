@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from raftmq.testing.chaos.verdict import Level, judge_folder
 from tests.testing.history import large_history
+
+pytestmark = pytest.mark.extended
 
 
 def test_synthetic_large_history_passes_every_check(tmp_path: Path) -> None:

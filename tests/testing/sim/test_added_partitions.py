@@ -11,6 +11,8 @@ import pytest
 from raftmq.client import Client
 from raftmq.testing.sim import Cluster
 
+pytestmark = pytest.mark.extended
+
 Seen = dict[int, list[int]]
 """Offsets by partition, in the order in which a reader got them."""
 

@@ -7,6 +7,8 @@ import pytest
 from raftmq.client import Client
 from raftmq.testing.sim import Cluster
 
+pytestmark = pytest.mark.extended
+
 PARTITIONS, MESSAGES = 4, 60
 
 

@@ -14,6 +14,8 @@ from raftmq.testing.sim.simulation import run_plan
 from tests.mutants import compaction as bugs
 from tests.testing.sim import expect_clean
 
+pytestmark = pytest.mark.extended
+
 SECOND = 1_000_000
 
 

@@ -12,6 +12,8 @@ from raftmq.testing.sim.scenario_generator import Plan, Step, draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from tests.testing.sim import expect_clean
 
+pytestmark = pytest.mark.extended
+
 SECOND = 1_000_000
 GROUP = GroupPlan(
     name="readers", commit="manual", commit_interval_ms=50, assignor="sticky", session_ms=1_000, rebalance_ms=1_000,
@@ -42,6 +44,7 @@ def run(seed: int) -> Result:
     return run_plan(crowded(seed))
 
 
+@pytest.mark.quick
 def test_group_invariants_hold_under_member_churn_and_coordinator_failures(caplog: pytest.LogCaptureFixture) -> None:
     results = [run(seed) for seed in (5, 6, 8)]
     expect_clean(

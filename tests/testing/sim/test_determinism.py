@@ -18,6 +18,8 @@ from raftmq.testing.sim.scenario_generator import draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
 from raftmq.testing.sim.world.event_loop import SimLoop, own_loops
 
+pytestmark = pytest.mark.extended
+
 QUEUES = 4
 """Workers of two groups, one of which is ordered by key."""
 PROGRAM = "from raftmq.testing.sim.simulation import run_seed; print(run_seed({seed}).digest)"

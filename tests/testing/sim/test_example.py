@@ -10,6 +10,8 @@ from raftmq.client import Client
 from raftmq.testing.sim import Cluster
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 
 async def place_orders(client: Client, numbers: range) -> None:
     async with client, client.producer("orders") as producer:

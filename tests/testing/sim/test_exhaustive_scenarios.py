@@ -19,6 +19,8 @@ from raftmq.testing.sim.exhaustive_scenarios import (
 )
 from raftmq.testing.sim.world.network import Cut
 
+pytestmark = pytest.mark.extended
+
 SLOW_MARKS = (pytest.mark.slow, pytest.mark.timeout(0))
 WHOLE = pytest.param(1, marks=SLOW_MARKS, id="whole")
 PARTS = 5

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftmq.client import Client
 from raftmq.testing.sim import Cluster
+
+pytestmark = pytest.mark.extended
 
 PARTITIONS = 3
 

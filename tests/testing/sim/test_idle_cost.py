@@ -22,6 +22,8 @@ from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.support.steps import TracedCall, describe, total_steps, tracing
 
+pytestmark = pytest.mark.extended
+
 FEW, MANY = 3, 24
 IDLE_S = 20
 SECOND = 1_000_000

@@ -13,6 +13,8 @@ from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.invariants import log
 from raftmq.testing.sim.simulation import run_plan
 
+pytestmark = pytest.mark.extended
+
 
 def test_simulator_reports_a_corrupt_committed_log_during_the_run_and_not_only_at_its_end(
     monkeypatch: pytest.MonkeyPatch,

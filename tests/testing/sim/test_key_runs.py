@@ -19,6 +19,8 @@ from raftmq.v1 import queue_pb2
 from tests.support import messages
 from tests.support.sim.billing import disturb
 
+pytestmark = pytest.mark.extended
+
 Handle = Callable[[raftmq.QueueMessage], Awaitable[None]]
 
 
@@ -103,6 +105,7 @@ async def abandons_message(message: raftmq.QueueMessage) -> None:
     message.settled()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("failure", [fails, raftmq.QueueMessage.release, gives_up_its_lease, abandons_message])
 def test_redelivered_message_is_not_overtaken_within_its_key(cluster: Cluster, failure: Handle) -> None:
     async def handle(message: raftmq.QueueMessage) -> None:
@@ -123,6 +126,7 @@ def test_handler_gets_messages_of_one_key_once_and_in_order_even_if_one_is_dead_
     assert handled(cluster, "aaaaa", handle) == [(offset, 1) for offset in range(5)]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("by_itself", [False, True])
 def test_failed_ack_redelivers_the_message_and_the_later_ones_of_its_same_key_batch(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, by_itself: bool

@@ -15,6 +15,8 @@ from raftmq.errors import RaftmqError
 from raftmq.node.storage.memory_store import MemoryStore
 from tests.node.controller.nodes import Nodes, running
 
+pytestmark = pytest.mark.extended
+
 TIMEOUT_MS = 10_000
 
 

@@ -18,6 +18,8 @@ from raftmq.testing.sim.scenario_generator import Step
 from raftmq.testing.sim.simulation import Result, run_plan
 from tests.testing.sim import expect_clean
 
+pytestmark = pytest.mark.extended
+
 Patch = pytest.MonkeyPatch
 
 

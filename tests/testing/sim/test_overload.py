@@ -7,6 +7,8 @@ import pytest
 from raftmq.node.replica.liveness import election_timeout
 from raftmq.testing.sim.simulation import run_seed
 
+pytestmark = pytest.mark.extended
+
 SEED = 81
 
 

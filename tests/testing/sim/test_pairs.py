@@ -14,6 +14,8 @@ from raftmq.testing.sim.scenario_generator import Plan, draw
 from raftmq.testing.sim.simulation import run_plan, run_seed
 from tests.mutants import backups, compaction, queues
 
+pytestmark = pytest.mark.extended
+
 SEEDS = 1_200
 RUNS_MAX = 40
 

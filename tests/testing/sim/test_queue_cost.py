@@ -16,6 +16,8 @@ from raftmq import NewRecord, QueueMessage
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster
 from tests.support.steps import describe, total_steps, tracing
 
+pytestmark = pytest.mark.extended
+
 STEPS_MAX = 870
 """This is about 10 % above the present count for a message, including its share of the poll."""
 MESSAGES, PREFETCH = 1_000, 100

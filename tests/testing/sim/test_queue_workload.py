@@ -51,6 +51,8 @@ from tests.mutants.queues import (
 from tests.testing.sim import expect_clean
 from tests.testing.sim.queue_plans import dense
 
+pytestmark = pytest.mark.extended
+
 Patch = pytest.MonkeyPatch
 
 

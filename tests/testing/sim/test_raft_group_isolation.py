@@ -9,6 +9,8 @@ from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.testing.sim import Cluster
 from raftmq.testing.sim.world.cluster import SimCluster
 
+pytestmark = pytest.mark.extended
+
 SLOW_SYNC_MICROS = 1_000_000
 """As long as an election timeout."""
 

@@ -18,6 +18,8 @@ from raftmq.testing.sim.simulation import run_seed
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.support.steps import TracedCall, describe, total_steps, tracing
 
+pytestmark = pytest.mark.extended
+
 STEPS_MAX = 23_000
 """This is about 5 % above the present count. Lower it when the path gets shorter."""
 RECORDS = 9

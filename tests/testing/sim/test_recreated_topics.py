@@ -19,6 +19,8 @@ from raftmq.testing.sim import Cluster
 from raftmq.v1 import types_pb2
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 OLD, NEW = 10, 5
 
 

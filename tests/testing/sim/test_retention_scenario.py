@@ -19,6 +19,8 @@ from raftmq.testing.sim.simulation import Result, run_plan
 from tests.mutants.replicas import trim_what_is_kept_for_ever
 from tests.testing.sim import expect_clean
 
+pytestmark = pytest.mark.extended
+
 Patch = pytest.MonkeyPatch
 FORGETFUL = RetentionPlan(size_bytes=300, trim_ms=40, part_bytes=1, bytes_per_s=1_500)
 BY_AGE = replace(FORGETFUL, size_bytes=0, age_ms=400)

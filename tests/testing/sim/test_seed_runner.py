@@ -19,6 +19,8 @@ from raftmq.testing.sim import seed_runner
 from raftmq.testing.sim.seed_runner import Results, run_batch
 from raftmq.testing.sim.simulation import Result
 
+pytestmark = pytest.mark.extended
+
 
 def _result(seed: int, error: str = "") -> Result:
     return Result(seed, f"{seed:016x}", 1_000, 2_500, error, faults=Counter(kill=2), states=Counter(elections=3))

@@ -12,6 +12,8 @@ from raftmq.node import wiring
 from raftmq.node.replica import io_rounds, replica
 from raftmq.testing.sim.simulation import run_seed
 
+pytestmark = pytest.mark.extended
+
 SEEDS = 40
 FIRST = 1_000
 

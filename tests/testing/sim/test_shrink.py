@@ -11,6 +11,8 @@ from raftmq.testing.sim.seed_runner import shrink
 from raftmq.testing.sim.simulation import Result
 from tests.support.messages import message
 
+pytestmark = pytest.mark.extended
+
 SEED = next(seed for seed in range(1000) if len(draw(seed).steps) >= 15)
 
 

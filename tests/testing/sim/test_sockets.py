@@ -7,6 +7,8 @@ import pytest
 from raftmq.testing.sim.world.network import Cut
 from tests.support.protocols.simulated import NODES, front_end_cluster
 
+pytestmark = pytest.mark.extended
+
 
 def test_simulated_kafka_amqp_and_sqs_listeners_serve_their_clients() -> None:
     async def exchange_messages() -> None:

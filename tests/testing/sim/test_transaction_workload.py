@@ -18,6 +18,8 @@ from raftmq.testing.sim.world.cluster import SimCluster
 from tests.mutants import transactions as bugs
 from tests.testing.sim import expect_clean
 
+pytestmark = pytest.mark.extended
+
 Patch = pytest.MonkeyPatch
 SECOND = 1_000_000
 USING = TransactionPlan(

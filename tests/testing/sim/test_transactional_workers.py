@@ -15,6 +15,8 @@ from raftmq.errors import RaftmqError
 from raftmq.testing.sim import Cluster
 from tests.support.sim.billing import disturb
 
+pytestmark = pytest.mark.extended
+
 ORDERS = 30
 WORK_S = 0.2
 """Longer than a transaction takes: so faults meet most of them half way."""

@@ -22,6 +22,8 @@ from tests.support.messages import message
 from tests.testing.sim import expect_clean
 from tests.testing.sim.queue_plans import dense
 
+pytestmark = pytest.mark.extended
+
 ANSWERED = "stream receives answered"
 SECOND = 1_000_000
 
@@ -33,6 +35,7 @@ def test_simulated_queue_workers_on_grpc_streams_replay_identically_under_faults
     assert (first.digest, first.states) == (second.digest, second.states)
 
 
+@pytest.mark.quick
 def test_simulated_queue_workers_on_push_streams_ack_release_and_retry_without_violations() -> None:
     result = run_plan(replace(dense(2, ordered_by_key=False), receive_streams=True))
     states = ("messages", "ack", "release", "retry", "extend", "settlements refused")

@@ -17,6 +17,8 @@ from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Order
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 from tests.core.partition.queues.model import Lease, Model, Record
 
+pytestmark = pytest.mark.extended
+
 SETTINGS = st.builds(
     QueueSettings,
     ordering=st.sampled_from(Ordering),

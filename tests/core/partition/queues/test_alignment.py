@@ -22,6 +22,8 @@ from raftmq.core.partition.queues.settings import DUE_RULES, Ordering, QueueSett
 from raftmq.core.records.state_machine import PoisonEntry
 from tests.core.partition.queues.build import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 RECORDS = 300
 
 

@@ -25,6 +25,8 @@ from raftmq.core.partition.queues.record_state import WIDTH
 from raftmq.core.partition.queues.settings import DUE_RULES, RULES, AtEnd, Ordering, QueueSettings
 from tests.core.partition.queues.build import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 STEPWISE = QueueSettings(rules=RULES, lease_ms=50)
 
 

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from raftmq.core.partition.queues import delivery_index
 from raftmq.core.partition.queues.delivery_index import Line, OffsetsByHash
 
+pytestmark = pytest.mark.extended
+
 STEPS = st.lists(st.tuples(st.sampled_from([0, 1, 1_024, 2_048, 2**64 - 1]), st.integers(0, 60)), max_size=300)
 
 

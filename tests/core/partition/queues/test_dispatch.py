@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq.core.partition.queues.delivery_index import Dispatch
+
+pytestmark = pytest.mark.extended
 
 LANES = (3, 5, 9)
 steps = st.one_of(

@@ -21,6 +21,8 @@ from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 from tests.core.partition.queues.build import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 PLAIN = QueueSettings(lease_ms=1000, backoff_first_ms=100, backoff_max_ms=1000, backoff_jitter_percent=0)
 BY_KEY = replace(PLAIN, ordering=Ordering.KEY)
 
@@ -35,6 +37,7 @@ def partition_with(settings: QueueSettings, count: int, **known: Any) -> Partiti
 # -- order by key ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_key_ordering_blocks_only_later_records_of_the_same_key() -> None:
     partition = partition_with(BY_KEY, 6, keys=(1, 1, 2, 0, 1, 0))
     granted = partition.grant()
@@ -144,6 +147,7 @@ def test_a_scheduled_record_can_be_cancelled_until_it_is_due() -> None:
     assert partition.group.counters[QueueCounter.CANCELLED] == 1
 
 
+@pytest.mark.quick
 def test_record_waiting_for_a_retry_cannot_be_cancelled() -> None:
     """A worker has already received it, so it must not be discarded and reported as cancelled."""
     partition = Partition(PLAIN, 1)
@@ -167,6 +171,7 @@ def test_expired_record_is_not_delivered() -> None:
     assert partition.group.counters[QueueCounter.EXPIRED] == 2
 
 
+@pytest.mark.quick
 def test_retries_back_off_and_end_in_a_dead_letter() -> None:
     partition = Partition(replace(PLAIN, attempts_max=3, lease_ms=9000), 1)
     for failures, wait in ((1, 100), (2, 200)):

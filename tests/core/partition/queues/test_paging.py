@@ -29,6 +29,8 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import CorruptState, StateKind
 from tests.core.partition.queues.build import GROUP, Partition
 
+pytestmark = pytest.mark.extended
+
 OTHER = QueueId(8)
 
 

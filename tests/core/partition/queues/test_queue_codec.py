@@ -31,6 +31,8 @@ from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import queues_pb2, storage_pb2
 from tests.support.partition.queue_codec import GROUP, OPS, SECRET
 
+pytestmark = pytest.mark.extended
+
 
 def test_every_queue_operation_round_trips() -> None:
     body = commands.encode(QueueCommand(tuple(OPS)))

@@ -25,6 +25,8 @@ from raftmq.core.partition.queues.delivery_state import GroupCounts, QueueCounte
 from raftmq.core.partition.queues.settings import RULES, Ordering, QueueRetention, QueueSettings
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 
+pytestmark = pytest.mark.extended
+
 OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
 PLAIN = QueueSettings(lease_ms=50)
 

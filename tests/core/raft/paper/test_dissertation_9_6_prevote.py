@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftmq.common.ids import ReplicaId, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Role
 
 from ..harness import ELECTION, HEARTBEAT, Cluster, Solo, vote_reply
+
+pytestmark = pytest.mark.extended
 
 
 def test_granting_a_pre_vote_does_not_change_the_voters_state() -> None:
@@ -34,6 +38,7 @@ def test_pre_candidate_learns_a_newer_term_from_a_rejection() -> None:
     assert (solo.node.role, solo.node.term) == (Role.FOLLOWER, 5)
 
 
+@pytest.mark.quick
 def test_votes_are_rejected_while_the_leader_is_alive() -> None:
     solo = Solo([1], term=1)
     solo.append(2, term=1)
@@ -72,6 +77,7 @@ def test_node_heartbeats_keep_the_follower_of_an_idle_leader_from_campaigning() 
     assert solo.node.role.value == "pre_candidate"
 
 
+@pytest.mark.quick
 def test_leader_without_a_quorum_steps_down_within_one_election_timeout() -> None:
     solo = Solo(term=1)
     solo.lead(2)

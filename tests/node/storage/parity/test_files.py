@@ -24,6 +24,8 @@ from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, put_ro
 from tests.node.storage.parity.damage import content, fill, flip
 from tests.support.storage.rocks_store import abandon
 
+pytestmark = pytest.mark.extended
+
 
 def run(steps) -> None:
     list(steps)
@@ -225,6 +227,7 @@ def test_corruption_in_a_growing_file_stays_repairable_after_its_parity_is_exten
     assert protected.is_intact_after_a_repair()
 
 
+@pytest.mark.quick
 def test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption(protected):
     for at in (0, ROW_BYTES):
         flip(protected.path, 2 * STRIPE_BYTES + at)
@@ -253,6 +256,7 @@ def test_parity_repair_rewrites_a_page_whose_read_fails_with_eio(protected, monk
     assert (protected.is_intact_after_a_repair(), protected.files.repairs) == (True, 1)
 
 
+@pytest.mark.quick
 def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name(tmp_path):
     files, path = ParityFiles(tmp_path), tmp_path / "000007.log"
     path.write_bytes(b"old")

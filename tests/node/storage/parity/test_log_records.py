@@ -16,6 +16,8 @@ from tests.node.storage.build import GENERATION, GROUP, NODE, put_row
 from tests.node.storage.parity.damage import content, fill, flip, flipped
 from tests.support.storage.rocks_store import abandon, remove_parity
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def block(tmp_path_factory) -> bytes:
@@ -41,6 +43,7 @@ def test_flipped_bits_in_two_wal_records_of_one_block_are_both_corrected(block):
     assert corrected(flipped(block, [100, 8 * 20_000])) == block
 
 
+@pytest.mark.quick
 def test_truncated_wal_record_or_one_with_two_flipped_bits_is_left_unchanged(block):
     for damaged in (block[:20_000], flipped(block, [8 * 20_000, 8 * 21_000]), bytes(100)):
         assert corrected(damaged) == damaged

@@ -9,6 +9,8 @@ import pytest
 from tests.node.storage.conformance import StoreConformance
 from tests.node.storage.segments.stores import Disk
 
+pytestmark = pytest.mark.extended
+
 
 class _Harness(Disk):
     def __init__(self, path, moves):

@@ -20,6 +20,8 @@ from tests.node.storage.conformance import read_all
 from tests.node.storage.segments.stores import Disk
 from tests.support.storage.verify import errors, flip
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def log():
@@ -89,6 +91,7 @@ def test_appends_go_to_a_new_segment_file_if_the_active_segment_is_corrupt(disk,
     assert read_all(disk.store, entry.index) == [entry]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("value", [b"damaged", None])
 def test_segment_files_whose_metadata_is_corrupt_are_kept_until_their_replica_is_deleted(disk, value):
     files, key = disk.files, disk.store.catalog.get(GENERATION)[1].number.to_bytes(8)

@@ -21,6 +21,8 @@ from tests.node.storage.build import GENERATION, LogBuilder, mixed_log, put, put
 from tests.node.storage.conformance import read_all
 from tests.node.storage.segments.stores import Disk, run
 
+pytestmark = pytest.mark.extended
+
 SIZES = SegmentSizes(page_bytes=16, block_bytes=450, move_bytes_min=1, move_bytes_max=700)
 
 
@@ -104,6 +106,7 @@ def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_
     assert (remains.is_intact, remains.missing()) == (False, [])
 
 
+@pytest.mark.quick
 def test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no_entries(log):
     other = LogBuilder()
     for _ in range(16):
@@ -111,6 +114,7 @@ def test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no
     assert with_content(examine(written(log)), examine(written(other)).content).entries == {}
 
 
+@pytest.mark.quick
 def test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log(log):
     disk, last = written(log), log.entries[-1]
     flip(disk, last.row)
@@ -121,6 +125,7 @@ def test_segment_repair_rejects_a_replacement_entry_from_a_divergent_log(log):
     assert remains.add_copies([last], never) == last.size
 
 
+@pytest.mark.quick
 def test_partly_repaired_segment_keeps_its_corrupt_file_until_every_entry_is_recovered(log):
     disk, (first, second) = written(log), (log.entries[2], log.entries[11])
     for entry in (first, second):
@@ -158,6 +163,7 @@ def test_power_cut_at_any_step_of_a_segment_repair_loses_no_intact_entry(log, se
             break
 
 
+@pytest.mark.quick
 def test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry(log):
     disk = written(log)
     for _ in repair_steps(disk, log):
@@ -166,6 +172,7 @@ def test_orphan_file_cleanup_at_any_step_of_a_segment_repair_loses_no_entry(log)
     assert read_all(disk.store) == log.entries
 
 
+@pytest.mark.quick
 def test_segment_repair_does_not_replace_a_file_that_was_appended_to_in_the_meantime(log):
     disk = written(log)
     remains = examine(disk)
@@ -194,6 +201,7 @@ def stopped(log, tmp_path):
     return disk, disk.path / "db" / "segments"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_mount_point", [False, True])
 def test_store_refuses_to_open_while_its_segment_directory_is_missing_or_empty(stopped, log, tmp_path, is_mount_point):
     disk, segments = stopped
