@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
-.PHONY: help demo test test-all overload upgrade life clients slow sim mutants rotation fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
+.PHONY: help demo test test-all overload upgrade life clients slow sim mutants fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -72,7 +72,7 @@ clients: $(STAMP) $(TYPESCRIPT_STAMP) ## Check and test the Go and TypeScript cl
 	@$(PYTEST) tests/integration/client_libraries
 
 slow: $(STAMP) ## Run the slow tests, such as clients in other languages, chaos experiments and benchmarks
-	@$(BIN)/python -m pytest -m slow $(if $(TURN),--turn $(TURN))
+	@$(BIN)/python -m pytest -m slow
 
 SEEDS ?= 1000
 
@@ -81,15 +81,6 @@ sim: $(STAMP) ## Simulate SEEDS clusters (default 1000) under faults, on all cor
 
 mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it; resumes an interrupted run
 	@$(BIN)/python -m tests.mutants --table
-
-# These have targets of their own, which CI runs for every commit.
-UNROTATED := $(addprefix tests/integration/,client_libraries test_bench_overload.py test_cluster_lifecycle.py \
-	test_rolling_upgrade.py)
-
-rotation: TURN ?= $(shell git rev-list --count HEAD)
-rotation: $(STAMP) ## Run a tenth of the mutants and of the slow tests; TURN (default: the commit's number) selects it
-	@$(BIN)/python -m tests.mutants --turn $(TURN)
-	@$(PYTEST) -m slow --turn $(TURN) $(addprefix --ignore=,$(UNROTATED))
 
 EXAMPLES ?= 500
 

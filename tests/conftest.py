@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import rotation
 from tests.forking import Forks, forked_commands, startup_variables_restored
 
 if TYPE_CHECKING:
@@ -46,9 +45,6 @@ _EXTENDED_MODULE = re.compile(r"^pytestmark = (.*|\[(\n .*)+)\bmark\.(extended|i
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--suite", choices=("quick", "extended"), help="Run only the tests of 'make test', or the others.")
-    parser.addoption(
-        "--turn", type=int, metavar="N", help="Run only the tenth of the tests whose turn is N, modulo 10."
-    )
 
 
 def suite_of(item: pytest.Item) -> str:
@@ -69,15 +65,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    suite, turn = config.getoption("suite"), config.getoption("turn")
-
-    def is_selected(item: pytest.Item) -> bool:
-        is_in_suite = suite is None or suite_of(item) == suite
-        return is_in_suite and (turn is None or rotation.is_in_share(item.nodeid, turn))
-
-    if deselected := [item for item in items if not is_selected(item)]:
-        config.hook.pytest_deselected(items=deselected)
-        items[:] = filter(is_selected, items)
+    if suite := config.getoption("suite"):
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) != suite])
+        items[:] = [item for item in items if suite_of(item) == suite]
 
 
 def pytest_collection_finish() -> None:

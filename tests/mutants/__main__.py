@@ -11,7 +11,6 @@ from raftmq.testing.sim.seed_runner import source_hash
 from tests.mutants.gate import ROOT, Found, Results, run_gate
 from tests.mutants.report import table
 from tests.mutants.table import Mutant, all_mutants
-from tests.rotation import is_in_share
 
 TABLE = ROOT / "data" / "mutants.md"
 
@@ -20,8 +19,6 @@ def main() -> int:
     arguments = _arguments()
     known = all_mutants()
     chosen = [known[name] for name in arguments.only or known]
-    if arguments.turn is not None:
-        chosen = [mutant for mutant in chosen if is_in_share(mutant.name, arguments.turn)]
     results = Results(arguments.results)
     missed: list[str] = []
     for mutant, found in run_gate(chosen, results, arguments.jobs, arguments.seeds):
@@ -44,7 +41,6 @@ def _arguments() -> argparse.Namespace:
         description="Check that the simulator or a test catches every mutant (known bug).",
     )
     parser.add_argument("--only", nargs="*", metavar="NAME", help="run only these mutants (default: all)")
-    parser.add_argument("--turn", type=int, metavar="N", help="run only the tenth whose turn is N, modulo 10")
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extended
 SLOW_MARKS = (pytest.mark.slow, pytest.mark.timeout(0))
 WHOLE = pytest.param(1, marks=SLOW_MARKS, id="whole")
 PARTS = 5
-"""The longest scenarios are divided into interleaved parts, so that none fills a turn of ``make rotation``."""
+"""The longest scenarios are divided into interleaved parts, which can run in parallel."""
 
 
 @pytest.mark.parametrize("every", [16, WHOLE])
