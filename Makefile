@@ -14,10 +14,10 @@ unexport PYTHONDONTWRITEBYTECODE
 TYPESCRIPT_STAMP := clients/typescript/node_modules/.package-lock.json
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 
-.PHONY: help demo test test-all overload upgrade life clients slow sim mutants fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
+.PHONY: help demo test test-all overload upgrade life clients slow sim mutants release-check fuzz bench soak chaos toxiproxy seaweedfs helm verify fix messages proto stubs console docs clean
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(BIN)/pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
@@ -81,6 +81,9 @@ sim: $(STAMP) ## Simulate SEEDS clusters (default 1000) under faults, on all cor
 
 mutants: $(STAMP) ## Reintroduce each known bug and check that a test catches it; resumes an interrupted run
 	@$(BIN)/python -m tests.mutants --table
+
+release-check: $(STAMP) ## Run all mutants, slow tests and experiments, and 2,000 seeds; resumes, and PARTS selects some
+	@$(BIN)/python -m tools.release_check $(PARTS)
 
 EXAMPLES ?= 500
 
