@@ -406,7 +406,9 @@ class QueueFull(Exhausted):
     """The partition's backlog has reached the limit of its topic or of a work queue (queue group).
 
     Metadata has ``measure`` (records, bytes or age_ms), ``depth``, ``limit``, the ``overflow`` policy, and the
-    ``queue_group`` if the limit is a group's.
+    ``queue_group`` if the limit is a group's. Otherwise ``behind`` can give the kind and name of the group that is
+    furthest behind, and ``behind_kind`` the kind alone. A group that the caller may not describe is left out.
+    ``waiting`` means that the request timed out behind others, and the remaining metadata is that of the first of them.
     """
 
     reason = "QUEUE_FULL"

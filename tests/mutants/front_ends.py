@@ -10,6 +10,9 @@ from contextlib import suppress
 from raftmq.core.metadata import cross_protocol_queues
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.monitoring import diagnostics
+from raftmq.node.replica.leader import queue_full
+from raftmq.protocols.amqp import publish_batcher
 from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.queue_interface import Settlement
@@ -123,3 +126,34 @@ def sqs_nack_deletes(patch: Patch) -> None:
 def delete_takes_the_shared_topic(patch: Patch) -> None:
     """One protocol's deletion of a queue removes the messages that other protocols have yet to consume."""
     patch.setattr(cross_protocol_queues, "keeps_topic", lambda image, topic, protocol: False)
+
+
+REDACTION = "tests/node/broker/test_redaction.py"
+
+
+@mutant("front ends", REDACTION, "test_whole_name_of_a_group_decides_whether_it_is_hidden")
+def last_word_is_the_group(patch: Patch) -> None:
+    """The permission to see a group is checked for the last word of its name."""
+    patch.setattr(queue_full, "_read_name", lambda metadata: metadata["behind"].rpartition(" ")[2])
+
+
+@mutant("front ends", REDACTION, "test_name_that_was_cut_between_nodes_is_hidden")
+def cut_name_is_the_group(patch: Patch) -> None:
+    """The permission to see a group is checked for a name that was cut on its way from the leader."""
+    patch.setattr(queue_full, "_UNCUT_BYTES_MAX", 10_000)
+
+
+@mutant("front ends", REDACTION, "test_reason_that_blocked_amqp_connections_get_names_no_group")
+def blocked_reason_names_the_group(patch: Patch) -> None:
+    """Every blocked AMQP connection learns which group is behind."""
+    patch.setattr(publish_batcher, "hide_group", lambda error, is_visible: error)
+
+
+@mutant(
+    "front ends",
+    "tests/node/monitoring/test_diagnostics.py",
+    "test_explain_partition_does_not_name_a_group_that_the_caller_may_not_see",
+)
+def diagnosis_names_the_group(patch: Patch) -> None:
+    """The diagnosis of a throttled partition names a group that the caller may not see."""
+    rewrite(patch, diagnostics, "explain_partition", "not sees(Resource.GROUP, throttle.group)", "False")

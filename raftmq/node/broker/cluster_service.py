@@ -36,6 +36,7 @@ from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
 from raftmq.node.io_interfaces import DiskLevel, StorageError, Store
 from raftmq.node.replica.leader.backpressure import Backpressure, Full
+from raftmq.node.replica.leader.queue_full import QUEUE_GROUP, NamedGroup
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
@@ -161,22 +162,22 @@ def _backlog_throttles(backpressure: Backpressure, image: MetadataImage, now: Ti
     """Return one throttle report for each topic and each of its lagging consumer groups or work queues, where a backlog
     limit has recently caused records to be delayed, rejected or dropped.
     """
-    found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
+    found: dict[tuple[str, NamedGroup | None, str], cluster_pb2.Restraint] = {}
     for (group, queue), full in sorted(backpressure.full.items()):
         partition_of = image.groups.get(group)
         if partition_of is None or now - full.at >= RECENT_MS:
             del backpressure.full[group, queue]
             continue
         topic, partition = partition_of
-        behind = f"queue group {queue}" if queue else backpressure.behind(group)
+        behind = NamedGroup(QUEUE_GROUP, queue) if queue else backpressure.behind(group)
         said = found.setdefault((topic, behind, full.what), cluster_pb2.Restraint(topic=topic, refuses=True))
         said.partitions.append(partition)
-        said.group = behind.removeprefix("consumer group ").removeprefix("queue group ")
+        said.group = behind.name if behind else ""
         said.cause = _cause(topic, behind, full, is_own=bool(queue))
     return list(found.values())
 
 
-def _cause(topic: str, behind: str, full: Full, *, is_own: bool) -> str:
+def _cause(topic: str, behind: NamedGroup | None, full: Full, *, is_own: bool) -> str:
     became = "kept waiting" if full.overflow.name == "BLOCK" else full.what
     if is_own:
         return f"the backlog of {behind} exceeds its limit, and records are {became}: add workers"

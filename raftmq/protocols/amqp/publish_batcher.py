@@ -12,8 +12,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Generic, TypeVar
 
-from raftmq.errors import RaftmqError
+from raftmq.errors import QueueFull, RaftmqError
 from raftmq.node.net.interceptor import forget_frames
+from raftmq.node.replica.leader.queue_full import hide_group
 from raftmq.protocols.amqp.queue_interface import Receipt
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
 
@@ -72,7 +73,9 @@ class Outbox(ABC, Generic[ItemT]):
 
     async def _pause(self, error: RaftmqError, tries: int) -> None:
         """Back off before retrying a batch. Publishers that are blocked meanwhile are given `error` as the reason."""
-        self._context.stall_reason = error.message
+        # Every blocked connection gets the reason, whatever its user may see.
+        public_error = hide_group(error, lambda _: False) if isinstance(error, QueueFull) else error
+        self._context.stall_reason = public_error.message
         forget_frames(error)
         try:
             await asyncio.sleep(min(PAUSE_S * tries, PAUSE_MAX_S))

@@ -2,48 +2,107 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 
 from raftmq.common import grpc_status
-from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.auth.acl_rules import NAME_MAX, Resource
+from raftmq.common.auth.permissions import Sees
 from raftmq.errors import QueueFull
 from raftmq.node.broker.security.redaction import redacted, retell_results, retelling
+from raftmq.node.replica.leader.queue_full import (
+    CONSUMER_GROUP,
+    QUEUE_GROUP,
+    NamedGroup,
+    build_queue_full,
+    describe_behind,
+)
+from raftmq.protocols.amqp.publish_batcher import Outbox
 from raftmq.v1 import exchanges_pb2
+from tests.support.messages import says
 
-FULL = QueueFull(
-    "with this batch queue group audit would have 5 records in its backlog (limit 4)",
-    retry_after_ms=100,
-    metadata={"queue_group": "audit", "limit": "4"},
-)
-BEHIND = QueueFull(
-    "its topic allows 4; consumer group slow is furthest behind", metadata={"behind": "consumer group slow"}
-)
+LIMIT = {"measure": "records", "depth": "5", "limit": "4", "overflow": "BLOCK"}
+FULL = build_queue_full(LIMIT | {"queue_group": "audit"})
 
 
-def sees_audit(resource: Resource, name: str) -> bool:
-    return (resource, name) == (Resource.GROUP, "audit")
+def blame(name: str, kind: str = CONSUMER_GROUP) -> QueueFull:
+    return build_queue_full(LIMIT | describe_behind(NamedGroup(kind, name)))
 
 
-def test_queue_full_error_hides_groups_that_the_caller_may_not_see() -> None:
-    seen = redacted(FULL, sees_audit)
-    assert (seen.message, seen.metadata) == (FULL.message, FULL.metadata)
-    hidden = redacted(FULL, lambda *_: False)
-    assert hidden.message == "with this batch a group would have 5 records in its backlog (limit 4)"
-    assert (hidden.metadata, hidden.retry_after_ms) == ({"limit": "4"}, 100)
-    told = redacted(BEHIND, sees_audit)
-    assert (told.message, told.metadata) == ("its topic allows 4; a group is furthest behind", {})
+def allow(group: str) -> Sees:
+    return lambda resource, name: (resource, name) == (Resource.GROUP, group)
+
+
+def forward(error: QueueFull) -> QueueFull:
+    """Return the error as another node receives it, with long texts cut."""
+    return grpc_status.from_message(grpc_status.to_message(error))
+
+
+def test_queue_full_error_hides_a_queue_group_that_the_caller_may_not_see() -> None:
+    assert redacted(FULL, allow("audit")) is FULL
+    hidden = redacted(FULL, allow("billing"))
+    assert says(hidden.message, "queue-group-would-have", group="a group", depth="5 records")
+    assert (hidden.metadata, hidden.retry_after_ms) == (LIMIT, FULL.retry_after_ms)
+
+
+@pytest.mark.parametrize("kind", [CONSUMER_GROUP, QUEUE_GROUP])
+@pytest.mark.parametrize("name", ["merger acme billing", "billing merger", "queue group billing", " billing"])
+def test_whole_name_of_a_group_decides_whether_it_is_hidden(kind: str, name: str) -> None:
+    error = forward(blame(name, kind))
+    assert name in redacted(error, allow(name)).message
+    hidden = redacted(error, allow("billing"))
+    assert "billing" not in hidden.message
+    assert hidden.metadata == LIMIT
+
+
+@pytest.mark.parametrize("letter", ["x", "\N{SNOWMAN}"])
+def test_name_that_was_cut_between_nodes_is_hidden(letter: str) -> None:
+    name = letter * NAME_MAX
+    hidden = redacted(forward(blame(name)), lambda _, asked: asked != name)
+    assert letter not in hidden.message
+    assert hidden.metadata == LIMIT
+
+
+def test_group_from_a_node_that_sends_no_kind_is_hidden() -> None:
+    error = QueueFull(
+        "consumer group acme billing is behind", metadata=LIMIT | {"behind": "consumer group acme billing"}
+    )
+    hidden = redacted(error, allow("billing"))
+    assert "acme" not in hidden.message
+    assert hidden.metadata == LIMIT
+
+
+def test_name_is_only_under_the_key_that_earlier_releases_remove() -> None:
+    assert [key for key, value in blame("acme").metadata.items() if "acme" in value] == ["behind"]
+
+
+def test_error_of_a_waiting_producer_keeps_its_message_and_loses_the_group() -> None:
+    error = build_queue_full(blame("acme").metadata | {"waiting": "true"})
+    hidden = redacted(error, allow("billing"))
+    assert (hidden.message, hidden.metadata) == (error.message, LIMIT | {"waiting": "true"})
 
 
 def test_queue_full_errors_of_streams_and_publishes_hide_groups_the_caller_may_not_see() -> None:
     def refuse() -> None:
         raise FULL
 
-    with pytest.raises(QueueFull, match="a group would have"):
+    with pytest.raises(QueueFull, check=lambda error: "audit" not in error.message):
         retelling(lambda made: made(), lambda *_: False)(refuse)
     response = exchanges_pb2.PublishResponse()
     result = response.results.add(topic="orders", error=grpc_status.to_message(FULL))
-    result.partitions.add(error=grpc_status.to_message(BEHIND))
-    retell_results(response, lambda *_: False)
+    result.partitions.add(error=grpc_status.to_message(blame("acme billing")))
+    retell_results(response, allow("billing"))
     text = response.SerializeToString()
     assert b"audit" not in text
-    assert b"slow" not in text
+    assert b"acme" not in text
+
+
+async def test_reason_that_blocked_amqp_connections_get_names_no_group() -> None:
+    context = SimpleNamespace(stall_reason="")
+    pause = asyncio.create_task(Outbox._pause(SimpleNamespace(_context=context), blame("acme"), 1))
+    await asyncio.sleep(0)
+    assert "5 records" in context.stall_reason
+    assert "acme" not in context.stall_reason
+    pause.cancel()

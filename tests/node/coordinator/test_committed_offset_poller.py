@@ -28,6 +28,14 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+def test_throttle_has_the_whole_name_of_a_group_that_begins_like_a_kind_of_group(cluster: Cluster) -> None:
+    cluster.begin(LIMIT)
+    cluster.commit("queue group a", 0)
+    with pytest.raises(QueueFull):
+        cluster.produce(4)
+    assert [throttle.group for throttle in cluster.restraints()] == ["queue group a"]
+
+
 def test_partition_depth_is_the_lag_of_the_slowest_consumer_group(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     cluster.produce(3)

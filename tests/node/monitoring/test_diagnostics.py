@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftmq.common.auth.permissions import everything
 from raftmq.health.assessment import Level, Snapshot
 from raftmq.health.types import (
     OperationDescription,
@@ -50,8 +51,16 @@ def test_explain_partition_gives_the_health_level_the_cause_and_a_suggested_comm
     seen: Snapshot, level: Level, cause: str, command: str
 ) -> None:
     topic = seen.cluster.topics[0]
-    found = diagnostics.explain_partition(seen, topic, topic.partitions[0])
+    found = diagnostics.explain_partition(seen, topic, topic.partitions[0], everything)
     assert (found.level, cause in found.cause, command in commands(found)) == (level, True, True), found
+
+
+def test_explain_partition_does_not_name_a_group_that_the_caller_may_not_see() -> None:
+    seen = snapshot(restraints=(BEHIND,))
+    topic = seen.cluster.topics[0]
+    found = diagnostics.explain_partition(seen, topic, topic.partitions[0], lambda _, name: name != "billing")
+    assert found.level is Level.DEGRADED
+    assert "billing" not in repr(found)
 
 
 @pytest.mark.parametrize(

@@ -119,7 +119,7 @@ def test_produce_is_rejected_while_a_queue_group_is_at_its_depth_limit(limited: 
         limited.put(batch(count))
     told = limited.listen()
     with pytest.raises(
-        QueueFull, match=message("queue-group-would-have", name="workers", depth=4, measure="records")
+        QueueFull, match=message("queue-group-would-have", group="queue group workers", depth="4 records")
     ) as refused:
         limited.put(batch())
     expected = {"measure": "records", "depth": "4", "limit": "3", "overflow": "REJECT", "queue_group": "workers"}
@@ -216,7 +216,9 @@ def test_ack_and_publish_to_a_full_queue_succeeds_unless_it_publishes_more_than_
     for offset, name in ((4, "workers"), (5, "others")):
         assert limited.hand_over(limited.take(1, name), name).base_offset == offset
     claims = limited.take(1)
-    with pytest.raises(QueueFull, match=message("queue-group-would-have", name="workers", depth=6, measure="records")):
+    with pytest.raises(
+        QueueFull, match=message("queue-group-would-have", group="queue group workers", depth="6 records")
+    ):
         limited.hand_over(claims, results=2)
 
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from shlex import quote
 
+from raftmq.common.auth.acl_rules import Resource
+from raftmq.common.auth.permissions import Sees
 from raftmq.health import saturation
 from raftmq.health.assessment import Level, Snapshot, count, duration, health, name_nodes
 from raftmq.health.types import (
@@ -59,7 +61,9 @@ def explain_cluster(snapshot: Snapshot) -> Explanation:
 # -- a partition -------------------------------------------------------------------------------------------------------
 
 
-def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: PartitionDescription) -> Explanation:
+def explain_partition(
+    snapshot: Snapshot, topic: TopicDescription, partition: PartitionDescription, sees: Sees
+) -> Explanation:
     again = f"raftmq explain partition {topic.name} {partition.partition}"
     replicas, silent = partition.replicas, [node for node in partition.replicas if node in snapshot.silent]
     missing = [node for node in replicas if node not in partition.in_sync]
@@ -87,6 +91,9 @@ def explain_partition(snapshot: Snapshot, topic: TopicDescription, partition: Pa
     for view in snapshot.views.values():
         for throttle in view.restraints:
             if throttle.topic == topic.name and partition.partition in throttle.partitions and throttle.refuses:
+                if throttle.group and not sees(Resource.GROUP, throttle.group):
+                    cause = "the partition's producers are throttled, because a group that you may not see is behind"
+                    return Explanation(Level.DEGRADED, cause, evidence)
                 look = [("show the group's lag", f"raftmq group describe {quote(throttle.group)}")]
                 cause = f"the partition's producers are throttled: {throttle.cause}"
                 return Explanation(Level.DEGRADED, cause, evidence, look if throttle.group else [])

@@ -412,7 +412,8 @@ class MonitoringService:
                 snapshot = await self._snapshot()
                 for topic in snapshot.cluster.topics:
                     if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
-                        state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
+                        sees = dispatcher.sees(context.caller)
+                        state = diagnostics.explain_partition(snapshot, topic, topic.partitions[wanted.partition], sees)
                         at = Position(wanted.topic, wanted.partition)
                         return (
                             await self._explain_blocking_transaction(state, [at], own)

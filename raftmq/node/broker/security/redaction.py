@@ -4,7 +4,7 @@ if its ACLs let it see that group.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -13,25 +13,13 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.errors import QueueFull
 from raftmq.node.broker.dispatch.method_table import Respond
+from raftmq.node.replica.leader.queue_full import hide_group
 from raftmq.v1 import exchanges_pb2
 
 
 def redacted(error: QueueFull, sees: Sees) -> QueueFull:
     """Return `error` without the names of consumer groups and queues that the caller may not see."""
-    told = error.copy()
-    for key, phrase in _groups(error):
-        if not sees(Resource.GROUP, phrase.rpartition(" ")[2]):
-            told.metadata = {name: value for name, value in told.metadata.items() if name != key}
-            told.message = told.message.replace(phrase, "a group")
-    return told
-
-
-def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
-    """Yield each metadata key that names a consumer group or queue, with the matching phrase in the error text."""
-    if queue := error.metadata.get("queue_group"):
-        yield "queue_group", f"queue group {queue}"
-    if behind := error.metadata.get("behind"):  # "consumer group billing"
-        yield "behind", behind
+    return hide_group(error, partial(sees, Resource.GROUP))
 
 
 def retelling(settle: Respond, sees: Sees) -> Respond:

@@ -18,10 +18,10 @@ from raftmq.core.metadata.cross_protocol_queues import apply_shared_limits
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.state_machine import Queues
-from raftmq.errors import QueueFull
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.append import AppendRequest
-from raftmq.node.replica.leader.depth_limits import RETRY_AFTER_MS, DepthContext, rooms
+from raftmq.node.replica.leader.depth_limits import DepthContext, rooms
+from raftmq.node.replica.leader.queue_full import CONSUMER_GROUP, QUEUE_GROUP, NamedGroup, build_queue_full
 from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.settings import Overflow
 
@@ -92,14 +92,12 @@ class Backpressure:
         is_known, behind = positions.is_known(group_id, now), partial(self.behind, group_id)
         return DepthContext(limits.depth, low, self.overflows, kept_from, is_known, groups, settled, behind)
 
-    def behind(self, group_id: GroupId) -> str:
-        """Return the display name of the consumer group or work queue (queue group) that is furthest behind in a
-        partition, or "" if none is known.
-        """
+    def behind(self, group_id: GroupId) -> NamedGroup | None:
+        """Return the consumer group or work queue (queue group) that is furthest behind in a partition, if known."""
         found = self._positions.furthest_behind(group_id)
         if isinstance(found, str) or found is None:
-            return f"consumer group {found}" if found else ""
-        return f"queue group {self._name_of_queue(found) or found}"
+            return NamedGroup(CONSUMER_GROUP, found) if found else None
+        return NamedGroup(QUEUE_GROUP, self._name_of_queue(found) or str(found))
 
     @asynccontextmanager
     async def first_in_line(self, group: GroupId, until: Tick) -> AsyncIterator[BlockedProducers]:
@@ -111,8 +109,7 @@ class Backpressure:
                 async with asyncio.timeout(max(0, until - self._clock.tick()) / 1000):
                     await line.lock.acquire()
             except TimeoutError:
-                late = "the partition is full, and the request timed out behind others that are waiting for space"
-                raise QueueFull(late, retry_after_ms=RETRY_AFTER_MS, metadata=line.rejection) from None
+                raise build_queue_full({**line.rejection, "waiting": "true"}) from None
             try:
                 yield line
             finally:
@@ -147,7 +144,7 @@ class Backpressure:
             if queue:
                 about["queue"] = queue
             elif behind := self.behind(group):
-                about["behind"] = behind
+                about["behind"] = str(behind)
             full = "queue group is full" if queue else "partition is full"
             _log.warning(full, **about, policy=overflow.name.lower(), what=what, records=records)
 

@@ -40,10 +40,10 @@ from raftmq.errors import MessageTooLarge, OverflowDropped, QueueFull
 from raftmq.node.replica.interfaces import ReplicaState
 from raftmq.node.replica.leader.backlog_size import SPARE, Depth, measured, start_that_fits
 from raftmq.node.replica.leader.payload_size_tracker import AppendedValues, value_bytes_of
+from raftmq.node.replica.leader.queue_full import NamedGroup, build_queue_full, describe_behind
 from raftmq.node.replica.log import Extents
 from raftmq.settings import DepthLimit, Overflow
 
-RETRY_AFTER_MS = 100
 _SHARE_BASE, _SHARE_WHOLE = BASIC_PRIORITY_MAX + 2, 2 * (BASIC_PRIORITY_MAX + 1)
 """A batch of priority p is accepted up to (p + 11) / 20 of the limit. With priority 9 or higher, or in an empty
 partition, it may use the whole limit."""
@@ -108,8 +108,8 @@ class DepthContext:
     """Queue groups with a backlog limit of their own."""
     settled: int = 0
     """Messages of the partition that are acknowledged in the same entry as the batch, for whatever group."""
-    behind: Callable[[], str] = str
-    """Returns the name of the group that is furthest behind, or "". It is called only to build an error message."""
+    behind: Callable[[], NamedGroup | None] = lambda: None
+    """Returns the group that is furthest behind. It is called only to build an error."""
 
 
 class DepthLimiter:
@@ -167,7 +167,7 @@ class DepthLimiter:
                 after_batch = replace(after_batch, bytes=group.value_bytes(extents, noted_from) + noted + values)
             if before.records and (excess := after_batch.beyond(group.limit)):
                 room.overflows.refuse(self._group, group.limit.overflow, batch.count, group.name)
-                raise _group_full(group, excess)
+                raise build_queue_full(_described(group.limit, excess) | {"queue_group": group.name})
         alone = Depth(batch.count, size, 0).beyond(limit)
         if alone is not None:
             raise MessageTooLarge(
@@ -213,14 +213,7 @@ class DepthLimiter:
 
     def _full(self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int]) -> QueueFull:
         room.overflows.refuse(self._group, room.limit.overflow, batch.count)
-        measure, depth, limit = full
-        behind = room.behind()
-        return QueueFull(
-            f"with this batch the partition would have {depth} {measure}, but its topic allows {limit}"
-            + (f"; {behind} is furthest behind" if behind else ""),
-            retry_after_ms=RETRY_AFTER_MS,
-            metadata=_described(room.limit, full) | ({"behind": behind} if behind else {}),
-        )
+        return build_queue_full(_described(room.limit, full) | describe_behind(room.behind()))
 
     def _dropped(
         self, batch: CheckedBatch, room: DepthContext, full: tuple[str, int, int], why: str
@@ -232,15 +225,6 @@ class DepthLimiter:
             f"{measure} (limit {limit})",
             metadata=_described(room.limit, full),
         )
-
-
-def _group_full(group: QueueGroupDepth, full: tuple[str, int, int]) -> QueueFull:
-    measure, depth, limit = full
-    return QueueFull(
-        f"with this batch queue group {group.name} would have {depth} {measure} in its backlog (limit {limit})",
-        retry_after_ms=RETRY_AFTER_MS,
-        metadata=_described(group.limit, full) | {"queue_group": group.name},
-    )
 
 
 def _stored(batch: CheckedBatch) -> int:
