@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
 from pathlib import Path
+
+import pytest
 
 from raftmq.common.rpc import services
 from raftmq.node.broker.broker_service import API_LEVEL
+from tests.support.releases import RELEASES, Release
 
 ROOT = Path(__file__).parents[3]
 
@@ -37,18 +42,29 @@ LEVELS = {
     15: "Backup: ListLogEnds; "
     "Admin: AlterVirtualHost; Mirrors: VerifySeals SignRecords DescribeLineage DemoteTopic DemotePartition "
     "ReplaceTopic ListQueuePages ReadQueueRange BeginQueueCopy WriteQueueRange",
-    16: "Cluster: GiveUpLostRecords RestoreLostRecords ChangeReplicationFactor",
+    16: "Cluster: GiveUpLostRecords",
+    17: "Cluster: RestoreLostRecords ChangeReplicationFactor",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 
 
-def test_every_grpc_method_is_listed_under_exactly_one_api_version() -> None:
-    brought = [
+def list_methods(up_to_level: int) -> list[str]:
+    return [
         f"{service}.{method}"
-        for row in LEVELS.values()
+        for level, row in LEVELS.items()
+        if level <= up_to_level
         for service, methods in (part.split(": ") for part in row.split("; ") if part)
         for method in methods.split()
     ]
+
+
+def search_release(release: Release, pattern: str, path: str) -> str:
+    command = ["git", "grep", "-h", "-E", pattern, release.commit, "--", path]
+    return subprocess.check_output(command, cwd=ROOT, text=True)
+
+
+def test_every_grpc_method_is_listed_under_exactly_one_api_version() -> None:
+    brought = list_methods(API_LEVEL)
     assert len(brought) == len(set(brought))
     assert set(brought) == {f"{service.name}.{method.name}" for service in services() for method in service.methods}
 
@@ -57,3 +73,13 @@ def test_grpc_api_version_constant_is_the_latest_version_and_the_readme_lists_ev
     assert max(LEVELS) == API_LEVEL
     listed = re.findall(r"^\| (\d+) \|", (ROOT / "proto/README.md").read_text(), re.MULTILINE)
     assert [int(level) for level in listed] == sorted(LEVELS)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+def test_release_has_every_method_of_the_level_that_it_reports(release: Release) -> None:
+    command = ["git", "cat-file", "-e", release.commit]
+    if shutil.which("git") is None or subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode:
+        pytest.skip("needs git and the history of the repository")
+    level = int(search_release(release, "^API_LEVEL = ", "raftmq").rpartition("=")[2])
+    methods = re.findall(r"rpc (\w+)", search_release(release, "^ +rpc ", "proto/raftmq/v1"))
+    assert {name.partition(".")[2] for name in list_methods(level)} - set(methods) == set()
