@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
+from raftmq.common.gathering import gather_results
 from raftmq.errors import DeadlineExceeded, RaftmqError, UnknownPartition, UnknownTopic
 
 T = TypeVar("T")
@@ -26,7 +27,7 @@ async def for_each(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> lis
     """Return the results of `call` for all items, with a limited number in flight.
 
     A failure does not keep the other calls from running. Afterwards the first error is raised, or the first one that
-    is not transient.
+    is not transient. An error that is not a RaftmqError comes before both.
     """
     slots = asyncio.Semaphore(CONCURRENCY)
 
@@ -34,7 +35,7 @@ async def for_each(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> lis
         async with slots:
             return await call(item)
 
-    results = await asyncio.gather(*map(limited, items), return_exceptions=True)
-    if errors := [result for result in results if isinstance(result, BaseException)]:
-        raise min(errors, key=lambda error: isinstance(error, RaftmqError) and is_transient(error))
-    return [result for result in results if not isinstance(result, BaseException)]
+    results = await gather_results(map(limited, items))
+    if errors := [result for result in results if isinstance(result, RaftmqError)]:
+        raise min(errors, key=is_transient)
+    return [result for result in results if not isinstance(result, RaftmqError)]

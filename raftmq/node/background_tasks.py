@@ -3,6 +3,9 @@
 asyncio only logs an error that escapes a callback or such a task. A node that went on would keep its leaderships with
 half-changed state, so it stops instead. The exception is the work for one client or connection, which fails alone:
 otherwise one bad request could stop every node that it is sent to.
+
+The node's own work therefore catches only the errors that it expects, which is usually RaftmqError. It catches
+``Exception`` only to raise it again, to stop the node, or to pass it to the client whose request caused it.
 """
 
 from __future__ import annotations

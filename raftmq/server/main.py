@@ -490,7 +490,7 @@ class Node:
         """
         if not self._observed.is_stopping:
             error = None if upkeep.cancelled() else upkeep.exception()
-            self._failed(error or RuntimeError("a background task of this node ended unexpectedly"))
+            self._fail(error or RuntimeError("a background task of this node ended unexpectedly"))
 
     async def _identify(
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float

@@ -13,6 +13,7 @@ import uvloop
 
 import raftmq
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.controller.control_loop import ControlLoop
 from raftmq.node.replica.queues.queue_leader import QueueLeader
 from raftmq.node.replica.queues.record_cache import Records
 from raftmq.node.transport.wire.http2_connection import Connection
@@ -53,6 +54,27 @@ def test_failed_internal_assertion_in_queue_delivery_code_stops_the_node(run, tm
         assert await node.failed is BUG
         assert node._driver._stopped
         receiving.cancel()
+
+    run(with_node(tmp_path, scenario))
+
+
+def test_failed_assertion_in_the_control_loop_stops_the_node_and_its_writes(run, tmp_path, monkeypatch):
+    async def scenario(node, client):
+        monkeypatch.setattr(ControlLoop, "_leave_bad_disks", break_invariant)
+        assert await node.failed is BUG
+        assert node._driver._stopped
+
+    run(with_node(tmp_path, scenario))
+
+
+def test_bug_in_the_decision_for_a_request_fails_only_that_request(run, tmp_path, monkeypatch):
+    async def scenario(node, client):
+        with monkeypatch.context() as patch:
+            patch.setattr(node._node_core.controller._decisions, "_replay", break_invariant)
+            with pytest.raises(raftmq.RaftmqError):
+                await client.admin.create_topic("bills", partitions=1)
+        await client.admin.create_topic("bills", partitions=1)
+        assert not node.failed.done()
 
     run(with_node(tmp_path, scenario))
 

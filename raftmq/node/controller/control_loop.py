@@ -8,7 +8,6 @@ data.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -16,6 +15,7 @@ import structlog
 
 from raftmq.common import rpc_methods
 from raftmq.common.aligned_timers import next_turn
+from raftmq.common.gathering import gather_results
 from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, Term, Tick
 from raftmq.config import NodeConfig
 from raftmq.core.metadata.events import NodeRegistered
@@ -53,7 +53,7 @@ REST_AFTER_YIELD_MS = 10_000
 
 class ControlLoop:
     """Runs periodic cluster maintenance until cancelled: node registration, fencing and leader balancing. A step that
-    fails is retried in the next iteration.
+    raises RaftmqError is retried in the next iteration, and any other error stops the node.
     """
 
     def __init__(
@@ -86,7 +86,6 @@ class ControlLoop:
         """The last image that was found to contain this node's current registration."""
         self.rejection = ""
         """Why the controller rejects this node's registration. The node stays outside until an operator acts."""
-        self._mistake = ""
         self.metadata_group = MetadataGroup(
             local_partitions.replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
         )
@@ -113,19 +112,13 @@ class ControlLoop:
                 if self._registered_in is not None:
                     await self._controller.producer_ids.stock(CALL_TIMEOUT_MS)
                 self._complained = None
-                self._mistake = ""
             except RaftmqError as error:
                 self._complain(error)
-            except Exception as mistake:  # noqa: BLE001  a bug must not stop maintenance permanently
-                self._mistake = f"{type(mistake).__name__}: {mistake}"
-                _log.exception("cluster upkeep failed")
 
     @property
     def trouble(self) -> str:
         """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
-        if self.rejection:
-            return f"this node is rejected: {self.rejection}"
-        return f"its maintenance loop is failing; see the log: {self._mistake}" if self._mistake else ""
+        return f"this node is rejected: {self.rejection}" if self.rejection else ""
 
     @property
     def admission_advice(self) -> str:
@@ -267,7 +260,7 @@ class ControlLoop:
         self._is_returning = len(planned) == RETURNED_AT_ONCE
         self._resting.update((transfer.group, now + REST_AFTER_TRANSFER_MS) for transfer in planned)
         # The requests go out together: on busy nodes, a round trip for each would hold up this loop for long.
-        for outcome in await asyncio.gather(*map(self._transfer, planned), return_exceptions=True):
+        for outcome in await gather_results(map(self._transfer, planned)):
             if outcome is not None:
                 raise outcome
 

@@ -303,8 +303,6 @@ class Operations:
                 await self._round()
             except RaftmqError as error:
                 _log.info("operations wait", reason=error.reason, detail=error.message)
-            except Exception:  # noqa: BLE001  a bug must not stop the driver permanently
-                _log.exception("driving operations failed")
 
     async def _round(self) -> None:
         await self._local_partitions.barrier(CONTROLLER_GROUP, self._timeout_ms)

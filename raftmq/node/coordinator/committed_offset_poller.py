@@ -14,7 +14,6 @@ by all groups.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial, reduce
 from typing import Protocol
@@ -23,6 +22,7 @@ import structlog
 
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, Tick
 from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
@@ -132,10 +132,10 @@ class GroupPositions:
         a poll failed, raise its error afterwards.
         """
         topic_ids = sorted({key.topic_id for key in wanted})
-        failed: list[BaseException] = []
-        results = await asyncio.gather(*(self._ask(at, topic_ids) for at in coordinators), return_exceptions=True)
+        failed: list[RaftmqError] = []
+        results = await gather_results(self._ask(at, topic_ids) for at in coordinators)
         for at, result in zip(coordinators, results, strict=True):
-            if isinstance(result, BaseException):
+            if isinstance(result, RaftmqError):
                 failed.append(result)
             else:
                 self._answers[at] = _Answer(as_of, starts, frozenset(wanted), result)

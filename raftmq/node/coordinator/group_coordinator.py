@@ -16,6 +16,7 @@ import structlog
 
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, Term, Tick
 from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.commands import Change
@@ -361,16 +362,12 @@ class Coordinator:
     async def _tend(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
         """Propose the maintenance commands in `due`. Commands that are rejected or time out are retried later."""
         sessions = self._sessions.get(at)
-        answers = await asyncio.gather(
-            *(self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due), return_exceptions=True
-        )
+        changes = (self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due)
+        answers = await gather_results(changes)
         for (name, change), answer in zip(due, answers, strict=True):
-            is_decided = not isinstance(answer, BaseException) or isinstance(answer, UnknownMember | UnknownGroup)
+            is_decided = not isinstance(answer, RaftmqError) or isinstance(answer, UnknownMember | UnknownGroup)
             if sessions is not None and isinstance(change, commands.Expire) and is_decided:
                 sessions.decided(name, change.member_id)
-        for answer in answers:
-            if isinstance(answer, BaseException) and not isinstance(answer, RaftmqError):
-                raise answer
 
     def _led(self) -> list[GroupId]:
         led = self._local_partitions.replicas.coordinated.items()

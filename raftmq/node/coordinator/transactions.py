@@ -23,6 +23,7 @@ import structlog
 
 from raftmq.common.aligned_timers import next_turn
 from raftmq.common.auth.producer_id_ownership import NUMBER_BITS
+from raftmq.common.gathering import gather_results
 from raftmq.common.ids import GroupId, ProducerId, Tick
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.transactions import commands
@@ -331,12 +332,10 @@ class TransactionCoordinator:
 
     async def _tend(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
         """Run the maintenance tasks in `due`. A task that fails is retried at the next check."""
-        answers = await asyncio.gather(*(doing for _, doing in due), return_exceptions=True)
+        answers = await gather_results((doing for _, doing in due))
         for (name, _), answer in zip(due, answers, strict=True):
             if isinstance(answer, RaftmqError):
                 _log.info("a transaction waits for its coordinator", group=at, transaction=name, reason=answer.reason)
-            elif isinstance(answer, BaseException):
-                raise answer
 
 
 def _has(

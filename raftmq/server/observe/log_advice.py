@@ -324,10 +324,6 @@ ADVICE = {
         "The listener's code is loaded for its first client, and that failed. If raftmq was upgraded or removed since "
         "this node started, restart the node. Otherwise please report it, and include this line."
     ),
-    "cluster upkeep failed": "This is a bug in raftmq. The step is retried. Please report it, and include this line.",
-    "driving operations failed": (
-        "This is a bug in raftmq. The step is retried. Please report it, and include this line."
-    ),
     "log lines were dropped: nobody took them": "The process that reads this log did not keep up.",
 }
 """Maps the event of a warning or error to the advice that is added to its log line."""

@@ -155,17 +155,3 @@ def _validated(cluster: Nodes) -> None:
 def _consumer_groups(cluster: Nodes) -> None:
     leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).ensure_groups_topic(10_000))
-
-
-def test_node_reports_the_exception_of_its_control_loop_only_while_it_keeps_failing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with running(1) as cluster:
-        cluster.pass_time(1)
-        assert cluster.node_core(1).trouble == ""
-        with monkeypatch.context() as broken:
-            broken.setattr(cluster.at(1).upgrade, "follow", None)
-            cluster.pass_time(1)
-            assert "'NoneType' object is not callable" in cluster.node_core(1).trouble
-        cluster.pass_time(1)
-        assert cluster.node_core(1).trouble == ""

@@ -122,25 +122,6 @@ def test_stopping_node_does_not_get_leaderships_back(cluster: Nodes) -> None:
     assert node_core.local_partitions.led_groups() == []
 
 
-def test_control_loop_survives_an_unexpected_exception(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    leader = cluster.leader()
-    times = 0
-    watch = ControlLoop._watch_sessions
-
-    async def stumbling(self: ControlLoop) -> None:
-        nonlocal times
-        times += 1
-        if times == 1:
-            raise KeyError("a mistake")
-        await watch(self)
-
-    monkeypatch.setattr(ControlLoop, "_watch_sessions", stumbling)
-    down = cluster.others(leader)[0]
-    cluster.stop(down)
-    cluster.until(lambda: fenced(cluster, leader) == [down])
-    assert times > 1
-
-
 def test_moving_leaders_off_a_slow_disk_does_not_raise_if_a_leadership_was_just_lost(cluster: Nodes) -> None:
     """This happens on a node that resumes after a pause: its replica has seen a newer leader, but no round has run
     since."""
