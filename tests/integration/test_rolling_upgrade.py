@@ -1,10 +1,11 @@
-"""A rolling upgrade from each of the two newest releases, a downgrade and another upgrade, all under load."""
+"""Upgrades from each of the two newest releases: rolling ones and a downgrade under load, and one of stored data."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.testing.chaos.verdict import Level
 from raftmq.testing.cluster_launcher import started
 from tests.integration.clusters import configuration, show_logs
+from tests.support.integration import released_data
 from tests.support.releases import RELEASES, Release
 from tests.testing.chaos import short_runs
 
@@ -84,11 +86,33 @@ async def read(client: raftmq.Client, topic: str) -> list[raftmq.ConsumedRecord]
         return [record async for record in consumer]
 
 
-async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(tmp_path, release, released_python, request):
+@pytest.fixture
+def released_cluster(tmp_path: Path, released_python: str) -> Iterator[LocalCluster]:
+    """Three nodes that will start with the source of `release`."""
     cluster = LocalCluster(configuration(tmp_path / "cluster"), python=released_python)
     # An earlier release rejects keys that were added since, so the file names only those that differ from the default.
     cluster.config_file.write_text(yaml.safe_dump(cluster.config.model_dump(exclude_defaults=True)))
-    request.addfinalizer(lambda: show_logs(cluster))
+    yield cluster
+    show_logs(cluster)
+
+
+@pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")
+async def test_data_that_a_release_has_stored_is_complete_after_an_upgrade(release, released_cluster):
+    node = released_cluster.config.node(1).entry
+    async with started(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
+        await client.cluster.raise_version(release.cluster_version)
+        await released_data.fill(client, node, release.cluster_version)
+        await released_cluster.stop_all()
+    released_cluster.python = sys.executable
+    async with started(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
+        while (await client.cluster.describe()).version.behind:  # noqa: ASYNC110  the nodes have yet to register
+            await asyncio.sleep(0.1)
+        await client.cluster.raise_version(CLUSTER_VERSION)
+        await released_data.check(client, node, release.cluster_version)
+
+
+async def test_rolling_upgrade_and_downgrade_under_load_lose_no_record(release, released_python, released_cluster):
+    cluster = released_cluster
     async with started(cluster), raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as tasks:
         await client.admin.create_topic(
             "orders", partitions=3, queue_groups={"billing": raftmq.QueueSettings(lease_ms=3_000)}
