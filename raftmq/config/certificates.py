@@ -206,6 +206,8 @@ def write(file: Path, text: bytes, *, secret: bool = False) -> None:
         if before is not None and (before.st_uid, before.st_gid) != _owner(opened.fileno()):
             _give(opened.fileno(), file, before)
         os.fchmod(opened.fileno(), mode & 0o770 if secret else mode)
+        opened.flush()
+        os.fsync(opened.fileno())
     draft.replace(file)
 
 
