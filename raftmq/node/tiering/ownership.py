@@ -19,10 +19,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from contextlib import suppress
 
 import structlog
 
-from raftmq.node.object_store.interface import ObjectStore, StoreMisconfigured
+from raftmq.node.object_store.interface import ObjectMissing, ObjectStore, StoreMisconfigured
 from raftmq.node.tiering import layout
 from raftmq.node.tiering.layout import Claim
 
@@ -63,6 +64,10 @@ class Ownership:
             await store.get(conflict)  # an acknowledged write may be lost
             self.owes_marker = False
             keys.append(conflict)
+        elif self.has_conflict and conflict not in keys:
+            with suppress(ObjectMissing):  # A listing may omit the marker. Only a read shows that it was removed.
+                await store.get(conflict)
+                keys.append(conflict)
         self.has_conflict = conflict in keys or any(claim.boot_count >= mine.boot_count for claim in others)
         if self.has_conflict:
             _log.error("another cluster uses the same objects", folder=layout.owners_folder(self._cluster_id))

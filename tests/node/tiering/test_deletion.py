@@ -1,7 +1,8 @@
 """When objects are deleted from the tiered storage bucket, and which are kept."""
 
 import asyncio
-from itertools import pairwise
+from contextlib import suppress
+from itertools import count, pairwise
 from pathlib import Path
 from random import Random
 
@@ -11,12 +12,13 @@ from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.committed_records import committed_records
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.transaction_outcomes import Outcomes
-from raftmq.node.object_store.interface import AccessDenied
+from raftmq.node.object_store.interface import AccessDenied, StoreUnavailable
 from raftmq.node.tiering import layout
 from raftmq.node.tiering.layout import Claim
 from raftmq.node.tiering.ownership import Ownership
 from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
+from tests.support.faulty_store import FAULTS, fail_one_read
 from tests.support.tiering import DELAY_S, SWEEP_S, VALUES, TieredCluster
 
 pytestmark = pytest.mark.extended
@@ -189,6 +191,35 @@ def test_cloning_a_nodes_disk_blocks_tiered_storage_deletion_on_both_the_origina
         assert clone.has_conflict
 
     asyncio.run(run())
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("fault", FAULTS)
+async def test_known_conflict_forbids_deletion_whichever_read_of_the_store_fails(fault: str) -> None:
+    for number in count():
+        store = SimObjectStore(Random(0))
+        ownership = Ownership(store, "c", Claim(1, 1, "a" * 16), grace_s=0)
+        store.objects[layout.conflict_key("c")] = b""
+        assert not await ownership.check()
+        with pytest.MonkeyPatch.context() as patch, suppress(StoreUnavailable):
+            hits = fail_one_read(patch, store, fault, number)
+            assert not await ownership.check(), hits
+        if not hits:
+            break
+    assert number > 1
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_sweep_deletes_no_object_of_a_live_partition_whichever_read_of_the_store_fails(
+    one: TieredCluster, fault: str
+) -> None:
+    needed = fill(one)
+    for number in range(len(one.store.objects) + 8):
+        with pytest.MonkeyPatch.context() as patch:
+            hits = fail_one_read(patch, one.store, fault, number)
+            one.until(lambda hits=hits: hits)
+    one.wait(2 * SWEEP_S)
+    assert (one.segments, one.read()) == (needed, VALUES)
 
 
 @pytest.mark.quick

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from functools import partial
 
 from raftmq.node.backup.bucket import layout
@@ -12,7 +11,7 @@ from raftmq.node.backup.bucket.encoding import Key, WrongKey
 from raftmq.node.backup.bucket.layout import Point
 from raftmq.node.backup.bucket.objects import ChainObjects, pipelined, retried
 from raftmq.node.backup.file_format import DamagedBackup, LostRecords, Manifest
-from raftmq.node.object_store.interface import ObjectStore
+from raftmq.node.object_store.interface import ObjectMissing, ObjectStore
 
 
 def expired_chains(keys: Sequence[str], since_ms: int) -> set[str]:
@@ -42,6 +41,10 @@ def deletion_order(keys: Sequence[str], chains: Collection[str]) -> tuple[list[s
     return manifests, [key for key in keys if layout.chain_of_pack(key) in chains or key in marks]
 
 
+def _changed_chains(chains: Collection[str], changed_keys: Collection[str]) -> set[str]:
+    return {chain for chain in chains if any(key.startswith(f"{chain}/") for key in changed_keys)}
+
+
 class Expiry:
     """Deletes a chain only after the restore point that replaces it has been read back whole."""
 
@@ -52,17 +55,23 @@ class Expiry:
         self._reported: set[str] = set()
 
     async def expire(self, history: str, since_ms: int, in_use: Collection[str] = ()) -> list[str]:
-        """Delete the expired chains of a history, and return them. Those `in_use` or with another key are kept."""
+        """Delete the expired chains of a history, and return them. Those `in_use` or with another key are kept.
+
+        A listing may omit objects, and a chain without its manifests looks like an interrupted one. So a chain is
+        deleted only if two listings agree about it.
+        """
         store = self._store
-        keys = [info.key for info in await retried(lambda: store.list(layout.history_folder(history)))]
+        keys = await self._list(history)
         chains = expired_chains(keys, since_ms).difference(in_use)
         points = layout.points_in(keys)
-        chains -= {chain for chain in sorted(chains) if await self._has_other_key(chain, points)}
+        chains -= {chain for chain in sorted(chains) if await self._may_have_other_key(chain, points)}
         newest = {one.chain: one for one in points if one.chain in chains}
         if newest and (successor := _successor(keys, since_ms)) is not None:
             if (lost := await self._check(successor)) is None:
                 return []
             chains -= {chain for chain, point in newest.items() if lost and await self._holds(point, lost)}
+        if chains:
+            chains -= _changed_chains(chains, set(keys).symmetric_difference(await self._list(history)))
         manifests, packs = deletion_order(keys, chains)
         for key in manifests:
             await retried(partial(store.delete, key))
@@ -70,6 +79,9 @@ class Expiry:
             pass
         self._read_back = self._read_back if newest.keys() - chains else ""
         return sorted(chains)
+
+    async def _list(self, history: str) -> list[str]:
+        return [info.key for info in await retried(lambda: self._store.list(layout.history_folder(history)))]
 
     async def _check(self, successor: Point) -> tuple[LostRecords, ...] | None:
         """Read a restore point back, and return the records that it lacks, or None if it is unusable."""
@@ -96,17 +108,23 @@ class Expiry:
             return True
         return any(map(contents.holds, lost))
 
-    async def _has_other_key(self, chain: str, points: Sequence[Point]) -> bool:
-        """Return whether the first intact manifest of a chain needs another key. It may be another cluster's."""
+    async def _may_have_other_key(self, chain: str, points: Sequence[Point]) -> bool:
+        """Return whether the first intact manifest of a chain needs another key. It may be another cluster's.
+
+        A manifest that was listed but is missing leaves that open. If it is gone for good, the next listing omits it.
+        """
         objects = ChainObjects(self._store, chain, self._key)
-        try:
-            for point in (one for one in points if one.chain == chain):
-                with suppress(DamagedBackup):
-                    await objects.manifest(point.key)
-                    break
-        except WrongKey as error:
-            self._report_kept(chain, f"it has another key, so delete it yourself once it is not needed: {error}")
-            return True
+        for point in (one for one in points if one.chain == chain):
+            try:
+                await objects.manifest(point.key)
+            except DamagedBackup as error:
+                if isinstance(error.__cause__, ObjectMissing):
+                    return True
+            except WrongKey as error:
+                self._report_kept(chain, f"it has another key, so delete it yourself once it is not needed: {error}")
+                return True
+            else:
+                break
         return False
 
     def _report_kept(self, chain: str, reason: str) -> None:
