@@ -434,9 +434,12 @@ class MemoryStore:
         flip, self._flip = self._flip, None
         damaged, disk.damaged = disk.damaged, disk.damaged if with_damage else set()
         disk.files.is_intact = not with_damage
+        read_error_rate = disk.files.read_error_rate
+        disk.files.read_error_rate = 0.0
         try:
             yield
         finally:
+            disk.files.read_error_rate = read_error_rate
             self._flip, disk.damaged, disk.files.is_intact = flip, damaged, False
 
     def _as_read(self, generation: Generation, entries: list[LogEntry]) -> list[LogEntry]:

@@ -248,18 +248,17 @@ class SlowSync(Targeted):
 
 
 class ReadError(Targeted):
-    """Makes reads of one node's RocksDB files (SST files, blob files and write-ahead logs) fail with EIO.
-
-    This happens either during startup or while the node serves just after a restart, when nothing is cached.
-    """
+    """Makes reads of a node's table files, blob files, write-ahead logs and segment files fail with EIO."""
 
     fault: Literal["read-error"]
     target: One = "follower"
     """The node or nodes to hit, by role or by node id."""
     count: Annotated[int, Field(ge=1)] = 1
-    """The number of reads that fail."""
-    when: Literal["start", "serve"] = "start"
-    """Whether the reads fail during startup or while the node serves clients."""
+    """The number of reads that fail. It does not apply to ``when: run``."""
+    when: Literal["start", "serve", "run"] = "start"
+    """Whether the reads fail during a start, or while the node serves clients just after one, when nothing is cached.
+    With ``run``, the node is not restarted, and all its reads fail for as long as the fault lasts. A node under load
+    reads its write-ahead log every ten seconds."""
 
 
 class SlowRead(Targeted):

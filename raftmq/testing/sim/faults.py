@@ -73,6 +73,7 @@ class Faults:
             node.speed.read = DiskSpeed().read
             node.store.corrupt_next_read(None)
             node.store.disk.files.fails_next_sync = False
+            node.store.disk.files.read_error_rate = 0.0
             node.clock.set_rate(node.clock_rate)
             if node.is_halted:
                 # The log was unreadable. The error is transient, as with a bad cable, so a restart repairs it.
@@ -284,6 +285,16 @@ class Faults:
         if any(each.is_put_back for each in self._nodes):
             return False
         return damage_a_file(node, (other for other in self._nodes if other is not node), Random(repr(step.picks)))
+
+    def _read_errors(self, step: Step) -> bool:
+        """Make some or all reads of segment files fail for a while, on one node or on all. The files stay intact."""
+        if self._cluster.plan.segments is None:
+            return False
+        for node in self._nodes if step.picks[2] % 4 == 0 else [self._victim(step)]:
+            files = node.store.disk.files
+            files.read_error_rate = 1.0 if step.picks[0] % 2 else 0.3
+            self._later(step.length, setattr, files, "read_error_rate", 0.0)
+        return True
 
     def _lost_entry(self, step: Step) -> bool:
         """Destroy every copy of an entry, once the nodes have had time to store their state."""

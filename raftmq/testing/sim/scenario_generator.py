@@ -40,6 +40,7 @@ KINDS = (
     "failed_sync", "lost_tail", "trap", "clock_rate", "wall_jump", "transfer", "slow_network", "lossy_calls",
     "deposed", "torn_write", "corrupt_log", "corrupt_read", "slow_reads", "clock_jump", "orphaned_install",
     "rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends", "rotten_files", "lost_entry",
+    "read_errors",
 )  # fmt: skip
 """Every kind of fault; see ``faults``."""
 
@@ -51,6 +52,9 @@ ROTTEN_FILES = 0.25
 
 LOST_ENTRIES = 0.2
 """The share of seeds in which entries lose all their copies."""
+
+READ_ERRORS = 0.2
+"""The share of seeds in which reads of intact segment files fail for a while."""
 
 LONG_SHARE = 1 / 16
 """The share of all seeds that are long."""
@@ -291,6 +295,10 @@ def _add_rare_faults(plan: Plan, election: int) -> None:
     if rng.random() < LOST_ENTRIES:
         times = sorted(rng.randrange(plan.safety // 4, plan.safety) for _ in range(rng.randint(1, 6)))
         plan.steps += [Step(at, "lost_entry", 100_000, _picks(rng)) for at in times]
+    rng = Random(f"read errors {plan.seed}")
+    if rng.random() < READ_ERRORS:
+        times = sorted(rng.randrange(plan.safety) for _ in range(rng.randint(1, 6)))
+        plan.steps += [Step(at, "read_errors", rng.randint(1, 10) * election * 1000, _picks(rng)) for at in times]
     rng = Random(f"starved {plan.seed}")
     if rng.random() < 0.1:
         plan.steps.append(Step(rng.randrange(plan.safety // 2), "starved", plan.safety, _picks(rng)))

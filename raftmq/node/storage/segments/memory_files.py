@@ -46,10 +46,12 @@ class MemoryFiles:
         self.is_full = False
         """While this is true, a write stores a part of its bytes and fails."""
         self.fails_next_sync = False
+        self.read_error_rate = 0.0
+        """The probability that an open or a read fails, although the file is intact."""
         self.is_intact = False
         """While this is true, reads see neither flipped bits nor removals. Observers use it."""
         self.failed_reads = 0
-        """The number of reads that met flipped bits or a missing file."""
+        """The number of reads that met flipped bits, a missing file or a read error."""
 
     def copy(self) -> MemoryFiles:
         """Return what a copy of the disk would hold now."""
@@ -120,6 +122,7 @@ class MemoryFiles:
         return len(self._files[name].content)
 
     def open(self, name: str) -> OpenFile:
+        self._check_read()
         file = self._files.get(name) or (self._removed.get(name) if self.is_intact else None)
         if file is None:
             self.failed_reads += 1
@@ -150,6 +153,11 @@ class MemoryFiles:
         if (file := self._files.pop(name, None)) is not None:
             self._removed[name] = file
 
+    def _check_read(self) -> None:
+        if self.read_error_rate and self._rng.random() < self.read_error_rate:
+            self.failed_reads += 1
+            raise _error(errno.EIO)
+
     def _check_sync(self) -> None:
         if self.fails_next_sync:
             self.fails_next_sync = False
@@ -162,6 +170,7 @@ class _Handle:
         self._file = file
 
     def read(self, position: int, size: int) -> bytes:
+        self._directory._check_read()
         if self._file.is_lost and not self._directory.is_intact:
             self._directory.failed_reads += 1
             raise _error(errno.EIO)

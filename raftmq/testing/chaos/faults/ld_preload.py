@@ -141,6 +141,7 @@ READY_SECONDS = 60.0
 STARTS_SECONDS = 15.0
 LEADS_SECONDS = 20.0
 READ_TIMEOUT_MS = 5_000
+ALL_READS = 2**62
 
 
 class _ReadFault(Shimmed[PlanT]):
@@ -165,8 +166,10 @@ class ReadErrorFault(_ReadFault[ReadError]):
     async def inject(self) -> None:
         (node,) = self.targets = self.choose()
         cells, processes = self.arena.shims[node], self.arena.processes
-        before = cells[shim.READS_FAILED]
-        if self.plan.when == "start":
+        before = self._failed_before = cells[shim.READS_FAILED]
+        if self.plan.when == "run":
+            cells[shim.FAIL_READS] = ALL_READS
+        elif self.plan.when == "start":
             await self.kill_targets()
             cells[shim.FAIL_READS] = self.plan.count
             await processes.start(node)
@@ -182,8 +185,17 @@ class ReadErrorFault(_ReadFault[ReadError]):
             await self._restart_process(node)
             cells[shim.FAIL_READS] = self.plan.count
             self.proof.evidence["readers_were_told"] = await _read_all(self.arena)
-        failed = cells[shim.READS_FAILED] - before
-        self.proof.evidence |= {"reads_failed": failed, "node_runs": processes.pid(node) is not None}
+        self._note_proof(node)
+
+    async def heal(self) -> None:
+        if self.plan.when == "run":
+            for node in self.targets:
+                self._note_proof(node)
+        await super().heal()
+
+    def _note_proof(self, node: NodeId) -> None:
+        failed = self.arena.shims[node][shim.READS_FAILED] - self._failed_before
+        self.proof.evidence |= {"reads_failed": failed, "node_runs": self.arena.processes.pid(node) is not None}
         self.proof.fired = failed > 0
 
 
