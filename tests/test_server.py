@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import resource
 import shutil
@@ -24,10 +25,10 @@ from raftmq.client.types import Acks
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.errors import RaftmqError, Unavailable
-from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRepaired
+from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRefused, StorageRepaired
 from raftmq.node.storage.data_directory import MARKER
 from raftmq.node.wiring import NodeCore
-from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, run
+from raftmq.server.main import EXIT_NOT_YET, EXIT_REFUSED, EXIT_STORAGE_FAILED, Node, _fail_stop, _may_be_temporary, run
 from raftmq.server.observe.logs import logging_to
 from tests.integration.clusters import alone, configuration
 from tests.integration.workload import Workload, until, until_logged
@@ -136,6 +137,11 @@ async def test_node_reports_a_port_in_use_in_one_line(single: LocalCluster, key:
     assert status == EXIT_NOT_YET, "it may be free in a moment"
     assert says(operator_message(output), "node-cannot-start")
     assert "address already in use" in operator_message(output).lower()
+
+
+def test_read_error_during_a_start_asks_the_service_manager_to_try_again() -> None:
+    assert _may_be_temporary(StorageRefused(f"data cannot be opened: {os.strerror(errno.EIO)}"))
+    assert not _may_be_temporary(StorageRefused("data belongs to another node"))
 
 
 # -- how it ends -------------------------------------------------------------------------------------------------------

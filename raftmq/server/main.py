@@ -67,7 +67,7 @@ from raftmq.node.storage.checkpointer import Checkpointer
 from raftmq.node.storage.disk_store import DiskStore
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.parity.keeper import ParityKeeper
-from raftmq.node.storage.resource_exhaustion import free_bytes, is_denied, is_shortage
+from raftmq.node.storage.resource_exhaustion import free_bytes, is_denied, is_io_error, is_shortage
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.transport.peer_rpc_client import accepts_connections, identify
 from raftmq.node.transport.peer_stream import join_address
@@ -661,11 +661,15 @@ def _after(failure: BaseException) -> int:
 
 def _may_be_temporary(error: Exception) -> bool:
     """Return whether a startup error may be temporary: the host's name or address does not exist yet, the previous
-    process still holds the ports, or the other nodes are about to be restarted with TLS."""
+    process still holds the ports, the disk is away, or the other nodes are about to be restarted with TLS."""
     passing = (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
     if isinstance(error, ForeignAddress):
         return error.may_appear
-    if isinstance(error, CutOff | socket.gaierror) or (is_shortage(error) and not is_denied(error)):
+    if (
+        isinstance(error, CutOff | socket.gaierror)
+        or is_io_error(error)
+        or (is_shortage(error) and not is_denied(error))
+    ):
         return True
     return getattr(error, "errno", None) in passing
 

@@ -178,7 +178,9 @@ def checker_accepts_any_placeholder(patch: Patch) -> None:
 )
 def page_rebuilt_without_proof(patch: Patch) -> None:
     """A page is overwritten with what the parity gives, although that does not match its checksum."""
-    rewrite(patch, parity_codec, "repair", "if crc32c(candidate) == parity.checksums[number]:", "if candidate:")
+    rewrite(
+        patch, parity_codec, "repair", "if crc32c(candidate) == parity.checksums[at // PAGE_BYTES]:", "if candidate:"
+    )
 
 
 @mutant(AREA, LOG_RECORDS, "test_truncated_wal_record_or_one_with_two_flipped_bits_is_left_unchanged")

@@ -274,6 +274,7 @@ class RecoveryParticipant:
         node, row = replica.node, replica.row
         last_term = node.term_at(node.last_index)
         damaged = [row.generation] * replica.is_damaged + ([] if row.damaged is None else [row.damaged])
+        damaged_ends = [known_end(self._store, row, generation) for generation in damaged]
         return SurvivingReplica(
             replica.me,
             replica.id,
@@ -287,8 +288,8 @@ class RecoveryParticipant:
             high_watermark=replica.machine.next_offset,
             end_offset=replica.end_offset,
             wall_ms=0 if node.leader is not None else _last_stamp(replica),
-            is_damaged=replica.is_damaged,
-            damaged_end_offset=max((known_end(self._store, row, each) for each in damaged), default=Offset(0)),
+            is_damaged=replica.is_damaged or None in damaged_ends,  # The plan must name a copy of unknown size too.
+            damaged_end_offset=max(filter(None, damaged_ends), default=Offset(0)),
         )
 
     def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:

@@ -90,11 +90,11 @@ class DataDirectory:
 
     @property
     def has_database(self) -> bool:
-        return os.path.lexists(self.database)
+        return _exists(self.database)
 
     @property
     def has_marker(self) -> bool:
-        return os.path.lexists(self.marker)
+        return _exists(self.marker)
 
     def release(self) -> None:
         """Give up the lock. Idempotent."""
@@ -181,6 +181,15 @@ class DataDirectory:
         return _own_names(self._descriptor)
 
 
+def _exists(path: Path) -> bool:
+    """Raise OSError if that is unknown. ``os.path.lexists`` would return False, and a new disk would be created."""
+    try:
+        os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def _own_names(directory: Path | int) -> set[str]:
     """Return the names in a directory, except those that the file system creates and the data directories of additional
     node processes."""
@@ -189,7 +198,7 @@ def _own_names(directory: Path | int) -> set[str]:
 
 def _make(path: Path) -> None:
     """Create `path` and its parents durably. `path` itself gets mode 0700, whatever the umask is."""
-    if os.path.lexists(path):
+    if _exists(path):
         return
     for missing in reversed([parent for parent in path.parents if not parent.exists()]):
         missing.mkdir(exist_ok=True)
@@ -204,10 +213,10 @@ def _place(path: Path) -> Path:
     It is a subdirectory if that already holds the node's data, or if `path` is empty and writable but belongs to
     another user.
     """
-    if any(os.path.lexists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
+    if any(_exists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
         return path
     inner = path / INNER
-    if os.path.lexists(inner / MARKER) or os.path.lexists(inner / DATABASE):
+    if _exists(inner / MARKER) or _exists(inner / DATABASE):
         return inner
     owner = _owner(path)
     if owner == os.geteuid() or not _may_write(path):

@@ -58,8 +58,8 @@ def suspect(
     """Return the replicas' metadata flagged as possibly missing data (``suspect``), and the record that synced writes
     were lost.
 
-    `mark` is None if the marker is unreadable or knows nothing of this loss. `before` is an earlier loss, and `known`
-    is a term that other nodes report this disk may have reached.
+    `mark` is None if the marker is missing, damaged or knows nothing of this loss. `before` is an earlier loss, and
+    `known` is a term that other nodes report this disk may have reached.
     """
     terms = [known, *(row.hard_state.term for row in rows)]
     groups = [row.group for row in rows]

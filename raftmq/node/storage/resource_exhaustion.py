@@ -40,6 +40,11 @@ def is_denied(error: BaseException) -> bool:
     return os.strerror(errno.EACCES) in str(error)
 
 
+def is_io_error(error: BaseException) -> bool:
+    """Return whether the disk has refused an operation. That may pass, and says nothing about what the disk holds."""
+    return os.strerror(errno.EIO) in str(error)
+
+
 def storage_error(what: str, error: Exception) -> StorageError | StorageExhausted:
     """Convert `error` to StorageExhausted or StorageError, with `what` as the start of its message."""
     advice = _advice(error)

@@ -29,7 +29,14 @@ from raftmq.node.storage.data_directory import DataDirectory
 from raftmq.node.storage.keys import IDENTITY_KEY, LOG_FAMILIES, Family, generation_range, node_key
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.parity.files import ParityFiles
-from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
+from raftmq.node.storage.resource_exhaustion import (
+    ROOM_BYTES,
+    capacity,
+    free_bytes,
+    is_io_error,
+    is_shortage,
+    storage_error,
+)
 from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
 from raftmq.node.storage.row_codec import decode_identity, encode_identity
 from raftmq.node.storage.segments.tail_sizes import TailSizes
@@ -44,6 +51,10 @@ _WORTH_FILES_BYTES = 2 * 1024 * 1024
 """Memtables below this size are not worth flushing. Nearly empty ones already count as one MB."""
 _REWRITTEN_FAMILIES = (Family.STATE, Family.HELD)
 """The families whose data stays in RocksDB, which needs space for a second copy of what it compacts."""
+_AFTER_IO_ERROR = (
+    ". This error may pass, so start the node again. If it lasts, copy all that can be read to a healthy disk, and "
+    "start the node on the copy"
+)
 
 
 class RocksStore(StoredLogs):
@@ -100,7 +111,8 @@ class RocksStore(StoredLogs):
             if isinstance(error, OSError) and is_shortage(error):
                 raise storage_error(f"{self._directory.path} cannot be opened", error) from error
             if isinstance(error, StorageError | OSError) and not isinstance(error, StorageRepaired):
-                raise StorageRefused(f"{self._directory.path} cannot be opened: {error}") from error
+                advice = _AFTER_IO_ERROR if is_io_error(error) else ""
+                raise StorageRefused(f"{self._directory.path} cannot be opened: {error}{advice}") from error
             raise
 
     @property

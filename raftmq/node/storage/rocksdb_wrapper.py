@@ -41,7 +41,7 @@ from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOpt
 from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRepaired, StorageStalled
 from raftmq.node.storage.keys import Family
 from raftmq.node.storage.parity.files import ParityFiles
-from raftmq.node.storage.resource_exhaustion import check_room, is_shortage, storage_error
+from raftmq.node.storage.resource_exhaustion import check_room, is_io_error, is_shortage, storage_error
 from raftmq.node.storage.rocksdb_options import Tuning, database_options, family_options, forced, write_options
 from raftmq.node.storage.write_throttling import Pace
 
@@ -274,7 +274,7 @@ class Database:
         except Exception as error:
             if self._links is not None:
                 self._links.cleanup()
-            if "Corruption" in str(error):
+            if "Corruption" in str(error) and not is_io_error(error):
                 raise StorageError(f"RocksDB cannot open {path}: {error}{_START_OVER}") from error
             raise storage_error(f"RocksDB cannot open {path}", error) from error
         self._write_options = write_options()

@@ -26,6 +26,7 @@ from raftmq.node.storage.keys import IDENTITY_KEY, Family, group_key, key_group
 from raftmq.node.storage.log_reader import StoredLogs
 from raftmq.node.storage.lost_write_detection import first_mark, loss, next_boot, suspect
 from raftmq.node.storage.parity.files import ParityFiles
+from raftmq.node.storage.resource_exhaustion import is_io_error
 from raftmq.node.storage.rocksdb_options import Tuning, segmented_payload_options
 from raftmq.node.storage.rocksdb_wrapper import Database
 from raftmq.node.storage.row_codec import (
@@ -60,8 +61,7 @@ class OpenedDirectory:
 
 @frozen
 class _Found:
-    """The content of the sync checkpoint file at open. If ``mark`` is None, ``problem`` says why it could not be
-    read."""
+    """The content of the sync checkpoint file at open. If ``mark`` is None, ``problem`` says why it is lost."""
 
     store_id: StoreId
     mark: MarkerRecord | None
@@ -155,6 +155,8 @@ def _read_raft_state(database: Database, directory: DataDirectory, disk: DiskIde
     except UnknownFormat:
         raise
     except StorageError as error:
+        if is_io_error(error):
+            raise
         raise StorageRefused(
             f"{directory.path} has lost the Raft state (terms and votes) of its replicas: {error}. It must not "
             f"rejoin the cluster. {_START_OVER}: start node {disk.node} with it, then run "

@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 from raftmq.common.ids import BootCount, GroupId, StoreId, Term
 from raftmq.core.records.log_entry import crc32c
-from raftmq.node.storage.resource_exhaustion import is_shortage
 
 SLOT_BYTES = 4096
 _SLOT = struct.Struct(">4sHQQQQQ")
@@ -33,7 +32,7 @@ _FORMAT = 1
 
 
 class MarkerLost(Exception):
-    """The sync checkpoint file, which records how much of the database was synced, is missing or unreadable. The
+    """The sync checkpoint file, which records how much of the database was synced, is missing or damaged. The
     message says why."""
 
 
@@ -79,12 +78,10 @@ def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
 
 def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
     """Return the store id and the newest record in the sync checkpoint file. Raises MarkerLost if there is no intact
-    record, and OSError if a resource ran out."""
+    record, and OSError if the file cannot be read now."""
     try:
         content = path.read_bytes()
-    except OSError as error:
-        if is_shortage(error):
-            raise
+    except (FileNotFoundError, IsADirectoryError) as error:
         raise MarkerLost(f"the sync checkpoint cannot be read: {error.strerror}") from error
     found: list[tuple[MarkerRecord, StoreId]] = []
     problems: list[str] = []

@@ -111,6 +111,9 @@ ADVICE = {
     "a damaged database file was repaired": (
         "Nothing was lost, and no action is needed. But a disk that has corrupted data once will do so again."
     ),
+    "a database file cannot be read": (
+        "The file was not changed, and the node tries again. If the disk keeps reporting errors, replace it."
+    ),
     "a database file is damaged beyond its parity": (
         "The node will stop if RocksDB has to rewrite this file. Give it an empty disk with 'raftmq cluster "
         "repair-node' while the other nodes are healthy, and keep the data directory until all partitions are in sync."

@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.errors import ClusterTooOld, DataLoss, DeadlineExceeded, NotReady, Outcome, PreconditionFailed
 from raftmq.node.broker import cluster_operations
-from raftmq.node.io_interfaces import PutReplica, StorageExhausted
+from raftmq.node.io_interfaces import PutReplica, StorageError, StorageExhausted
 from raftmq.node.replica.repair import file_repair
 from raftmq.node.replica.repair.copies import FETCH_COPIES
 from raftmq.node.replica.repair.file_repair import FileRepair
@@ -389,6 +389,44 @@ def test_queue_dead_letters_a_corrupt_message_as_unreadable_once_an_operator_acc
 # -- recovery from a lost quorum ---------------------------------------------------------------------------------------
 
 
+def fail_reads(cluster, number, rate=1.0):
+    cluster.nodes[number].store.disk.files.read_error_rate = rate
+
+
+def test_records_that_the_disk_refuses_to_read_cannot_be_given_up_and_return_with_the_disk(alone):
+    fail_reads(alone, 1)
+    with pytest.raises(NotReady):
+        alone.fetch(1, 5)
+    alone.pass_time(10)
+    with pytest.raises(PreconditionFailed):
+        alone.give_up(0, RECORDS - 1)
+    assert alone.known_lost(1) == []
+    fail_reads(alone, 1, 0.0)
+    assert alone.lost_among(ALL) == []
+
+
+def test_records_count_as_lost_once_the_disk_has_refused_them_for_a_long_time(alone, monkeypatch):
+    monkeypatch.setattr("raftmq.node.replica.repair.damage.READ_ERRORS_S", 20)
+    fail_reads(alone, 1)
+    with pytest.raises(NotReady):
+        alone.fetch(1, 5)
+    alone.eventually(lambda: 5 in alone.known_lost(1))
+
+
+def test_record_is_not_reported_lost_while_the_disk_with_its_only_good_copy_refuses_reads(cluster):
+    lead = cluster.lead
+    other, intact = cluster.others(lead)
+    fail_reads(cluster, intact)
+    for number in (lead, other):
+        cluster.flip(number, 5)
+    with pytest.raises(NotReady):
+        cluster.fetch(lead, 5)
+    cluster.pass_time(10)
+    assert cluster.known_lost(lead) == []
+    fail_reads(cluster, intact, 0.0)
+    assert cluster.lost_among(ALL) == []
+
+
 def set_aside_everywhere(cluster):
     """Do what earlier releases did when they started without their files."""
     cluster.checker.mute()
@@ -442,6 +480,15 @@ def test_recovery_plan_lists_the_damaged_data_that_it_would_lose(cluster):
         node.boot()
     (lost,) = plan_of(cluster).groups
     assert (lost.best.end_offset, lost.damaged) == (0, ((1, RECORDS), (2, RECORDS), (3, RECORDS)))
+
+
+def test_recovery_plan_lists_data_that_was_set_aside_even_if_it_cannot_be_read_now(cluster, monkeypatch):
+    monkeypatch.setattr("raftmq.node.replica.repair.set_aside.load_machine", Mock(side_effect=StorageError("EIO")))
+    set_aside_everywhere(cluster)
+    for node in cluster.nodes.values():
+        node.boot()
+    (lost,) = plan_of(cluster).groups
+    assert lost.damaged == ((1, 0), (2, 0), (3, 0))
 
 
 def test_quorum_recovery_makes_halted_replicas_non_voting_and_then_rebuilds_them(cluster):

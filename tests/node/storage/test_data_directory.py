@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
@@ -317,6 +318,30 @@ def test_disk_identity_survives_the_loss_of_the_write_ahead_log(path: Path) -> N
     assert again.identity.store_id == identity.store_id
     assert again.identity.boot_count == 2
     again.close()
+
+
+@pytest.mark.parametrize(("owner", "name"), [(os, "lstat"), (Path, "read_bytes")])
+def test_read_error_during_a_start_leaves_the_sync_checkpoint_as_it_is(path: Path, owner, name: str) -> None:
+    store_id = open_once(path)
+    before = (path / "marker").read_bytes()
+    original = getattr(owner, name)
+
+    def failing(file, **options):
+        if Path(file).parent == path:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return original(file, **options)
+
+    def open_during_an_outage(*arguments):
+        with pytest.MonkeyPatch.context() as outage:
+            outage.setattr(owner, name, failing)
+            return startup_verification.open_disk(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftmq.node.storage.rocksdb_store.open_disk", open_during_an_outage)
+        with pytest.raises(StorageRefused, match="may pass"):
+            RocksStore(path, node=NODE)
+    assert (path / "marker").read_bytes() == before
+    assert open_once(path) == store_id
 
 
 def test_partly_written_sync_checkpoint_file_is_removed_when_the_store_opens(path: Path) -> None:

@@ -3,15 +3,17 @@ node. A copy is never trusted: ``Remains.add_copies`` accepts only what provably
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId, Term
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
-from raftmq.errors import RaftmqError
+from raftmq.errors import NotReady, RaftmqError
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Forward, SegmentDamaged, StorageError
 from raftmq.node.peer_rpc_registry import PeerMethod
@@ -19,6 +21,7 @@ from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.partition_reader import RemoteLog
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.storage.resource_exhaustion import is_io_error
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.segments.salvage import Remains
 from raftmq.node.storage.segments.store import SegmentedStore
@@ -55,6 +58,16 @@ class Search:
     """The terms that other replicas know of the lost entries. Placeholders with other terms would not match theirs."""
 
 
+class _Part(NamedTuple):
+    """What one read for another replica has found."""
+
+    entries: list[LogEntry]
+    next_index: int
+    """The index with which to continue, or 0 if the log ends."""
+    damage: SegmentDamaged | None = None
+    is_unreadable: bool = False
+
+
 class Copies:
     """Both sides of the exchange of copies."""
 
@@ -73,6 +86,8 @@ class Copies:
     async def complete(self, replica: Replica, remains: Remains, applied: LogIndex) -> Search:
         """Add the missing entries to `remains`, as far as any source has them. The replica's state is at `applied`."""
         search = Search(max(applied, replica.row.commit_index))
+        if remains.content.whole is None and self._may_become_readable(remains.generation):
+            search.unreached.append(f"the disk of node {replica.me.node}")
         cached = [replica.entry(LogIndex(index)) for run in remains.missing() for index in run]
         remains.add_copies(list(filter(None, cached)), partial(_is_ours, replica, remains, search, 0))
         for node in self._other_nodes(replica):
@@ -90,6 +105,9 @@ class Copies:
         except RaftmqError:
             search.unreached.append("the object store")
         return search
+
+    def _may_become_readable(self, generation: Generation) -> bool:
+        return self._replicas.damage.note_read_error(generation, asyncio.get_running_loop().time())
 
     def _other_nodes(self, replica: Replica) -> list[NodeId]:
         """Return the nodes of the other members, and that of the leader, in case this replica has missed a change."""
@@ -136,7 +154,10 @@ class Copies:
             search.fetched_bytes += remains.add_copies(copies, partial(_is_ours, replica, remains, search, index - 1))
 
     async def _serve(self, request: repair_pb2.FetchCopiesRequest, _timeout_ms: int) -> repair_pb2.FetchCopiesResponse:
-        """Read the entries from disk, even if the replica is halted or its own file is damaged."""
+        """Read the entries from disk, even if the replica is halted or its own file is damaged.
+
+        Raises NotReady if the disk refuses to read them, because an empty response would say that they are lost here.
+        """
         response = repair_pb2.FetchCopiesResponse(next_index=request.next_index)
         if (replica := self._replicas.group(GroupId(request.group))) is None:
             return response
@@ -153,36 +174,37 @@ class Copies:
         if generation is None or first >= end:
             return response
         work = partial(self._read, generation, range(first, end)[:PART_ENTRIES], stored_until)
-        entries, response.next_index, damage = await self._reader.read(lambda _: work(), generation, "a copy")
-        if damage is not None and not request.set_aside:
-            self._replicas.damage.in_file(replica.id, damage)
-        response.next_index = response.next_index or request.next_index
-        for entry in entries:
+        part = await self._reader.read(lambda _: work(), generation, "a copy")
+        if part.damage is not None and not request.set_aside:
+            self._replicas.damage.in_file(replica.id, part.damage)
+        if part.is_unreadable and not part.entries and self._may_become_readable(generation):
+            raise NotReady("the disk of this node reports read errors")
+        response.next_index = part.next_index or request.next_index
+        for entry in part.entries:
             response.entries.add(row=entry.row, payload=entry.payload)
         if not request.set_aside:
-            intact = {entry.index for entry in entries if not entry.is_placeholder}
+            intact = {entry.index for entry in part.entries if not entry.is_placeholder}
             for index in range(first, min(response.next_index, response.commit_index + 1))[:PART_ENTRIES]:
                 if index not in intact and (term := _term_in_memory(replica, LogIndex(index))):
                     response.terms[index] = term
         return response
 
-    def _read(
-        self, generation: Generation, wanted: range, stored_until: int
-    ) -> tuple[list[LogEntry], int, SegmentDamaged | None]:
-        """Return the intact entries among the first of `wanted`, the index with which to continue or else 0, and the
-        damage among them. The log is known to reach `stored_until`."""
+    def _read(self, generation: Generation, wanted: range, stored_until: int) -> _Part:
+        """Return the intact entries among the first of `wanted`. The log is known to reach `stored_until`."""
         first = LogIndex(wanted.start)
+        is_unreadable = False
         for last in (wanted.stop - 1, first):  # A read of the database fails if any of its entries does.
             try:
                 entries = self._store.read_entries(generation, first, LogIndex(last), PART_BYTES)
             except SegmentDamaged as damage:
                 if (remains := Rewriter(self._store).examine(generation, damage.number)) is not None:
-                    return *_intact(remains, range(first, min(wanted.stop, damage.next_index))), damage
-            except StorageError:
-                continue
+                    entries, next_index = _intact(remains, range(first, min(wanted.stop, damage.next_index)))
+                    return _Part(entries, next_index, damage, is_unreadable=remains.content.whole is None)
+            except StorageError as error:
+                is_unreadable = is_io_error(error)
             else:
-                return entries, entries[-1].index + 1, None
-        return [], first + 1 if first <= stored_until else 0, None
+                return _Part(entries, entries[-1].index + 1)
+        return _Part([], first + 1 if first <= stored_until else 0, is_unreadable=is_unreadable)
 
 
 def _intact(remains: Remains, wanted: range) -> tuple[list[LogEntry], int]:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.placeholders import placeholder
 from raftmq.node.io_interfaces import Anchor, SegmentDamaged, StoreReader
 from raftmq.node.replica.replica import Replica
+
+READ_ERRORS_S = 600.0
+"""For so long, a log's read errors are expected to pass. After that, its unreadable entries count as damaged."""
 
 
 @dataclass(slots=True, eq=False)
@@ -42,6 +46,13 @@ class DamagedFile:
         return bool(self.failures and self.offsets and not self.obstacle)
 
 
+class _Episode(NamedTuple):
+    """The event loop's times of the first and the latest read error of a log."""
+
+    first: float
+    latest: float
+
+
 class DamageLog:
     """The known damage of a node's replicas. It is not stored, because a read or the scrubber finds it again."""
 
@@ -49,6 +60,7 @@ class DamageLog:
         self._replica_of = replica_of
         self._files: dict[tuple[Generation, int], DamagedFile] = {}
         self._unlocated: dict[GroupId, tuple[Generation, str]] = {}
+        self._read_errors: dict[Generation, _Episode] = {}
         self.on_found: Callable[[], None] = lambda: None
 
     def in_file(self, group: GroupId, error: SegmentDamaged) -> DamagedFile:
@@ -64,6 +76,17 @@ class DamageLog:
 
     def remove(self, file: DamagedFile) -> None:
         self._files.pop((file.generation, file.number), None)
+
+    def note_read_error(self, generation: Generation, now: float) -> bool:
+        """Record that the disk has refused to read a part of a log, and return whether that may still pass.
+
+        While it may, those entries must not count as lost, neither here nor for a replica that asks for a copy.
+        """
+        episodes = {log: each for log, each in self._read_errors.items() if now - each.latest < READ_ERRORS_S}
+        first = episodes[generation].first if generation in episodes else now
+        episodes[generation] = _Episode(first, now)
+        self._read_errors = episodes
+        return now - first < READ_ERRORS_S
 
     def scan_headers(self, store: StoreReader, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
         """Like ``StoreReader.scan_headers``, but continue through the files that have stand-ins."""

@@ -16,11 +16,11 @@ from raftmq.node.replica.compaction.segment import read_segment
 from raftmq.node.replica.state_loading import load_machine
 
 
-def known_end(store: Store, row: ReplicaRow, generation: Generation) -> Offset:
-    """Return the offset up to which a damaged copy is known to have had committed records, or 0."""
+def known_end(store: Store, row: ReplicaRow, generation: Generation) -> Offset | None:
+    """Return the offset up to which a damaged copy had committed records, or None if that cannot be read now."""
     with suppress(StorageError):
         return load_machine(replace(row, generation=generation), store).next_offset
-    return Offset(0)
+    return None
 
 
 def set_aside_row(store: Store, row: ReplicaRow) -> ReplicaRow | None:

@@ -22,10 +22,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import chain, combinations
 from typing import NamedTuple
 
 from raftmq.core.records.log_entry import crc32c
+from raftmq.node.storage.partial_bytes import PartialBytes
 
 PAGE_BYTES = 4096
 COLUMNS = 16
@@ -35,6 +37,7 @@ FLIPS_MAX = 8
 """The most flipped bits in a column that are searched for. A wrong page then passes with a chance of 2 ** -24."""
 
 _FORMAT = 1
+_COLUMN_STARTS = range(0, ROW_BYTES, PAGE_BYTES)
 _HEAD = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
 
@@ -53,7 +56,7 @@ class Repair(NamedTuple):
     rebuilt: dict[int, bytes]
     """The correct content of damaged pages, by their position in the stripe."""
     lost_pages: int
-    """The number of damaged pages that cannot be rebuilt."""
+    """The number of damaged or unreadable pages that cannot be rebuilt."""
 
 
 def record_bytes(length: int) -> int:
@@ -81,24 +84,50 @@ def decode(data: bytes) -> Parity | None:
     return Parity(length, checksums, body[-min(length, ROW_BYTES) :], is_intact)
 
 
-def repair(stripe: bytes, parity: Parity) -> Repair:
-    """Compare a stripe with its parity. Bytes that were appended since are ignored, and missing ones are damage."""
-    covered = stripe[: parity.length]
-    pages = [covered[at : at + PAGE_BYTES] for at in range(0, parity.length, PAGE_BYTES)]
-    damaged = [number for number, page in enumerate(pages) if crc32c(page) != parity.checksums[number]]
+def repair(stripe: PartialBytes, parity: Parity) -> Repair:
+    """Compare a stripe with its parity. Bytes that were appended since are ignored, and missing or unreadable ones are
+    rebuilt like damaged ones."""
+    pages = _covered_pages(stripe, parity)
+    damaged = [at for at, page in pages.items() if page is None or crc32c(page) != parity.checksums[at // PAGE_BYTES]]
     if not damaged:
         return Repair({}, 0)
-    padded = covered.ljust(parity.length, b"\0")
-    differences = _xor_of_rows(parity.row.ljust(ROW_BYTES, b"\0") + padded)
+    differences = {at: int.from_bytes(parity.row[at : at + PAGE_BYTES], "little") for at in _COLUMN_STARTS}
+    for at, page in pages.items():
+        if page is not None:
+            differences[at % ROW_BYTES] ^= int.from_bytes(page, "little")
     rebuilt = {}
-    for number in damaged:
-        at = number * PAGE_BYTES
-        page = padded[at : at + PAGE_BYTES]
-        for candidate in _candidates(page, differences[at % ROW_BYTES :][: len(page)]):
-            if crc32c(candidate) == parity.checksums[number]:
+    for at in damaged:
+        size = min(PAGE_BYTES, parity.length - at)
+        difference = differences[at % ROW_BYTES].to_bytes(PAGE_BYTES, "little")[:size]
+        page = pages[at]
+        for candidate in [difference] if page is None else _candidates(page, difference):
+            if crc32c(candidate) == parity.checksums[at // PAGE_BYTES]:
                 rebuilt[at] = candidate
                 break
     return Repair(rebuilt, len(damaged) - len(rebuilt))
+
+
+def would_erase(stripe: PartialBytes, parity: Parity) -> bool:
+    """Return whether `parity` says that a page holds only zeros, although it holds more than a few flipped bits.
+
+    Releases with cluster version 16 computed parity from zeros in the place of unreadable pages. Such a record must
+    repair nothing. A true page of zeros is rare, and RocksDB's own checksums still find damage in it.
+    """
+    for at, page in _covered_pages(stripe, parity).items():
+        if page is None or parity.checksums[at // PAGE_BYTES] != _checksum_of_zeros(len(page)):
+            continue
+        if int.from_bytes(page).bit_count() > FLIPS_MAX:
+            return True
+    return False
+
+
+@lru_cache(maxsize=2)
+def _checksum_of_zeros(size: int) -> int:
+    return crc32c(bytes(size))
+
+
+def _covered_pages(stripe: PartialBytes, parity: Parity) -> dict[int, bytes | None]:
+    return {at: stripe.get(at, min(at + PAGE_BYTES, parity.length)) for at in range(0, parity.length, PAGE_BYTES)}
 
 
 def _candidates(page: bytes, difference: bytes) -> Iterator[bytes]:

@@ -4,6 +4,9 @@ A repair from parity only ever writes bytes that the file held when its parity w
 RocksDB only appends to these files, and does not give a name to a second file while the first exists. The parity of a
 file that is gone is removed before the database is opened, which is the only time at which a name can return.
 
+A page that cannot be read may well be intact. It is rebuilt if its parity proves the content. Otherwise neither its
+stripe nor that stripe's parity is written, and the next pass tries again.
+
 Restoring the end of a log that was written but never synced is harmless too: it might as well have reached the disk.
 
 Parity files are not synced. A torn or damaged record fails its checksum, and is computed again. Before that, it repairs
@@ -17,8 +20,10 @@ import os
 import re
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from itertools import accumulate, count
 from pathlib import Path
 
@@ -27,6 +32,7 @@ import structlog
 from raftmq.node.storage.data_directory import PARITY
 from raftmq.node.storage.parity import codec, log_records
 from raftmq.node.storage.parity.codec import PAGE_BYTES, STRIPE_BYTES
+from raftmq.node.storage.partial_bytes import PartialBytes, read_fully, read_partially
 from raftmq.node.storage.resource_exhaustion import ROOM_BYTES, free_bytes
 from raftmq.node.storage.sync_checkpoint import sync_directory
 
@@ -42,13 +48,14 @@ _RECORD_BYTES = codec.record_bytes(STRIPE_BYTES)
 _PROTECTED = re.compile(r"[0-9]+\.(?:sst|blob|log)|MANIFEST-[0-9]+")
 _TABLE_OR_BLOB = re.compile(r"[0-9]+\.(?:sst|blob)")
 _POINTER = "CURRENT"
+_POINTER_CONTENT = re.compile(rb"MANIFEST-[0-9]+\n")
 _FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC
 
 _log = structlog.get_logger(__name__)
 
 
 class ParityFiles:
-    """The parity of the RocksDB directory `database`. Any thread may use it, and no method raises OSError.
+    """The parity of the RocksDB directory `database`. Any thread may use it, and only `prepare_open` raises OSError.
 
     Methods that return an iterator do one stripe in each step, and yield its size.
     """
@@ -62,13 +69,20 @@ class ParityFiles:
         self._fruitless: tuple[list[str], float] = [], 0.0
         self._repaired: set[str] = set()
         self._beyond_repair: set[str] = set()
+        self._unreadable: set[str] = set()
         self.repairs = 0
         """The number of stripes that were repaired."""
 
     def sizes(self) -> dict[str, int]:
-        """Return the size of each file that gets parity, smallest first."""
+        """Return the size of each file that gets parity, smallest first, or of none if they cannot all be listed."""
+        try:
+            return self._list_sizes()
+        except OSError:
+            return {}
+
+    def _list_sizes(self) -> dict[str, int]:
         found: dict[str, int] = {}
-        with suppress(OSError), os.scandir(self._database) as entries:
+        with os.scandir(self._database) as entries:
             for entry in entries:
                 if _PROTECTED.fullmatch(entry.name):
                     with suppress(FileNotFoundError):
@@ -88,7 +102,9 @@ class ParityFiles:
         """Compute the parity that these files lack."""
         for name, size in sizes.items():
             if size > self._covered.get(name, 0):
-                with suppress(OSError):  # The file is gone or the disk is full. The next call tries again.
+                with suppress(
+                    OSError
+                ):  # The file is gone or unreadable, or the disk is full. The next call tries again.
                     self._directory.mkdir(mode=0o700, exist_ok=True)
                     yield from self._stripes(name, self._last_stripe(name), updates=True)
                     self._covered[name] = size
@@ -101,18 +117,25 @@ class ParityFiles:
             if done >= CATCH_UP_BYTES:
                 break
 
-    def remove_unused(self) -> bool:
-        """Remove the parity of the files that are gone, and return whether there was any."""
-        has_removed = False
-        with suppress(OSError), self._lock:
-            names = {path.name.removesuffix(SUFFIX) for path in self._directory.iterdir()}
-            for name in (names | self._covered.keys()).difference(os.listdir(self._database)):
+    def remove_unused(self) -> None:
+        """Remove the parity of the files that are gone."""
+        with suppress(OSError):
+            self._remove_unused()
+
+    def _remove_unused(self) -> bool:
+        """Return whether there was any unused parity."""
+        with self._lock:
+            try:
+                names = {name.removesuffix(SUFFIX) for name in os.listdir(self._directory)}
+            except (FileNotFoundError, NotADirectoryError):
+                return False
+            unused = (names | self._covered.keys()).difference(os.listdir(self._database))
+            for name in unused:
                 self._parity_of(name).unlink(missing_ok=True)
                 self._covered.pop(name, None)
-                self._repaired.discard(name)
-                self._beyond_repair.discard(name)
-                has_removed = True
-        return has_removed
+                for known in (self._repaired, self._beyond_repair, self._unreadable):
+                    known.discard(name)
+            return bool(unused)
 
     # -- repairing ---------------------------------------------------------------------------------------------------
 
@@ -123,11 +146,17 @@ class ParityFiles:
                 yield from self._stripes(name, 0, updates=updates)
 
     def prepare_open(self) -> None:
-        """Repair what RocksDB would misread: it takes damage in a log for its end, and ignores all that follows."""
-        if self.remove_unused():
-            with suppress(OSError):
-                sync_directory(self._directory)
-        self._repair(name for name in self.sizes() if not _TABLE_OR_BLOB.fullmatch(name))
+        """Repair what RocksDB would misread: it takes damage in a log for its end, and discards all that follows.
+
+        Raises OSError if that cannot be done now. The database must then stay closed.
+        """
+        if self._remove_unused():
+            sync_directory(self._directory)
+        with suppress(FileNotFoundError):  # The database is new.
+            for name in self._list_sizes():
+                if not _TABLE_OR_BLOB.fullmatch(name):
+                    with suppress(FileNotFoundError, NotADirectoryError):  # The file has no parity.
+                        deque(self._stripes(name, 0, updates=False), maxlen=0)
 
     def repair_all(self) -> bool:
         """Repair a database that cannot be opened, and return whether anything has changed."""
@@ -175,7 +204,7 @@ class ParityFiles:
         for name in (*logs[:-1], *(name for name in names if name.startswith("MANIFEST"))):
             with suppress(OSError), self._lock, (self._database / name).open("rb") as file:
                 for at in range(0, names[name], log_records.BLOCK_BYTES):
-                    block = _read(file.fileno(), at, log_records.BLOCK_BYTES)
+                    block = read_fully(file.fileno(), at, log_records.BLOCK_BYTES)
                     if (correct := log_records.corrected(block)) != block:
                         self._write(self._database / name, {at: correct})
         return self.repairs > before
@@ -189,15 +218,23 @@ class ParityFiles:
         return False
 
     def _corrected_pointer(self) -> bytes | None:
-        """Return what CURRENT should contain, or None if it is correct or its content is unknown."""
+        """Return what CURRENT should contain, or None if it is correct or that is not certain.
+
+        If CURRENT may name another manifest, that one may merely be absent, and the one that is here unfinished.
+        RocksDB would then delete the table files that it does not list. Only a manifest that was in use has parity.
+        """
         manifests = [name for name in self.sizes() if name.startswith("MANIFEST")]
         if len(manifests) != 1:
             return None
-        content = f"{manifests[0]}\n".encode()
-        with suppress(OSError):
-            if (self._database / _POINTER).read_bytes() == content:
-                return None
-        return content
+        correct = f"{manifests[0]}\n".encode()
+        try:
+            stored: bytes | None = (self._database / _POINTER).read_bytes()
+        except OSError:
+            stored = None
+        may_name_another = stored is None or _POINTER_CONTENT.fullmatch(stored)
+        if stored == correct or (may_name_another and not os.path.exists(self._parity_of(manifests[0]))):
+            return None
+        return correct
 
     # -- stripes -----------------------------------------------------------------------------------------------------
 
@@ -214,24 +251,28 @@ class ParityFiles:
                 return
 
     def _stripe(self, name: str, number: int, data: int, parity: int, *, updates: bool) -> int:
-        """Repair one stripe, extend its parity if `updates`, and return its size.
+        """Repair one stripe, extend its parity if `updates`, and return its size. Raises OSError if some of the stripe
+        or its parity stays unreadable.
 
         Parity is never computed from pages that are known to be damaged, which would make the damage look correct.
         """
         begin = number * STRIPE_BYTES
-        known = codec.decode(_read(parity, number * _RECORD_BYTES, _RECORD_BYTES))
+        known = self._read_parity(name, number, parity)
         if known is None and not updates:
-            return max(0, min(STRIPE_BYTES, os.fstat(data).st_size - begin))
-        stripe = _read(data, begin, STRIPE_BYTES)
-        if known is not None:
-            rebuilt, lost_pages = codec.repair(stripe, known)
-            if rebuilt:
-                self._write(self._database / name, {begin + at: page for at, page in rebuilt.items()})
-                stripe = _read(data, begin, STRIPE_BYTES)
-            if known.is_intact and lost_pages and name not in self._beyond_repair:
+            return _stripe_size(data, number)
+        found = _read_stripe(data, number)
+        if known is not None and codec.would_erase(found, known):
+            known = None
+        rebuilt, lost_pages = ({}, 0) if known is None else codec.repair(found, known)
+        if rebuilt:
+            self._write(self._database / name, {begin + at: page for at, page in rebuilt.items()})
+        if (stripe := found.overwrite(rebuilt).whole) is None:
+            raise self._report_unreadable(name, self._database / name)
+        if known is not None and known.is_intact:
+            if lost_pages and name not in self._beyond_repair:
                 self._beyond_repair.add(name)
                 _log.error("a database file is damaged beyond its parity", file=name, at=begin, pages=lost_pages)
-            if known.is_intact and (lost_pages or len(stripe) <= known.length):
+            if lost_pages or len(stripe) <= known.length:
                 return len(stripe)
         if updates and stripe:
             if free_bytes(self._database) < FREE_BYTES_MIN:
@@ -239,17 +280,32 @@ class ParityFiles:
             os.pwrite(parity, codec.encode(stripe), number * _RECORD_BYTES)
         return len(stripe)
 
+    def _read_parity(self, name: str, number: int, parity: int) -> codec.Parity | None:
+        """Return a stripe's parity, or None if it has none. One that cannot be read now raises OSError, because a new
+        one would be computed from pages that it might have repaired."""
+        try:
+            return codec.decode(read_fully(parity, number * _RECORD_BYTES, _RECORD_BYTES))
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            raise self._report_unreadable(name, self._parity_of(name)) from error
+
+    def _report_unreadable(self, name: str, path: Path) -> OSError:
+        if name not in self._unreadable:
+            self._unreadable.add(name)
+            _log.warning("a database file cannot be read", file=str(path.relative_to(self._database)))
+        return OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+
     def _repaired_stripes(self, name: str) -> Iterator[tuple[bytes, bool]]:
         """Yield each stripe as a repair would leave it, and whether that changed it. This writes nothing."""
         with (self._database / name).open("rb") as data, self._parity_of(name).open("rb") as parity:
             for number in count():
-                stripe = bytearray(_read(data.fileno(), number * STRIPE_BYTES, STRIPE_BYTES))
-                known = codec.decode(_read(parity.fileno(), number * _RECORD_BYTES, _RECORD_BYTES))
-                rebuilt = {} if known is None else codec.repair(bytes(stripe), known)[0]
-                for at, page in rebuilt.items():
-                    stripe = stripe.ljust(at, b"\0")
-                    stripe[at : at + len(page)] = page
-                yield bytes(stripe), bool(rebuilt)
+                found = _read_stripe(data.fileno(), number)
+                known = self._read_parity(name, number, parity.fileno())
+                rebuilt = {} if known is None or codec.would_erase(found, known) else codec.repair(found, known).rebuilt
+                if (stripe := found.overwrite(rebuilt).whole) is None:
+                    raise self._report_unreadable(name, self._database / name)
+                yield stripe, bool(rebuilt)
                 if len(stripe) < STRIPE_BYTES:
                     return
 
@@ -293,14 +349,10 @@ def _replace(link: Path, pieces: Iterable[bytes]) -> None:
     copy.replace(link)
 
 
-def _read(descriptor: int, at: int, size: int) -> bytes:
-    """Read up to `size` bytes, with zeros in the place of pages that the disk cannot read."""
-    try:
-        return os.pread(descriptor, size, at)
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-    size = min(size, os.fstat(descriptor).st_size - at)
-    if size <= PAGE_BYTES:
-        return bytes(max(0, size))
-    return b"".join(_read(descriptor, at + done, min(PAGE_BYTES, size - done)) for done in range(0, size, PAGE_BYTES))
+def _stripe_size(descriptor: int, number: int) -> int:
+    return max(0, min(STRIPE_BYTES, os.fstat(descriptor).st_size - number * STRIPE_BYTES))
+
+
+def _read_stripe(descriptor: int, number: int) -> PartialBytes:
+    read = partial(read_fully, descriptor)
+    return read_partially(read, number * STRIPE_BYTES, _stripe_size(descriptor, number), PAGE_BYTES)

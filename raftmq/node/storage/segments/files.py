@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
+from raftmq.node.storage.partial_bytes import read_fully
 from raftmq.node.storage.sync_checkpoint import sync_directory
 
 
@@ -56,7 +57,10 @@ class DirectoryFiles:
         self._is_durable = False
 
     def names(self) -> list[str]:
-        return os.listdir(self._path) if self._path.exists() else []
+        try:
+            return os.listdir(self._path)
+        except FileNotFoundError:
+            return []
 
     def open(self, name: str) -> OpenFile:
         return _Reader(os.open(self._path / name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW))
@@ -93,7 +97,7 @@ class _Reader:
         weakref.finalize(self, os.close, descriptor)
 
     def read(self, position: int, size: int) -> bytes:
-        return os.pread(self._descriptor, size, position)
+        return read_fully(self._descriptor, position, size)
 
 
 class _Writer:

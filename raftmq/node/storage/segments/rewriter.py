@@ -19,9 +19,9 @@ from operator import attrgetter
 from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.node.io_interfaces import Anchor, StorageError, TrimPoint
+from raftmq.node.storage.partial_bytes import PartialBytes, read_partially
 from raftmq.node.storage.resource_exhaustion import is_shortage, storage_error
 from raftmq.node.storage.segments.catalog import Segment, delete_row, file_name, put_row, trimmed
-from raftmq.node.storage.segments.files import OpenFile
 from raftmq.node.storage.segments.mover import Mover, Step
 from raftmq.node.storage.segments.salvage import Remains, salvage
 from raftmq.node.storage.segments.store import SegmentedStore
@@ -53,16 +53,14 @@ class Rewriter:
         name = file_name(generation, number)
         store.reader.forget(name)  # The file may have been put back since it was opened.
         after = self._header(generation, segment.next_index)
-        content, is_readable = self._read(name, segment.length)
-        remains = salvage(generation, segment, content.ljust(segment.length, b"\0"), anchor, after)
-        remains.is_intact &= is_readable and len(content) == segment.length
-        return remains
+        return salvage(generation, segment, self._read(name, segment.length), anchor, after)
 
     def replace(self, remains: Remains) -> Generator[Step, None, list[Segment] | None]:
         """Replace the file with the entries of `remains`, and return the segments of those that are still missing.
 
-        Return None if the file was extended, truncated or removed since it was examined. Only one replacement may run
-        at a time.
+        Return None if the file was extended, truncated or removed since it was examined. Placeholders replace entries
+        only if the file still reads as it did then, because the fault may have passed. Only one replacement may run at
+        a time.
         """
         store, generation = self._store, remains.generation
         with store.write_lock:
@@ -75,10 +73,16 @@ class Rewriter:
                     whole.append((yield from Mover(store).write_sealed(generation, entries)))
                 else:
                     kept.append(self._kept(remains, run, is_first=not kept))
+            if _adds_placeholders(remains) and self._reads_differently(remains):
+                return None
             return kept if self._list(remains, tuple(sorted(whole + kept, key=attrgetter("first_index")))) else None
         finally:
             with store.write_lock:
                 store.pending.is_rewriting, store.pending.may_have_orphans = False, True
+
+    def _reads_differently(self, remains: Remains) -> bool:
+        name = file_name(remains.generation, remains.segment.number)
+        return self._read(name, remains.segment.length).runs != remains.content.runs
 
     def _kept(self, remains: Remains, missing: range, *, is_first: bool) -> Segment:
         """Return the segment that lists the damaged file for a run of missing entries."""
@@ -89,10 +93,9 @@ class Rewriter:
             try:
                 self._store.files.link(name, file_name(remains.generation, number))
                 self._store.files.sync_names()
-            except FileNotFoundError:
-                pass
             except OSError as error:
-                raise storage_error(f"the segment file {name} cannot be linked", error) from error
+                if not isinstance(error, FileNotFoundError) or remains.content.length:
+                    raise storage_error(f"the segment file {name} cannot be linked", error) from error
         return old._replace(
             number=number,
             first_index=missing.start,
@@ -124,21 +127,17 @@ class Rewriter:
             return next(self._store.scan_headers(generation, LogIndex(index)), None) if index else None
         return None
 
-    def _read(self, name: str, length: int) -> tuple[bytes, bool]:
-        """Return up to `length` bytes of a file, with zeros for unreadable pages, and whether there were none."""
+    def _read(self, name: str, length: int) -> PartialBytes:
+        """Return up to `length` bytes of a file. A missing file has none."""
         try:
-            file = self._store.files.open(name)
+            return read_partially(self._store.files.open(name).read, 0, length, self._store.sizes.page_bytes)
+        except FileNotFoundError:
+            return PartialBytes((), 0)
         except OSError as error:
             if is_shortage(error):
                 raise storage_error(f"the segment file {name} cannot be read", error) from error
-            return b"", False
-        with suppress(OSError):
-            return file.read(0, length), True
-        page = self._store.sizes.page_bytes
-        return b"".join(_page(file, at, min(page, length - at)) for at in range(0, length, page)), False
+            return PartialBytes((), length, had_errors=True)
 
 
-def _page(file: OpenFile, position: int, size: int) -> bytes:
-    with suppress(OSError):
-        return file.read(position, size).ljust(size, b"\0")
-    return bytes(size)
+def _adds_placeholders(remains: Remains) -> bool:
+    return any(entry.is_placeholder and entry.row not in remains.content for entry in remains.entries.values())

@@ -33,6 +33,7 @@ from raftmq.core.records.log_entry import (
 )
 from raftmq.core.records.placeholders import placeholder
 from raftmq.node.io_interfaces import Anchor
+from raftmq.node.storage.partial_bytes import PartialBytes
 from raftmq.node.storage.segments.catalog import Segment
 from raftmq.node.storage.segments.file_format import Block, decode_index, index_bytes
 
@@ -48,7 +49,7 @@ class Remains:
 
     generation: Generation
     segment: Segment
-    content: bytes
+    content: PartialBytes
     before: Anchor | None
     """The position before the segment's first entry, if that could be read."""
     after: LogEntry | None
@@ -158,11 +159,11 @@ class Remains:
     def _has_traces(self, entry: LogEntry) -> bool:
         return entry.chain in self.content or entry.row[:FIXED_BYTES] in self.content
 
-    def _keep(self, header: LogEntry, payloads: Iterable[bytes]) -> None:
+    def _keep(self, header: LogEntry, payloads: Iterable[bytes | None]) -> None:
         """Keep a header that was found in the file, and the first of `payloads` that matches it."""
         if self.segment.first_index <= header.index < self.segment.next_index:
             self.headers[header.index] = header
-            for payload in payloads:
+            for payload in (payload for payload in payloads if payload is not None):
                 with suppress(CorruptEntry):
                     self.entries[header.index] = decode(header.row, payload)
                     return
@@ -174,17 +175,23 @@ class Remains:
 
 
 def salvage(
-    generation: Generation, segment: Segment, content: bytes, before: Anchor | None, after: LogEntry | None
+    generation: Generation, segment: Segment, content: PartialBytes, before: Anchor | None, after: LogEntry | None
 ) -> Remains:
     """Return what `content`, the bytes of a file, still holds of `segment`. Any bytes are accepted."""
     remains = Remains(generation, segment, content, before, after)
-    try:
-        blocks = decode_index(content[segment.length - index_bytes(segment.blocks) : segment.length], segment.index_crc)
-    except CorruptEntry:
+    if (blocks := _read_index(content, segment)) is None:
         _without_index(remains)
     else:
         _by_index(remains, blocks)
+    remains.is_intact &= not content.had_errors
     return remains
+
+
+def _read_index(content: PartialBytes, segment: Segment) -> list[Block] | None:
+    if (index := content.get(segment.length - index_bytes(segment.blocks), segment.length)) is not None:
+        with suppress(CorruptEntry):
+            return decode_index(index, segment.index_crc)
+    return None
 
 
 def _by_index(remains: Remains, blocks: Sequence[Block]) -> None:
@@ -194,7 +201,8 @@ def _by_index(remains: Remains, blocks: Sequence[Block]) -> None:
         if block.next_index > segment.first_index and first < segment.next_index:
             payloads_at = block.position + block.rows_bytes
             rows = list(_rows(content, block.position, payloads_at))
-            if crc32c(content[block.position : payloads_at]) != block.rows_crc:
+            stored_rows = content.get(block.position, payloads_at)
+            if stored_rows is None or crc32c(stored_rows) != block.rows_crc:
                 rows, is_intact = [row for row in rows if first <= row[1].index < block.next_index], False
                 unproved += [header.index for _, header in rows]
             _keep_block(remains, block, rows)
@@ -221,15 +229,15 @@ def _keep_block(remains: Remains, block: Block, rows: Sequence[tuple[int, LogEnt
         at += gap
         begins = (guess + shift for shift in shifts for guess in (at, at + error))
         last = start + block.payload_bytes - size
-        remains._keep(header, (content[begin : begin + size] for begin in begins if start <= begin <= last))
+        remains._keep(header, (content.get(begin, begin + size) for begin in begins if start <= begin <= last))
         at += size
 
 
-def _claimed_bytes(content: bytes, at: int, end: int) -> int:
+def _claimed_bytes(content: PartialBytes, at: int, end: int) -> int:
     """Return the sum of the payload lengths in the damaged rows from `at` to `end`."""
     total = 0
-    while at + ROW_BYTES <= min(len(content), end):
-        *_, inline_bytes, payload_bytes = ROW_POSITION.unpack_from(content, at)
+    while at + ROW_BYTES <= end and (fixed := content.get(at, at + ROW_BYTES)) is not None:
+        *_, inline_bytes, payload_bytes = ROW_POSITION.unpack_from(fixed)
         at, total = at + ROW_BYTES + inline_bytes, total + payload_bytes
     return total
 
@@ -241,32 +249,36 @@ def _without_index(remains: Remains) -> None:
     at, last = 0, None
     while True:
         block: list[LogEntry] = []
-        at, header = next(_rows(content, at, len(content)), (at, None))  # An earlier index may come first.
+        at, header = next(_rows(content, at, content.length), (at, None))  # An earlier index may come first.
         while header is not None and (last is None or chain_follows(last.chain, header)):
             block.append(last := header)
-            header = _row_at(content, at := at + len(header.row), len(content))
+            header = _row_at(content, at := at + len(header.row), content.length)
         if not block:
             break
         for header in block:
-            remains._keep(header, [content[at : (at := at + _payload_bytes(header))]])
+            remains._keep(header, [content.get(at, at + _payload_bytes(header))])
+            at += _payload_bytes(header)
     first, final = remains.headers.get(segment.first_index), remains.headers.get(segment.next_index - 1)
     is_joined = (first is not None and remains.before is not None) or (final is not None and remains.after is not None)
     if not is_joined or not all(remains._fits(header) for header in (first, final) if header is not None):
         remains._forget(remains.headers)
 
 
-def _rows(content: bytes, at: int, end: int) -> Iterator[tuple[int, LogEntry]]:
+def _rows(content: PartialBytes, at: int, end: int) -> Iterator[tuple[int, LogEntry]]:
     """Yield the position and the header of each row between `at` and `end` that passes its checksum."""
-    while (found := _ROW_START.search(content, at, end)) is not None:
-        if (header := _row_at(content, found.start(), end)) is not None:
-            yield found.start(), header
-        at = found.start() + (1 if header is None else len(header.row))
+    while (position := content.find(_ROW_START, at, end)) is not None:
+        if (header := _row_at(content, position, end)) is not None:
+            yield position, header
+        at = position + (1 if header is None else len(header.row))
 
 
-def _row_at(content: bytes, at: int, end: int) -> LogEntry | None:
-    if at + ROW_BYTES <= end and (following := at + ROW_BYTES + ROW_POSITION.unpack_from(content, at)[3]) <= end:
+def _row_at(content: PartialBytes, at: int, end: int) -> LogEntry | None:
+    if (fixed := content.get(at, at + ROW_BYTES)) is None:
+        return None
+    following = at + ROW_BYTES + ROW_POSITION.unpack_from(fixed)[3]
+    if following <= end and (row := content.get(at, following)) is not None:
         with suppress(CorruptEntry):
-            return decode(content[at:following], None)
+            return decode(row, None)
     return None
 
 

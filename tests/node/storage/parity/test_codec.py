@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from raftmq.node.storage.parity import codec
 from raftmq.node.storage.parity.codec import PAGE_BYTES, ROW_BYTES, STRIPE_BYTES
+from raftmq.node.storage.partial_bytes import PartialBytes
 from tests.node.storage.parity.damage import flipped
 
 LENGTHS = st.one_of(st.integers(1, 3 * ROW_BYTES), st.sampled_from([PAGE_BYTES, ROW_BYTES, STRIPE_BYTES]))
@@ -17,7 +18,7 @@ LENGTHS = st.one_of(st.integers(1, 3 * ROW_BYTES), st.sampled_from([PAGE_BYTES, 
 
 def repaired(damaged: bytes, original: bytes, record: bytes | None = None) -> tuple[bytes, int]:
     parity = codec.decode(record or codec.encode(original))
-    rebuilt, lost_pages = codec.repair(damaged, parity)
+    rebuilt, lost_pages = codec.repair(PartialBytes.of(damaged), parity)
     result = bytearray(damaged.ljust(len(original), b"\0"))
     for at, page in rebuilt.items():
         result[at : at + len(page)] = page
@@ -82,7 +83,7 @@ def test_corrupt_parity_record_never_rebuilds_a_wrong_page(length, seed):
     record = codec.encode(original)
     parity = codec.decode(flipped(record, [rng.randrange(8 * rng.choice([9, len(record)])) for _ in range(2)]))
     stripe = flipped(original, [rng.randrange(8 * length)])
-    for at, page in (codec.repair(stripe, parity).rebuilt if parity else {}).items():
+    for at, page in (codec.repair(PartialBytes.of(stripe), parity).rebuilt if parity else {}).items():
         assert page == original[at : at + len(page)]
 
 

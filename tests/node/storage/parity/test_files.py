@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
@@ -14,7 +15,7 @@ from raftmq.node.backup.offline_reader import opened
 from raftmq.node.io_interfaces import PutState, StateKind, StorageRefused, StorageRepaired
 from raftmq.node.storage.data_directory import PARITY
 from raftmq.node.storage.keys import Family
-from raftmq.node.storage.parity import keeper
+from raftmq.node.storage.parity import codec, keeper
 from raftmq.node.storage.parity.codec import PAGE_BYTES, ROW_BYTES, STRIPE_BYTES
 from raftmq.node.storage.parity.files import ParityFiles
 from raftmq.node.storage.parity.keeper import ParityKeeper
@@ -257,6 +258,96 @@ def test_parity_repair_rewrites_a_page_whose_read_fails_with_eio(protected, monk
 
 
 @pytest.mark.quick
+@contextmanager
+def unreadable(*paths):
+    """Make all reads of some files fail."""
+    pread, inodes = os.pread, {path.stat().st_ino for path in paths}
+
+    def failing(descriptor, size, at):
+        if os.fstat(descriptor).st_ino in inodes:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return pread(descriptor, size, at)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "pread", failing)
+        yield
+
+
+def test_file_that_is_unreadable_for_a_while_gets_no_parity_until_it_can_be_read(tmp_path):
+    files, path = ParityFiles(tmp_path), tmp_path / "000007.sst"
+    path.write_bytes(original := Random(1).randbytes(3 * PAGE_BYTES))
+    with unreadable(path):
+        run(files.protect(files.sizes()))
+    assert (tmp_path / PARITY / "000007.sst.parity").read_bytes() == b""
+    run(files.protect(files.sizes()))
+    flip(path, 5)
+    run(files.verify([path.name]))
+    assert path.read_bytes() == original
+
+
+def test_parity_that_is_unreadable_for_a_while_still_repairs_its_file_afterwards(protected):
+    flip(protected.path, 5)
+    with unreadable(protected.parity_path):
+        run(protected.files.verify([protected.path.name], updates=True))
+    assert protected.is_intact_after_a_repair()
+
+
+def test_short_reads_are_not_taken_for_the_end_of_a_file_or_of_its_parity(protected, monkeypatch):
+    pread = os.pread
+    flip(protected.path, 5)
+    monkeypatch.setattr(os, "pread", lambda descriptor, size, at: pread(descriptor, min(size, 5_000), at))
+    assert (protected.is_intact_after_a_repair(), protected.files.repairs) == (True, 1)
+
+
+def test_passing_read_error_does_not_mark_a_file_as_damaged_beyond_repair(protected):
+    with unreadable(protected.path):
+        run(protected.files.verify([protected.path.name], updates=True))
+    flip(protected.path, 5)
+    assert protected.files.repair_after(Exception(f"Corruption in {protected.path.name}"), EVERYTHING)
+
+
+def test_parity_that_an_earlier_release_computed_from_unreadable_pages_erases_nothing(tmp_path):
+    files, path = ParityFiles(tmp_path), tmp_path / "000007.sst"
+    path.write_bytes(original := Random(1).randbytes(2 * PAGE_BYTES + 9))
+    (tmp_path / PARITY).mkdir()
+    (tmp_path / PARITY / "000007.sst.parity").write_bytes(codec.encode(bytes(len(original))))
+    run(files.verify([path.name], updates=True))
+    assert path.read_bytes() == original
+    flip(path, 5)
+    run(files.verify([path.name]))
+    assert path.read_bytes() == original
+
+
+def test_flipped_bit_in_a_page_of_zeros_is_repaired(tmp_path):
+    files, path = ParityFiles(tmp_path), tmp_path / "000007.log"
+    path.write_bytes(bytes(PAGE_BYTES))
+    run(files.protect(files.sizes()))
+    flip(path, 5)
+    files.prepare_open()
+    assert path.read_bytes() == bytes(PAGE_BYTES)
+
+
+def test_database_stays_closed_while_a_damaged_write_ahead_log_cannot_be_repaired(tmp_path):
+    store = RocksStore(path := tmp_path / "data", node=NODE)
+    fill(store)
+    expected = content(store)
+    run(store.parity.protect(store.parity.sizes()))
+    abandon(store)
+    flip(log := max((path / "db").glob("*.log"), key=lambda file: file.stat().st_size), 1000)
+    with unreadable(path / "db" / PARITY / f"{log.name}.parity"), pytest.raises(StorageRefused, match=log.name):
+        RocksStore(path, node=NODE)
+    store = RocksStore(path, node=NODE)
+    assert (store.suspect_reason, content(store)) == (None, expected)
+    store.close()
+
+
+def test_current_is_not_pointed_at_an_unfinished_manifest_while_its_own_is_absent(tmp_path):
+    (tmp_path / "CURRENT").write_text("MANIFEST-000005\n")
+    (tmp_path / "MANIFEST-000007").write_bytes(b"unfinished")
+    assert not ParityFiles(tmp_path).repair_all()
+    assert (tmp_path / "CURRENT").read_text() == "MANIFEST-000005\n"
+
+
 def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name(tmp_path):
     files, path = ParityFiles(tmp_path), tmp_path / "000007.log"
     path.write_bytes(b"old")

@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.node.io_interfaces import StorageError, StorageExhausted, StorageRefused
+from raftmq.node.io_interfaces import Anchor, StorageError, StorageExhausted, StorageRefused
 from raftmq.node.storage import segment_directory
+from raftmq.node.storage.partial_bytes import PartialBytes, Run
 from raftmq.node.storage.resource_exhaustion import storage_error
 from raftmq.node.storage.segments.catalog import file_name
 from raftmq.node.storage.segments.rewriter import Rewriter
@@ -41,7 +42,7 @@ def examine(disk, at=0):
 
 
 def with_content(remains, content):
-    return salvage(GENERATION, remains.segment, content, remains.before, remains.after)
+    return salvage(GENERATION, remains.segment, PartialBytes.of(content), remains.before, remains.after)
 
 
 def flip(disk, part):
@@ -65,7 +66,7 @@ def log():
 def test_salvaging_a_segment_file_with_a_flipped_bit_loses_only_the_affected_entry(log):
     whole = examine(written(log))
     assert whole.is_intact
-    content = whole.content
+    content = whole.content.whole
     owners = {
         at: entry.index
         for entry in log.entries
@@ -83,7 +84,7 @@ def test_salvaging_a_segment_file_with_a_flipped_bit_loses_only_the_affected_ent
 def test_salvaging_a_randomly_corrupted_segment_file_never_returns_a_wrong_entry(overwrites, length):
     log = mixed_log(16)
     whole = examine(written(log))
-    content = bytearray(whole.content)
+    content = bytearray(whole.content.whole)
     for at, noise in overwrites:
         content[at : at + len(noise)] = noise
     remains = with_content(whole, bytes(content[:length]))
@@ -94,7 +95,7 @@ def test_salvaging_a_randomly_corrupted_segment_file_never_returns_a_wrong_entry
 
 def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_lost(log, monkeypatch):
     disk = written(log)
-    content = examine(disk).content
+    content = examine(disk).content.whole
 
     def read(position, size):
         if size > SIZES.page_bytes:
@@ -107,11 +108,47 @@ def test_segment_file_with_a_read_error_is_reported_damaged_even_if_no_entry_is_
 
 
 @pytest.mark.quick
+def test_salvaging_a_segment_file_with_an_unreadable_page_loses_only_the_entries_on_it(log):
+    whole = examine(written(log))
+    content = whole.content.whole
+    for page in range(0, len(content), SIZES.page_bytes):
+        runs = Run(0, content[:page]), Run(page + SIZES.page_bytes, content[page + SIZES.page_bytes :])
+        remains = salvage(GENERATION, whole.segment, PartialBytes(runs, len(content), True), whole.before, whole.after)
+        spared = [entry for entry in log.entries if entry.row in remains.content and entry.payload in remains.content]
+        assert not remains.is_intact
+        assert all(entry == log.entries[index - 1] for index, entry in remains.entries.items())
+        assert len(remains.entries) >= len(spared) - 1
+
+
+def test_file_that_can_be_read_again_is_not_replaced_with_placeholders(log):
+    disk = written(log)
+    files, (name,) = disk.memory.disk.files, disk.files
+    files.lose(name)
+    remains = examine(disk)
+    files.put_back(name)
+    (missing,) = remains.missing()
+    placeholders = remains.placeholders(missing, Anchor.after(log.entries[-1]), lambda _: None)
+    remains.entries.update((entry.index, entry) for entry in placeholders)
+    replace(disk, remains)
+    assert read_all(disk.restart()) == log.entries
+
+
+def test_damaged_file_is_not_split_while_it_is_absent(log):
+    disk = written(log)
+    files, (name,) = disk.memory.disk.files, disk.files
+    for entry in (log.entries[2], log.entries[11]):
+        flip(disk, entry.payload)
+    remains = examine(disk)
+    files.lose(name)
+    with pytest.raises(StorageError, match=name):
+        replace(disk, remains)
+
+
 def test_salvaging_a_segment_file_overwritten_with_another_logs_segment_finds_no_entries(log):
     other = LogBuilder()
     for _ in range(16):
         other.data(term=7)
-    assert with_content(examine(written(log)), examine(written(other)).content).entries == {}
+    assert with_content(examine(written(log)), examine(written(other)).content.whole).entries == {}
 
 
 @pytest.mark.quick
