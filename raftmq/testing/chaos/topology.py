@@ -181,8 +181,9 @@ _LAUNCHER = """\
 here=$(dirname "$0")
 # The user's overrides could point the node at ports or data that are not the experiment's.
 unset $(env | sed -n 's/^\\({prefix}[A-Za-z0-9_]*\\)=.*/\\1/p') _
-[ -e "$here/$5.previous" ] && shift 2 && exec {previous} "$@"
-[ -e "$here/$5.env" ] && . "$here/$5.env"
+node=$5  # A node's own lines may put further arguments in front.
+[ -e "$here/$node.previous" ] && shift 2 && exec {previous} "$@"
+[ -e "$here/$node.env" ] && . "$here/$node.env"
 exec "{python}" "$@"
 """
 

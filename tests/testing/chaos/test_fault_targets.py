@@ -7,6 +7,8 @@ import subprocess
 from pathlib import Path
 
 from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.application.triggers import NODE_VARIABLE, TriggerFiles
+from raftmq.testing.chaos.node_faults import Frames
 from raftmq.testing.chaos.topology import Launcher
 
 
@@ -21,6 +23,14 @@ def test_chaos_node_launcher_applies_extra_environment_and_arguments_to_one_node
 
     assert said(1) == "-m raftmq serve --node 1"
     assert said(2) == "-m raftmq serve --node 2 two"
+
+
+def test_traced_node_knows_its_id_although_a_fault_layer_has_added_arguments(tmp_path: Path) -> None:
+    launcher = Launcher(tmp_path / "launch", "/bin/echo")
+    layer = Frames(tmp_path / "frames", create=True).environment
+    traced = TriggerFiles(tmp_path / "triggers").prepare_nodes("")
+    launcher.set(NodeId(2), [*layer, *traced, f'set -- "${NODE_VARIABLE}"'])
+    assert subprocess.check_output([launcher.path, "-m", "raftmq", "serve", "--node", "2"], text=True) == "2\n"
 
 
 def test_node_launched_by_a_chaos_run_does_not_inherit_config_overrides_from_the_environment(tmp_path: Path) -> None:

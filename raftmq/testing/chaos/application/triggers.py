@@ -106,7 +106,7 @@ class TriggerFiles:
         self._directory.mkdir(exist_ok=True)
         return (
             f'export {DIRECTORY_VARIABLE}="{self._directory}" {IGNORED_VARIABLE}="{ignored_topic}"',
-            f'export {NODE_VARIABLE}="$5"',
+            f'export {NODE_VARIABLE}="$node"',
             'set -- -m raftmq.testing.chaos.application.traced_node "$@"',
         )
 
