@@ -62,6 +62,7 @@ timeouts:
   # share_record_lock_ms: 30000     # the default lock duration of Kafka share groups
   # downgrade_window_ms: 259200000 # how long upgraded nodes can be downgraded; 0: until an operator ends it
   # consumer_timeout_ms: 0     # how long a queue consumer may hold an unacknowledged message; 0: no limit
+  # client_keepalive_ms: 30000 # silence after which a node probes whether a client is still there
   # shutdown_timeout_ms: 10000 # time to transfer leadership before a node stops
 
 limits:

@@ -203,6 +203,9 @@ class Timeouts(Model):
     consumer_timeout_ms: Annotated[int, Field(ge=0, le=2**53)] = 0
     """How long an AMQP or gRPC consumer may hold a message without acknowledging it. The message is then redelivered.
     0 means no limit."""
+    client_keepalive_ms: Annotated[int, Field(ge=1_000, le=32_000_000)] = 30_000
+    """A node probes a client's connection after this much silence, and closes it if the client's machine does not
+    answer within a minute. Keep it below the idle limit of any firewall on the way."""
     shutdown_timeout_ms: Milliseconds = 10_000
     """The time for handing over leaderships at shutdown."""
 

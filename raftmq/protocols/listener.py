@@ -197,6 +197,7 @@ class Listener:
             self._plain_text,
             allow_anonymous=self._front_end.allows_anonymous,
             on_rejected=connections.log_rejection,
+            profile=profile,
         )
         self._ports.append(client_port)
         return await client_port.open(host, port)

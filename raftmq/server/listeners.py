@@ -38,7 +38,9 @@ def client_listeners(config: NodeConfig, security: Security) -> list[ClientListe
     """Return the node's own ports, followed by its named listeners. Raises CertificateError."""
     tls, entry = config.cluster.tls, config.entry
     profile = ListenerProfile(
-        user_name_from=None if tls is None else tls.user_name_from, certificate_watch=security.certificate_watch
+        user_name_from=None if tls is None else tls.user_name_from,
+        keepalive_ms=config.cluster.timeouts.client_keepalive_ms,
+        certificate_watch=security.certificate_watch,
     )
     own = ClientListener(
         profile,

@@ -260,6 +260,7 @@ class Node:
                 profile=listener.profile,
             ),
             address_of=partial(node_core.listener_address, name, "client_port") if name else None,
+            keepalive_ms=listener.profile.keepalive_ms,
         )
         await server.start()
         self._closers.push_async_callback(server.stop, CLIENT_GRACE_S)

@@ -1,9 +1,16 @@
-"""The connection limit that all front ends share."""
+"""The connection limit and the keepalive that all front ends share."""
 
 from __future__ import annotations
 
+import asyncio
+import socket
+import sys
+
+import pytest
 from structlog.testing import capture_logs
 
+from raftmq.node.net.listener_info import ListenerProfile
+from raftmq.node.net.tcp import PortListener
 from raftmq.protocols.listener import ConnectionRegistry
 
 
@@ -39,3 +46,22 @@ async def test_connection_limit_without_idle_connections_rejects_and_warns_once(
     assert (line["log_level"], line["protocol"], line["limit"], line["host"]) == ("warning", "amqp", 1, "10.0.0.2")
     registry.discard(first)
     assert registry.admit(FakeConnection(), "10.0.0.1")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems name the socket options differently")
+async def test_accepted_connection_is_probed_after_the_configured_silence_for_a_minute() -> None:
+    accepted = asyncio.get_running_loop().create_future()
+
+    class Server(asyncio.Protocol):
+        def connection_made(self, transport):
+            accepted.set_result(transport)
+
+    listener = PortListener(Server, None, 1.0, ListenerProfile(keepalive_ms=7_000))
+    with socket.create_connection(("127.0.0.1", await listener.start("127.0.0.1", 0))):
+        transport = await accepted
+        option = transport.get_extra_info("socket").getsockopt
+        assert option(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert option(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 7
+        assert option(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) * option(socket.IPPROTO_TCP, socket.TCP_KEEPCNT) == 60
+        transport.abort()
+    await listener.close()

@@ -13,6 +13,7 @@ from typing import Generic, Protocol, TypeVar
 
 from raftmq.common.tls.node_credentials import ListenerSecurity
 from raftmq.common.tls.server import ServerTls
+from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile
 from raftmq.node.net.tls_sniffing import PlainTextClients, SharedPort
 
 _LOOPBACK = "127.0.0.1"
@@ -49,12 +50,14 @@ class ClientPort(Generic[ServedT]):
         *,
         allow_anonymous: bool = False,
         on_rejected: Callable[[str], None] | None = None,
+        profile: ListenerProfile = DEFAULT_PROFILE,
     ) -> None:
         tls = partial(security.context, allow_anonymous=allow_anonymous) if isinstance(security, ServerTls) else None
         self.servers = [serve(context) for context in ((tls, None) if security.accepts_both else (tls,))]
         self._connections_max = connections_max
         self._plain_text = plain_text
         self._on_rejected = on_rejected
+        self._profile = profile
         self._shared: SharedPort | None = None
 
     async def open(self, host: str, port: int) -> int:
@@ -62,7 +65,9 @@ class ClientPort(Generic[ServedT]):
         if len(self.servers) == 1:
             return await self.servers[0].start(host, port)
         secured, plain = [await server.start(_LOOPBACK, 0) for server in self.servers]
-        self._shared = SharedPort(secured, plain, self._connections_max, self._plain_text, self._on_rejected)
+        self._shared = SharedPort(
+            secured, plain, self._connections_max, self._plain_text, self._on_rejected, self._profile
+        )
         return await self._shared.listen(host, port)
 
     async def renew(self) -> None:

@@ -1,4 +1,4 @@
-"""Describes the listener through which a client connected, for authentication and for choosing advertised addresses."""
+"""Describes the listener through which a client connected, for authentication, keepalive and advertised addresses."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from raftmq.common.auth.principals import AlternativeNameKind, Caller, by_certif
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls.certificate_watch import CertificateWatch
 
+KEEPALIVE_MS = 30_000
+
 
 @frozen
 class ListenerProfile:
@@ -20,6 +22,8 @@ class ListenerProfile:
     allows_plain_text_passwords: bool = False
     user_name_from: AlternativeNameKind | None = None
     """The kind of subject alternative name that identifies a client whose certificate has no common name."""
+    keepalive_ms: int = KEEPALIVE_MS
+    """The silence after which a connection is probed."""
     certificate_watch: CertificateWatch = field(default_factory=CertificateWatch, compare=False)
 
     def caller_of(self, certificate: Mapping[str, Any] | None) -> Caller:

@@ -23,6 +23,9 @@ ACCEPTS_MAX = 16
 """The number of connections that a port accepts in one pass. Their TLS handshakes are not scheduled."""
 ACCEPT_PAUSE_S = 0.1
 """The pause after ``accept`` fails for lack of system resources."""
+PROBES = 6
+PROBE_INTERVAL_S = 10
+"""A client's machine has a minute to answer a keepalive probe, so a shorter outage of the network closes nothing."""
 
 
 class PortListener:
@@ -115,7 +118,20 @@ class PortListener:
         with suppress(OSError):  # the client has gone, or its TLS handshake has failed
             arrival.setblocking(False)
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            _keep_alive(arrival, self._profile.keepalive_ms)
             await loop.connect_accepted_socket(self._make_protocol, arrival, **self._tls_options)
+
+
+def _keep_alive(connection: socket.socket, idle_ms: int) -> None:
+    """Have the kernel probe an idle connection, and close it if its other end has vanished.
+
+    TCP_USER_TIMEOUT would also cover unacknowledged data, but it disconnects a live client that stops reading.
+    """
+    idle_option = getattr(socket, "TCP_KEEPIDLE", None) or getattr(socket, "TCP_KEEPALIVE")  # noqa: B009  macOS
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, idle_option, idle_ms // 1000)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
 
 
 async def listening_sockets(host: str, port: int) -> list[socket.socket]:

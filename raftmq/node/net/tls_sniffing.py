@@ -14,6 +14,7 @@ from functools import partial
 from typing import cast
 
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile
 from raftmq.node.net.tcp import PortListener
 
 FIRST_BYTE_TIMEOUT_S = 10.0
@@ -90,6 +91,7 @@ class SharedPort:
         connections_max: int,
         clients: PlainTextClients | None = None,
         on_rejected: Callable[[str], None] | None = None,
+        profile: ListenerProfile = DEFAULT_PROFILE,
     ) -> None:
         self.connections_max = connections_max
         self.on_rejected = on_rejected
@@ -97,7 +99,7 @@ class SharedPort:
         self._secured = secured
         self._plain = plain
         self._clients = clients
-        self._listener = PortListener(lambda: _Arrival(self), None, FIRST_BYTE_TIMEOUT_S)
+        self._listener = PortListener(lambda: _Arrival(self), None, FIRST_BYTE_TIMEOUT_S, profile)
         self._tasks = BackgroundTasks("shared-port", log_bug)
 
     async def listen(self, host: str, port: int) -> int:

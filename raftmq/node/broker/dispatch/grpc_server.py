@@ -39,6 +39,7 @@ from raftmq.node.net.interceptor import (
     Context,
     Handler,
 )
+from raftmq.node.net.listener_info import KEEPALIVE_MS
 from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.net.request_admission import UNREAD_BYTES
 from raftmq.node.net.tls_sniffing import PlainTextClients
@@ -113,7 +114,7 @@ the calls of all other methods a little more expensive."""
 
 
 def server_options(
-    max_message_bytes: int, max_connections: int, *, has_memory_limit: bool = False
+    max_message_bytes: int, max_connections: int, *, has_memory_limit: bool = False, keepalive_ms: int = KEEPALIVE_MS
 ) -> tuple[tuple[str, int], ...]:
     """Return the gRPC server options for clients, which may be remote and untrusted."""
     # By default gRPC probes the bandwidth-delay product and buffers megabytes, which speeds up distant streaming
@@ -146,7 +147,7 @@ def server_options(
         # Clients that vanish must not hold their calls forever. The second option is the kernel's timeout for
         # unacknowledged packets. The third gives a ping more time, because on a slow link its reply queues behind all
         # that the client sends. gRPC also pings while data arrives.
-        ("grpc.keepalive_time_ms", 30_000),
+        ("grpc.keepalive_time_ms", keepalive_ms),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.http2.ping_timeout_ms", 60_000),
     )
@@ -176,7 +177,9 @@ class ClientServer:
         plain_text: PlainTextClients | None = None,
         identification: Identification | None = None,
         address_of: AddressOf | None = None,
+        keepalive_ms: int = KEEPALIVE_MS,
     ) -> None:
+        self._keepalive_ms = keepalive_ms
         self._address_of = address_of
         self.counts = CallCounts() if counts is None else counts
         self._listener = Listener(address, max_connections, credentials, plain_text)
@@ -201,7 +204,10 @@ class ClientServer:
         server = aio.server(
             interceptors=(self._interceptor,),
             options=server_options(
-                self._limits.message_bytes, self._max_connections, has_memory_limit=self._budget.limit > 0
+                self._limits.message_bytes,
+                self._max_connections,
+                has_memory_limit=self._budget.limit > 0,
+                keepalive_ms=self._keepalive_ms,
             ),
             maximum_concurrent_rpcs=(BARE_FACTOR + WAITING_FACTOR) * self._limits.calls,
         )
