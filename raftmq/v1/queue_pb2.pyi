@@ -591,7 +591,8 @@ class ReceiveRequest(_message.Message):
     those that have since been settled or left the lease. If the first call is still waiting, it
     returns empty and the retry waits in its place, for its own `max_wait`. A long poll can thus be
     ended without losing messages. The leader remembers the last 1,024 ids, each for two minutes or
-    until the lease ends. An unknown id starts a new call.
+    until the lease ends. A new leader knows those that got messages, and returns these in the
+    order of their offsets. An unknown id starts a new call.
     """
     leave: _builtins.bool
     """Report that `worker` is leaving. Its waiting calls return empty, and it stops being the active

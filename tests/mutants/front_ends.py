@@ -12,9 +12,11 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.monitoring import diagnostics
 from raftmq.node.replica.leader import queue_full
+from raftmq.node.replica.queues.inherited_leases import InheritedLeases
 from raftmq.protocols.amqp import publish_batcher
 from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable_queues import Topic
+from raftmq.protocols.amqp.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queue_interface import Settlement
 from raftmq.protocols.kafka import fetches
 from raftmq.protocols.kafka import produce_handlers as kafka_records
@@ -157,3 +159,18 @@ def blocked_reason_names_the_group(patch: Patch) -> None:
 def diagnosis_names_the_group(patch: Patch) -> None:
     """The diagnosis of a throttled partition names a group that the caller may not see."""
     rewrite(patch, diagnostics, "explain_partition", "not sees(Resource.GROUP, throttle.group)", "False")
+
+
+ORDER = "tests/protocols/amqp/test_failover_order.py"
+
+
+@mutant("front ends", ORDER, "test_delivery_that_is_lost_with_its_leader_is_not_overtaken")
+def new_leader_forgets_receive_attempts(patch: Patch) -> None:
+    """A receive call that is retried at a new leader gets later messages, while its first ones stay leased."""
+    patch.setattr(InheritedLeases, "take", lambda *_: None)
+
+
+@mutant("front ends", ORDER, "test_lease_of_a_call_that_reported_only_its_acknowledgements_is_not_overtaken")
+def attempt_id_changed_after_an_empty_response(patch: Patch) -> None:
+    """An AMQP consumer's next receive call cannot collect the lease of one that reported only its acknowledgements."""
+    rewrite(patch, LeasedQueue, "_receive", "if received.messages or not received.combines_acks:", "if True:")

@@ -280,6 +280,7 @@ class Topic(Outbox[_Item]):
         request.max_wait.FromMilliseconds(wait_ms)
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt
+            request.reuse_attempt_id = True
             request.acks.extend(acks[:ACKS_MAX])
         rest = acks[len(request.acks) :]
         late = await self.settle(Settlement.ACK, rest) if rest else 0

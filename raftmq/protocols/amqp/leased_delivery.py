@@ -87,7 +87,8 @@ class Source(Protocol):
         """Acknowledge the messages whose lease tokens (receipt handles) are in `acks`, and lease up to `count` new
         messages.
 
-        A retry with the same `attempt` id returns the same messages.
+        A retry with the same `attempt` id returns the same messages. If the source combines acknowledgements, the id of
+        a call that had none starts a new call.
         """
 
     async def leave(self, worker: str) -> None:
@@ -141,6 +142,9 @@ class LeasedQueue(Queue):
         self._memory = Reservation(context.calls.budget, Purpose.RESPONSES, self._flow)
         """The memory of `_surplus`."""
         self._worker = self._new_worker()
+        self._attempt = secrets.token_hex(8)
+        """The id of the receive calls until one gets messages. A leader that is deposed may report only a call's
+        acknowledgements, although its lease is then committed. The next call collects it, so nothing overtakes it."""
         self._surplus: deque[Message] = deque()
         """Messages that are leased but not yet delivered."""
         self._ahead = 0
@@ -252,7 +256,7 @@ class LeasedQueue(Queue):
             self._give_back()
 
     async def _receive(self, credit: int) -> None:
-        call = partial(self.source.receive, self._worker, secrets.token_hex(8), self.consumers.demand(), credit)
+        call = partial(self.source.receive, self._worker, self._attempt, self.consumers.demand(), credit)
         received, began_s = None, asyncio.get_running_loop().time()
         try:
             if (self._has_backlog or self._is_flowing) and self._can_carry_acks():
@@ -271,6 +275,8 @@ class LeasedQueue(Queue):
         finally:
             self._is_waiting = False
         if received is not None:
+            if received.messages or not received.combines_acks:
+                self._attempt = secrets.token_hex(8)
             self._is_loaded = self._context.calls.scheduler.is_loaded
             flow_ms = RIDE_ALONG_MS if self._is_loaded else FLOW_MS
             is_prompt = asyncio.get_running_loop().time() - began_s < flow_ms / 1000

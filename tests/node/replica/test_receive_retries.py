@@ -157,14 +157,33 @@ def test_failed_receive_can_be_retried_with_the_same_attempt_id(queue: RetryQueu
     assert len(queue.ask("a").deliveries) == 1
 
 
-def test_new_leader_treats_a_retried_receive_as_a_new_call(queue: RetryQueue) -> None:
-    queue.produce(queue.lead, b"0")
-    assert len(queue.ask("a").deliveries) == 1
+def change_leader(queue: RetryQueue) -> None:
     before = queue.lead
     queue.host(before).transfer(GROUP, None)
     queue.until(lambda: queue.lead != before)
+
+
+def test_new_leader_gives_a_retried_receive_the_lease_that_the_old_leader_granted(queue: RetryQueue) -> None:
+    queue.produce(queue.lead, b"0")
+    first = queue.ask("a")
+    queue.pass_time(10)
+    change_leader(queue)
     queue.produce(queue.lead, b"1")
-    assert [delivery.offset for delivery in queue.ask("a", wait_ms=20_000).deliveries] == [1]
+    assert [delivery.offset for delivery in queue.ask("b").deliveries] == [1]
+    for _ in range(2):
+        again = queue.ask("a", wait_ms=20_000)
+        assert (again.secret, again.deliveries) == (first.secret, first.deliveries)
+        assert 0 < again.lease_ms <= LEASE_MS - 10_000
+
+
+def test_new_leader_treats_a_retried_receive_as_a_new_call_once_its_lease_has_expired(queue: RetryQueue) -> None:
+    queue.produce(queue.lead, b"0")
+    first = queue.ask("a")
+    change_leader(queue)
+    assert queue.ask("b").deliveries == []
+    queue.pass_time(LEASE_MS / 1000)
+    (again,) = queue.ask("a", wait_ms=20_000).deliveries
+    assert (again.attempt, again.lease != first.deliveries[0].lease) == (2, True)
 
 
 def test_remembered_receive_attempts_are_limited_in_number_and_age(

@@ -103,16 +103,22 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     lease.granted_ms = now.wall_ms if settings.rules >= TIMED_RULES else 0
     group.leases.add(lease_id, lease)
     group.counters[QueueCounter.DELIVERED] += count
+    granted = describe_grant(group, lease_id, lease, offsets.tolist())
+    if group.is_ordered:
+        for offset in offsets:
+            group.lease(offset)
+    return granted
+
+
+def describe_grant(group: QueueGroup, lease_id: LeaseId, lease: Lease, offsets: list[int]) -> commands.Granted:
+    """Return what a worker learns about the `offsets` that are in flight under a lease."""
     again: dict[int, tuple[int, int]] = {}
     if group.records.deliveries.pages:
         deliveries, failures = group.records.deliveries, group.records.failures
         again = {offset: (deliveries[offset] + 1, failures[offset]) for offset in offsets if deliveries[offset]}
     first = group.records.first_delivered
     first_ms = {offset: first[offset] for offset in again if first[offset]}
-    if group.is_ordered:
-        for offset in offsets:
-            group.lease(offset)
-    return commands.Granted(lease_id, deadline, offsets.tolist(), again, lease.granted_ms, first_ms)
+    return commands.Granted(lease_id, lease.deadline, offsets, again, lease.granted_ms, first_ms)
 
 
 def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:

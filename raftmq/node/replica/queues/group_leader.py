@@ -39,6 +39,7 @@ from raftmq.core.partition.queues.delivery_state import Now, QueueCounter, Queue
 from raftmq.core.partition.queues.state_machine import NEVER
 from raftmq.errors import Outcome, QueuePaused, RaftmqError
 from raftmq.node.replica.queues.expiry_sweeper import Sweeper
+from raftmq.node.replica.queues.inherited_leases import InheritedLeases
 from raftmq.node.replica.queues.lease_grace import GRACE_MS, LapsedLeases
 from raftmq.node.replica.queues.lease_secrets import LeaseScope
 from raftmq.node.replica.queues.orphaned_leases import OrphanedLeases
@@ -86,6 +87,7 @@ class GroupLeader:
         """The newest fencing token of a mirror (``state_import``)."""
         self._states = partition.machine.queues.groups
         self._retries = retries
+        self._inherited = InheritedLeases(self.state)
         self._pending = PendingReceives()
         self._granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
@@ -157,11 +159,15 @@ class GroupLeader:
     def receive(self, request: ReceiveRequest, respond: Respond) -> PendingReceive:
         """Let a call wait for messages until ``end_wait``. Raises QueuePaused.
 
-        A retry (``request.attempt_id``) gets what is left of the original call's lease. If that call is still waiting,
-        the retry waits in its place, and the earlier attempt gets nothing.
+        A retry (``request.attempt_id``) gets what is left of the original call's lease, even from an earlier leader.
+        If that call is still waiting, the retry waits in its place, and the earlier attempt gets nothing.
         """
         now, (log_tick, wall_ms) = self.partition.tick(), self.partition.stamp()
-        call = self._retries.take(self.queue, request.attempt_id, now) if request.attempt_id else None
+        call = None
+        if request.attempt_id:
+            call = self._retries.take(self.queue, request.attempt_id, now)
+            if call is None and (leased := self._inherited.take(request.attempt_id, self.state, log_tick)):
+                call = self._rebuild_call(request, respond, leased)
         left = call.outcome.still_open(self.state, log_tick) if call and isinstance(call.outcome, Leased) else None
         if call is None or (request.reuses_id and left is not None and not left.granted.offsets):
             if self.record.settings.paused:
@@ -178,6 +184,14 @@ class GroupLeader:
         if request.attempt_id:
             self._retries.add(self.queue, call, now)
         return call
+
+    def _rebuild_call(self, request: ReceiveRequest, respond: Respond, leased: Leased) -> PendingReceive:
+        """Return the call to which an earlier leader granted `leased`, as if it had ended here."""
+        now = self.partition.tick()
+        log_tick, wall_ms = self.partition.stamp()
+        elapsed_ms = self.with_grace(leased.secret, request.lease_ms) - (leased.granted.deadline - log_tick)
+        proposed = Tick(now - max(0, elapsed_ms))
+        return PendingReceive(request, respond, self.partition.next_offset, wall_ms, now, proposed, outcome=leased)
 
     def end_wait(self, call: PendingReceive) -> None:
         """Stop a call from waiting. It returns no messages unless a grant for it is in flight or about to be."""
@@ -390,7 +404,7 @@ class GroupLeader:
         assert 0 < count <= call.request.messages
         request = call.request
         has_grace = request.wants_grace and self.partition.settings_context().has_grace
-        secret = self.scope.new_secret(self.partition.entropy, has_grace=has_grace)
+        secret = self.scope.new_secret(self.partition.entropy, has_grace=has_grace, attempt_id=request.attempt_id)
         self._pending.remove(call)
         self._granted[call] = None
         self._granting += count

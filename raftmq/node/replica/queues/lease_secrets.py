@@ -8,6 +8,9 @@ therefore starts with its scope::
 
     scope (8 bytes: a hash of the cluster id and the group id)   random (8 bytes)
 
+If the call has an attempt id, a hash of that takes the last six bytes (``inherited_leases``). That gives nothing away:
+whoever knows the id can get the tokens by repeating the call.
+
 Group ids are never reused within a cluster, and a restored cluster has a new id. Tokens and log entries keep their
 format, so nodes of older releases accept these secrets, and replicas need no new rule. The secrets that those nodes
 issue have no scope. They work for as long as their lease exists, but not for a late acknowledgement: the message is
@@ -25,6 +28,7 @@ from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.node.replica.queues.request_types import Leases
 
 SCOPE_BYTES = 8
+TAG_BYTES = 6
 NO_LEASE = 0
 """No lease has this number, so every replica rejects an acknowledgement that names it with LEASE_EXPIRED."""
 
@@ -40,8 +44,9 @@ class LeaseScope:
             for suffix in ("", "/grace")
         )
 
-    def new_secret(self, entropy: Callable[[int], bytes], *, has_grace: bool = False) -> bytes:
-        return (self._grace_prefix if has_grace else self._prefix) + entropy(SECRET_BYTES - SCOPE_BYTES)
+    def new_secret(self, entropy: Callable[[int], bytes], *, has_grace: bool = False, attempt_id: str = "") -> bytes:
+        secret = (self._grace_prefix if has_grace else self._prefix) + entropy(SECRET_BYTES - SCOPE_BYTES)
+        return secret[:-TAG_BYTES] + attempt_tag(attempt_id) if attempt_id else secret
 
     def has_grace(self, secret: bytes) -> bool:
         """Return whether the lease with this secret is longer than was requested (``lease_grace``)."""
@@ -59,6 +64,10 @@ class LeaseScope:
             is_own = is_own or (state is not None and _exists(state, LeaseId(lease), secret))
             checked.setdefault((lease if is_own else NO_LEASE, secret), []).extend(positions)
         return checked
+
+
+def attempt_tag(attempt_id: str) -> bytes:
+    return blake2b(attempt_id.encode(), digest_size=TAG_BYTES).digest()
 
 
 def _exists(state: QueueGroup, lease_id: LeaseId, secret: bytes) -> bool:

@@ -1,6 +1,7 @@
 """Receive calls that are waiting for a lease, and calls that a client may retry because the response was lost.
 
-Only the calls and their leases are kept, not the messages. All of this state ends with the leadership.
+Only the calls and their leases are kept, not the messages. All of this state ends with the leadership, and the next
+leader finds the leases in its log (``inherited_leases``).
 """
 
 from __future__ import annotations
