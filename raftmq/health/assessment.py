@@ -36,6 +36,10 @@ class Level(Enum):
     UNAVAILABLE = "unavailable"
 
 
+SILENT_CAUSES = (
+    "the peer port accepts connections, but no response arrives. Either the process hangs, or the network drops large "
+    "packets because of a wrong MTU"
+)
 PARTITIONS_NAMED = 3
 REDUNDANT = 3
 """The fewest members of a Raft group that tolerates a failure."""
@@ -92,9 +96,19 @@ class Snapshot:
 
     @property
     def away(self) -> list[int]:
-        """The nodes that are down: they did not respond, and no other node hears from them."""
+        """The nodes that did not respond, and from which no other node hears."""
         heard = frozenset[int]() if self.survey is None else self.survey.heard
         return sorted(self.silent.keys() - heard)
+
+    @property
+    def hanging(self) -> list[int]:
+        """The nodes of `away` whose peer port accepts connections. They may well be running, so they are not down."""
+        return [node for node in self.away if self.survey is not None and node in self.survey.hanging]
+
+    @property
+    def down(self) -> list[int]:
+        """The nodes that show no sign of life at all."""
+        return [node for node in self.away if node not in self.hanging]
 
     @property
     def hosts(self) -> dict[int, list[ClusterNodeDescription]]:
@@ -215,13 +229,16 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
     running.
     """
     voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
-    down = [node for node in voters if node in snapshot.away]
+    down = [node for node in voters if node in snapshot.down]
     if voters and 2 * (len(voters) - len(down)) <= len(voters):
         return (
             f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
             f"{'is' if len(down) == 1 else 'are'} down, and nothing can be changed until enough of them are back. If "
             "their disks are lost permanently, 'raftmq cluster recover' shows how to continue without them"
         )
+    away = [node for node in voters if node in snapshot.away]
+    if voters and 2 * (len(voters) - len(away)) <= len(voters):
+        return f"no quorum: {name_nodes(away)} of the {len(voters)} that elect the controller cannot be heard"
     empty = [node for node in voters if node not in down and _has_no_metadata(snapshot, node)]
     has_metadata = any(r.last_index for held in snapshot.replicas.values() for r in held or () if not r.group_id)
     if empty and has_metadata and 2 * (len(voters) - len(down) - len(empty)) <= len(voters):
@@ -238,18 +255,20 @@ def _has_no_metadata(snapshot: Snapshot, node: int) -> bool:
 
 
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
-    cluster, down = snapshot.cluster, snapshot.away
+    cluster, away = snapshot.cluster, snapshot.away
     # A node that waits to be added answers no client. Without a controller, the list of members may be outdated.
     members = {node.info.node_id for node in cluster.nodes}
-    outside = [node for node in down if node not in members and cluster.controller is not None]
-    if lost := [node for node in down if node not in outside]:
+    outside = [node for node in away if node not in members and cluster.controller is not None]
+    if lost := [node for node in snapshot.down if node not in outside]:
         yield Finding(f"{snapshot.name_hosts(lost)} down", lost[0], is_urgent=True)
+    if hanging := [node for node in snapshot.hanging if node not in outside]:
+        yield Finding(f"{snapshot.name_hosts(hanging)} silent: {SILENT_CAUSES}", hanging[0], is_urgent=True)
     for node in outside:
         advice = f"once it is running, add it with 'raftmq cluster add-node {node} --peer HOST:PEER_PORT'"
         yield Finding(f"node {node} is not a member yet: {advice}", node)
     yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
-        if node not in down:
+        if node not in away:
             yield Finding(
                 f"node {node} is running but does not respond" + (f": {why}" if why else ""), node, is_urgent=True
             )

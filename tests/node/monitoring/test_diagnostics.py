@@ -84,15 +84,27 @@ def test_explain_node_names_the_cause_of_each_node_problem_and_suggests_a_comman
     assert diagnostics.explain_node(seen, 9) is None
 
 
-def test_explain_node_suggests_killing_a_hung_process_first() -> None:
+def test_explain_node_suggests_killing_a_hung_process_before_starting_another() -> None:
     """The process holds its ports, so no other can start, and its disk is not the cause."""
     seen = snapshot(2, disk="low")
     assert seen.survey is not None
     found = diagnostics.explain_node(replace(seen, survey=replace(seen.survey, hanging=frozenset({2}))), 2)
     assert found is not None
     assert "hangs" in found.cause
-    assert commands(found).startswith("kill -9 PID | systemctl start raftmq")
+    assert commands(found).startswith(" | kill -9 PID | systemctl start raftmq")
     assert says(found.evidence[0], "full-when-last-reported", value="nearly ")
+
+
+@pytest.mark.parametrize("sign_of_life", ["accepts connections", "is heard"])
+def test_running_nodes_that_do_not_respond_are_not_called_down_and_no_recovery_is_offered(sign_of_life: str) -> None:
+    seen = snapshot(2, 3, topic=LOST, heard=sign_of_life == "is heard")
+    survey = replace(seen.survey, hanging=frozenset({2, 3} if sign_of_life == "accepts connections" else ()))
+    seen = replace(seen, survey=survey, cluster=replace(seen.cluster, controller=None))
+    partition = diagnostics.explain_partition(seen, LOST, LOST.partitions[0], everything)
+    assert "network" in partition.steps[0][0]
+    for found in (partition, diagnostics.explain_cluster(seen), diagnostics.explain_node(seen, 2)):
+        assert "down" not in repr(found)
+        assert "recover" not in repr(found)
 
 
 def snapshot_with_node_view(**changes: object) -> Snapshot:

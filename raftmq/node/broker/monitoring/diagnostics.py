@@ -13,7 +13,7 @@ from shlex import quote
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.health import saturation
-from raftmq.health.assessment import Level, Snapshot, count, duration, health, name_nodes
+from raftmq.health.assessment import SILENT_CAUSES, Level, Snapshot, count, duration, health, name_nodes
 from raftmq.health.types import (
     ClusterNodeDescription,
     OperationDescription,
@@ -21,6 +21,8 @@ from raftmq.health.types import (
     Saturation,
     TopicDescription,
 )
+
+_CHECK_NETWORK = "check the network between the nodes, also with large packets", "ping -M do -s 1472 HOST"
 
 
 @dataclass(slots=True)
@@ -72,12 +74,16 @@ def explain_partition(
         f"in sync: {', '.join(map(str, partition.in_sync)) or 'unknown'}; required: {topic.min_in_sync_replicas}",
         *(f"node {node} is not responding: {snapshot.silent[node] or 'no other node can reach it'}" for node in silent),
     ]
-    to_start = [(f"start node {node}, or find out why it is down", f"raftmq explain node {node}") for node in silent]
+    down = [node for node in silent if node in snapshot.down]
+    to_start = [_revive(node, is_down=node in down) for node in silent]
     if partition.leader is None:
-        if 2 * (len(replicas) - len(silent)) <= len(replicas):
-            cause = f"the partition has no leader, because most of its replicas are down: {name_nodes(silent)}"
+        if 2 * (len(replicas) - len(down)) <= len(replicas):
+            cause = f"the partition has no leader, because most of its replicas are down: {name_nodes(down)}"
             lost = "if their disks are permanently lost, preview what a recovery without them would lose"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [*to_start, (lost, "raftmq cluster recover")])
+        if 2 * (len(replicas) - len(silent)) <= len(replicas):
+            cause = f"the partition has no leader, because most of its replicas do not respond: {name_nodes(silent)}"
+            return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, *to_start])
         soon = [("check again in a few seconds", again)]
         return Explanation(Level.UNAVAILABLE, "the partition has no leader: an election is in progress", evidence, soon)
     evidence.insert(0, f"node {partition.leader} is the leader, in term {partition.leader_epoch}")
@@ -116,6 +122,11 @@ def explain_partition(
         f"the partition is healthy: node {partition.leader} is the leader, and all replicas are in sync",
         evidence,
     )
+
+
+def _revive(node: int, *, is_down: bool) -> tuple[str, str]:
+    advice = f"start node {node}, or find out why it is down" if is_down else f"find out why node {node} is silent"
+    return advice, f"raftmq explain node {node}"
 
 
 # -- a node ------------------------------------------------------------------------------------------------------------
@@ -211,10 +222,11 @@ def _silent_node(snapshot: Snapshot, number: int, evidence: list[str]) -> Explan
         evidence.insert(
             0, f"its disk was {'nearly ' * (disk == 'low')}full when it last reported: free disk space first"
         )
-    if snapshot.survey is not None and number in snapshot.survey.hanging:
-        cause = "the node's process hangs: its peer port accepts connections, but does not respond"
+    if number in snapshot.hanging:
+        cause = f"the node is silent: {SILENT_CAUSES}"
         steps = [
-            ("kill the process on its host, where 'ss -ltnp' shows the PID", "kill -9 PID"),
+            ("if its /healthz responds, the process is well, and the network between the nodes is at fault", ""),
+            ("otherwise kill the process on its host, where 'ss -ltnp' shows the PID", "kill -9 PID"),
             ("then restart it with the same data directory, for example with systemd", "systemctl start raftmq"),
             ("if it hangs again, check the system log for disk errors", ""),
         ]
