@@ -7,6 +7,7 @@ that the order is already charged. A SQLite file stands in for the shop's databa
 
     raftmq chaos run examples/chaos/orders-naive.yml         # FAIL: an order is billed twice
     raftmq chaos run examples/chaos/orders-idempotent.yml    # PASS
+    raftmq chaos run examples/chaos/orders-partition.yml     # PASS
 """
 
 from __future__ import annotations
