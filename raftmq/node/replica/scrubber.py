@@ -8,33 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable
-from functools import partial
-from typing import TypeVar
 
-import structlog
-
-from raftmq.common.ids import Generation, GroupId, LogIndex, Offset
-from raftmq.core.records.log_entry import chain_follows
-from raftmq.errors import Unavailable
-from raftmq.node.io_interfaces import PutNode, SegmentDamaged, StorageError, Store
-from raftmq.node.replica.compaction.segment import read_part
+from raftmq.common.ids import GroupId, LogIndex
+from raftmq.node.io_interfaces import PutNode, Store
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.replica_scan import ReplicaScan
 from raftmq.node.replica.snapshots.transfer import LogReader
 
-T = TypeVar("T")
-
-STEP_BYTES, STEP_ENTRIES = 256 * 1024, 128
-"""The most that one read takes, so that it holds the GIL for about a millisecond."""
-ENTRY_COST_BYTES, STEP_COST_BYTES = 1024, 32 * 1024
-"""What an entry and a read count against the rate limit, beyond their size. This limits the CPU time too."""
 SAVE_EVERY_BYTES = 256 * 1024 * 1024
 """The position is stored this often, so that a node which restarts often still verifies everything."""
 POSITION_KEY = "verified"
 _POSITION = struct.Struct(">QQ")
-
-_log = structlog.get_logger(__name__)
 
 
 class Scrubber:
@@ -73,101 +57,14 @@ class Scrubber:
         replica = self._replicas.group(group)
         if replica is None or replica.is_out_of_service:
             return
-        generation = replica.generation
-        try:
-            await self._verify_log(replica, generation, first)
-            await self._verify_compacted(replica, generation)
-        except StorageError as error:
-            if self._current(group, generation) is replica:
-                _log.error("stored records are damaged", group=group, error=str(error))
-                self._replicas.damage_found(replica, error)
-
-    async def _verify_log(self, replica: Replica, generation: Generation, index: LogIndex) -> None:
-        end, chain = min(replica.machine.applied_index, replica.node.persisted_index), None
-
-        def is_stored() -> bool:
-            return self._current(replica.id, generation) is replica and replica.row.raft_start <= index
-
-        while self._current(replica.id, generation) is replica:
-            if index <= replica.row.raft_start:
-                index, chain = replica.row.raft_start, replica.row.anchor.chain
-            if index > end:
-                return
-            last = LogIndex(min(end, index + STEP_ENTRIES - 1))
-            work = partial(_check_entries, generation, index, last, chain)
-            try:
-                found = await self._read(work, generation, is_stored)
-            except SegmentDamaged as damage:
-                self._replicas.damage_found(replica, damage)
-                found, index, chain = None, damage.next_index, None  # The repair verifies the whole file.
-            if found is not None:
-                count, size, chain = found
-                index = LogIndex(index + count)
-                await self._charge(size, count)
+        scan = ReplicaScan(self._replicas, self._reader, replica, self.retry_s)
+        scan.next_index = first
+        async for step in scan.read_records():
+            self.verified_bytes += step.size
+            await asyncio.sleep(step.cost_bytes / self.bytes_per_s)
             if self.verified_bytes - self._saved_at_bytes >= SAVE_EVERY_BYTES:
-                self._save(replica.id, index)
-
-    async def _verify_compacted(self, replica: Replica, generation: Generation) -> None:
-        def is_stored() -> bool:
-            return self._current(replica.id, generation) is replica
-
-        offset = Offset(0)
-        while replica.compaction_state.segment is not None and is_stored():
-            work = partial(read_part, generation=generation, offset=offset, max_bytes=STEP_COST_BYTES)
-            if not (records := await self._read(work, generation, is_stored)):
-                return
-            offset = Offset(records[-1][0] + 1)
-            await self._charge(sum(len(value) for _, value in records), 0)
-
-    async def _read(
-        self, work: Callable[[Store], T], generation: Generation, is_stored: Callable[[], bool]
-    ) -> T | None:
-        """Return the result of `work`, or None if it failed because the data was removed meanwhile.
-
-        Raises StorageError after two failures, because a single one may be a transient bit flip.
-        """
-        has_failed = False
-        while True:
-            try:
-                found = await self._reader.read(partial(_or_error, work), generation, "records for verification")
-            except Unavailable:
-                await asyncio.sleep(self.retry_s)
-                continue
-            if not isinstance(found, StorageError):
-                return found
-            if not is_stored():
-                return None
-            if has_failed:
-                raise found
-            has_failed = True
-
-    async def _charge(self, size: int, entries: int) -> None:
-        self.verified_bytes += size
-        await asyncio.sleep((size + entries * ENTRY_COST_BYTES + STEP_COST_BYTES) / self.bytes_per_s)
-
-    def _current(self, group: GroupId, generation: Generation) -> Replica | None:
-        """Return the group's replica if it still uses the data of `generation`."""
-        replica = self._replicas.group(group)
-        return replica if replica and replica.row.generation == generation and replica.halted is None else None
+                self._save(group, scan.next_index)
 
     def _save(self, group: GroupId, index: LogIndex) -> None:
         self._saved_at_bytes, self._is_saved = self.verified_bytes, bool(group or index)
         self._replicas.write([PutNode(POSITION_KEY, _POSITION.pack(group, index))])
-
-
-def _or_error(work: Callable[[Store], T], store: Store) -> T | StorageError:
-    try:
-        return work(store)
-    except StorageError as error:
-        return error
-
-
-def _check_entries(
-    generation: Generation, first: LogIndex, last: LogIndex, chain: bytes | None, store: Store
-) -> tuple[int, int, bytes]:
-    """Verify some entries from `first` on, which follow the running checksum `chain` if that is known. Return their
-    number, their size and the running checksum after them."""
-    entries = store.read_entries(generation, first, last, STEP_BYTES)
-    if chain is not None and not chain_follows(chain, entries[0]):
-        raise StorageError(f"the log's running checksum does not match at log index {first}")
-    return len(entries), sum(entry.size for entry in entries), entries[-1].chain

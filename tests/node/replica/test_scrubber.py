@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from raftmq.node.replica import replica_scan
 from raftmq.node.replica import scrubber as module
 from raftmq.node.replica.scrubber import Scrubber
 from raftmq.testing.sim.world.segment_mover import draw_segments
@@ -88,9 +89,9 @@ def second_scrubber(cluster, bytes_per_s):
 
 
 def test_scrubber_is_rate_limited_and_resumes_after_a_restart(alone, monkeypatch):
-    monkeypatch.setattr(module, "STEP_ENTRIES", 1)
-    monkeypatch.setattr(module, "STEP_COST_BYTES", 0)
-    monkeypatch.setattr(module, "ENTRY_COST_BYTES", 0)
+    monkeypatch.setattr(replica_scan, "STEP_ENTRIES", 1)
+    monkeypatch.setattr(replica_scan, "STEP_COST_BYTES", 0)
+    monkeypatch.setattr(replica_scan, "ENTRY_COST_BYTES", 0)
     first = second_scrubber(alone, 1_000)
     alone.node_core(1).scrubber._save = lambda group, index: None
     monkeypatch.setattr(module, "SAVE_EVERY_BYTES", 1)
