@@ -19,7 +19,7 @@ PEER_METHODS = {
     "EnsureSecret ImageVersion InspectGroup MeasureNode RegisterNode RegisterProcess SetShareGroup UnusedFor "
     "WitnessEpoch",
     "coordinator": "EndTransactions ReadPositions",
-    "repair": "AskToRebuild FetchCopies GiveUpLost OfferCopies",
+    "repair": "AskToRebuild FetchCopies GiveUpLost OfferCopies VerifyReplica",
     "recovery": "GiveUp GivenUp LeadAlone StandBack Survey",
 }
 """Add new methods here. A released method keeps its name."""

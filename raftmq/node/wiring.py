@@ -74,6 +74,7 @@ from raftmq.node.controller.control_loop import ControlLoop, registration
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.disk_rollback_detection import DiskEpochs
 from raftmq.node.controller.first_start import FirstStart
+from raftmq.node.controller.kept_copies import KeptCopies
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.peer_addresses import PeerAddresses, PeerDiscovery
 from raftmq.node.controller.policy_rollout import PolicyRollout
@@ -100,10 +101,11 @@ from raftmq.node.replica.membership import missing
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.queues.maintenance import QueueMaintenance, TopicGroups
 from raftmq.node.replica.queues.settings import SettingsContext
-from raftmq.node.replica.repair.alerts import damage_alerts
+from raftmq.node.replica.repair.alerts import damage_alerts, replica_alerts
 from raftmq.node.replica.repair.reader import RepairingReader
 from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.requested_scans import RequestedScans
 from raftmq.node.replica.scrubber import Scrubber
 from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
@@ -270,6 +272,7 @@ class NodeCore(ReplicaEvents):
             self._positions.peer_methods,
             self._ends.peer_methods,
             self.repairer.peer_methods,
+            self.requested_scans.peer_methods,
         )
         # The tasks start in this order. Changing it changes the trace of every simulator seed.
         self._background_tasks: tuple[BackgroundTask, ...] = (
@@ -293,6 +296,7 @@ class NodeCore(ReplicaEvents):
             self._process_admission,
             self.scrubber,
             self.repairer,
+            self.requested_scans,
             *(() if self.tiering is None else (self.tiering,)),
             *((self._first_start,) if self._first_start.is_pending else ()),
         )
@@ -354,6 +358,14 @@ class NodeCore(ReplicaEvents):
             local_partitions, store, disk, self.forward, clock,
             cluster_version=lambda: self._image.cluster_version, spare_bytes=self._probes.spare_bytes,
         )  # fmt: skip
+        self.requested_scans = RequestedScans(
+            replicas,
+            disk,
+            bytes_per_s=max(limits.snapshot_bytes_per_s, limits.verify_bytes_per_s),
+            obstacle_of=lambda replica: next(
+                replica_alerts(replicas, self.repairer.obstacles, self.partition_of, replica), ""
+            ),
+        )
         self.queues = LocalQueues(
             local_partitions, clock, environment.entropy, self._settings_context, limits.queue_cache_bytes
         )
@@ -415,6 +427,7 @@ class NodeCore(ReplicaEvents):
             controller,
             local_partitions,
             groups=self._group_admin,
+            kept_copies=KeptCopies(self.me.node, self.requested_scans, forward),
             metadata_group=self._control_loop.metadata_group,
             identify=links.identify,
             clock=clock,

@@ -285,3 +285,72 @@ class GiveUpLostResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GiveUpLostResponse: _TypeAlias = GiveUpLostResponse  # noqa: Y015
+
+@_typing.final
+class VerifyReplicaRequest(_message.Message):
+    """Asks a node to verify and repair a replica, before an operation removes other copies. The caller repeats the request
+    until it has the result.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    OPERATION_FIELD_NUMBER: _builtins.int
+    COMMITTED_INDEX_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    store: _builtins.int
+    """The disk that must hold the replica."""
+    operation: _builtins.int
+    """The result for one operation never serves another."""
+    committed_index: _builtins.int
+    """The verification covers at least the log up to this entry of the first request."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        store: _builtins.int = ...,
+        operation: _builtins.int = ...,
+        committed_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed_index", b"committed_index", "group", b"group", "operation", b"operation", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifyReplicaRequest: _TypeAlias = VerifyReplicaRequest  # noqa: Y015
+
+@_typing.final
+class VerifyReplicaResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_VERIFIED_FIELD_NUMBER: _builtins.int
+    IS_DAMAGED_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    READ_BYTES_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    is_verified: _builtins.bool
+    is_damaged: _builtins.bool
+    """The replica has damage that is not repaired yet."""
+    obstacle: _builtins.str
+    """Why the replica cannot be verified or repaired now. It is empty while that is in progress."""
+    read_bytes: _builtins.int
+    """The progress of the verification."""
+    stored_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        is_verified: _builtins.bool = ...,
+        is_damaged: _builtins.bool = ...,
+        obstacle: _builtins.str = ...,
+        read_bytes: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_damaged", b"is_damaged", "is_verified", b"is_verified", "obstacle", b"obstacle", "read_bytes", b"read_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VerifyReplicaResponse: _TypeAlias = VerifyReplicaResponse  # noqa: Y015

@@ -1,7 +1,7 @@
 """Runs cluster operations, such as adding or draining a node, on the controller leader by moving replicas step by step.
 The decisions are made in ``metadata.cluster_operations``.
 
-    learner added ──> caught up ──> joint consensus ──> new configuration alone ──> done
+    learner added ──> caught up ──> those that stay are verified ──> joint consensus ──> new configuration alone ──> done
 
 Before each step, the driver asks the Raft group's leader how far the previous step has come, because another node may
 have driven it.
@@ -38,6 +38,7 @@ from raftmq.node.controller.balancing import Balancer
 from raftmq.node.controller.cluster_bootstrap import Identify, question
 from raftmq.node.controller.control_loop import MetadataGroup
 from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.kept_copies import KeptCopies
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.io_interfaces import Clock
@@ -65,6 +66,7 @@ class Operations:
         controller: Controller,
         local_partitions: LocalPartitions,
         groups: RaftGroupAdmin,
+        kept_copies: KeptCopies,
         metadata_group: MetadataGroup,
         identify: Identify,
         clock: Clock,
@@ -74,6 +76,7 @@ class Operations:
         self._controller = controller
         self._local_partitions = local_partitions
         self._groups = groups
+        self._kept_copies = kept_copies
         self._metadata_group = metadata_group
         self._identify = identify
         self._clock = clock
@@ -360,6 +363,9 @@ class Operations:
             return "the remaining partitions lack live nodes or in-sync replicas, or are being moved"
         if not is_resize and (waits_for := self._unsettled(image, operation)):
             return waits_for
+        is_leaving = operation.kind in (OperationKind.DRAIN_NODE, OperationKind.REMOVE_NODE)
+        if is_leaving and (waits_for := await self._verify_metadata(image, operation)):
+            return f"the metadata: {waits_for}"
         await self._end(operation)
         return ""
 
@@ -398,6 +404,9 @@ class Operations:
         before, after = taken(partition.replicas), taken(partition.replicas_after)
         if not _must_roll_back(image, operation, partition):
             step = next_step(found, after)
+            is_final = step.target is not None and step.target.voters == frozenset(after)
+            if is_final and (waits_for := await self._verify_kept(image, operation, partition, found)):
+                return waits_for
         elif set(after) < set(before) == found.membership.voters:
             step = self._fence(operation, partition, found)
         else:
@@ -414,6 +423,33 @@ class Operations:
         has_moved = found.membership.voters == frozenset(after)
         await self._decide(lambda image: _settled(image, operation, partition, has_moved, self._clock.wall_ms()))
         return ""
+
+    async def _verify_kept(
+        self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, found: Configuration
+    ) -> str:
+        """Return what a move waits for before it may remove replicas, or "". A lost disk holds no copy to protect."""
+        before = set(filter(image.admits, partition.replicas))
+        after = set(filter(image.admits, partition.replicas_after))
+        if before <= after:
+            return ""
+        return await self._kept_copies.verify(
+            image,
+            operation.id,
+            partition.group,
+            found,
+            after,
+            is_reduced=len(after) < len(before),
+            added=after - before,
+            timeout_ms=self._timeout_ms,
+        )
+
+    async def _verify_metadata(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """Return what a drain or removal waits for before the operator may empty the node's disk, or ""."""
+        found = await self._groups.configuration(CONTROLLER_GROUP, self._timeout_ms)
+        voters = set(filter(image.admits, found.membership.voters))
+        return await self._kept_copies.verify(
+            image, operation.id, CONTROLLER_GROUP, found, voters, is_reduced=False, timeout_ms=self._timeout_ms
+        )
 
     async def _is_wanted(self, operation: OperationRecord, partition: PartitionRecord) -> bool:
         """Return whether the newest metadata still wants this move to go on. Call it after reading the configuration.

@@ -33,7 +33,8 @@ class Files(Partition, Queues):
         self.pass_time(0.6)
         for number in self.up():
             self.nodes[number].store.sync_log()
-            self.group(number, GROUP).trim_tail(0)
+            if (replica := self.node_core(number).replicas.group(GROUP)) is not None:
+                replica.trim_tail(0)
         return range(first, first + count)
 
     def place(self, number, offset):

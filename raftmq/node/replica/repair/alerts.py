@@ -7,6 +7,7 @@ from itertools import islice
 
 from raftmq.common.ids import GroupId, PartitionId
 from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.replica import Replica
 
 ALERTS_MAX = 20
 
@@ -20,25 +21,32 @@ def damage_alerts(
 
     `obstacles` says why each replica that needs a rebuild is still waiting.
     """
+    damaged = replicas.damage.replicas()
+    alerts = (alert for replica in damaged for alert in replica_alerts(replicas, obstacles, partition_of, replica))
+    return list(islice(alerts, ALERTS_MAX))
 
-    def alerts() -> Iterator[str]:
-        node = replicas.me.node
-        for replica in replicas.damage.replicas():
-            topic, partition = partition_of(replica.id) or ("", 0)
-            name = f"{topic}/{partition}" if topic else f"Raft group {replica.id}" if replica.id else "the metadata"
-            for file in replicas.damage.files_of(replica):
-                first, last = file.offsets.start, file.offsets.stop - 1
-                records = f"the records {first} to {last}" if file.offsets else "some entries"
-                if file.is_lost:
-                    which = f"{topic} {partition} --first {first} --last {last}"
-                    yield (
-                        f"every replica of {name} has lost {records}. 'raftmq cluster restore-lost BACKUP {which}' "
-                        f"gets them from a backup. Without one, 'raftmq cluster give-up-lost {which}' lets readers "
-                        "continue"
-                    )
-                elif file.obstacle:
-                    yield f"{records} of {name} are damaged on node {node}: {file.obstacle}"
-            if replica.id in obstacles:
-                yield f"the replica of {name} on node {node} is damaged, and cannot be rebuilt: {obstacles[replica.id]}"
 
-    return list(islice(alerts(), ALERTS_MAX))
+def replica_alerts(
+    replicas: ReplicaManager,
+    obstacles: Mapping[GroupId, str],
+    partition_of: Callable[[GroupId], tuple[str, PartitionId] | None],
+    replica: Replica,
+) -> Iterator[str]:
+    """Yield the sentences of `damage_alerts` about one replica."""
+    node = replicas.me.node
+    topic, partition = partition_of(replica.id) or ("", 0)
+    name = f"{topic}/{partition}" if topic else f"Raft group {replica.id}" if replica.id else "the metadata"
+    for file in replicas.damage.files_of(replica):
+        first, last = file.offsets.start, file.offsets.stop - 1
+        records = f"the records {first} to {last}" if file.offsets else "some entries"
+        if file.is_lost:
+            which = f"{topic} {partition} --first {first} --last {last}"
+            yield (
+                f"every replica of {name} has lost {records}. 'raftmq cluster restore-lost BACKUP {which}' "
+                f"gets them from a backup. Without one, 'raftmq cluster give-up-lost {which}' lets readers "
+                "continue"
+            )
+        elif file.obstacle:
+            yield f"{records} of {name} are damaged on node {node}: {file.obstacle}"
+    if replica.id in obstacles:
+        yield f"the replica of {name} on node {node} is damaged, and cannot be rebuilt: {obstacles[replica.id]}"
