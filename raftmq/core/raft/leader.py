@@ -272,11 +272,11 @@ class Leader(RoleBehaviour):
         self._confirm_reads()
 
     def _confirm_reads(self) -> None:
-        confirmed = quorum_value(self.core.membership, self._round_acked)
+        confirmed = quorum_value(self.core.membership, self.round_acked)
         if confirmed is not None:
             self.core.end_reads(granted=self.reads.confirm(confirmed))
 
-    def _round_acked(self, member: ReplicaId) -> int:
+    def round_acked(self, member: ReplicaId) -> int:
         if member == self.core.me:
             return ALWAYS
         progress = self.replication.get(member)

@@ -607,6 +607,14 @@ class RaftNode(ForcedReconfiguration):
         """Leader only: the ``match_index`` of every voter, sorted by voter. It is valid until the next input."""
         return self._leader().voter_matches
 
+    def next_round(self) -> int:
+        """Leader only: the number of the next heartbeat round, which a linearizable read begins."""
+        return self._leader().reads.newest + 1
+
+    def has_answered(self, member: ReplicaId, round_number: int) -> bool:
+        """Leader only: whether `member` has answered this heartbeat round of the present term, or a later one."""
+        return self._leader().round_acked(member) >= round_number
+
     def member_suspect(self, member: ReplicaId) -> bool:
         """Return whether `member` may have lost log entries: it reported so, or has not responded since it restarted.
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.common.protobuf_conversion import from_message, to_fields
+from raftmq.core.raft.membership import majority
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.raft_membership_codec import membership_from_proto, membership_to_proto
-from raftmq.errors import NoLeader
+from raftmq.errors import NoLeader, NotLeader, NotReady
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, Forward
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
@@ -20,6 +22,8 @@ INSPECT_GROUP = PeerMethod(
     "raftmq.controller/InspectGroup", peer_pb2.InspectGroupRequest, peer_pb2.InspectGroupResponse
 )
 CHANGE_GROUP = PeerMethod("raftmq.controller/ChangeGroup", peer_pb2.ChangeGroupRequest, peer_pb2.ChangeGroupResponse)
+
+ANSWER_POLL_S = 0.005
 
 
 class RaftGroupAdmin:
@@ -60,14 +64,43 @@ class RaftGroupAdmin:
         return _to_proto(found)
 
     async def _handle_change(
-        self, change: peer_pb2.ChangeGroupRequest, _timeout_ms: int
+        self, change: peer_pb2.ChangeGroupRequest, timeout_ms: int
     ) -> peer_pb2.ChangeGroupResponse:
         target = membership_from_proto(change.target)
         expected = LogIndex(change.expected_index)
+        await self._expect_answers(GroupId(change.group), target.voters, timeout_ms)
         membership.propose_membership(
             self._local_partitions.replicas, GroupId(change.group), expected, target, self._clock.tick()
         )
         return peer_pb2.ChangeGroupResponse()
+
+    async def _expect_answers(self, group_id: GroupId, voters: frozenset[ReplicaId], timeout_ms: int) -> None:
+        """Wait until enough of the future `voters` have answered a heartbeat that this leader sends now: all if they
+        are fewer than the present ones, and otherwise a majority. Raises NotReady or NotLeader.
+
+        A configuration takes effect when it is appended, and only its own quorum can revoke it. So a change that needs
+        a host which has just vanished would stop the group, and in an idle log that host still looks caught up.
+        """
+        replicas = self._local_partitions.replicas
+        replica = replicas.group(group_id)
+        if replica is None or not replica.is_leader:
+            raise NotLeader("this node is not the leader of the Raft group")
+        present = replica.node.membership.voters
+        if voters == present:
+            return
+        needed = len(voters) if len(voters) < len(present) else majority(len(voters))
+        term = replica.node.term
+        round_number = replica.node.next_round()
+        deadline = self._clock.tick() + timeout_ms // 2  # The caller should get the reason, and not a timeout.
+        await self._local_partitions.barrier(group_id, timeout_ms)
+        while replicas.group(group_id) is replica and replica.is_leader and replica.node.term == term:
+            silent = sorted(voter.node for voter in voters if not replica.node.has_answered(voter, round_number))
+            if len(voters) - len(silent) >= needed:
+                return
+            if self._clock.tick() >= deadline:
+                raise NotReady(f"node {membership.listed(silent)} does not answer the leader, node {replica.me.node}")
+            await asyncio.sleep(ANSWER_POLL_S)
+        raise NotLeader("this node is no longer the leader of the Raft group")
 
     async def _ask(
         self, group_id: GroupId, method: PeerMethod[RequestT, ResponseT], request: RequestT, timeout_ms: int

@@ -43,7 +43,7 @@ from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.membership import Configuration
+from raftmq.node.replica.membership import Configuration, listed, missing
 
 _log = structlog.get_logger(__name__)
 
@@ -400,8 +400,16 @@ class Operations:
         A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
         needs it.
         """
-        found = await self._groups.configuration(partition.group, self._timeout_ms)
         before, after = taken(partition.replicas), taken(partition.replicas_after)
+        try:
+            found = await self._groups.configuration(partition.group, self._timeout_ms)
+        except RaftmqError:
+            if down := _missing_voters(image, before) or _missing_voters(image, after):
+                return (
+                    f"the partition has no quorum without node {listed(down)}: start it, or run 'raftmq cluster "
+                    "recover' if it is lost for good"
+                )
+            raise
         if not _must_roll_back(image, operation, partition):
             step = next_step(found, after)
             is_final = step.target is not None and step.target.voters == frozenset(after)
@@ -564,6 +572,13 @@ def _must_roll_back(image: MetadataImage, operation: OperationRecord, partition:
     nodes = filter(None, (image.nodes.get(replica.node) for replica in added))
     is_free = operation.kind in (OperationKind.BALANCE, OperationKind.CHANGE_REPLICATION_FACTOR)
     return is_free and any(node.fenced or node.leaving for node in nodes)
+
+
+def _missing_voters(image: MetadataImage, voters: Collection[ReplicaId]) -> list[NodeId]:
+    """Return the nodes of `voters` that are down, if the others are no majority."""
+    up = {node.id for node in image.nodes.values() if not node.fenced}
+    down = {voter.node for voter in voters if voter not in up}
+    return missing((voter.node for voter in voters), down.__contains__)
 
 
 def _settled(

@@ -284,3 +284,71 @@ def test_drain_and_removal_verify_the_metadata_of_the_nodes_that_stay(cluster, k
     node.logs.reader.forget()
     until_over(cluster, ask(cluster, kind, leaving))
     assert cluster.node_core(staying).repairer.files.repaired_files == 1
+
+
+def before_call(cluster, method, action):
+    """Run `action` once, just before the controller's next call of `method`."""
+    operations = cluster.node_core(cluster.leader()).operations
+    owner = operations._kept_copies if method == "verify" else operations._groups
+    call = getattr(owner, method)
+    calls = []
+
+    async def intercept(*arguments, **options):
+        if not calls:
+            calls.append(arguments)
+            action()
+        return await call(*arguments, **options)
+
+    setattr(owner, method, intercept)
+    return calls
+
+
+@pytest.mark.parametrize("step", ["configuration", "verify", "change"])
+@pytest.mark.parametrize("factor", [1, 2])
+def test_partition_stays_available_and_cancellable_if_a_kept_host_vanishes(cluster, step, factor):
+    kept = follower(cluster)
+    calls = before_call(cluster, step, lambda: cluster.cut_off(kept))
+    operation = keep(cluster, *[kept, cluster.lead][:factor])
+    assert f"node {kept} " in expect_wait(cluster, operation, 10)
+    assert calls
+    cluster.produce(cluster.lead, b"after", min_in_sync=1)
+    assert until_over(cluster, ask(cluster, "cancel", operation.id)).state is OperationState.CANCELLED
+
+
+def test_lower_factor_needs_an_answer_from_every_replica_that_stays():
+    with with_files(5) as cluster:
+        kept = follower(cluster)
+        before_call(cluster, "change", lambda: cluster.cut_off(kept))
+        others = sorted(set(cluster.nodes) - {kept}, key=lambda number: number != cluster.lead)
+        expect_wait(cluster, keep(cluster, kept, *others[:2]))
+
+
+def test_only_replica_keeps_leading_if_the_host_of_its_second_one_vanishes():
+    with with_files(3, 1) as cluster:
+        lead = cluster.lead
+        added = next(number for number in cluster.others(lead) if number != cluster.leader())
+        groups = cluster.node_core(cluster.leader()).operations._groups
+        change = groups.change
+
+        async def vanish_before_promotion(group, expected, target, timeout_ms):
+            if len(target.voters) == 2:
+                cluster.cut_off(added)
+            await change(group, expected, target, timeout_ms)
+
+        groups.change = vanish_before_promotion
+        operation = keep(cluster, lead, added)
+        expect_wait(cluster, operation, 10)
+        assert until_over(cluster, ask(cluster, "cancel", operation.id)).state is OperationState.CANCELLED
+
+
+def test_operation_names_the_kept_host_that_vanishes_after_the_others_have_lost_their_votes(cluster):
+    kept = follower(cluster)
+    leader = cluster.group(cluster.lead, GROUP)
+    operation = keep(cluster, kept)
+    cluster.until(lambda: leader.node.membership.is_joint)
+    cluster.stop(kept)
+    cluster.until(lambda: says(reason(cluster, operation), "no-quorum-without", down=kept))
+    assert len(holders(cluster)) == 2
+    cluster.nodes[kept].boot()
+    finish(cluster, operation)
+    assert cluster.lost_among(ALL) == []
