@@ -415,7 +415,7 @@ class Operations:
             is_final = step.target is not None and step.target.voters == frozenset(after)
             if is_final and (waits_for := await self._verify_kept(image, operation, partition, found)):
                 return waits_for
-        elif set(after) < set(before) == found.membership.voters:
+        elif set(after) < set(before) and found.membership.voters != frozenset(after):
             step = self._fence(operation, partition, found)
         else:
             step = rollback_step(found, before, after)
@@ -430,6 +430,7 @@ class Operations:
         self._stepped = True
         has_moved = found.membership.voters == frozenset(after)
         await self._decide(lambda image: _settled(image, operation, partition, has_moved, self._clock.wall_ms()))
+        self._outdated.pop((operation.id, partition.group), None)
         return ""
 
     async def _verify_kept(
@@ -639,12 +640,14 @@ def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Co
     """Return the next membership change that reverts a replica move, from the voters `after` back to `before`.
 
     A move can be reverted only while the new replica is not a voter. Once it is, the steps lead on to `after`, and
-    ``arrived`` is true there too.
+    ``arrived`` is true there too. Neither way promotes a replica, so neither waits for one. After a recovery, that is
+    left to ``VoterRestorer``.
     """
     if not found.is_settled:
         return Step(waits="a change of the group's membership is being committed")
-    if found.membership.voters == frozenset(before):
-        return next_step(found, before)
+    voters = found.membership.voters
+    if voters <= frozenset(before) and voters != frozenset(after):
+        return next_step(found, voters)
     return next_step(found, after)
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.ids import CONTROLLER_GROUP, NodeId
+from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId, ReplicaId, StoreId
 from raftmq.core.metadata.image import OperationState
+from raftmq.core.raft.types import Membership
 from raftmq.errors import Unavailable
+from raftmq.node.controller.reassignment_driver import rollback_step
 from raftmq.node.io_interfaces import StorageError
 from raftmq.node.replica import replica_scan, requested_scans
+from raftmq.node.replica.membership import Configuration
 from raftmq.node.replica.requested_scans import VERIFY_REPLICA, RequestedScans
 from raftmq.node.storage.memory_store import MemoryStore
 from tests.support.controller.operations import ask, until_over
@@ -352,3 +355,11 @@ def test_operation_names_the_kept_host_that_vanishes_after_the_others_have_lost_
     cluster.nodes[kept].boot()
     finish(cluster, operation)
     assert cluster.lost_among(ALL) == []
+
+
+def test_rollback_in_a_recovered_partition_does_not_wait_for_the_new_replica():
+    leader, survivor, added = (ReplicaId(NodeId(number), StoreId(7)) for number in (1, 2, 3))
+    learning = Membership(frozenset({leader}), learners=frozenset({survivor, added}))
+    found = Configuration(learning, LogIndex(5), True, (leader, survivor), {}, LogIndex(5))
+    step = rollback_step(found, (leader, survivor), (leader, survivor, added))
+    assert step.target == Membership(frozenset({leader}))
