@@ -162,7 +162,9 @@ class Uploader:
         return [one for one in due if one.last_index < kept_from]
 
     async def _expect_stored(self, replica: Replica, due: Sequence[RemoteSegment]) -> None:
-        """Check that the store has the segments that are about to leave the disks, and store them again otherwise.
+        """Read the segments that are about to leave the disks from the store, and store the damaged ones again.
+
+        They were read back after their upload, but that may be long ago.
 
         Raises StoreMisconfigured if it has none of a sample of the segments that this and other partitions evicted
         earlier. It is then another store, or one that loses everything. Raises DataLoss if an object cannot be rebuilt.
@@ -178,7 +180,7 @@ class Uploader:
             )
         for segment in due:
             is_live = segment.next_offset > replica.machine.log_start_offset
-            if is_live and await self._bucket.problem(replica.id, segment):
+            if is_live and await self._bucket.problem(replica.id, segment, whole=True):
                 await self._store_again(replica, segment)
 
     async def _are_all_missing(self, segments: Sequence[tuple[GroupId, RemoteSegment]]) -> bool:

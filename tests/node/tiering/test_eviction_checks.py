@@ -44,3 +44,19 @@ def test_partly_deleted_segment_stays_on_local_disk_if_its_tiered_object_is_miss
     assert one.read() == VALUES[start:]
     one.delete_records(segment.next_offset)
     one.until_evicted()
+
+
+def test_object_that_was_damaged_after_its_upload_is_stored_again_before_its_records_leave_the_disk(
+    one: TieredCluster, monkeypatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("raftmq.node.tiering.uploader.Uploader._evictable", lambda *_: [])
+        one.create()
+        one.write()
+        one.until(lambda: len(one.listed) > 2)
+        one.cluster.checker.mute()
+        key = layout.segment_key(one.client.cluster_id, one.group, min(one.listed))
+        intact = one.store.objects[key]
+        one.store.objects[key] = intact[:40] + bytes([intact[40] ^ 1]) + intact[41:]
+    one.until_evicted()
+    assert one.store.objects[key] == intact
