@@ -50,6 +50,7 @@ from raftmq.core.metadata.image import (
     TopicRecord,
     taken,
 )
+from raftmq.core.metadata.min_in_sync import fit_to_replicas
 from raftmq.core.metadata.nodes import check_host
 from raftmq.core.metadata.placement import VOTERS_LEAST, Candidate, substitute
 from raftmq.core.raft.membership import majority
@@ -443,7 +444,7 @@ def _end_move(image: MetadataImage, partition: PartitionRecord, ending: Event) -
 
 def with_min_in_sync(image: MetadataImage, group: GroupId, events: list[Event]) -> list[Event]:
     """Return `events`, which may change ``TopicRecord.replicas`` of the topic of `group`, followed by the change of its
-    `min_in_sync_replicas` that they need. A majority stays a majority, and any other value stays as near as it can.
+    `min_in_sync_replicas` that they need.
 
     So the setting falls before the first replica is removed, and rises once the last partition has its new replicas.
     Meanwhile, Raft itself makes the larger partitions wait for their majority.
@@ -452,9 +453,7 @@ def with_min_in_sync(image: MetadataImage, group: GroupId, events: list[Event]) 
         return events
     topic = found[0]
     replicas = reduce(MetadataImage.replay, events, image).topics[topic.name].replicas
-    before = topic.settings.min_in_sync_replicas
-    wanted = 0 if before == majority(topic.replicas) else min(before, replicas)
-    settings = replace(topic.settings, min_in_sync_replicas=max(wanted, majority(replicas)))
+    settings = fit_to_replicas(topic.settings, topic.replicas, replicas)
     return events if settings == topic.settings else [*events, TopicAltered(topic.topic_id, settings)]
 
 

@@ -29,6 +29,7 @@ from raftmq.core.metadata.events import (
     TopicDeleted,
 )
 from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.min_in_sync import forget_other_request
 from raftmq.core.metadata.placement import Candidate, count_hosts, eligible, led_by, place, place_on
 from raftmq.core.metadata.queue_groups import find, first_groups
 from raftmq.core.metadata.validation import check_name, check_range
@@ -243,6 +244,8 @@ def alter_topic(
         )
     changes: dict[str, Any] = {**request.changes}
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
+    if "min_in_sync_replicas" in changes and "kafka_settings" not in changes:
+        settings = forget_other_request(settings, changes["min_in_sync_replicas"])
     _check_tiering_change(topic, settings)
     altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
     wanted = len(topic.partitions) if request.partitions is None else request.partitions

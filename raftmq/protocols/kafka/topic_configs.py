@@ -138,7 +138,8 @@ def read(configs: Iterable[tuple[str, str | None]], replicas: int, before: str =
         # The default of a setting with `zero_is_default` depends on the cluster, so its value proves nothing.
         if name in NAMES and (_is_default(name, value) or _setting(name).zero_is_default or _text(name, value) != text):
             stored[name] = text
-    if stored != kept(before):
+    # On its own, a change of `min_in_sync_replicas` would drop the stored value.
+    if stored != kept(before) or (MIN_IN_SYNC in wanted and MIN_IN_SYNC in stored):
         found["kafka_settings"] = " ".join(f"{name}={value}" for name, value in sorted(stored.items()))
     return found
 

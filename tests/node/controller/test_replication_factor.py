@@ -12,8 +12,10 @@ import pytest
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId
 from raftmq.core.metadata import feature_gates
 from raftmq.core.metadata.image import REPLICATION_FACTORS, OperationState, TopicRecord
+from raftmq.core.metadata.min_in_sync import fit_to_replicas
 from raftmq.core.metadata.topics import AlterTopic
 from raftmq.errors import DeadlineExceeded, PreconditionFailed
+from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
@@ -68,6 +70,40 @@ def test_custom_min_in_sync_replicas_is_kept_but_capped_when_the_replication_fac
     leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).alter_topic(AlterTopic("orders", {"min_in_sync_replicas": 4}), TIMEOUT_MS))
     assert [change(cluster, factor).settings.min_in_sync_replicas for factor in (5, 3)] == [4, 3]
+
+
+def set_min_in_sync(cluster: Nodes, value: int) -> None:
+    leader = cluster.leader()
+    request = AlterTopic("orders", {"min_in_sync_replicas": value})
+    cluster.do(leader, cluster.at(leader).alter_topic(request, TIMEOUT_MS))
+
+
+def test_explicit_min_in_sync_replicas_survives_the_way_down_and_back(cluster: Nodes) -> None:
+    cluster.create_topic("orders")
+    set_min_in_sync(cluster, 3)
+    assert change(cluster, 1).settings.min_in_sync_replicas == 1
+    cluster.restart(cluster.leader())
+    cluster.settle()
+    cluster.pass_time(5)
+    assert [change(cluster, factor).settings.min_in_sync_replicas for factor in (2, 3, 5, 3)] == [2, 3, 3, 3]
+
+
+def test_min_in_sync_replicas_that_is_set_at_a_low_factor_replaces_the_remembered_one(cluster: Nodes) -> None:
+    cluster.create_topic("orders")
+    set_min_in_sync(cluster, 3)
+    change(cluster, 1)
+    set_min_in_sync(cluster, 0)
+    assert change(cluster, 3).settings.min_in_sync_replicas == 2
+
+
+def test_remembered_min_in_sync_replicas_is_dropped_if_an_earlier_release_has_changed_the_setting() -> None:
+    settings = TopicSettings(min_in_sync_replicas=2, kafka_settings="min.insync.replicas=3 segment.ms=5")
+    assert fit_to_replicas(settings, 3, 1) == TopicSettings(min_in_sync_replicas=1, kafka_settings="segment.ms=5")
+
+
+def test_remembering_min_in_sync_replicas_never_makes_the_settings_invalid() -> None:
+    full = "a" * TOPIC_SETTINGS["kafka_settings"].high
+    assert fit_to_replicas(TopicSettings(min_in_sync_replicas=3, kafka_settings=full), 3, 1).kafka_settings == full
 
 
 def test_lowering_the_replication_factor_removes_the_offline_replica(cluster: Nodes) -> None:
