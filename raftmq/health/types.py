@@ -123,7 +123,7 @@ class PlannedMove:
     to_node_id: int
     """The node that gets the replica, or 0 if a replica is removed."""
     bytes: int
-    """The size of the log that is to be copied."""
+    """The size of the log that is to be copied or removed."""
 
 
 @frozen
@@ -144,7 +144,7 @@ class NodeShare:
 class OperationPlan:
     moves: tuple[PlannedMove, ...]
     duration_ms: int
-    """An estimate, from the sizes and ``limits.snapshot_bytes_per_s``."""
+    """An estimate, from the sizes and the rates at which replicas are copied and verified."""
     shares: tuple[NodeShare, ...]
 
 

@@ -946,7 +946,7 @@ class OperationPlan(_message.Message):
 
     @_builtins.property
     def duration(self) -> _duration_pb2.Duration:
-        """Estimated from the sizes and `limits.snapshot_bytes_per_s`."""
+        """Estimated from the sizes, and the rates at which replicas are copied and verified."""
 
     @_builtins.property
     def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeShare]:
@@ -983,7 +983,7 @@ class PlannedMove(_message.Message):
     to_node_id: _builtins.int
     """It is 0 if a replica is removed."""
     bytes: _builtins.int
-    """Measured size of the log to copy."""
+    """Measured size of the log to copy or remove."""
     def __init__(
         self,
         *,

@@ -1823,7 +1823,7 @@ type OperationPlan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In order.
 	Moves []*PlannedMove `protobuf:"bytes,1,rep,name=moves,proto3" json:"moves,omitempty"`
-	// Estimated from the sizes and `limits.snapshot_bytes_per_s`.
+	// Estimated from the sizes, and the rates at which replicas are copied and verified.
 	Duration *durationpb.Duration `protobuf:"bytes,2,opt,name=duration,proto3" json:"duration,omitempty"`
 	// One entry per node.
 	Shares        []*NodeShare `protobuf:"bytes,3,rep,name=shares,proto3" json:"shares,omitempty"`
@@ -1890,7 +1890,7 @@ type PlannedMove struct {
 	FromNodeId uint32 `protobuf:"varint,3,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
 	// It is 0 if a replica is removed.
 	ToNodeId uint32 `protobuf:"varint,4,opt,name=to_node_id,json=toNodeId,proto3" json:"to_node_id,omitempty"`
-	// Measured size of the log to copy.
+	// Measured size of the log to copy or remove.
 	Bytes         uint64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

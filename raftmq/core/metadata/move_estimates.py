@@ -44,7 +44,7 @@ class Outlook:
     size: Mapping[GroupId, int]
     """The bytes of a replica of each partition that moves."""
     duration_ms: int
-    """An estimate from the replica sizes and the rate limit for snapshot transfers."""
+    """An estimate from the replica sizes and the rate limits for copying and verifying."""
     before: Mapping[NodeId, Share]
     after: Mapping[NodeId, Share]
 
@@ -78,11 +78,13 @@ def outlook(
     bytes_per_s: int,
     preferences: Mapping[GroupId, Assignment] | None = None,
     at_once: int = MOVES_AT_ONCE,
+    *,
+    verify_bytes_per_s: int,
 ) -> Outlook:
     """Estimate how long the replica `moves` will take, and what each node will hold before and after them.
 
     `bytes_per_s` is how fast one replica is copied, and `at_once` is how many are copied in parallel. `preferences` is
-    as in ``BalancePlan``.
+    as in ``BalancePlan``. `verify_bytes_per_s` is how fast each node verifies the replicas that stay.
     """
     before = {partition.group: partition.replicas for _, partition in image.partitions()}
     after = dict(before)
@@ -91,13 +93,17 @@ def outlook(
         after[move.group] = tuple(filter(None, (move.target if seat == move.source else seat for seat in seats)))
     sizes = [size.get(move.group, 0) if move.target else 0 for move in moves]
     copying_s = max(sum(sizes) / at_once, max(sizes, default=0)) / bytes_per_s
+    verified = Counter[NodeId]()
+    for group in {move.group for move in moves if move.source and image.admits(move.source)}:
+        verified.update({replica.node: size.get(group, 0) for replica in after[group]})
+    verifying_s = max(verified.values(), default=0) / verify_bytes_per_s
     small = sum(one < SMALL_REPLICA_BYTES for one in sizes)
     waves = max(-(-small // SMALL_MOVES_AT_ONCE), (len(moves) - small) / MOVES_AT_ONCE)
     nodes = sorted({*image.nodes, *(move.source.node for move in moves if move.source)})
     return Outlook(
         tuple(moves),
         {move.group: size.get(move.group, 0) for move in moves},
-        int(1000 * copying_s) + round(waves * MOVE_MS),
+        int(1000 * (copying_s + verifying_s)) + round(waves * MOVE_MS),
         _shares(nodes, before.items(), size),
         _shares(nodes, (after | dict(preferences or {})).items(), size),
     )

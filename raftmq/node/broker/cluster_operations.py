@@ -226,7 +226,7 @@ def _plan(outlook: Outlook, image: MetadataImage) -> cluster_pb2.OperationPlan:
             partition=partition,
             from_node_id=move.source.node if move.source else 0,
             to_node_id=move.target.node if move.target else 0,
-            bytes=outlook.size[move.group] if move.target else 0,
+            bytes=outlook.size[move.group],
         )
     for node, before in outlook.before.items():
         after = outlook.after[node]

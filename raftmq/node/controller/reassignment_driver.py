@@ -1,7 +1,7 @@
 """Runs cluster operations, such as adding or draining a node, on the controller leader by moving replicas step by step.
 The decisions are made in ``metadata.cluster_operations``.
 
-    learner added ──> caught up ──> those that stay are verified ──> joint consensus ──> new configuration alone ──> done
+    learner added ──> caught up ──> kept copies verified ──> joint consensus ──> new configuration alone ──> done
 
 Before each step, the driver asks the Raft group's leader how far the previous step has come, because another node may
 have driven it.
@@ -81,7 +81,7 @@ class Operations:
         self._identify = identify
         self._clock = clock
         self._measuring = measuring
-        self._bytes_per_s = snapshot_bytes_per_s
+        self._foresee = partial(outlook, bytes_per_s=snapshot_bytes_per_s, verify_bytes_per_s=kept_copies.bytes_per_s)
         self._balancing = Balancer(local_partitions, measuring, clock, snapshot_bytes_per_s)
         self._waits: dict[int, str] = {}
         self._stepped = False
@@ -185,7 +185,7 @@ class Operations:
             return _balanced(plan, now)
         if validate_only:
             preview = self._controller.preview(lambda image: cluster_operations.balance(image, len(plan.moves), now))
-            foreseen = outlook(image, plan.moves, measured.size, self._bytes_per_s, plan.preferences, at_once=1)
+            foreseen = self._foresee(image, plan.moves, measured.size, preferences=plan.preferences, at_once=1)
             return _checked(preview.operations[image.next_operation_id], foreseen)
         begun = await self._begin(
             lambda image, now: cluster_operations.balance(image, len(plan.moves), now), timeout_ms
@@ -250,7 +250,7 @@ class Operations:
             begun, in_sync = [one for one in preview.running() if one.id >= number], self._in_sync(preview)
             moves = [move for one in begun for move in moves_of(preview, one, in_sync)]
             size = (await self._measuring.survey(preview)).size if moves else {}
-            return _checked(operation, outlook(preview, moves, size, self._bytes_per_s))
+            return _checked(operation, self._foresee(preview, moves, size))
         decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
         started = decided[0]
         operation = self._controller.image.operations[started.operation]  # type: ignore[union-attr]

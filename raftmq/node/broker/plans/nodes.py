@@ -48,7 +48,9 @@ async def change_replication_factor(
 ) -> Draft:
     factor = request.replication_factor
     summary = f"Each partition of {request.topic} will have {count(factor, 'replica')}. The topic stays available."
-    if factor < 3:
+    if factor == 1:
+        summary += " Afterwards, each record has a single copy, and is lost if that disk fails or is damaged."
+    elif factor < 3:
         summary += " Afterwards, the failure of one node stops it."
     line = command("topic alter", request.topic, f"replication_factor={factor}")
     return await _operation(planning, rpc_methods.CHANGE_REPLICATION_FACTOR, request, summary, line)

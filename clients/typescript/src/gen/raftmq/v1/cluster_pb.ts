@@ -967,7 +967,7 @@ export type OperationPlan = Message<"raftmq.v1.OperationPlan"> & {
   moves: PlannedMove[];
 
   /**
-   * Estimated from the sizes and `limits.snapshot_bytes_per_s`.
+   * Estimated from the sizes, and the rates at which replicas are copied and verified.
    *
    * @generated from field: google.protobuf.Duration duration = 2;
    */
@@ -1017,7 +1017,7 @@ export type PlannedMove = Message<"raftmq.v1.PlannedMove"> & {
   toNodeId: number;
 
   /**
-   * Measured size of the log to copy.
+   * Measured size of the log to copy or remove.
    *
    * @generated from field: uint64 bytes = 5;
    */
