@@ -154,6 +154,7 @@ async def alter(
     no_wait: Annotated[
         bool, typer.Option("--no-wait", help="Return as soon as a change of the replication factor has started.")
     ] = False,
+    yes: YesOption = False,
     *,
     changes: dict[str, Any],
     as_json: JsonOption = False,
@@ -164,10 +165,15 @@ async def alter(
     new records may go to a different partition than its old ones.
 
     A change of the replication factor is a cluster operation, which 'raftmq cluster operations' lists and cancels.
+    In a terminal, the command asks before it removes replicas of an internal topic.
     """
     if replicas is not None:
         if changes or partitions is not None or if_version:
             raise typer.BadParameter("change the replication factor in a command of its own", param_hint="--replicas")
+        if replicas == 1:
+            output.notice(f"warning: with one replica, the records of {name} are lost if that disk fails or is damaged")
+        if not (yes or dry_run) and sys.stdin.isatty():
+            await _confirm_fewer_replicas(target, name, replicas)
         await operate(
             target,
             Mode(dry_run, no_wait),
@@ -191,6 +197,22 @@ async def alter(
         output.notice(
             f"keys {'would be' if dry_run else 'are'} spread over {len(topic.partitions)} partitions from then on, "
             f"not {len(before.partitions)}: a key's new records may go to another partition than its earlier ones"
+        )
+
+
+async def _confirm_fewer_replicas(target: Target, name: str, replicas: int) -> None:
+    """Ask for confirmation if the change removes replicas of an internal topic, on which all applications depend."""
+    # Import lazily, because this loads the whole metadata package.
+    from raftmq.core.metadata.topics import INTERNAL_TOPICS
+
+    if name not in INTERNAL_TOPICS.values():
+        return
+    async with target.client() as client:
+        plan = (await client.cluster.change_replication_factor(name, replicas, validate_only=True)).plan
+    if plan is not None and any(not move.to_node_id for move in plan.moves):
+        confirm(
+            f"{name} is an internal topic, and all applications that use it will tolerate fewer failures. Lower its "
+            f"replication factor to {replicas}?"
         )
 
 
