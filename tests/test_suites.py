@@ -19,6 +19,7 @@ SAFETY = (
     "core/raft/test_storm.py",
     "node/controller/test_cluster_bootstrap.py",
     "node/controller/test_disk_rollback_detection.py",
+    "node/controller/test_kept_copies.py",
     "node/controller/test_operations.py",
     "node/controller/test_recovery.py",
     "node/coordinator/test_transactions.py",

@@ -73,6 +73,7 @@ class KeptCopies:
         Return what the operation waits for, or "" if it may remove the others now.
         """
         committed = quorum_value(found.membership, found.match_index.__getitem__)
+        assert committed is not None, "a group with a leader has voters"
 
         async def examine(replica: ReplicaId) -> Finding:
             node = image.nodes.get(replica.node)

@@ -9,7 +9,7 @@ from raftmq.core.metadata.image import OperationState
 from raftmq.core.raft.types import Membership
 from raftmq.errors import Unavailable
 from raftmq.node.controller.reassignment_driver import rollback_step
-from raftmq.node.io_interfaces import StorageError
+from raftmq.node.io_interfaces import StateKind, StorageError
 from raftmq.node.replica import replica_scan, requested_scans
 from raftmq.node.replica.membership import Configuration
 from raftmq.node.replica.requested_scans import VERIFY_REPLICA, RequestedScans
@@ -135,11 +135,12 @@ def test_move_waits_while_its_new_replica_cannot_be_read(cluster, monkeypatch):
     target = spare(cluster)
     read_state = MemoryStore.state
 
-    def state(store, generation, *arguments):
+    def state(store, generation, kind, *arguments):
         replica = cluster.node_core(target).replicas.group(GROUP)
-        if store is cluster.nodes[target].store and replica is not None and replica.machine.applied_index:
+        is_filled = replica is not None and replica.machine.applied_index
+        if store is cluster.nodes[target].store and is_filled and isinstance(kind, StateKind):
             raise StorageError("a bad sector")
-        return read_state(store, generation, *arguments)
+        return read_state(store, generation, kind, *arguments)
 
     monkeypatch.setattr(MemoryStore, "state", state)
     operation = keep(cluster, cluster.lead, follower(cluster), target)
@@ -206,6 +207,19 @@ def test_result_is_forgotten_while_the_operation_cannot_ask_for_it(cluster):
     del groups.change, groups.configuration
     finish(cluster, operation)
     assert cluster.lost_among(ALL) == []
+
+
+def test_rebuilt_replica_is_verified_again(cluster):
+    slow = cluster.lead
+    rebuilt = follower(cluster)
+    slow_down(cluster, slow)
+    replicas = cluster.node_core(rebuilt).replicas
+    operation = keep(cluster, slow, rebuilt)
+    expect_wait(cluster, operation, 1)
+    slow_down(cluster, rebuilt, 30)
+    cluster.process(rebuilt).post(replicas.damage_found, replicas.group(GROUP), "unreadable")
+    assert says(expect_wait(cluster, operation, 20), "is-verifying", node=rebuilt)
+    assert cluster.rebuilds() == 1
 
 
 def test_scan_waits_until_the_replica_has_applied_what_is_committed(cluster, monkeypatch):
@@ -287,6 +301,15 @@ def test_drain_and_removal_verify_the_metadata_of_the_nodes_that_stay(cluster, k
     node.logs.reader.forget()
     until_over(cluster, ask(cluster, kind, leaving))
     assert cluster.node_core(staying).repairer.files.repaired_files == 1
+
+
+def test_node_does_not_leave_while_no_other_has_a_good_copy_of_the_metadata(cluster):
+    leaving = spare(cluster)
+    for number in cluster.others(leaving):
+        scans = cluster.node_core(number).requested_scans
+        scans._is_damaged = lambda _replica: True
+        scans._obstacle_of = lambda _replica: "it is beyond repair"
+    assert says(expect_wait(cluster, ask(cluster, "drain_node", NodeId(leaving))), "not-verified")
 
 
 def before_call(cluster, method, action):
