@@ -225,7 +225,7 @@ class Limits(Model):
     peer_queue_bytes: Annotated[int, Field(ge=MIB)] = 32 * MIB
     """The send queue for each peer. Frames beyond it are dropped, and their entries are sent again from the log."""
     snapshot_bytes_per_s: Annotated[int, Field(ge=KIB)] = 64 * MIB
-    """The rate at which a node sends snapshots."""
+    """The rate at which a node sends snapshots. It verifies replicas for a cluster operation at least as fast."""
     checkpoint_bytes: Annotated[int, Field(ge=16 * KIB, le=48 * MIB)] = 48 * MIB
     """How much a node writes to its write-ahead log before it moves the records to segment files. Less needs less
     memory, but more syncs."""
