@@ -981,7 +981,8 @@ type ReceiveRequest struct {
 	// those that have since been settled or left the lease. If the first call is still waiting, it
 	// returns empty and the retry waits in its place, for its own `max_wait`. A long poll can thus be
 	// ended without losing messages. The leader remembers the last 1,024 ids, each for two minutes or
-	// until the lease ends. An unknown id starts a new call.
+	// until the lease ends. A new leader knows those that got messages, and returns these in the
+	// order of their offsets. An unknown id starts a new call.
 	AttemptId string `protobuf:"bytes,10,opt,name=attempt_id,json=attemptId,proto3" json:"attempt_id,omitempty"`
 	// Tokens to acknowledge first, in the same log entry as any new lease, at half the cost of two
 	// calls. At most 1,000, all from `partition`, which must be set. If the call fails or the

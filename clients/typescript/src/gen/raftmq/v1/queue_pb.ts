@@ -477,7 +477,8 @@ export type ReceiveRequest = Message<"raftmq.v1.ReceiveRequest"> & {
    * those that have since been settled or left the lease. If the first call is still waiting, it
    * returns empty and the retry waits in its place, for its own `max_wait`. A long poll can thus be
    * ended without losing messages. The leader remembers the last 1,024 ids, each for two minutes or
-   * until the lease ends. An unknown id starts a new call.
+   * until the lease ends. A new leader knows those that got messages, and returns these in the
+   * order of their offsets. An unknown id starts a new call.
    *
    * @generated from field: string attempt_id = 10;
    */
