@@ -192,13 +192,13 @@ def bit_corrected_without_proof(patch: Patch) -> None:
 @mutant(AREA, PARITY_FILES, "test_parity_is_not_recomputed_from_a_file_with_unrepairable_corruption")
 def parity_computed_from_damage(patch: Patch) -> None:
     """The parity of a growing file is computed again from pages that are known to be damaged."""
-    rewrite(patch, ParityFiles, "_stripe", "(lost_pages or len(stripe)", "(len(stripe)")
+    rewrite(patch, ParityFiles, "_stripe", "if lost_pages or len(stripe)", "if len(stripe)")
 
 
 @mutant(AREA, PARITY_FILES, "test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name")
 def parity_of_an_earlier_file_used(patch: Patch) -> None:
     """The parity of a removed file survives an open, and overwrites a new file of the same name."""
-    rewrite(patch, ParityFiles, "prepare_open", "if self.remove_unused():", "if False:")
+    rewrite(patch, ParityFiles, "prepare_open", "if self._remove_unused():", "if False:")
 
 
 @mutant(AREA, RESTORES, "test_lost_records_are_not_restored_from_a_backup_whose_hash_chain_diverges")
