@@ -662,7 +662,7 @@ def _after(failure: BaseException) -> int:
 
 def _may_be_temporary(error: Exception) -> bool:
     """Return whether a startup error may be temporary: the host's name or address does not exist yet, the previous
-    process still holds the ports, the disk is away, or the other nodes are about to be restarted with TLS."""
+    process still holds the ports, the disk is offline, or the other nodes are about to be restarted with TLS."""
     passing = (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
     if isinstance(error, ForeignAddress):
         return error.may_appear

@@ -94,6 +94,12 @@ def placeholders_replace_a_file_that_is_back(patch: Patch) -> None:
     patch.setattr(Rewriter, "_reads_differently", lambda self, remains: False)
 
 
+@mutant(AREA, REPAIRS, "test_disk_that_refuses_all_reads_keeps_its_files_and_is_reported")
+def file_replaced_with_an_unreadable_one(patch: Patch) -> None:
+    """An intact file is deleted in favour of a new one that cannot be read either, over and over."""
+    patch.setattr(Rewriter, "_expect_readable", lambda self, generation, segment: None)
+
+
 @mutant(AREA, FILES, "test_damaged_file_is_not_split_while_it_is_absent")
 def absent_file_split(patch: Patch) -> None:
     """The catalog lists a link that could not be made, so the remains of its entries go with the first name."""

@@ -1,7 +1,7 @@
 """Reads files of which the disk may refuse some pages, without ever inventing bytes for those.
 
-A read error says nothing about what is stored: a network volume that is away for a moment returns the same error as a
-bad sector. So unreadable bytes have no value here. Code that asks for them gets None, which it cannot store, hash or
+A read error says nothing about what is stored: a network volume that is offline for a moment returns the same error as
+a bad sector. So unreadable bytes have no value here. Code that asks for them gets None, which it cannot store, hash or
 compare by mistake.
 """
 

@@ -405,6 +405,20 @@ def test_records_that_the_disk_refuses_to_read_cannot_be_given_up_and_return_wit
     assert alone.lost_among(ALL) == []
 
 
+def test_disk_that_refuses_all_reads_keeps_its_files_and_is_reported(cluster):
+    lead = cluster.lead
+    name = cluster.place(lead, 5)[0]
+    fail_reads(cluster, lead)
+    with pytest.raises(NotReady):
+        cluster.fetch(lead, 5)
+    cluster.pass_time(10)
+    assert name in cluster.nodes[lead].store.disk.files.names()
+    assert cluster.node_core(lead).repairer.files.repaired_files == 0
+    assert any("read errors" in alert for alert in cluster.alerts(lead))
+    fail_reads(cluster, lead, 0.0)
+    assert cluster.lost_among(ALL) == []
+
+
 def test_records_count_as_lost_once_the_disk_has_refused_them_for_a_long_time(alone, monkeypatch):
     monkeypatch.setattr("raftmq.node.replica.repair.damage.READ_ERRORS_S", 20)
     fail_reads(alone, 1)

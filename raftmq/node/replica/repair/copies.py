@@ -87,7 +87,7 @@ class Copies:
         """Add the missing entries to `remains`, as far as any source has them. The replica's state is at `applied`."""
         search = Search(max(applied, replica.row.commit_index))
         if remains.content.whole is None and self._may_become_readable(remains.generation):
-            search.unreached.append(f"the disk of node {replica.me.node}")
+            search.unreached.append(f"the disk of node {replica.me.node}, which reports read errors,")
         cached = [replica.entry(LogIndex(index)) for run in remains.missing() for index in run]
         remains.add_copies(list(filter(None, cached)), partial(_is_ours, replica, remains, search, 0))
         for node in self._other_nodes(replica):

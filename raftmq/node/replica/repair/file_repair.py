@@ -37,7 +37,7 @@ from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.stored_state import take_state_ops
 from raftmq.node.storage.segments.catalog import Segment
-from raftmq.node.storage.segments.rewriter import Rewriter
+from raftmq.node.storage.segments.rewriter import ReplacementUnreadable, Rewriter
 from raftmq.node.storage.segments.salvage import Remains
 from raftmq.node.storage.segments.store import SegmentedStore
 
@@ -165,8 +165,8 @@ class FileRepair:
         if self._replicas.heartbeats.disk is DiskLevel.FULL:
             raise NotReady("the disk is too full")
         kept = await self._on_thread(file, partial(_run, self._rewriter, remains))
-        if kept is None:
-            raise NotReady("the file has changed meanwhile, or the disk has no room for its replacement")
+        if isinstance(kept, NotReady):
+            raise kept
         self._damage.remove(file)
         for segment in kept:
             self._damage.add(DamagedFile(file.group, file.generation, segment.number, file.reason))
@@ -185,16 +185,19 @@ async def durable(replicas: ReplicaManager) -> None:
     await done
 
 
-def _run(rewriter: Rewriter, remains: Remains) -> list[Segment] | None:
+def _run(rewriter: Rewriter, remains: Remains) -> list[Segment] | NotReady:
+    """Return the segments that are still missing, or why the file was not replaced."""
     steps = rewriter.replace(remains)
     try:
         while True:
             next(steps)
     except StopIteration as end:
         kept: list[Segment] | None = end.value
-        return kept
+        return NotReady("the file has changed meanwhile") if kept is None else kept
     except (StorageStalled, StorageExhausted):
-        return None
+        return NotReady("the disk has no room for the file's replacement")
+    except ReplacementUnreadable:
+        return NotReady("the disk reports read errors, even for new files")
 
 
 def _stand_ins(placeholders: list[LogEntry], offsets: range) -> list[LogEntry]:

@@ -27,6 +27,10 @@ from raftmq.node.storage.segments.salvage import Remains, salvage
 from raftmq.node.storage.segments.store import SegmentedStore
 
 
+class ReplacementUnreadable(StorageError):
+    """A new file cannot be read either, so the fault is the disk's, and the old file may well be intact."""
+
+
 class Rewriter:
     """Examines and replaces damaged segment files, beside the reads, writes and moves of a store.
 
@@ -60,7 +64,7 @@ class Rewriter:
 
         Return None if the file was extended, truncated or removed since it was examined. Placeholders replace entries
         only if the file still reads as it did then, because the fault may have passed. Only one replacement may run at
-        a time.
+        a time. Raises ReplacementUnreadable, and then keeps the old file.
         """
         store, generation = self._store, remains.generation
         with store.write_lock:
@@ -71,6 +75,7 @@ class Rewriter:
                 if is_whole:
                     entries = [remains.entries[index] for index in run]
                     whole.append((yield from Mover(store).write_sealed(generation, entries)))
+                    self._expect_readable(generation, whole[-1])
                 else:
                     kept.append(self._kept(remains, run, is_first=not kept))
             if _adds_placeholders(remains) and self._reads_differently(remains):
@@ -79,6 +84,11 @@ class Rewriter:
         finally:
             with store.write_lock:
                 store.pending.is_rewriting, store.pending.may_have_orphans = False, True
+
+    def _expect_readable(self, generation: Generation, segment: Segment) -> None:
+        name = file_name(generation, segment.number)
+        if self._read(name, segment.length).get(0, segment.length) is None:
+            raise ReplacementUnreadable(name)
 
     def _reads_differently(self, remains: Remains) -> bool:
         name = file_name(remains.generation, remains.segment.number)
