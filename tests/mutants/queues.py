@@ -268,7 +268,7 @@ def acknowledged_in_an_entry_of_its_own(patch: Patch) -> None:
     patch.setattr(GroupCalls, "publish", publishing)
 
 
-@mutant(AREA)
+@mutant(AREA, OWN, "test_ack_and_publish_acknowledges_the_messages_of_every_lease_that_it_names")
 def only_one_lease_of_several(patch: Patch) -> None:
     """Of messages that are handed over together, and came under different leases, those of the first one count."""
 

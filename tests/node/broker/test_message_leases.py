@@ -123,9 +123,20 @@ def test_first_delivery_time_survives_redelivery_and_failover(
     queues.stop(queues.lead)
     for _ in range(2):
         queues.pass_time(5)
-        times = {message.offset: message.first_delivery_time_ms for message in queues.take()}
+        messages = queues.take()
+        times = {message.offset: message.first_delivery_time_ms for message in messages}
         assert (times[0], times[1], times[3]) == (first, first, first)
         assert (times[2] > first) == has_times
+        queues.settle_all("Release", messages[:1])  # The others expire together, which takes another path.
+
+
+def test_ack_and_publish_acknowledges_the_messages_of_every_lease_that_it_names(queues: Queues) -> None:
+    queues.declare()
+    queues.send(0, 1)
+    tokens = [queues.take(1)[0].token for _ in range(2)]
+    queues.ask("AckAndPublish", "orders", tokens=tokens, records=[types_pb2.Record(value=b"2")])
+    assert queues.counts().leased == 0
+    assert values(queues.take()) == [2]
 
 
 def test_delayed_messages_are_counted_before_the_first_receive(queues: Queues) -> None:
