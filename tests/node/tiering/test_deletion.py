@@ -67,18 +67,22 @@ def test_tiered_storage_cleanup_keeps_an_upload_that_is_not_in_the_manifest_yet(
     one: TieredCluster, monkeypatch
 ) -> None:
     get, held = one.store.get, list[str]()
+    survived = []
 
     async def answer_the_first_read_back_after_a_sweep(key: str, *span: int) -> bytes:
         content = await get(key, *span)
         if not held and any(key.endswith(name) for name in one.segments):
             held.append(key)
             await asyncio.sleep(3 * SWEEP_S)
+            survived.append(key in one.store.objects)  # Later, the uploader would store it again.
         return content
 
     monkeypatch.setattr(one.store, "get", answer_the_first_read_back_after_a_sweep)
     one.create()
+    one.wait(5 * SWEEP_S)  # A new claim does not permit deletion at once.
     one.write()
     one.until_evicted()
+    assert survived == [True]
     assert held[0] in one.store.objects
     assert one.read() == VALUES
 
