@@ -568,7 +568,11 @@ def refused_records_not_counted(patch: Patch) -> None:
     patch.setattr(Overflows, "refuse", lambda *_: None)
 
 
-@mutant(AREA)
+@mutant(
+    AREA,
+    "tests/node/replica/test_depth_limits.py",
+    "test_drop_oldest_trims_slightly_more_than_needed_and_counts_each_dropped_record_once",
+)
 def dropped_records_not_counted(patch: Patch) -> None:
     """Nobody counts what gave way."""
     patch.setattr(Overflows, "drop", lambda *_: None)

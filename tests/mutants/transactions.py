@@ -124,7 +124,7 @@ def marker_of_the_same_epoch(patch: Patch) -> None:
         await tell(self, replace(end, epoch_after=end.epoch), *rest)
 
 
-@mutant(AREA)
+@mutant(AREA, LATE, "test_duplicate_abort_marker_does_not_abort_the_next_transaction")
 def ends_not_numbered(patch: Patch) -> None:
     """Where transactions keep their epoch, an end that comes again, late, ends the next one"""
     patch.setattr(TransactionEnds, "may_be_numbered", lambda self: False)
@@ -151,7 +151,11 @@ def late_finish_counts(patch: Patch) -> None:
         return decide(self, name, change, now)
 
 
-@mutant(AREA)
+@mutant(
+    AREA,
+    "tests/core/partition/queues/test_transactional_acks.py",
+    "test_aborted_transactional_acks_requeue_without_counting_a_failure",
+)
 def aborted_acknowledgements_count(patch: Patch) -> None:
     """Messages that a transaction has acknowledged are done, though it is aborted"""
 
