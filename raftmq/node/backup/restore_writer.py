@@ -129,6 +129,8 @@ def check_vacant(directory: Path) -> None:
     try:
         names = set(os.listdir(directory)) - {"lost+found"}
     except FileNotFoundError:
+        if directory.exists():  # It was absent only for a moment, so its content is unknown.
+            raise
         return
     except NotADirectoryError:
         raise StorageRefused(f"{directory} is not a directory: name another one as 'data' in cluster.yml") from None

@@ -129,7 +129,8 @@ class ParityFiles:
                 names = {name.removesuffix(SUFFIX) for name in os.listdir(self._directory)}
             except (FileNotFoundError, NotADirectoryError):
                 return False
-            unused = (names | self._covered.keys()).difference(os.listdir(self._database))
+            unlisted = (names | self._covered.keys()).difference(os.listdir(self._database))
+            unused = [name for name in unlisted if not (self._database / name).exists()]  # A listing may omit files.
             for name in unused:
                 self._parity_of(name).unlink(missing_ok=True)
                 self._covered.pop(name, None)
