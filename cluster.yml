@@ -72,6 +72,7 @@ limits:
   # memory_bytes: 0                 # total memory of a node's process; 0: follow the cgroup
   # produce_memory_bytes: 268435456 # batches waiting for their acknowledgement, per node
   # peer_queue_bytes: 33554432      # frames waiting to be sent, per peer
+  # relayed_connections: 128        # relayed for nodes that cannot reach each other; 0: none
   # snapshot_bytes_per_s: 67108864  # snapshot rate to a replica that has fallen behind the log
   # checkpoint_bytes: 50331648      # written between two moves of records to segment files
   # verify_bytes_per_s: 4194304     # background verification of stored records; 0 disables it

@@ -224,6 +224,8 @@ class Limits(Model):
     """A node's memory for unacknowledged batches. Produce calls beyond it fail with `OVERLOADED`."""
     peer_queue_bytes: Annotated[int, Field(ge=MIB)] = 32 * MIB
     """The send queue for each peer. Frames beyond it are dropped, and their entries are sent again from the log."""
+    relayed_connections: Annotated[int, Field(ge=0, le=4096)] = 128
+    """The most connections that a node relays for other nodes that cannot reach each other. 0 disables that."""
     snapshot_bytes_per_s: Annotated[int, Field(ge=KIB)] = 64 * MIB
     """The rate at which a node sends snapshots. It verifies replicas for a cluster operation at least as fast."""
     checkpoint_bytes: Annotated[int, Field(ge=16 * KIB, le=48 * MIB)] = 48 * MIB
