@@ -38,6 +38,13 @@ groups:
         annotations:
           summary: "One more failure may stop {{ $value }} partitions."
 
+      - alert: RaftmqLinkBroken
+        expr: raftmq_link_relayed{channel="raft"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches node {{ $labels.peer }} only through other nodes. Check the network."
+
       - alert: RaftmqReplicasHalted
         expr: raftmq_replicas_halted > 0
         labels: {severity: critical}

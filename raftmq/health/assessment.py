@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 from datetime import UTC, datetime, timedelta
 from enum import Enum
@@ -141,6 +141,18 @@ class Snapshot:
     @property
     def lost(self) -> Sequence[tuple[int, int]]:
         return () if self.survey is None else self.survey.lost
+
+    @property
+    def relayed(self) -> Mapping[tuple[int, int], tuple[int, ...]]:
+        return {} if self.survey is None else self.survey.relayed
+
+    def describe_relays(self, links: Collection[tuple[int, int]]) -> str:
+        """Return a sentence to append about the relays of the broken `links`, or "" unless all of them have one."""
+        relayed = self.relayed
+        if not relayed.keys() >= set(links):
+            return ""
+        relays = sorted({relay for link in links for relay in relayed[link]})
+        return f". Meanwhile their traffic is relayed by {self.name_hosts(relays)}"
 
     @property
     def partitions(self) -> list[tuple[TopicDescription, PartitionDescription]]:
@@ -315,13 +327,14 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
         counted = Counter(node for pair in sorted(lost) for node in pair)
         node = max(sorted(counted), key=counted.__getitem__)
         mutual = [other for other in sorted(counted) if {(node, other), (other, node)} <= lost]
+        relays = snapshot.describe_relays([link for other in mutual for link in ((node, other), (other, node))])
         if len(mutual) == 1:
-            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}"
+            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} cannot reach each other, {look}{relays}"
         elif mutual:
-            yield f"node {node} and {name_nodes(mutual)} cannot reach each other, {look}"
+            yield f"node {node} and {name_nodes(mutual)} cannot reach each other, {look}{relays}"
         for source, target in sorted(lost):
             if node in (source, target) and (target, source) not in lost:
-                yield f"node {source} cannot reach node {target}, {look}"
+                yield f"node {source} cannot reach node {target}, {look}{snapshot.describe_relays([(source, target)])}"
         lost = {pair for pair in lost if node not in pair}
 
 

@@ -39,15 +39,27 @@ class Survey:
 
     @property
     def lost(self) -> tuple[tuple[int, int], ...]:
-        """The broken network links between running nodes, as (sender, receiver) pairs of node ids."""
+        """The broken network links between running nodes, as (sender, receiver) pairs of node ids. They include the
+        links that relays bypass."""
         running = self.views.keys() | self.heard
         found: set[tuple[int, int]] = set()
         for node, said in self.views.items():
             for link in () if said.view is None else said.view.links:
                 if link.node_id in running:
-                    found |= set() if link.connected else {(node, link.node_id)}
+                    found |= set() if link.connected and not link.relays else {(node, link.node_id)}
                     found |= set() if link.heard else {(link.node_id, node)}
         return tuple(sorted(found))
+
+    @property
+    def relayed(self) -> dict[tuple[int, int], tuple[int, ...]]:
+        """The nodes that carry the traffic of each broken link that is bypassed, by (sender, receiver)."""
+        return {
+            (node, link.node_id): link.relays
+            for node, description in self.views.items()
+            if description.view is not None
+            for link in description.view.links
+            if link.connected and link.relays
+        }
 
 
 # -- joining -----------------------------------------------------------------------------------------------------------

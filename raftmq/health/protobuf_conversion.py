@@ -68,7 +68,9 @@ def _view(node_id: int, wire: cluster_pb2.NodeView) -> NodeView:
         NodeView,
         wire,
         node_id=node_id,
-        links=tuple(NodeLink(part.node_id, part.connected, part.heard) for part in wire.links),
+        links=tuple(
+            NodeLink(part.node_id, part.connected, part.heard, tuple(part.relay_node_ids)) for part in wire.links
+        ),
         restraints=tuple(
             Restraint(part.topic, tuple(part.partitions), part.cause, part.group, part.refuses)
             for part in wire.restraints

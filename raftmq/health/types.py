@@ -192,6 +192,8 @@ class NodeLink:
     """Whether the reporting node can reach the other node."""
     heard: bool
     """Whether the reporting node receives messages from the other node."""
+    relays: tuple[int, ...] = ()
+    """The nodes that relay the connection, in order, because the direct link to the other node is broken."""
 
 
 @frozen

@@ -329,21 +329,27 @@ class NodeLink(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
     HEARD_FIELD_NUMBER: _builtins.int
+    RELAY_NODE_IDS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     connected: _builtins.bool
     """The connection to that node is established."""
     heard: _builtins.bool
     """That node was heard lately."""
+    @_builtins.property
+    def relay_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes that relay the connection, in order, because the direct link to that node is broken."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.int = ...,
         connected: _builtins.bool = ...,
         heard: _builtins.bool = ...,
+        relay_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "heard", b"heard", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "heard", b"heard", "node_id", b"node_id", "relay_node_ids", b"relay_node_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -635,7 +635,9 @@ type NodeLink struct {
 	// The connection to that node is established.
 	Connected bool `protobuf:"varint,2,opt,name=connected,proto3" json:"connected,omitempty"`
 	// That node was heard lately.
-	Heard         bool `protobuf:"varint,3,opt,name=heard,proto3" json:"heard,omitempty"`
+	Heard bool `protobuf:"varint,3,opt,name=heard,proto3" json:"heard,omitempty"`
+	// The nodes that relay the connection, in order, because the direct link to that node is broken.
+	RelayNodeIds  []uint32 `protobuf:"varint,4,rep,packed,name=relay_node_ids,json=relayNodeIds,proto3" json:"relay_node_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -689,6 +691,13 @@ func (x *NodeLink) GetHeard() bool {
 		return x.Heard
 	}
 	return false
+}
+
+func (x *NodeLink) GetRelayNodeIds() []uint32 {
+	if x != nil {
+		return x.RelayNodeIds
+	}
+	return nil
 }
 
 // State that only the node itself can report.
@@ -3813,11 +3822,12 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x02 \x01(\bR\fvalidateOnly\"\x85\x01\n" +
 	"\x1bRaiseClusterVersionResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x123\n" +
-	"\aversion\x18\x02 \x01(\v2\x19.raftmq.v1.ClusterVersionR\aversion\"W\n" +
+	"\aversion\x18\x02 \x01(\v2\x19.raftmq.v1.ClusterVersionR\aversion\"}\n" +
 	"\bNodeLink\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x12\x14\n" +
-	"\x05heard\x18\x03 \x01(\bR\x05heard\"\xbb\a\n" +
+	"\x05heard\x18\x03 \x01(\bR\x05heard\x12$\n" +
+	"\x0erelay_node_ids\x18\x04 \x03(\rR\frelayNodeIds\"\xbb\a\n" +
 	"\bNodeView\x12)\n" +
 	"\x10software_version\x18\x01 \x01(\tR\x0fsoftwareVersion\x12)\n" +
 	"\x05links\x18\x02 \x03(\v2\x13.raftmq.v1.NodeLinkR\x05links\x12%\n" +

@@ -152,7 +152,12 @@ async def needs_plain_text(address: str) -> bool:
             answer = await _first_byte(address, client_hello())
     except OSError:
         return False
-    return bool(answer) and answer not in TLS_ANSWERS
+    return is_plain_text_answer(answer)
+
+
+def is_plain_text_answer(first_byte: bytes) -> bool:
+    """Whether a server that begins its response to a ClientHello with `first_byte` does not speak TLS."""
+    return bool(first_byte) and first_byte not in TLS_ANSWERS
 
 
 async def _first_byte(address: str, question: bytes) -> bytes:

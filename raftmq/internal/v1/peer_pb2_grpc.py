@@ -54,6 +54,16 @@ class PeerStub:
                 request_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.FetchSnapshotRequest.SerializeToString,
                 response_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.SnapshotPart.FromString,
                 _registered_method=True)
+        self.Relay = channel.stream_stream(
+                '/raftmq.internal.v1.Peer/Relay',
+                request_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.TunnelChunk.SerializeToString,
+                response_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.TunnelChunk.FromString,
+                _registered_method=True)
+        self.CheckPath = channel.unary_unary(
+                '/raftmq.internal.v1.Peer/CheckPath',
+                request_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.CheckPathRequest.SerializeToString,
+                response_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.CheckPathResponse.FromString,
+                _registered_method=True)
 
 
 class PeerServicer:
@@ -93,6 +103,23 @@ class PeerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Relay(self, request_iterator, context):
+        """Carries a TCP connection to the peer port of another node. The response headers say that it is open.
+        buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckPath(self, request, context):
+        """Shows that a connection leads to the intended node, and carries large packets in both directions.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -115,6 +142,16 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.FetchSnapshot,
                     request_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.FetchSnapshotRequest.FromString,
                     response_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.SnapshotPart.SerializeToString,
+            ),
+            'Relay': grpc.stream_stream_rpc_method_handler(
+                    servicer.Relay,
+                    request_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.TunnelChunk.FromString,
+                    response_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.TunnelChunk.SerializeToString,
+            ),
+            'CheckPath': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckPath,
+                    request_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.CheckPathRequest.FromString,
+                    response_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.CheckPathResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -225,6 +262,60 @@ class Peer:
             '/raftmq.internal.v1.Peer/FetchSnapshot',
             raftmq_dot_internal_dot_v1_dot_peer__pb2.FetchSnapshotRequest.SerializeToString,
             raftmq_dot_internal_dot_v1_dot_peer__pb2.SnapshotPart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Relay(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/raftmq.internal.v1.Peer/Relay',
+            raftmq_dot_internal_dot_v1_dot_peer__pb2.TunnelChunk.SerializeToString,
+            raftmq_dot_internal_dot_v1_dot_peer__pb2.TunnelChunk.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckPath(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.internal.v1.Peer/CheckPath',
+            raftmq_dot_internal_dot_v1_dot_peer__pb2.CheckPathRequest.SerializeToString,
+            raftmq_dot_internal_dot_v1_dot_peer__pb2.CheckPathResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,14 @@ class PeerStub:
     later from the entry that it needs next, here or elsewhere.
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
+    Relay: _grpc.StreamStreamMultiCallable[_peer_pb2.TunnelChunk, _peer_pb2.TunnelChunk]
+    """Carries a TCP connection to the peer port of another node. The response headers say that it is open.
+    buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    CheckPath: _grpc.UnaryUnaryMultiCallable[_peer_pb2.CheckPathRequest, _peer_pb2.CheckPathResponse]
+    """Shows that a connection leads to the intended node, and carries large packets in both directions."""
 
 @_typing.type_check_only
 class PeerAsyncStub(PeerStub):
@@ -71,6 +79,14 @@ class PeerAsyncStub(PeerStub):
     later from the entry that it needs next, here or elsewhere.
     buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
     """
+    Relay: _aio.StreamStreamMultiCallable[_peer_pb2.TunnelChunk, _peer_pb2.TunnelChunk]  # type: ignore[assignment]
+    """Carries a TCP connection to the peer port of another node. The response headers say that it is open.
+    buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+    buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+    buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+    """
+    CheckPath: _aio.UnaryUnaryMultiCallable[_peer_pb2.CheckPathRequest, _peer_pb2.CheckPathResponse]  # type: ignore[assignment]
+    """Shows that a connection leads to the intended node, and carries large packets in both directions."""
 
 class PeerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -113,5 +129,25 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         later from the entry that it needs next, here or elsewhere.
         buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         """
+
+    @_abc_1.abstractmethod
+    def Relay(
+        self,
+        request_iterator: _MaybeAsyncIterator[_peer_pb2.TunnelChunk],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_peer_pb2.TunnelChunk], _abc.AsyncIterator[_peer_pb2.TunnelChunk]]:
+        """Carries a TCP connection to the peer port of another node. The response headers say that it is open.
+        buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
+        """
+
+    @_abc_1.abstractmethod
+    def CheckPath(
+        self,
+        request: _peer_pb2.CheckPathRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.CheckPathResponse, _abc.Awaitable[_peer_pb2.CheckPathResponse]]:
+        """Shows that a connection leads to the intended node, and carries large packets in both directions."""
 
 def add_PeerServicer_to_server(servicer: PeerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -325,7 +325,7 @@ class _Page:
         return kept, end if more else None
 
 
-API_LEVEL = 17
+API_LEVEL = 18
 """The API level of this release. `GetServerInfoResponse.api_level` documents what each level added."""
 
 

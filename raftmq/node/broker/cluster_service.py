@@ -96,12 +96,14 @@ class OtherNodes:
         known: Callable[[], Collection[NodeId]] = tuple,
         *,
         is_connected: Callable[[NodeId], bool] = lambda _node: False,
+        path_to: Callable[[NodeId], Collection[NodeId]] = lambda _node: (),
         accepts: Callable[[NodeId], Awaitable[bool]] = _never_accepts,
         heard_within_ms: int = HEARD_WITHIN_MS,
     ) -> None:
         self._me = me
         self.known = known
         self.is_connected = is_connected
+        self.path_to = path_to
         self.accepts = accepts
         self.heard_within_ms = heard_within_ms
 
@@ -264,6 +266,7 @@ class ClusterService:
                 cluster_pb2.NodeLink(
                     node_id=node,
                     connected=nodes.is_connected(node),
+                    relay_node_ids=nodes.path_to(node),
                     heard=controller.node_silence_ms(node) < nodes.heard_within_ms,
                 )
                 for node in sorted(nodes.known())

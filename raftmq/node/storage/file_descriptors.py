@@ -56,9 +56,15 @@ def for_segments(limit: int) -> int:
     return min(max(limit - SEGMENTS_FROM, 0) // STORE_STEP, SEGMENTS_MAX)
 
 
-def for_clients(limit: int, peers: int) -> int:
+def for_tunnels(limit: int) -> int:
+    """Return the maximum number of connections that are relayed for other nodes. Each takes two descriptors."""
+    return limit // 64
+
+
+def for_clients(limit: int, peers: int, tunnels: int = 0) -> int:
     """Return the maximum number of client connections in a cluster with `peers` other nodes."""
-    return max(limit - for_store(limit) - for_segments(limit) - BESIDE - ITSELF - for_peers(peers), CLIENTS_MIN)
+    for_nodes = for_peers(peers) + 2 * tunnels
+    return max(limit - for_store(limit) - for_segments(limit) - BESIDE - ITSELF - for_nodes, CLIENTS_MIN)
 
 
 def for_peers(peers: int) -> int:

@@ -2,6 +2,10 @@
 
 transport                this node's peers, with their outgoing streams and calls
 peer_stream              one outgoing stream, with reconnection and failure detection
+route_table              the paths through other nodes that peers offer
+path_finder              chooses the direct path to a peer, or a relayed one
+path_dialer              opens and checks connections along a path
+tunnel                   carries a connection through a relay
 send_queue               the bounded queue of one stream
 liveness_probe           checks whether a peer's process is dead
 peer_rpc_client          forwarded requests, Identify and snapshot fetches

@@ -44,6 +44,7 @@ from raftmq.node.io_interfaces import (
     NodeHeartbeat,
     NodeHeartbeatAck,
 )
+from raftmq.node.transport.route_table import Offer
 
 NUMBER_MAX = 2**63 - 1
 """The upper bound on indexes, rounds, group ids and store ids, so that other languages and the disk format can hold
@@ -482,3 +483,20 @@ _BODIES: tuple[tuple[type[Message], str, Callable[[Any, Any], None], Callable[[_
 )
 _ENCODERS = {kind: (name, fill) for kind, name, fill, _ in _BODIES}
 _DECODERS = {name: decode for _, name, _, decode in _BODIES}
+
+
+# -- offers ------------------------------------------------------------------------------------------------------------
+
+
+def encode_offer(offer: Offer) -> bytes:
+    routes = [peer_pb2.RelayRoute(to_node=node, relays=path) for node, path in offer.items()]
+    return peer_pb2.SendResponse(offer=peer_pb2.RelayOffer(routes=routes)).SerializeToString()
+
+
+def decode_offer(response: bytes) -> Offer:
+    """Return the offer in a ``SendResponse``. A malformed one offers nothing."""
+    try:
+        routes = peer_pb2.SendResponse.FromString(response).offer.routes
+    except DecodeError:
+        return {}
+    return {NodeId(route.to_node): tuple(map(NodeId, route.relays)) for route in routes}

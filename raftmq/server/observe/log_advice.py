@@ -186,6 +186,10 @@ ADVICE = {
         "nodes is running, and that this node can reach them."
     ),
     "process of a peer is gone": "That node has exited or was killed. See its log for the cause, and start it again.",
+    "connections to a peer are relayed": (
+        "The direct link to the node in 'peer' is broken, so the nodes in 'relays' carry its traffic until it is "
+        "steady again. Check the network, the firewalls and the MTU between the two nodes."
+    ),
     "peer stream refused": (
         "These nodes are not connected yet; see 'reason'. The connection is retried continuously. If this persists, "
         "check that the node is running, the network, and the peer addresses in cluster.yml."

@@ -76,6 +76,8 @@ def collect(observed: NodeParts) -> Readings:
         _links(readings, observed.transport)
     if observed.peers is not None:
         _inbound(readings, observed.peers.stats)
+        relay = observed.peers.relay
+        readings.put(metrics.RELAYED_CONNECTIONS, 0 if relay is None else len(relay.tunnels))
     return readings
 
 
@@ -313,6 +315,7 @@ def _links(readings: Readings, transport: GrpcTransport) -> None:
     for link in transport.stats:
         labels = (link.node, link.channel.name.lower())
         readings.put(metrics.LINK_UP, link.is_up, *labels)
+        readings.put(metrics.LINK_RELAYED, link.is_relayed, *labels)
         readings.put(metrics.LINK_FRAMES, link.frames, *labels)
         readings.put(metrics.LINK_MESSAGES, link.messages, *labels)
         readings.put(metrics.LINK_BYTES, link.bytes, *labels)

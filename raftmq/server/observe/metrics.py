@@ -394,6 +394,10 @@ NODE_SILENCE = _gauge("node_silence_seconds", "Time that this node has run since
 
 # -- links to and from other nodes
 LINK_UP = _gauge("link_up", "1 if the stream to the peer is established.", "peer", "channel")
+LINK_RELAYED = _gauge(
+    "link_relayed", "1 if other nodes relay the stream, because the direct link is broken.", "peer", "channel"
+)
+RELAYED_CONNECTIONS = _gauge("relayed_connections", "Connections that this node relays between other nodes.")
 LINK_FRAMES = _counter("link_frames_total", "Frames queued for the peer.", "peer", "channel")
 LINK_MESSAGES = _counter(
     "link_messages_total", "Messages sent to the peer, each with one or more frames.", "peer", "channel"

@@ -145,6 +145,8 @@ class Plan:
     """The number of processes on each of the `nodes` hosts. Only scripted tests use more than one."""
     front_ends: bool = False
     """Whether the nodes serve Kafka, AMQP and SQS clients. See ``world.sockets``."""
+    relays: bool = False
+    """Whether nodes relay connections around broken links. Raft must be safe without that."""
 
     @property
     def partitions(self) -> list[Partition]:

@@ -44,6 +44,7 @@ LEVELS = {
     "ReplaceTopic ListQueuePages ReadQueueRange BeginQueueCopy WriteQueueRange",
     16: "Cluster: GiveUpLostRecords",
     17: "Cluster: RestoreLostRecords ChangeReplicationFactor",
+    18: "",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Any
 
 from grpc import aio
@@ -15,6 +16,7 @@ from raftmq.core.raft.messages import AppendEntries, AppendReply
 from raftmq.core.raft.types import Entry
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Channel, Frame, GroupMessage, NodeHeartbeat, PeerInfo, SnapshotPart
+from raftmq.node.transport.path_dialer import PathDialer
 from raftmq.node.transport.send_queue import OutboxLimits
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.transport import GrpcTransport
@@ -53,6 +55,10 @@ def append(index: int, payload: bytes = b"", source: int = 1, target: int = 2) -
         replica(source), replica(target), Term(1), LogIndex(index - 1), Term(1), (entry(index, payload),), LogIndex(0)
     )
     return Frame(messages=(GroupMessage(GroupId(1), message),))
+
+
+def dial_directly(address: str, node: int):
+    return partial(PathDialer(CLUSTER, PLAIN_TEXT, lambda _: address).dial, NodeId(node), ())
 
 
 class Recorder:
@@ -115,6 +121,7 @@ class Node:
     ) -> None:
         self.id = NodeId(node)
         self.boot = 0
+        self.tunnels_max = 128
         self.port = 0
         self.cluster_id = cluster_id
         self.limits = limits
@@ -146,6 +153,7 @@ class Node:
         self.transport = GrpcTransport(
             identity, self.cluster_id, self.recorder, random.Random(self.id), self.limits, self.security
         )
+        self.transport.relay_for_peers(self.server, self.tunnels_max)
         return self
 
     async def stop(self) -> None:

@@ -25,6 +25,8 @@ class Relay:
         self.port = 0
         self.connections = 0
         self.chunks = 0
+        self.chunk_bytes_max = 65_536
+        """A larger chunk stalls its connection for good, as a packet above the path's MTU does."""
         self._changed = asyncio.Event()
 
     @property
@@ -88,7 +90,7 @@ class Relay:
         try:
             with suppress(ConnectionError):
                 while data := await source.read(65_536):
-                    await gate.wait()
+                    await (gate if len(data) <= self.chunk_bytes_max else asyncio.Event()).wait()
                     target.write(data)
                     await target.drain()
                     self.chunks += 1

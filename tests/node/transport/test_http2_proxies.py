@@ -18,7 +18,7 @@ from raftmq.node.transport.peer_rpc_client import FORWARD_CONNECTIONS_MAX, Forwa
 from raftmq.node.transport.wire.http2_connection import HEAD, PREFACE, Pings
 from tests.support.messages import message
 
-from .nodes import CLUSTER, TIMEOUT_S, Node
+from .nodes import CLUSTER, TIMEOUT_S, Node, dial_directly
 from .relay import Relay
 
 pytestmark = pytest.mark.extended
@@ -111,7 +111,8 @@ async def upstream(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Upstream]:
 
 @pytest.fixture
 async def channel(upstream: Upstream) -> AsyncIterator[ForwardChannel]:
-    channel = ForwardChannel(f"127.0.0.1:{upstream.proxy.port}", TWO)
+    address = f"127.0.0.1:{upstream.proxy.port}"
+    channel = ForwardChannel(address, TWO, dial_directly(address, TWO))
     yield channel
     await channel.close()
 

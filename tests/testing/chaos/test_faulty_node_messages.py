@@ -19,6 +19,7 @@ from raftmq.node.transport.server import PeerServer
 from raftmq.testing.chaos import faulty_node
 from raftmq.testing.chaos.faulty_node import FaultyReceiver
 from raftmq.testing.chaos.node_faults import Count, Frames, Order
+from tests.node.transport.nodes import dial_directly
 
 
 class RecordingReceiver:
@@ -262,7 +263,7 @@ class Listener:
 
     def fetch(self, node: int) -> AsyncGenerator[SnapshotPart, None]:
         request = peer_pb2.FetchSnapshotRequest(cluster_id="c", from_node=node, group=9)
-        return calls.fetch_snapshot(self.address, NodeId(1), request)
+        return calls.fetch_snapshot(self.address, dial_directly(self.address, 1), request)
 
 
 @pytest.fixture

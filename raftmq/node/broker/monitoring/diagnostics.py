@@ -22,7 +22,7 @@ from raftmq.health.types import (
     TopicDescription,
 )
 
-_CHECK_NETWORK = "check the network between the nodes, also with large packets", "ping -M do -s 1472 HOST"
+_CHECK_NETWORK = "check the network and firewalls between the nodes, also with large packets", "ping -M do -s 1472 HOST"
 
 
 @dataclass(slots=True)
@@ -151,7 +151,8 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
     cut = sorted({other for pair in snapshot.lost for other in pair if number in pair} - {number})
     if cut:
         cause = f"the node and {name_nodes(cut)} are running but cannot reach each other"
-        return Explanation(Level.DEGRADED, cause, evidence, [("check the network and firewalls between them", "")])
+        cause += snapshot.describe_relays([link for link in snapshot.lost if number in link])
+        return Explanation(Level.DEGRADED, cause, evidence, [_CHECK_NETWORK])
     if node.disk in ("low", "full"):
         cause = f"the node's disk is {'nearly ' * (node.disk == 'low')}full, so it rejects writes"
         steps = [

@@ -150,6 +150,8 @@ class Connection(asyncio.Protocol):
         """Whether the connection accepts no new calls, and closes after the last one."""
         self.has_timed_out = False
         """Whether the connection was closed because a ping timed out."""
+        self.on_timeout: Callable[[], None] = lambda: None
+        """Called after that has happened."""
         # What the other side allows:
         self.window = self.call_window = FIRST_WINDOW
         self.frame_bytes = FIRST_FRAME_BYTES
@@ -249,6 +251,7 @@ class Connection(asyncio.Protocol):
         if self._misses >= self._pings.misses and self._misses >= int(self._pings.misses * self._pings.slack()):
             self.has_timed_out = True
             self.close(f"a ping was not answered within {self._misses * self._pings.every_s:g} s")
+            self.on_timeout()
             return
         if not self._misses:
             if self._send_keepalive is None:

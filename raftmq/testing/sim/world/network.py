@@ -10,6 +10,8 @@ opened. A link can be *cut* in three ways:
 Streams are TCP: in order, and a loss ends the stream. A seed may also enable *unruly* messages, which are lost without
 an end of the stream, duplicated, reordered, or delivered much later. TCP does none of that, but the core tolerates it.
 A call is one request and one answer, either of which may be lost.
+
+A stream or call between nodes may take a path through relays. It then needs every link and every node on that path.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -25,6 +28,7 @@ from raftmq.common import grpc_status
 from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.node.io_interfaces import Frame
+from raftmq.node.transport.route_table import DIRECT, Path
 from raftmq.testing.sim.world.event_loop import Handle
 from raftmq.testing.sim.world.process import Process, between
 
@@ -90,9 +94,13 @@ class Stream:
 
     dialer: Dialer
     target: NodeProcess
+    path: Path = DIRECT
     last_arrival: int = 0
     held: list[Frame] = field(default_factory=list)
     is_open: bool = True
+    is_broken: bool = False
+    """Whether a relayed stream has lost a frame, so that nothing more arrives."""
+    has_timed_out: bool = False
 
     @property
     def link(self) -> tuple[int, int]:
@@ -104,6 +112,8 @@ class Network:
 
     def __init__(self, cluster: SimCluster) -> None:
         self.conditions = replace(cluster.plan.conditions, call_loss=0.0)
+        self.has_relays = cluster.plan.relays
+        self.path_changes: Counter[str] = Counter()
         self.delivered = 0
         self.rejections: Counter[str] = Counter()
         """How calls to nodes failed, by reason."""
@@ -134,7 +144,7 @@ class Network:
     def cut(self, source: int, target: int, how: Cut) -> None:
         """Cut the link from `source` to `target`, one way."""
         self._cuts[source, target] = how
-        for stream in self._streams.get((source, target), []):
+        for stream in self._direct_streams(source, target):
             if how is Cut.REFUSE:
                 self.end(stream)
             else:
@@ -143,13 +153,17 @@ class Network:
     def heal(self, source: int, target: int) -> None:
         """Restore one link. Buffered messages are delivered, and the streams of a link that dropped data are closed."""
         how = self._cuts.pop((source, target), None)
-        streams = list(self._streams.get((source, target), []))
+        streams = self._direct_streams(source, target)
         for stream in [*self._limbo.pop((source, target), []), *streams]:
             if how is Cut.DROP:
                 self.end(stream)
             held, stream.held = stream.held, []
             for frame in held:
                 self._send(stream, frame)
+            self.send_offer(stream)
+
+    def _direct_streams(self, source: int, target: int) -> list[Stream]:
+        return [stream for stream in self._streams.get((source, target), []) if stream.path == DIRECT]
 
     def heal_all(self) -> None:
         """Restore every link, and reset the connections on which something was lost."""
@@ -158,8 +172,16 @@ class Network:
         for call in list(self.unanswered):
             call.broken()
 
-    def is_cut(self, source: int, target: int) -> Cut | None:
-        return self._cuts.get((source, target))
+    def is_cut(self, source: int, target: int, path: Path = DIRECT) -> Cut | None:
+        """Return the first obstacle on the way. A dead relay refuses connections, and a paused one is silent."""
+        for near, far in pairwise((source, *path)):
+            if (how := self._cuts.get((near, far))) is not None:
+                return how
+            if (relay := self.find(far)) is None or relay.node_core is None:
+                return Cut.REFUSE
+            if relay.is_paused:
+                return Cut.DROP
+        return self._cuts.get((path[-1] if path else source, target))
 
     @property
     def cuts(self) -> dict[tuple[int, int], Cut]:
@@ -171,8 +193,12 @@ class Network:
                 self.end(stream)
 
     def _keepalive(self, stream: Stream, how: Cut) -> None:
-        if self._cuts.get(stream.link) is how:
-            self._end(stream)
+        if self.is_cut(*stream.link, stream.path) is how:
+            self._time_out(stream)
+
+    def _time_out(self, stream: Stream) -> None:
+        stream.has_timed_out = True
+        self._end(stream)
 
     def died(self, process: NodeProcess, silently: bool) -> None:
         """Handle the death of `process`, which breaks its connections.
@@ -197,7 +223,7 @@ class Network:
 
     def _still_stopped(self, stream: Stream) -> None:
         if stream.target.is_paused and stream.target.is_alive:
-            self._end(stream)
+            self._time_out(stream)
 
     # -- streams -----------------------------------------------------------------------------------------------------
 
@@ -213,7 +239,7 @@ class Network:
         self.later(self._dialled, dialer, attempt)
 
     def _dialled(self, dialer: Dialer, attempt: int) -> None:
-        how = self._cuts.get((dialer.source.number, dialer.node))
+        how = self.is_cut(dialer.source.number, dialer.node, dialer.path)
         if how in SILENT:
             return  # the dialer times out
         process = self.find(dialer.node)
@@ -224,14 +250,14 @@ class Network:
 
     def _handle_hello(self, dialer: Dialer, attempt: int, process: NodeProcess) -> None:
         """Accept or refuse the handshake of a new peer stream. This runs on the target node's event loop."""
-        stream = Stream(dialer, process)
+        stream = Stream(dialer, process, dialer.path)
         if process.node_core is not None and dialer.source.is_alive and process.accept(stream):
             self.later(self._answered, dialer, attempt, stream)
         else:
             self.later(dialer.source.post, dialer.refused, attempt)
 
     def _answered(self, dialer: Dialer, attempt: int, stream: Stream) -> None:
-        if stream.link not in self._cuts and stream.target.is_alive:
+        if not self.is_cut(*stream.link, stream.path) and stream.target.is_alive:
             dialer.source.post(dialer.accepted, attempt, stream)
 
     def opened(self, stream: Stream) -> None:
@@ -240,8 +266,25 @@ class Network:
             self.end(stream)
         elif stream.target.is_paused:
             self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._still_stopped, stream)
-        elif (how := self._cuts.get(stream.link)) is not None:
+        elif (how := self.is_cut(*stream.link, stream.path)) is not None:
             self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
+        self.send_offer(stream)
+
+    def announce(self, process: NodeProcess) -> None:
+        """Send the new offer of `process` on all streams that it has accepted."""
+        for _, streams in sorted(self._streams.items()):
+            for stream in streams:
+                if stream.target is process:
+                    self.send_offer(stream)
+
+    def send_offer(self, stream: Stream) -> None:
+        if self.has_relays:
+            self.later(self._offer_arrived, stream)
+
+    def _offer_arrived(self, stream: Stream) -> None:
+        """Deliver the newest offer, so that offers keep their order."""
+        if stream.target.links is not None and not self.is_cut(*stream.link, stream.path):
+            stream.dialer.source.post(stream.dialer.take_offer, stream, stream.target.links.offer)
 
     def end(self, stream: Stream) -> None:
         """Break the connection. Its dialer notices after a one-way latency."""
@@ -265,7 +308,7 @@ class Network:
             self._send(stream, frame)
 
     def _send(self, stream: Stream, frame: Frame) -> None:
-        arrival = max(stream.last_arrival, self._agenda.now + self.delay())
+        arrival = max(stream.last_arrival, self._agenda.now + self.delay() * (len(stream.path) + 1))
         stream.last_arrival = arrival
         self._agenda.after(arrival - self._agenda.now, self._arrived, stream, frame)
 
@@ -288,14 +331,22 @@ class Network:
                 self._send(stream, part)
 
     def _arrived(self, stream: Stream, frame: Frame) -> None:
-        how = self._cuts.get(stream.link)
-        if how is Cut.HOLD or stream.held:
+        if stream.is_broken:
+            return
+        how = self.is_cut(*stream.link, stream.path)
+        if how is not None and stream.path != DIRECT:
+            stream.is_broken = True
+            if how is Cut.REFUSE:
+                self.end(stream)
+            else:
+                self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._time_out, stream)
+        elif how is Cut.HOLD or stream.held:
             stream.held.append(frame)
         elif how is None and stream.target.takes(stream):
             self._deliver(stream, frame)
 
     def _arrived_late(self, stream: Stream, frame: Frame) -> None:
-        if stream.link not in self._cuts:
+        if not self.is_cut(*stream.link, stream.path):
             self._deliver(stream, frame)
 
     def _deliver(self, stream: Stream, frame: Frame) -> None:
@@ -323,9 +374,10 @@ class Network:
         node: NodeId,
         serve: Callable[[NodeProcess], Awaitable[bytes]],
         timeout_s: float,
+        path: Path = DIRECT,
     ) -> bytes:
         """Send one request and return its response. Raises the RaftmqError that the gRPC status would map to."""
-        return await Call(self, source, node, serve, timeout_s).run()
+        return await Call(self, source, node, serve, timeout_s, path).run()
 
 
 CONNECT_MICROS = 1_000_000
@@ -342,12 +394,13 @@ class Call:
         node: NodeId,
         serve: Callable[[NodeProcess], Awaitable[bytes]],
         timeout_s: float,
+        path: Path,
     ) -> None:
         self._network = network
         self._agenda = network._agenda
         self._rng = network._rng
         self._source = source
-        self._link = (source.number, int(node))
+        self._link = (source.number, int(node), path)
         self._node = node
         self._serve = serve
         self._timeout_s = timeout_s
@@ -369,6 +422,8 @@ class Call:
             self._network.later(self._arrive)
         else:
             self.lost()
+        if self._network.has_relays and self._network.find(self._source.number) is self._source:
+            self._schedule_ping()
         try:
             return await self._answer
         finally:
@@ -377,6 +432,18 @@ class Call:
             if self._task is not None and not self._task.done():
                 # The stream is reset, and the other side's handler cancelled.
                 self._network.later(self._cancel)
+
+    def _schedule_ping(self) -> None:
+        self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._ping)
+
+    def _ping(self) -> None:
+        """Fail a node's call whose connection is dead. Runs without relays are harsher, and wait for its deadline."""
+        if self._answer.done() or not self._source.is_alive:
+            return
+        if self in self._network.unanswered or self._network.is_cut(*self._link):
+            self._source.post(self._end, grpc_status.decode("UNAVAILABLE", "a ping was not answered", ()))
+        else:
+            self._schedule_ping()
 
     def _is_lost(self) -> bool:
         return self._rng.random() < self._network.conditions.call_loss

@@ -1,0 +1,245 @@
+"""Chooses the one path on which all connections to a peer are opened: directly, or through other nodes.
+
+    direct ── a connection fails ──> does an offered path work? ── yes ──> does the direct one? ── no ──> relayed
+      ^                                      │ no                               │ yes                       │
+      └──────────────────────────────────────┴──────────────────────────────────┴──── once it is steady ────┘
+
+A path is left only for one on which the peer has just answered. A peer that is dead, frozen or slow is so on every
+path, and is therefore not relayed. Nothing here runs while all links work.
+
+Safety does not depend on the choice. To the layers above, a new path is a connection that broke and was opened again.
+The simulator runs this module on its own network.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from random import Random
+from typing import Protocol
+
+import structlog
+
+from raftmq.common.ids import NodeId
+from raftmq.node.background_tasks import BackgroundTasks
+from raftmq.node.transport.route_table import DIRECT, Offer, Path, RouteTable
+
+HEAD_START_S = 0.25
+"""How long one path is checked before the next one is checked beside it."""
+OFFER_DELAY_S = 0.05
+"""The changes within this time are announced in one offer."""
+RECHECK_S = 1.0
+"""The pause between two checks of the direct path to a relayed peer."""
+CHECKS_MIN = 5
+"""The direct path is used again once it has passed this many checks in a row, and twice as many after each relapse."""
+DOUBLINGS_MAX = 6
+RELAPSE_S = 60.0
+"""An outage is a relapse if the direct path has worked for less than this since the previous one."""
+OUTAGES_TOLERATED = 2
+"""After more outages in a row, the direct path is left even if it passes a check, as a link that flaps often does."""
+
+_log = structlog.get_logger(__name__)
+
+
+class PathUser(Protocol):
+    """The transport for which paths are chosen."""
+
+    @property
+    def slack(self) -> Callable[[NodeId], float]:
+        """Returns the factor by which to lengthen timeouts for a node."""
+
+    async def check_path(self, node: NodeId, path: Path) -> bool:
+        """Return, within a bounded time, whether `node` answers on a new connection along `path`."""
+
+    def on_path_changed(self, node: NodeId) -> None:
+        """Move the connections to `node` to its new path."""
+
+    def announce(self, offer: Offer) -> None:
+        """Send this node's offer to the peers that are connected to it, and to those that connect later."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    node: NodeId
+    path: Path = DIRECT
+    is_connected: bool = False
+    has_failed: bool = False
+    """Whether a connection has failed since the Raft stream was last accepted."""
+    has_timed_out: bool = False
+    """Whether an established connection went silent, and no search has judged that yet."""
+    outages: int = 0
+    """How often in a row the direct path has failed while another one worked."""
+    direct_since: float = 0.0
+    search: asyncio.Task[None] | None = None
+    recheck: asyncio.Task[None] | None = None
+
+    def cancel_tasks(self) -> None:
+        for task in (self.search, self.recheck):
+            if task is not None:
+                task.cancel()
+
+
+class PathFinder:
+    """Keeps a path for each peer. Events about other nodes, or about a path that is no longer in use, are ignored."""
+
+    def __init__(self, me: NodeId, user: PathUser, rng: Random) -> None:
+        self._user = user
+        self._rng = rng
+        self._routes = RouteTable(me)
+        self._peers: dict[NodeId, _Peer] = {}
+        self._tasks = BackgroundTasks("paths to peers")
+        self._offer: Offer = {}
+        self._is_offer_due = False
+
+    def add_peer(self, node: NodeId) -> None:
+        self._peers[node] = _Peer(node)
+        self._schedule_offer()
+
+    def remove_peer(self, node: NodeId) -> None:
+        self.on_stream_down(node)
+        self._peers.pop(node).cancel_tasks()
+
+    def path_to(self, node: NodeId) -> Path:
+        peer = self._peers.get(node)
+        return DIRECT if peer is None else peer.path
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    # -- events ------------------------------------------------------------------------------------------------------
+
+    def on_stream_up(self, node: NodeId) -> None:
+        """Note that `node` has accepted a Raft stream on its current path."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.is_connected = True
+            peer.has_failed = False
+            self.on_offer(node, {})
+
+    def on_stream_down(self, node: NodeId) -> None:
+        if (peer := self._peers.get(node)) is not None:
+            peer.is_connected = False
+            self._routes.remove_neighbour(node)
+            self._schedule_offer()
+
+    def on_offer(self, node: NodeId, offer: Offer) -> None:
+        sender = self._peers.get(node)
+        if sender is None or not sender.is_connected or sender.path != DIRECT:
+            return
+        self._routes.set_neighbour(node, offer)
+        self._schedule_offer()
+        for peer in self._peers.values():
+            if peer.has_failed and not peer.is_connected:
+                self._start_search(peer)
+
+    def on_failure(self, node: NodeId, path: Path, *, has_timed_out: bool = False) -> None:
+        """Note that a connection along `path` could not be opened, or that an established one `has_timed_out`."""
+        if (peer := self._peers.get(node)) is not None and path == peer.path:
+            peer.has_failed = True
+            peer.has_timed_out |= has_timed_out
+            self._start_search(peer)
+
+    # -- offers ------------------------------------------------------------------------------------------------------
+
+    def _schedule_offer(self) -> None:
+        if not self._is_offer_due:
+            self._is_offer_due = True
+            self._tasks.spawn(self._update_offer())
+
+    async def _update_offer(self) -> None:
+        await asyncio.sleep(OFFER_DELAY_S)
+        self._is_offer_due = False
+        if (offer := self._routes.make_offer(self._peers)) != self._offer:
+            self._offer = offer
+            self._user.announce(offer)
+
+    # -- leaving a path ----------------------------------------------------------------------------------------------
+
+    def _start_search(self, peer: _Peer) -> None:
+        if not self._routes.list_detours(peer.node):
+            self._give_up(peer)
+        elif peer.search is None or peer.search.done():
+            peer.search = self._tasks.spawn(self._search(peer))
+
+    def _give_up(self, peer: _Peer) -> None:
+        """Handle a peer that no other path reaches, so that its failure says nothing against the direct one."""
+        peer.has_timed_out = False
+        if not peer.is_connected:
+            peer.outages = 0
+            self._switch(peer, DIRECT)
+
+    async def _search(self, peer: _Peer) -> None:
+        detour = await self._race(peer.node, lambda: self._rank_detours(peer))
+        winner = None if detour is None else await self._race(peer.node, lambda: (DIRECT, detour))
+        if detour is None or winner is None:
+            self._give_up(peer)
+            return
+        if peer.path == DIRECT:
+            if winner == DIRECT and not peer.has_timed_out:
+                return  # The peer was not listening yet, for example.
+            self._count_outage(peer)
+        peer.has_timed_out = False
+        self._switch(peer, detour if peer.outages > OUTAGES_TOLERATED else winner)
+
+    def _count_outage(self, peer: _Peer) -> None:
+        now = asyncio.get_running_loop().time()
+        is_relapse = now - peer.direct_since < RELAPSE_S
+        peer.outages = peer.outages + 1 if is_relapse else 1
+        peer.direct_since = now
+
+    def _rank_detours(self, peer: _Peer) -> list[Path]:
+        """Prefer short paths, and then the current one. Chance spreads the load over equal relays."""
+        detours = self._routes.list_detours(peer.node)
+        return sorted(detours, key=lambda path: (len(path), path != peer.path, self._rng.random()))
+
+    async def _race(self, node: NodeId, list_paths: Callable[[], Sequence[Path]]) -> Path | None:
+        """Return the first path that passes its check, or None if all fail.
+
+        The paths are listed anew for each check, because the offers change most just after a failure.
+        """
+        results: asyncio.Queue[Path | None] = asyncio.Queue()
+        checks: dict[Path, asyncio.Task[None]] = {}
+        failures = 0
+
+        async def check(path: Path) -> None:
+            results.put_nowait(path if await self._user.check_path(node, path) else None)
+
+        try:
+            while True:
+                if untried := [path for path in list_paths() if path not in checks]:
+                    checks[untried[0]] = self._tasks.spawn(check(untried[0]))
+                elif failures == len(checks):
+                    return None
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(HEAD_START_S * self._user.slack(node)):
+                        if (winner := await results.get()) is not None:
+                            return winner
+                    failures += 1
+        finally:
+            for task in checks.values():
+                task.cancel()
+
+    def _switch(self, peer: _Peer, path: Path) -> None:
+        if path == peer.path:
+            return
+        peer.cancel_tasks()  # This may include the caller, which has nothing left to do.
+        peer.path = path
+        peer.has_failed = False
+        peer.has_timed_out = False
+        if path == DIRECT:
+            peer.direct_since = asyncio.get_running_loop().time()
+            _log.info("connections to a peer are no longer relayed", peer=peer.node)
+        else:
+            peer.recheck = self._tasks.spawn(self._return_when_steady(peer))
+            _log.warning("connections to a peer are relayed", peer=peer.node, relays=list(path))
+        self.on_stream_down(peer.node)
+        self._user.on_path_changed(peer.node)
+
+    async def _return_when_steady(self, peer: _Peer) -> None:
+        needed = CHECKS_MIN * 2 ** min(peer.outages - 1, DOUBLINGS_MAX)
+        passed = 0
+        while passed < needed:
+            await asyncio.sleep(RECHECK_S)
+            passed = passed + 1 if await self._user.check_path(peer.node, DIRECT) else 0
+        self._switch(peer, DIRECT)
