@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -18,6 +19,7 @@ import structlog
 from raftmq.common.auth.principals import Caller
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.tls.node_credentials import ListenerSecurity
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.security.identity import address_of
 from raftmq.node.net.lazy_listener import LazyListener
 from raftmq.node.net.listener import ClientPort, MakeContext
@@ -31,6 +33,8 @@ _log = structlog.get_logger(__name__)
 
 HANDSHAKE_S = 10.0
 """The time that a client has for the TLS handshake, and again for the AMQP handshake."""
+REOPEN_PAUSE_S = 1.0
+"""The pause before another attempt to open a port that was closed while the node was cut off."""
 UNAUTHENTICATED_BYTES = 8 * 1024
 """The largest Kafka request or AMQP frame before authentication, which is enough for a login."""
 
@@ -163,6 +167,16 @@ class FrontEnd(ABC):
         """Finish the requests in flight within `grace_s`, and close all connections."""
 
 
+@dataclass(eq=False, slots=True)
+class _Endpoint:
+    """What is needed to open a port again."""
+
+    host: str
+    port: int
+    profile: ListenerProfile
+    security: ListenerSecurity
+
+
 class Listener:
     """Serves a front end on TCP ports. The ports accept both TLS and plain text while the cluster is configured to."""
 
@@ -172,7 +186,9 @@ class Listener:
         self._front_end = front_end
         self._security = security
         self._plain_text = plain_text
-        self._ports: list[ClientPort[LazyListener]] = []
+        self._endpoints: list[_Endpoint] = []
+        self._ports: dict[_Endpoint, ClientPort[LazyListener]] = {}
+        """The endpoints that are open."""
         self._loading = asyncio.Lock()
         self._is_loaded = False
 
@@ -187,33 +203,76 @@ class Listener:
 
         A named listener passes its own `profile` and `security`.
         """
-        if not self._ports:
+        if not self._endpoints:
             self._front_end.start()
-        connections = self._front_end.connections
-        client_port = ClientPort(
-            lambda tls: LazyListener(partial(self._serve, profile, tls)),
-            security or self._security,
-            connections.limit + self._front_end.spare_connections,
-            self._plain_text,
-            allow_anonymous=self._front_end.allows_anonymous,
-            on_rejected=connections.log_rejection,
-            profile=profile,
-        )
-        self._ports.append(client_port)
-        return await client_port.open(host, port)
+        endpoint = _Endpoint(host, port, profile, security or self._security)
+        await self._open_port(endpoint)
+        self._endpoints.append(endpoint)
+        return endpoint.port
+
+    @property
+    def is_open(self) -> bool:
+        """Whether all ports accept connections."""
+        return len(self._ports) == len(self._endpoints)
+
+    async def follow_refusal(self, connections: ConnectionTable) -> None:
+        """Keep the ports closed whenever the node refuses clients. Cancel this before ``close``.
+
+        Accepting a connection and closing it would not do: kafkajs and TCP load balancers try their next address only
+        if connecting fails.
+        """
+        changed = asyncio.Event()
+        connections.on_refusal_changed.append(changed.set)
+        log_limiter = LogLimiter()
+        while True:
+            changed.clear()
+            try:
+                await (self._close_ports() if connections.refusal else self._reopen_ports())
+            except OSError as error:
+                if log_limiter.should_log():
+                    protocol = self._front_end.connections.protocol
+                    _log.error("a port cannot be reopened", protocol=protocol, reason=str(error))
+                await asyncio.sleep(REOPEN_PAUSE_S)
+            else:
+                await changed.wait()
 
     async def renew(self) -> None:
         """Use the current certificates for new connections."""
-        for port in self._ports:
+        for port in list(self._ports.values()):
             await port.renew()
 
     async def close(self, grace_s: float) -> None:
         """Stop accepting connections, and close the front end."""
-        for port in self._ports:
-            port.shut()
-            for server in port.servers:
-                await server.close()
+        await self._close_ports()
         await self._front_end.close(grace_s)
+
+    async def _open_port(self, endpoint: _Endpoint) -> None:
+        connections = self._front_end.connections
+        port = ClientPort(
+            lambda tls: LazyListener(partial(self._serve, endpoint.profile, tls)),
+            endpoint.security,
+            connections.limit + self._front_end.spare_connections,
+            self._plain_text,
+            allow_anonymous=self._front_end.allows_anonymous,
+            on_rejected=connections.log_rejection,
+            profile=endpoint.profile,
+        )
+        try:
+            endpoint.port = await port.open(endpoint.host, endpoint.port)
+        except BaseException:
+            await _close_port(port)
+            raise
+        self._ports[endpoint] = port
+
+    async def _reopen_ports(self) -> None:
+        for endpoint in self._endpoints:
+            if endpoint not in self._ports:
+                await self._open_port(endpoint)
+
+    async def _close_ports(self) -> None:
+        for port in list(self._ports.values()):
+            await _close_port(port)
+        self._ports.clear()
 
     async def _serve(self, profile: ListenerProfile, tls: MakeContext | None) -> PortListener:
         """Create the server for a port when its first client connects, and load the protocol's front end if needed."""
@@ -224,3 +283,9 @@ class Listener:
         scheduler, protocol = self._front_end.scheduler, self._front_end.connections.protocol
         flow = None if scheduler is None else Flow(scheduler, "", f"new {protocol} connections")
         return PortListener(self._front_end.accept, tls, HANDSHAKE_S, profile, flow)
+
+
+async def _close_port(port: ClientPort[LazyListener]) -> None:
+    port.shut()
+    for server in port.servers:
+        await server.close()

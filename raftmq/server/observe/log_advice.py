@@ -75,6 +75,14 @@ ADVICE = {
     "the amqp port failed with a bug": (
         "One connection or queue is affected, and the node keeps running. Please report the trace."
     ),
+    "this node is cut off and refuses clients": (
+        "Its Kafka, AMQP and SQS ports are closed, so that clients move to other nodes, and they reopen when a "
+        "majority answers. Start the nodes in 'away', or repair the network. 'raftmq cluster status' still works."
+    ),
+    "a port cannot be reopened": (
+        "The port was closed while this node was cut off. The node is unready, and retries every second. Stop the "
+        "program that has taken the port, or restore this machine's address."
+    ),
     "connection rejected": (
         "The listener is at its connection limit, and rejects new clients. Look for a client that leaks connections, "
         "or raise the node's limit of open files (ulimit -n), from which the limit is derived."

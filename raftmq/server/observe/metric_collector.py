@@ -83,7 +83,9 @@ def collect(observed: NodeParts) -> Readings:
 
 def _node(readings: Readings, observed: NodeParts) -> None:
     readings.put(metrics.BUILD_INFO, 1, __version__)
-    readings.put(metrics.NODE_READY, ready(observed.state()).is_well)
+    state = observed.state()
+    readings.put(metrics.NODE_READY, ready(state).is_well)
+    readings.put(metrics.NODE_CUT_OFF, bool(state.refusal))
     readings.put(metrics.LOG_LINES_DROPPED, observed.lines_dropped())
     if expires_s := observed.security.expires_s():
         readings.put(metrics.NODE_CERTIFICATE_EXPIRES, expires_s)

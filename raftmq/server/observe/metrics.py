@@ -45,6 +45,7 @@ NODE_INFO = _gauge(
     "node_info", "Always 1. The labels identify this node.", "cluster", "node_id", "cluster_id", "store_id"
 )
 NODE_READY = _gauge("node_ready", "1 if the node can serve clients. /readyz has the reason if it cannot.")
+NODE_CUT_OFF = _gauge("node_cut_off", "1 while the node reaches no majority, and so sends its clients to other nodes.")
 NODE_BOOT_COUNT = _gauge("node_boot_count", "Number of times this node has started with its current data directory.")
 NODE_CERTIFICATE_EXPIRES = _gauge(
     "node_certificate_expires_seconds", "Expiry of the node's certificate, in Unix time. Absent without TLS."

@@ -121,28 +121,3 @@ async def time_until_rejection(cluster: FrontEndCluster) -> float:
 def test_a_node_that_has_lost_the_quorum_rejects_calls_at_once():
     with default_cluster(seed=1) as cluster:
         assert cluster.run(time_until_rejection(cluster)) < 0.1
-
-
-async def metadata_responses(cluster: FrontEndCluster) -> tuple[int, int]:
-    """Return how many of five Metadata requests a cut-off node answers, and how many another node does."""
-
-    async def answered(node: int) -> int:
-        async with cluster.kafka(node) as kafka:
-            for count in range(5):
-                try:
-                    await kafka.metadata("orders")
-                except asyncio.IncompleteReadError:
-                    return count
-        return 5
-
-    async with cluster.grpc() as grpc:
-        await grpc.admin.create_topic("orders", partitions=1)
-    await asyncio.sleep(5)
-    cut_off = isolate_leader(cluster, Cut.DROP)
-    await asyncio.sleep(ACCEPTS_S)
-    return await answered(cut_off), await answered(cut_off % len(NODES) + 1)
-
-
-def test_node_without_a_quorum_disconnects_a_kafka_client_polling_metadata():
-    with default_cluster(seed=1) as cluster:
-        assert cluster.run(metadata_responses(cluster)) == (1, 5)

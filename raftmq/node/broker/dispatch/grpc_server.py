@@ -19,7 +19,7 @@ from raftmq.common.auth.sessions import TOKEN_BYTES_MAX
 from raftmq.common.rpc import AnyMethod, services
 from raftmq.node.background_tasks import supervised
 from raftmq.node.broker.dispatch.advertised_addresses import AddressOf, with_addresses
-from raftmq.node.broker.dispatch.connection_table import GrpcActivity
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable, GrpcActivity
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import StreamHandler
 from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S, reject_if_overloaded, work_class_of
@@ -55,42 +55,57 @@ _UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no types
     """Serves ``grpc.health.v1`` for load balancers and orchestrators, per service and for the whole node ("").
 
-    The status is SERVING while the node listens, and NOT_SERVING as soon as it begins to stop, so that watchers switch
-    to another node before calls fail. The gRPC library's own servicer holds a lock while it writes to a watcher, so a
+    The status is NOT_SERVING while the node is cut off, and as soon as it begins to stop, so that watchers switch to
+    another node before calls fail. The gRPC library's own servicer holds a lock while it writes to a watcher, so a
     watcher that does not read would block shutdown. In this class each watcher waits for an event, and nothing waits
     for a watcher.
     """
 
-    def __init__(self, services: Iterable[str]) -> None:
+    def __init__(self, services: Iterable[str], connections: ConnectionTable) -> None:
         self._services = frozenset({"", *services})
-        self._leaving = asyncio.Event()
-        self._ended = asyncio.Event()
+        self._connections = connections
+        self._is_leaving = False
+        self._has_ended = False
+        self._changed = asyncio.Event()
+        connections.on_refusal_changed.append(self._wake_watchers)
 
     def leave(self) -> None:
         """Answer all further health checks with NOT_SERVING. This is idempotent."""
-        self._leaving.set()
+        self._is_leaving = True
+        self._wake_watchers()
 
     def end(self) -> None:
         """Close all health Watch streams, which would otherwise stay open forever. This is idempotent."""
-        self._leaving.set()
-        self._ended.set()
+        self._has_ended = True
+        self.leave()
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Context) -> health_pb2.HealthCheckResponse:
         if request.service not in self._services:
             await context.abort(grpc.StatusCode.NOT_FOUND, "this node has no such service")
-        return health_pb2.HealthCheckResponse(status=_NOT_SERVING if self._leaving.is_set() else _SERVING)
+        return self._report(request.service)
 
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, _context: Context
     ) -> AsyncIterator[health_pb2.HealthCheckResponse]:
-        if request.service not in self._services:
-            yield health_pb2.HealthCheckResponse(status=_UNKNOWN)
-        else:
-            if not self._leaving.is_set():
-                yield health_pb2.HealthCheckResponse(status=_SERVING)
-                await self._leaving.wait()
-            yield health_pb2.HealthCheckResponse(status=_NOT_SERVING)
-        await self._ended.wait()
+        sent = None
+        while True:
+            if (report := self._report(request.service)) != sent:
+                sent = report
+                yield report
+            elif self._has_ended:
+                return
+            else:
+                await self._changed.wait()
+
+    def _report(self, service: str) -> health_pb2.HealthCheckResponse:
+        if service not in self._services:
+            return health_pb2.HealthCheckResponse(status=_UNKNOWN)
+        is_serving = not self._is_leaving and not self._connections.refusal
+        return health_pb2.HealthCheckResponse(status=_SERVING if is_serving else _NOT_SERVING)
+
+    def _wake_watchers(self) -> None:
+        self._changed.set()
+        self._changed.clear()
 
 
 _client: ContextVar[Client] = ContextVar("client")
@@ -196,7 +211,7 @@ class ClientServer:
         self._rejections = RejectionLimit(THROTTLED_PER_S)
         self._reflection = reflection
         self._services = tuple(service.full_name for service in services())
-        self._health = Health(self._services)
+        self._health = Health(self._services, dispatcher.connections)
         self._server: aio.Server | None = None
 
     async def start(self) -> int:
