@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 
 import pytest
 
@@ -72,10 +72,13 @@ async def pauses_of_python(cluster: FrontEndCluster, how: Cut) -> list[float]:
 
 
 async def pauses_of_amqp(cluster: FrontEndCluster, how: Cut) -> list[float]:
-    async with AsyncExitStack() as stack:
-        clients = {node: await stack.enter_async_context(cluster.amqp(node)) for node in NODES}
-        await clients[1].declare("orders")
-        return await pauses(cluster, how, lambda node: clients[node].publish("orders", b"x"))
+    async def publish(node: int) -> None:
+        async with cluster.amqp(node) as amqp:
+            await amqp.publish("orders", b"x")
+
+    async with cluster.amqp(1) as amqp:
+        await amqp.declare("orders")
+    return await pauses(cluster, how, publish)
 
 
 async def pauses_of_sqs(cluster: FrontEndCluster, how: Cut) -> list[float]:
