@@ -64,6 +64,12 @@ OVERLOADED = 0.03
 group or a queue group.
 """
 
+RELAYS_SHARE = 1 / 3
+"""The share of ordinary seeds in which nodes relay connections."""
+
+PROGRESS_SHARE = 1 / 32
+"""The share of all seeds that check progress while links stay cut."""
+
 SHARED = 0.15
 """The share of consumer group seeds in which a queue group uses the same topic."""
 RECEIVE_STREAMS_SHARE = 0.5
@@ -147,6 +153,8 @@ class Plan:
     """Whether the nodes serve Kafka, AMQP and SQS clients. See ``world.sockets``."""
     relays: bool = False
     """Whether nodes relay connections around broken links. Raft must be safe without that."""
+    frozen_graphs: int = 0
+    """The number of link graphs under which clients must get on, one after the other. See ``progress``."""
 
     @property
     def partitions(self) -> list[Partition]:
@@ -178,6 +186,8 @@ class Plan:
 
 def draw(seed: int) -> Plan:
     """Generate a simulation plan from a random seed. The same seed and code version always give the same plan."""
+    if Random(f"progress {seed}").random() < PROGRESS_SHARE:
+        return draw_progress(seed)
     rng = Random(f"plan {seed}")
     is_long = rng.random() < LONG_SHARE
     nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
@@ -246,6 +256,32 @@ def draw(seed: int) -> Plan:
     _truncate_metadata(Random(f"metadata {seed}"), plan)
     plan.steps.sort(key=lambda step: step.at)
     plan.paged_from = Random(f"paging {seed}").choice((1, 1, 5, PAGE_IDS))
+    plan.relays = Random(f"relays {seed}").random() < RELAYS_SHARE
+    return plan
+
+
+def draw_progress(seed: int) -> Plan:
+    """Generate a plan whose only faults are frozen link graphs.
+
+    It has the default timeouts, because the keepalives of connections do not shrink with the election timeout. An
+    ordinary producer and consumer run too, for the safety properties.
+    """
+    rng = Random(f"progress plan {seed}")
+    nodes = rng.choice((3, 3, 4, 5))
+    plan = Plan(
+        seed=seed,
+        nodes=nodes,
+        topics={"t0": 1},
+        replication_factor=rng.choice((3, nodes)),
+        heartbeat_ms=100,
+        election_ms=1000,
+        conditions=NetworkConditions(latency=_weather(rng).latency),
+        consumers=1,
+        front_ends=True,
+        relays=True,
+        frozen_graphs=rng.choice((1, 2)),
+    )
+    plan.producers = [replace(_producer(rng, plan.topics, plan.election_ms), pause_ms=300.0)]
     return plan
 
 

@@ -47,6 +47,7 @@ WORTH_REACHING = (
     "disks put back", "segment files repaired", "entries lost everywhere", "lost records given up",
     "lost records restored",
     "nodes added", "nodes removed",
+    "link graphs frozen", "paths changed to 0 relays", "paths changed to 1 relays", "paths changed to 2 relays",
     "members started", "members killed", "members overslept", "members stopped for a while", "members fenced",
     "partitions taken up", "partitions lost", "records processed by members", "committed offsets answered",
     "group commits ok", "group commits failed", "group commits unknown",

@@ -1,6 +1,6 @@
 """Runs the simulation for one random seed, and returns its result.
 
-form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, result
+form the cluster, create topics ─> safety: clients and faults ─> progress ─> faults off ─> liveness ─> final read
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from raftmq.testing.sim.invariants import Final, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
 from raftmq.testing.sim.membership_changes import Members
 from raftmq.testing.sim.pairs.runner import PairRun
+from raftmq.testing.sim.progress.runner import ProgressRun
 from raftmq.testing.sim.queue_workers import QueueWorkers
 from raftmq.testing.sim.retention_scenario import records
 from raftmq.testing.sim.scenario_generator import MEMBER_KINDS, Plan, draw
@@ -120,7 +121,7 @@ def finish(simulation: Simulation) -> Result:
         error, details = _describe(found, simulation)
     cluster = simulation.cluster
     states = cluster.checker.states + cluster.checker.oracle.counts
-    states += cluster.network.transfers + cluster.network.stream_receives
+    states += cluster.network.transfers + cluster.network.stream_receives + cluster.network.path_changes
     assemblies = [process.node_core for process in cluster.processes if process.node_core is not None]
     states["snapshots resumed"] += sum(node_core.resumed for node_core in assemblies)
     states["damaged replicas started over"] += sum(node_core.started_over for node_core in assemblies)
@@ -185,6 +186,8 @@ class Simulation:
         try:
             self._form()
             self._safety()
+            if self.plan.frozen_graphs:
+                self._progress()
             self._liveness()
         finally:
             if self.pairs is not None:
@@ -251,6 +254,14 @@ class Simulation:
             self.pairs.start()
         self.began()
         cluster.run(plan.safety)
+
+    def _progress(self) -> None:
+        self.phase = "progress"
+        progress = ProgressRun(self.cluster)
+        progress.start()
+        for _ in range(self.plan.frozen_graphs):
+            progress.freeze_random_graph()
+        progress.finish()
 
     def _liveness(self) -> None:
         self.phase = "liveness"

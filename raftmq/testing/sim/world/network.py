@@ -344,6 +344,8 @@ class Network:
             stream.held.append(frame)
         elif how is None and stream.target.takes(stream):
             self._deliver(stream, frame)
+        elif how is None and stream is stream.dialer.stream:
+            self.end(stream)  # A late hello has replaced it, and the listener says so.
 
     def _arrived_late(self, stream: Stream, frame: Frame) -> None:
         if not self.is_cut(*stream.link, stream.path):

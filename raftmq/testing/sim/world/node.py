@@ -532,6 +532,9 @@ class NodeProcess(Process):
         data = await self._network.call(self, node, serve, timeout_s)
         return peer_pb2.IdentifyResponse.FromString(data)
 
+    def accepts_clients_at(self, port: int) -> bool:
+        return port in self.listeners and not self.core.dispatcher.connections.refusal
+
     def listens_at(self, peer_port: int) -> bool:
         return peer_port == self.node.config.entry.peer_port
 

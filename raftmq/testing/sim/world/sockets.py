@@ -109,16 +109,22 @@ class SimSocket(asyncio.Transport):
 async def open_connection(
     network: Network, client: Process, node: int, port: int
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect `client` to a listener of `node`, like ``asyncio.open_connection``.
+    """Connect like ``connect``, and return streams like ``asyncio.open_connection``."""
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    socket = await connect(network, client, node, port, protocol)
+    return reader, asyncio.StreamWriter(socket, protocol, reader, client.loop)
 
-    Raises ConnectionRefusedError if the node is down or does not listen at `port` yet.
+
+async def connect(network: Network, client: Process, node: int, port: int, protocol: asyncio.Protocol) -> SimSocket:
+    """Connect `client` to a listener of `node`.
+
+    Raises ConnectionRefusedError if the node is down, does not listen at `port` yet, or is cut off and has closed it.
     """
     await asyncio.sleep(2 * network.delay() / 1_000_000)
     server = network.find(node)
-    if server is None or port not in server.listeners or network.is_cut(client.number, node):
+    if server is None or not server.accepts_clients_at(port) or network.is_cut(client.number, node):
         raise ConnectionRefusedError(f"node {node} does not listen at port {port}")
-    reader = asyncio.StreamReader()
-    protocol = asyncio.StreamReaderProtocol(reader)
     socket = SimSocket(network, client, protocol)
     accepted = asyncio.Event()
 
@@ -130,4 +136,4 @@ async def open_connection(
 
     server.post(accept)
     await accepted.wait()
-    return reader, asyncio.StreamWriter(socket, protocol, reader, client.loop)
+    return socket

@@ -1,0 +1,110 @@
+"""Freezes graphs of links, and requires that every sender and every reader gets on meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sized
+from dataclasses import dataclass
+from random import Random
+
+from raftmq.testing.sim.invariants import Violated
+from raftmq.testing.sim.progress.clients import APPLICATIONS, Application
+from raftmq.testing.sim.progress.link_graphs import Link, draw_cuts
+from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.network import Cut
+
+WAIT_TIMEOUTS = 10
+"""No client may go without an acknowledgement, or without a new message, for more than this many election timeouts."""
+FROZEN_TIMEOUTS = WAIT_TIMEOUTS + 4
+SAMPLE_MICROS = 100_000
+START_MICROS = 60_000_000
+DRAIN_MICROS = 120_000_000
+"""A message whose delivery was lost waits for its lease to end."""
+
+
+@dataclass(slots=True)
+class _Watch:
+    """Notes when a client's set of `messages` last grew."""
+
+    application: Application
+    role: str
+    messages: Sized
+    grew_at: int
+    count: int = 0
+
+
+class ProgressRun:
+    """Runs an application of each protocol at each node."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self.longest_wait_micros = 0
+        self._cluster = cluster
+        self._rng = Random(f"link graphs {cluster.plan.seed}")
+        self._applications = [create(cluster, node) for create in APPLICATIONS for node in cluster.nodes]
+        self._rng.shuffle(self._applications)  # This decides which nodes lead their topics.
+        self._watches: list[_Watch] = []
+
+    def start(self) -> None:
+        """Start the applications, and wait until each has read a message."""
+        cluster = self._cluster
+        for application in self._applications:
+            created = cluster.spawn(application.process, application.create())
+            cluster.expect(START_MICROS, created.done, f"{application.name} was not created")
+        for application in self._applications:
+            cluster.spawn(application.process, application.run())
+        cluster.expect_well(
+            START_MICROS,
+            lambda: ", ".join(application.name for application in self._applications if not application.tally.read),
+            "without any fault, clients have read nothing",
+        )
+        for application in self._applications:
+            self._watches.append(_Watch(application, "sender", application.tally.acknowledged, cluster.agenda.now))
+            self._watches.append(_Watch(application, "reader", application.tally.read, cluster.agenda.now))
+
+    def freeze_random_graph(self) -> None:
+        cluster = self._cluster
+        replicas = [replica for core in cluster.assemblies for replica in core.replicas.groups.values()]
+        groups = [[voter.node for voter in replica.voters()] for replica in replicas]
+        self.freeze(draw_cuts(self._rng, list(cluster.nodes), groups), self._rng.choice(list(Cut)))
+
+    def freeze(self, cuts: Iterable[Link], how: Cut) -> None:
+        """Run for a while with exactly these links cut. Raises Violated if a client waits too long."""
+        cluster = self._cluster
+        wanted = sorted(cuts)
+        cluster.note("faults", f"the links {wanted} stay cut: {how.value}")
+        for link in cluster.network.cuts:
+            if link not in wanted:
+                cluster.network.heal(*link)
+        for link in wanted:
+            if not cluster.network.is_cut(*link):
+                cluster.network.cut(*link, how)
+        for _ in range(FROZEN_TIMEOUTS * cluster.plan.election_ms * 1000 // SAMPLE_MICROS):
+            cluster.run(SAMPLE_MICROS)
+            for watch in self._watches:
+                self._check(watch)
+        cluster.checker.states["link graphs frozen"] += 1
+
+    def _check(self, watch: _Watch) -> None:
+        now = self._cluster.agenda.now
+        if len(watch.messages) > watch.count:
+            watch.count = len(watch.messages)
+            watch.grew_at = now
+        self.longest_wait_micros = max(self.longest_wait_micros, now - watch.grew_at)
+        if now - watch.grew_at > WAIT_TIMEOUTS * self._cluster.plan.election_ms * 1000:
+            raise Violated(
+                f"progress: the {watch.role} of {watch.application.name} has stood still for {WAIT_TIMEOUTS} election "
+                f"timeouts, although a majority is connected. Its last error: {watch.application.last_error}"
+            )
+
+    def finish(self) -> None:
+        """Require that every acknowledged message is read, with the links still cut, and stop the applications."""
+        for application in self._applications:
+            application.is_sending = False
+        self._cluster.expect_well(DRAIN_MICROS, self._describe_unread, "acknowledged messages were never read")
+        for application in self._applications:
+            application.process.kill()
+
+    def _describe_unread(self) -> str:
+        for application in self._applications:
+            if unread := application.tally.acknowledged - application.tally.read:
+                return f"{sorted(unread)} of {application.name}"
+        return ""
