@@ -90,11 +90,11 @@ class DataDirectory:
 
     @property
     def has_database(self) -> bool:
-        return _exists(self.database)
+        return exists(self.database)
 
     @property
     def has_marker(self) -> bool:
-        return _exists(self.marker)
+        return exists(self.marker)
 
     def release(self) -> None:
         """Give up the lock. Idempotent."""
@@ -181,8 +181,8 @@ class DataDirectory:
         return _own_names(self._descriptor)
 
 
-def _exists(path: Path) -> bool:
-    """Raise OSError if that is unknown. ``os.path.lexists`` would return False, and a new disk would be created."""
+def exists(path: Path) -> bool:
+    """Raise OSError if that is unknown. ``os.path.lexists`` would return False, and good data could be replaced."""
     try:
         os.lstat(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -198,7 +198,7 @@ def _own_names(directory: Path | int) -> set[str]:
 
 def _make(path: Path) -> None:
     """Create `path` and its parents durably. `path` itself gets mode 0700, whatever the umask is."""
-    if _exists(path):
+    if exists(path):
         return
     for missing in reversed([parent for parent in path.parents if not parent.exists()]):
         missing.mkdir(exist_ok=True)
@@ -213,10 +213,10 @@ def _place(path: Path) -> Path:
     It is a subdirectory if that already holds the node's data, or if `path` is empty and writable but belongs to
     another user.
     """
-    if any(_exists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
+    if any(exists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
         return path
     inner = path / INNER
-    if _exists(inner / MARKER) or _exists(inner / DATABASE):
+    if exists(inner / MARKER) or exists(inner / DATABASE):
         return inner
     owner = _owner(path)
     if owner == os.geteuid() or not _may_write(path):

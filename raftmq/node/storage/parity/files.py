@@ -29,7 +29,7 @@ from pathlib import Path
 
 import structlog
 
-from raftmq.node.storage.data_directory import PARITY
+from raftmq.node.storage.data_directory import PARITY, exists
 from raftmq.node.storage.parity import codec, log_records
 from raftmq.node.storage.parity.codec import PAGE_BYTES, STRIPE_BYTES
 from raftmq.node.storage.partial_bytes import PartialBytes, read_fully, read_partially
@@ -102,9 +102,8 @@ class ParityFiles:
         """Compute the parity that these files lack."""
         for name, size in sizes.items():
             if size > self._covered.get(name, 0):
-                with suppress(
-                    OSError
-                ):  # The file is gone or unreadable, or the disk is full. The next call tries again.
+                # The file may be gone or unreadable, or the disk full. The next call tries again.
+                with suppress(OSError):
                     self._directory.mkdir(mode=0o700, exist_ok=True)
                     yield from self._stripes(name, self._last_stripe(name), updates=True)
                     self._covered[name] = size
@@ -130,7 +129,7 @@ class ParityFiles:
             except (FileNotFoundError, NotADirectoryError):
                 return False
             unlisted = (names | self._covered.keys()).difference(os.listdir(self._database))
-            unused = [name for name in unlisted if not (self._database / name).exists()]  # A listing may omit files.
+            unused = [name for name in unlisted if not exists(self._database / name)]  # A listing may omit files.
             for name in unused:
                 self._parity_of(name).unlink(missing_ok=True)
                 self._covered.pop(name, None)

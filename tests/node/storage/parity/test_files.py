@@ -8,6 +8,7 @@ import shutil
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -346,6 +347,17 @@ def test_current_is_not_pointed_at_an_unfinished_manifest_while_its_own_is_absen
     (tmp_path / "MANIFEST-000007").write_bytes(b"unfinished")
     assert not ParityFiles(tmp_path).repair_all()
     assert (tmp_path / "CURRENT").read_text() == "MANIFEST-000005\n"
+
+
+def test_parity_stays_while_it_is_unknown_whether_its_file_exists(tmp_path):
+    files = ParityFiles(tmp_path)
+    path = tmp_path / "000007.sst"
+    path.write_bytes(b"table")
+    run(files.protect(files.sizes()))
+    path.unlink()
+    with patch("os.lstat", side_effect=OSError("input/output error")):
+        files.remove_unused()
+    assert list((tmp_path / "parity").iterdir())
 
 
 def test_parity_of_a_deleted_file_is_not_applied_to_a_new_file_with_the_same_name(tmp_path):
