@@ -54,6 +54,10 @@ class Links:
         """Cut every link to and from `node`."""
         self._cut |= {link for link in self._servers if node in link}
 
+    def cut(self, one: int, other: int) -> None:
+        """Cut the link between two nodes in both directions."""
+        self._cut |= {(one, other), (other, one)}
+
     def heal(self) -> None:
         self._cut.clear()
         # A stream must not go on with a hole in it.

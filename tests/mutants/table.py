@@ -20,7 +20,7 @@ Apply = Callable[[Patch], None]
 MODULES = (
     "consensus", "voting", "pump", "snapshots", "replicas", "machines", "queues", "groups", "transactions",
     "compaction", "backups", "mirrors", "control", "clients", "rpc", "front_ends", "storage", "tiering",
-    "leaks", "repair", "invariants", "read_errors", "copies",
+    "leaks", "repair", "invariants", "read_errors", "copies", "connectivity",
 )  # fmt: skip
 SEEDS = 500
 """The maximum number of seeds that the simulator runs to catch a mutant."""

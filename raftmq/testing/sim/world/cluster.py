@@ -203,7 +203,9 @@ class SimCluster:
     def digest(self) -> str:
         """Return a hash, in 16 hexadecimal digits, of a finished run's events, committed entries and client
         responses."""
-        for contents in (*self.checker.histories.ends(), *self.checker.oracle.outcomes()):
+        # The entries of AMQP and SQS clients contain random ids, on which no event depends.
+        entries = () if self.plan.frozen_graphs else self.checker.histories.ends()
+        for contents in (*entries, *self.checker.oracle.outcomes()):
             self.trace.fold(contents)
         return self.trace.digest
 

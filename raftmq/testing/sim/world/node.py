@@ -551,7 +551,7 @@ PEER_PORT = 20_000
 MOVED = 1_000
 """The amount by which a node's port grows each time that it moves."""
 CLIENT_PORT = 10_000
-FRONT_END_PORTS = {"kafka_port": 11_000, "amqp_port": 12_000, "sqs_port": 13_000}
+FRONT_END_PORTS = {"kafka_port": 10_200, "amqp_port": 10_400, "sqs_port": 10_600}
 """Node n listens at these ports plus n, if the plan has front ends."""
 CONNECTIONS_MAX = 1_000
 T = TypeVar("T")

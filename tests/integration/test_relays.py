@@ -1,0 +1,37 @@
+"""Real nodes bypass a broken link, and still report it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import aiohttp
+import pytest
+
+from raftmq.health.assessment import Level, Snapshot, health
+from tests.integration.workload import Workload, until
+
+pytestmark = pytest.mark.integration
+
+
+async def test_replicas_stay_in_sync_across_a_cut_link_which_the_status_and_a_metric_name(linked):
+    cluster, links = linked
+    async with Workload(cluster) as load, aiohttp.ClientSession() as http:
+
+        async def reports(level, phrase):
+            survey = await load.client.cluster.survey()
+            status = health(Snapshot(survey.cluster, survey.replicas, {}, survey))
+            return status.level is level and phrase in status.reasons[0] and "out of sync" not in str(status)
+
+        await load.more()
+        links.cut(1, 2)
+        await until(partial(reports, Level.DEGRADED, "nodes 1 and 2 cannot reach each other"))
+        await until(partial(reports, Level.DEGRADED, "relayed by node 3"))
+        await load.more()
+        await load.stop()
+        async with http.get(f"http://127.0.0.1:{cluster.config.node(1).entry.http_port}/metrics") as response:
+            lines = (await response.text()).splitlines()
+        relayed = [line for line in lines if line.startswith("raftmq_link_relayed") and float(line.split()[-1])]
+        assert ['peer="2"' in line for line in relayed] == [True, True]
+        links.heal()
+        await until(partial(reports, Level.HEALTHY, "3 nodes"))
+        await load.check_log()
