@@ -146,6 +146,11 @@ class Snapshot:
     def relayed(self) -> Mapping[tuple[int, int], tuple[int, ...]]:
         return {} if self.survey is None else self.survey.relayed
 
+    def find_broken_links(self, nodes: Collection[int]) -> list[tuple[int, int]]:
+        """Return the broken links among `nodes` that no relay bypasses."""
+        relayed = self.relayed
+        return [link for link in self.lost if link not in relayed and set(link).issubset(nodes)]
+
     def describe_relays(self, links: Collection[tuple[int, int]]) -> str:
         """Return a sentence to append about the relays of the broken `links`, or "" unless all of them have one."""
         relayed = self.relayed
@@ -259,6 +264,8 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
             f"({numbers(voters, ', ')}) cannot vote, being down or having an empty disk. Start them with the disks "
             "that they had. If those are lost permanently, 'raftmq cluster recover' shows how to continue without them"
         )
+    if snapshot.find_broken_links(voters):
+        return "the controller has no leader, and links between its voters are broken: check the network and its MTU"
     return "the controller has no leader: an election is in progress"
 
 

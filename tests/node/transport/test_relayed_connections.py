@@ -125,6 +125,21 @@ async def test_link_that_drops_only_large_packets_is_bypassed(mesh, monkeypatch)
     assert await mesh.forward(2, bytes(2_000)) == bytes(2_000)
 
 
+async def test_only_link_stays_down_while_it_drops_large_packets(mesh, monkeypatch):
+    monkeypatch.setattr(peer_stream, "PINGS", Pings(0.02, 20))
+    monkeypatch.setattr(peer_stream, "HANDSHAKE_TIMEOUT_S", 0.2)
+    await mesh.start(Node(1), Node(2))
+    await mesh.wait_for_path(2, ())
+    link = mesh.links[1, 2]
+    link.chunk_bytes_max = 1_400
+    link.connections = 0
+    mesh.nodes[1].transport.send(2, Channel.RAFT, append(1, bytes(2_000)))
+    await until(lambda: link.connections > 3)
+    assert mesh.nodes[1].recorder.ups.count((2, Channel.RAFT)) == 1
+    link.chunk_bytes_max = 65_536
+    await mesh.wait_for_path(2, ())
+
+
 async def test_call_in_flight_survives_the_return_to_the_direct_path(mesh, monkeypatch):
     arrived = asyncio.Event()
 

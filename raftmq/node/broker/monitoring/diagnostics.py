@@ -84,6 +84,10 @@ def explain_partition(
         if 2 * (len(replicas) - len(silent)) <= len(replicas):
             cause = f"the partition has no leader, because most of its replicas do not respond: {name_nodes(silent)}"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, *to_start])
+        if broken := snapshot.find_broken_links(replicas):
+            evidence += [f"node {source} cannot reach node {target}" for source, target in broken]
+            cause = "the partition has no leader, and links between its replicas are broken"
+            return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, ("check again", again)])
         soon = [("check again in a few seconds", again)]
         return Explanation(Level.UNAVAILABLE, "the partition has no leader: an election is in progress", evidence, soon)
     evidence.insert(0, f"node {partition.leader} is the leader, in term {partition.leader_epoch}")
