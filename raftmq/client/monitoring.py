@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raftmq.client._net.protobuf_conversion import checked
 from raftmq.client._net.router import ClientPart
 from raftmq.client.types import ConsumedRecord
 from raftmq.common import rpc_methods
+from raftmq.errors import RaftmqError
 from raftmq.v1 import monitoring_pb2
 
 TIMEOUT_MS = 20_000
+_OTHER_NODES_MS = 8_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +118,29 @@ class Monitoring(ClientPart):
 
     async def _explain(self, request: monitoring_pb2.ExplainRequest) -> Explanation:
         response: monitoring_pb2.ExplainResponse = await self._read(rpc_methods.EXPLAIN, request, TIMEOUT_MS)
+        if response.is_cut_off:
+            response = await self._ask_majority(request) or response
         level = monitoring_pb2.HealthLevel.Name(response.level).removeprefix("HEALTH_LEVEL_").lower()
         steps = tuple(NextStep(step.text, step.command) for step in response.steps)
         return Explanation(level, response.cause, tuple(response.evidence), steps)
+
+    async def _ask_majority(self, request: monitoring_pb2.ExplainRequest) -> monitoring_pb2.ExplainResponse | None:
+        """Return the explanation of a node that is not cut off, if one responds."""
+        calls = [
+            asyncio.create_task(channel.call(rpc_methods.EXPLAIN, request, timeout_ms=_OTHER_NODES_MS))
+            for channel in self._router.metadata.channels()
+        ]
+        try:
+            for call in asyncio.as_completed(calls):
+                with suppress(RaftmqError):
+                    response: monitoring_pb2.ExplainResponse = await call
+                    if not response.is_cut_off:
+                        return response
+            return None
+        finally:
+            for task in calls:
+                task.cancel()
+            await asyncio.gather(*calls, return_exceptions=True)
 
     async def topic_size(self, topic: str) -> TopicSize | None:
         """Return the size of a topic, or None if it is unknown because a partition's leader did not respond."""

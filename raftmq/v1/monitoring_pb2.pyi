@@ -1182,9 +1182,14 @@ class ExplainResponse(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     EVIDENCE_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
+    IS_CUT_OFF_FIELD_NUMBER: _builtins.int
     level: Global___HealthLevel.ValueType
     cause: _builtins.str
     """A sentence that gives the state and its cause."""
+    is_cut_off: _builtins.bool
+    """The responding node reaches no majority, so it cannot tell dead nodes from a network partition.
+    Another node may know better.
+    """
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1203,10 +1208,11 @@ class ExplainResponse(_message.Message):
         cause: _builtins.str = ...,
         evidence: _abc.Iterable[_builtins.str] | None = ...,
         steps: _abc.Iterable[Global___NextStep] | None = ...,
+        is_cut_off: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "evidence", b"evidence", "header", b"header", "level", b"level", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "evidence", b"evidence", "header", b"header", "is_cut_off", b"is_cut_off", "level", b"level", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2560,7 +2560,10 @@ type ExplainResponse struct {
 	// The supporting facts, one line each.
 	Evidence []string `protobuf:"bytes,4,rep,name=evidence,proto3" json:"evidence,omitempty"`
 	// Suggested steps, in order. No command deletes, acknowledges or skips a committed message.
-	Steps         []*NextStep `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
+	Steps []*NextStep `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
+	// The responding node reaches no majority, so it cannot tell dead nodes from a network partition.
+	// Another node may know better.
+	IsCutOff      bool `protobuf:"varint,6,opt,name=is_cut_off,json=isCutOff,proto3" json:"is_cut_off,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2628,6 +2631,13 @@ func (x *ExplainResponse) GetSteps() []*NextStep {
 		return x.Steps
 	}
 	return nil
+}
+
+func (x *ExplainResponse) GetIsCutOff() bool {
+	if x != nil {
+		return x.IsCutOff
+	}
+	return false
 }
 
 type NextStep struct {
@@ -5124,13 +5134,15 @@ const file_raftmq_v1_monitoring_proto_rawDesc = "" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\":\n" +
 	"\fQueueSubject\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\xcf\x01\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xed\x01\n" +
 	"\x0fExplainResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12,\n" +
 	"\x05level\x18\x02 \x01(\x0e2\x16.raftmq.v1.HealthLevelR\x05level\x12\x14\n" +
 	"\x05cause\x18\x03 \x01(\tR\x05cause\x12\x1a\n" +
 	"\bevidence\x18\x04 \x03(\tR\bevidence\x12)\n" +
-	"\x05steps\x18\x05 \x03(\v2\x13.raftmq.v1.NextStepR\x05steps\"8\n" +
+	"\x05steps\x18\x05 \x03(\v2\x13.raftmq.v1.NextStepR\x05steps\x12\x1c\n" +
+	"\n" +
+	"is_cut_off\x18\x06 \x01(\bR\bisCutOff\"8\n" +
 	"\bNextStep\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\tR\acommand\"\x83\x01\n" +

@@ -9,6 +9,7 @@ import pytest
 from raftmq.common.auth.permissions import everything
 from raftmq.health.assessment import Level, Snapshot
 from raftmq.health.types import (
+    NodeLink,
     OperationDescription,
     Restraint,
     TopicDescription,
@@ -105,6 +106,16 @@ def test_running_nodes_that_do_not_respond_are_not_called_down_and_no_recovery_i
     for found in (partition, diagnostics.explain_cluster(seen), diagnostics.explain_node(seen, 2)):
         assert "down" not in repr(found)
         assert "recover" not in repr(found)
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_missing_leader_is_blamed_on_a_broken_link_unless_a_relay_bypasses_it(is_relayed: bool) -> None:
+    seen = snapshot_with_node_view(links=(NodeLink(1, is_relayed, heard=True, relays=(3,) if is_relayed else ()),))
+    seen = replace(seen, cluster=replace(seen.cluster, controller=None))
+    partition = diagnostics.explain_partition(seen, LOST, LOST.partitions[0], everything)
+    for found in (partition, diagnostics.explain_cluster(seen)):
+        assert ("election" if is_relayed else "links") in found.cause
+    assert ("relayed by node 3" in diagnostics.explain_node(seen, 2).cause) == is_relayed
 
 
 def snapshot_with_node_view(**changes: object) -> Snapshot:

@@ -34,6 +34,14 @@ class Explanation:
     """Pairs of advice and a command. The command is empty if there is none."""
 
 
+def warn_of_partial_view(explanation: Explanation, node: int) -> None:
+    """Add that `node`, which gives the explanation, is cut off. A recovery on its word could split the cluster."""
+    explanation.evidence.insert(
+        0, f"this is the view of node {node}, which reaches no majority: the others may run behind a network partition"
+    )
+    explanation.steps.insert(0, ("first ask every node whether it is running", "raftmq cluster status"))
+
+
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
 

@@ -392,12 +392,16 @@ class MonitoringService:
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
         found = await self._explained(request, context)
+        is_cut_off = bool(self._dispatcher.connections.refusal)
+        if is_cut_off:
+            diagnostics.warn_of_partial_view(found, self._view.controller.node_id)
         return monitoring_pb2.ExplainResponse(
             header=self._view.controller_header(),
             level=LEVELS[found.level],
             cause=found.cause,
             evidence=found.evidence,
             steps=[monitoring_pb2.NextStep(text=text, command=command) for text, command in found.steps],
+            is_cut_off=is_cut_off,
         )
 
     async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:

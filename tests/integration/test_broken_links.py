@@ -1,13 +1,17 @@
-"""Real nodes bypass a broken link, and still report it."""
+"""Real nodes bypass a broken link, and diagnose partitions."""
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import aiohttp
 import pytest
+from grpc import aio
 
+import raftmq
 from raftmq.health.assessment import Level, Snapshot, health
+from raftmq.v1 import monitoring_pb2, monitoring_pb2_grpc
 from tests.integration.workload import Workload, until
 
 pytestmark = pytest.mark.integration
@@ -35,3 +39,19 @@ async def test_replicas_stay_in_sync_across_a_cut_link_which_the_status_and_a_me
         links.heal()
         await until(partial(reports, Level.HEALTHY, "3 nodes"))
         await load.check_log()
+
+
+async def test_explain_gives_the_view_of_the_majority_and_a_cut_off_node_doubts_its_own(linked):
+    cluster, links = linked
+    address = str(cluster.config.node(1).client_address)
+    async with raftmq.connect(address) as client, aio.insecure_channel(address) as channel:
+        links.isolate(1)
+        ask_node_1 = partial(monitoring_pb2_grpc.MonitoringStub(channel).Explain, monitoring_pb2.ExplainRequest())
+
+        async def doubts_its_view():
+            response = await ask_node_1()
+            return response.is_cut_off and "view of node 1" in response.evidence[0]
+
+        await until(doubts_its_view)
+        explanations = await asyncio.gather(*(client.monitoring.explain_node(2) for _ in cluster.nodes))
+        assert not any("view of node 1" in repr(explanation) for explanation in explanations)
