@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.transport import path_dialer, path_finder, server, tunnel
 from raftmq.node.transport.path_finder import PathFinder
 from raftmq.node.transport.peer_stream import PeerLink
@@ -67,3 +68,9 @@ def relayed_peer_probed_directly(patch: Patch) -> None:
 def relay_memory_unbounded(patch: Patch) -> None:
     """Each tunnel to a frozen node fills its whole window."""
     patch.setattr(tunnel.Relay, "limit_memory", lambda relay: None)
+
+
+@mutant(AREA, PROGRESS, "test_node_without_a_replica_learns_of_a_new_leader_that_it_has_just_taken_for_dead")
+def leader_notice_dropped(patch: Patch) -> None:
+    """A node drops the only announcement of a new leader, and forwards to the old one for good."""
+    rewrite(patch, ReplicaManager, "on_frame", "                    self._leading.learn(notice)", " " * 20 + "pass")

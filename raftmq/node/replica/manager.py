@@ -481,6 +481,10 @@ class ReplicaManager:
         now = self._clock.tick()
         if (status := self.heartbeats.heard(peer, now)) is not SenderStatus.CURRENT:
             if status is SenderStatus.OUTDATED:
+                # A notice is sent only once, and stays true of its term. Its sender may be a member that this node
+                # does not know yet, or one that a firewall has made look dead.
+                for notice in frame.notices:
+                    self._leading.learn(notice)
                 return
             self._forget(peer.node, now, is_new_process=True)
         if frame.heartbeat is not None:

@@ -84,6 +84,12 @@ def test_node_that_restarts_behind_a_broken_link_serves_its_clients_again():
         assert find_relayed(cluster) == dict.fromkeys(ONE_LINK, (3,))
 
 
+def test_node_without_a_replica_learns_of_a_new_leader_that_it_has_just_taken_for_dead():
+    with running(5) as (_, progress):
+        isolation = [link for link in permutations(range(1, 6), 2) if 1 in link]
+        progress.freeze([*isolation, (2, 4), (2, 5), (4, 2), (4, 3), (3, 5)], Cut.REFUSE)
+
+
 def test_clients_get_on_under_a_random_link_graph_in_the_same_way_each_time():
     result = run_plan(draw_progress(8))
     assert result.passed, result.story()

@@ -83,7 +83,7 @@ class SenderStatus(Enum):
     RESTARTED = auto()
     """The frame is the first one from a new process."""
     OUTDATED = auto()
-    """The frame must be ignored: its sender is not a member, is an earlier process of its node, or has just died. The
+    """Raft must ignore the frame: its sender is not a member, is an earlier process of its node, or has just died. The
     last case expires, because a process that keeps sending is alive even if it was reported dead."""
 
 
