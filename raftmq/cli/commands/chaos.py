@@ -207,6 +207,8 @@ def run_experiment(
 
     async def command() -> None:
         plan = _plan(name, config, duration, fill, rate, tls=tls)
+        if problem := proxies.why_misconfigured():
+            raise CommandError(problem, code=ExitCode.USAGE)
         chosen = seed if seed is not None else random.randrange(1_000_000)
         folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
         if folder.exists():

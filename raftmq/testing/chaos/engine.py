@@ -145,7 +145,7 @@ def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
         loads.append(("storage", "the backup and the mirror of an experiment need a cluster without TLS"))
     if tls and any(isinstance(plan, Burst) for plan in experiment.faults):
         loads.append(("burst", "the clients of a burst do not support TLS"))
-    found = dict.fromkeys([*reasons, *loads])
+    found = dict.fromkeys([("toxiproxy", proxies.why_misconfigured()), *reasons, *loads])
     return [f"{name}: {reason}" for name, reason in found if reason]
 
 

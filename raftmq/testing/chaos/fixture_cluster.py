@@ -36,6 +36,8 @@ class ScriptedCluster:
     _arena: RunContext
 
     def __init__(self, folder: Path, launch: Launch) -> None:
+        if problem := proxies.why_misconfigured():
+            raise ValueError(problem)
         self.folder = folder
         self._settings = Settings(folder, 0, sys.executable, launch, for_applications=True)
         self._stack = AsyncExitStack()

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from toxiproxy import Proxy, Toxiproxy
 
 BINARY_VARIABLE = "TOXIPROXY_BIN"
+SWITCHED_OFF = "none"
+"""The value of the variable that runs experiments without Toxiproxy."""
 TOOLS = Path(".tools/bin/toxiproxy-server")
 START_SECONDS = 10.0
 REMOVE_ATTEMPTS = 4
@@ -55,11 +57,22 @@ def find_server() -> Path | None:
     """Find the server binary through TOXIPROXY_BIN, then on PATH, then where ``make toxiproxy`` builds it."""
     named = os.environ.get(BINARY_VARIABLE)
     if named:
-        return Path(named) if os.access(named, os.X_OK) else None
+        return Path(named) if Path(named).is_file() and os.access(named, os.X_OK) else None
     found = shutil.which("toxiproxy-server")
     if found:
         return Path(found)
     return TOOLS.resolve() if os.access(TOOLS, os.X_OK) else None
+
+
+def why_misconfigured() -> str:
+    """Return what is wrong with TOXIPROXY_BIN, or an empty string. A run must not fall back because of a typo."""
+    named = os.environ.get(BINARY_VARIABLE, "")
+    if named in ("", SWITCHED_OFF) or find_server() is not None:
+        return ""
+    return (
+        f"{BINARY_VARIABLE} is '{named}', which is not an executable file; set it to the path of toxiproxy-server, or "
+        f"to '{SWITCHED_OFF}' to run without Toxiproxy"
+    )
 
 
 def why_missing() -> str | None:
@@ -69,7 +82,7 @@ def why_missing() -> str | None:
     except ImportError:
         return "the Python package toxiproxy-python is not installed (pip install toxiproxy-python)"
     if find_server() is None:
-        return (
+        return why_misconfigured() or (
             f"toxiproxy-server was not found: add it to PATH, or set {BINARY_VARIABLE} to its path. Download it from "
             "https://github.com/Shopify/toxiproxy, or build it with 'make toxiproxy' in raftmq's source tree"
         )

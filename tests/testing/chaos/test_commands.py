@@ -140,3 +140,11 @@ def test_chaos_check_writes_failures_and_errors_as_junit_xml(
     assert results.items() <= found.items()
     assert bool(found) == bool(results)
     assert int(suite.attrib["failures"]) + int(suite.attrib["errors"]) == len(found)
+
+
+def test_chaos_run_rejects_a_toxiproxy_path_that_does_not_exist(tmp_path: Path) -> None:
+    arguments = ["chaos", "run", "isolate-leader", "--directory", str(tmp_path / "run")]
+    result = CliRunner().invoke(build(), arguments, env={"TOXIPROXY_BIN": "/nowhere/server"})
+    assert result.exit_code == 2
+    assert "/nowhere/server" in result.output
+    assert not (tmp_path / "run").exists()

@@ -13,7 +13,7 @@ from raftmq.testing.chaos import engine
 from raftmq.testing.chaos.engine import Settings
 from raftmq.testing.chaos.experiment import Experiment, find, load
 from raftmq.testing.chaos.live_view import View
-from raftmq.testing.chaos.proxies import BINARY_VARIABLE, why_missing
+from raftmq.testing.chaos.proxies import BINARY_VARIABLE, SWITCHED_OFF, why_missing
 from raftmq.testing.chaos.report import page
 from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge_folder
 from tests.testing.chaos import short_runs
@@ -52,7 +52,7 @@ async def test_leader_isolation_experiment_passes_on_a_tls_cluster(tmp_path: Pat
 async def test_chaos_network_partition_and_crash_faults_take_effect_without_toxiproxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
+    monkeypatch.setenv(BINARY_VARIABLE, SWITCHED_OFF)
     cut = "{fault: cut, shape: isolate, target: leader, at: 3, lasts: 4}"
     die = "{fault: die, write: applied-state, where: before-write, target: follower, at: 8, lasts: 1}"
     verdict = await run(short(f"[{cut}, {die}]"), tmp_path / "run")
@@ -73,7 +73,7 @@ async def test_chaos_run_is_invalid_if_the_cluster_does_not_start(tmp_path: Path
 async def test_experiment_that_needs_a_missing_toxiproxy_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
+    monkeypatch.setenv(BINARY_VARIABLE, SWITCHED_OFF)
     verdict = await run(short("[{fault: cut, shape: clients, at: 3}]"), tmp_path / "run")
     assert verdict.level is Level.UNAVAILABLE
     assert not list((tmp_path / "run").rglob(HISTORY_FILE))
