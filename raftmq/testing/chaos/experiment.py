@@ -294,7 +294,7 @@ class SqsClients(Model):
     workload: Literal["sqs"]
     fifo: bool = False
     """Whether the queue is a FIFO queue."""
-    senders: Annotated[int, Field(ge=0, le=64)] = 2
+    senders: Annotated[int, Field(ge=0, le=64)] = 3
     """The number of senders."""
     rate: Annotated[int, Field(ge=1, le=100_000)] = 20
     """The total rate of all senders, in messages per second."""
@@ -306,6 +306,11 @@ class SqsClients(Model):
     """The number of workers."""
     visibility_s: Annotated[int, Field(ge=2, le=3600), IN_SECONDS] = 3
     """The visibility timeout of the queue."""
+    life_ms: Annotated[int, Field(ge=100), IN_MILLISECONDS] = 20_000
+    """The time for which a client stays with one node."""
+    timeout_s: Annotated[int, Field(ge=2, le=60), IN_SECONDS] = 8
+    """The time after which a client gives up a request and tries the next node. With boto3's own 60 s, it depends on
+    its node to send it away."""
 
 
 class Transactions(Model):

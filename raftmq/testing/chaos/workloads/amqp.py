@@ -1,6 +1,6 @@
 """The AMQP workload: pika publishers with confirms and consumers with acknowledgements.
 
-Each client stays with one node until its connection is lost or its time is up, and then connects to the next. The
+Each client stays with one node until its connection is lost or its time is up (see ``node_choice``). The
 clients record the same history as raftmq's own clients, and the same properties apply.
 
 AMQP exposes neither offsets nor leases. A message is therefore identified by its unique value, and a lease by the
@@ -22,6 +22,7 @@ from typing import Any
 
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, group_settings
 from raftmq.testing.chaos.experiment import AmqpClients
+from raftmq.testing.chaos.workloads.node_choice import NodeChoice
 from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, TICK_S, Load, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
@@ -51,7 +52,9 @@ def label(topic: str) -> str:
 def start(plan: AmqpClients, load: Load, number: int, seed: int) -> None:
     logging.getLogger("pika").setLevel(logging.CRITICAL)  # node failures are expected here
     for i in range(plan.publishers):
-        publisher = _Publisher(plan, load, f"publisher-{number + 1}.{i + 1}", i, random.Random(f"{seed}/{number}/p{i}"))
+        rng = random.Random(f"{seed}/{number}/p{i}")
+        node = NodeChoice(load.amqp_addresses, i, plan.publishers)
+        publisher = _Publisher(plan, load, f"publisher-{number + 1}.{i + 1}", node, rng)
         load.start(f"amqp-publish-{number}-{i}", publisher.run())
     if plan.consumers:
         queue = WatchedQueue(load, GROUP)
@@ -64,7 +67,8 @@ async def _consume(plan: AmqpClients, queue: WatchedQueue, number: int, seed: in
     async with asyncio.TaskGroup() as consumers:
         for i in range(plan.consumers):
             rng = random.Random(f"{seed}/{number}/c{i}")
-            consumers.create_task(_Consumer(plan, queue.load, f"consumer-{number + 1}.{i + 1}", i, rng).run())
+            node = NodeChoice(queue.load.amqp_addresses, i, plan.consumers)
+            consumers.create_task(_Consumer(plan, queue.load, f"consumer-{number + 1}.{i + 1}", node, rng).run())
 
 
 class _Lost(Exception):
@@ -142,20 +146,18 @@ class _Program:
     plan: AmqpClients
     load: Load
     name: str
-    turn: int
-    """The index of the node to use, which starts at this client's first node and grows with each connection."""
+    node: NodeChoice[tuple[str, int]]
     rng: random.Random
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[_Connection]:
-        """Yield a connection to the next node. Raises _Lost if it fails."""
-        addresses = self.load.amqp_addresses
-        line = _Connection(addresses[self.turn % len(addresses)])
-        self.turn += 1
+        """Yield a connection to this client's node. Raises _Lost if it fails."""
+        line = _Connection(self.node.address)
         try:
             await line.open()
             await self._declare(line)
             yield line
+            self.node.begin_next_stay()
         finally:
             line.drop()
 
@@ -167,6 +169,7 @@ class _Program:
 
     async def _lost(self, name: str, error: _Lost) -> None:
         self.load.recorder.write("died", client=name, error="CONNECTION_LOST", message=str(error)[:200])
+        self.node.move_on()
         await asyncio.sleep(BACK_OFF_S)
 
 

@@ -1,8 +1,8 @@
 """The SQS workload: boto3 clients that send batches, and workers that change the visibility of single messages.
 
-Each client stays with one node until a request fails, and then moves to the next. The clients record the same history
-as raftmq's own clients. They treat receipt handles as opaque, except that the offset and the lease are decoded for the
-history.
+Each client stays with one node until a request fails or its time is up (see ``node_choice``). The clients record the
+same history as raftmq's own clients. They treat receipt handles as opaque, except that the offset and the lease are
+decoded for the history.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import random
+import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -21,11 +22,13 @@ from typing import Any
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
 from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, first_settings
 from raftmq.testing.chaos.experiment import SqsClients
+from raftmq.testing.chaos.workloads.node_choice import NodeChoice
 from raftmq.testing.chaos.workloads.shared_state import BACK_OFF_S, Load, decode, encode
 from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
 
 BATCH_MAX = 10
-CONNECT_S, ANSWER_S = 2, 8
+CONNECT_S = 2
+ANSWER_S = SqsClients(workload="sqs").timeout_s
 WAIT_S = 1
 WORDS = {"delete": 85, "longer": 3, "shorter": 3, "at once": 7, "desert": 2}
 """The actions that a worker takes on a message, with their weights in percent."""
@@ -42,20 +45,20 @@ def why_unavailable(*, tls: bool) -> str:
 
 
 def prepare(endpoints: Sequence[str]) -> None:
-    """Create the boto3 clients in advance, because that takes seconds on a busy machine."""
+    """Create boto3 clients in advance, because the first ones take seconds on a busy machine."""
     for endpoint in endpoints:
-        _client(endpoint)
+        _client(endpoint, ANSWER_S)
 
 
 @cache
-def _client(endpoint: str) -> Any:
+def _client(endpoint: str, timeout_s: int) -> Any:
     """Return a client that does not retry and does not look up credentials or defaults."""
     import boto3
     from botocore.config import Config
 
     config = Config(
         connect_timeout=CONNECT_S,
-        read_timeout=ANSWER_S,
+        read_timeout=timeout_s,
         retries={"total_max_attempts": 1},
         proxies={},
         defaults_mode="legacy",
@@ -68,7 +71,8 @@ def _client(endpoint: str) -> Any:
 def start(plan: SqsClients, load: Load, number: int, seed: int) -> None:
     is_made, queue = asyncio.Event(), WatchedQueue(load, GROUP)
     for i in range(plan.senders):
-        sender = _Sender(plan, load, f"sender-{number + 1}.{i + 1}", i, random.Random(f"{seed}/{number}/s{i}"))
+        node = NodeChoice(load.sqs_endpoints, i, plan.senders)
+        sender = _Sender(plan, load, f"sender-{number + 1}.{i + 1}", node, random.Random(f"{seed}/{number}/s{i}"))
         load.start(f"sqs-send-{number}-{i}", sender.run(is_made))
     load.start_working(f"sqs-work-{number}", _work(plan, queue, is_made, number, seed))
 
@@ -81,7 +85,8 @@ async def _work(plan: SqsClients, queue: WatchedQueue, is_made: asyncio.Event, n
     async with asyncio.TaskGroup() as workers:
         for i in range(plan.workers):
             rng = random.Random(f"{seed}/{number}/w{i}")
-            workers.create_task(_Worker(plan, queue.load, f"worker-{number + 1}.{i + 1}", i, rng).run())
+            node = NodeChoice(queue.load.sqs_endpoints, i, plan.workers)
+            workers.create_task(_Worker(plan, queue.load, f"worker-{number + 1}.{i + 1}", node, rng).run())
 
 
 class _Failed(Exception):
@@ -93,22 +98,27 @@ class _Program:
     plan: SqsClients
     load: Load
     name: str
-    turn: int
-    """The index of the node to use, which starts at this client's first node and grows with each failure."""
+    node: NodeChoice[str]
     rng: random.Random
     thread: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1))
+    stay_began: float = field(default_factory=time.monotonic)
 
     async def _ask(self, operation: str, **parameters: object) -> Any:
         """Send a request and return its response. Raises _Failed if it fails."""
         from botocore.exceptions import BotoCoreError, ClientError
 
-        endpoint = self.load.sqs_endpoints[self.turn % len(self.load.sqs_endpoints)]
-        call = partial(getattr(_client(endpoint), operation), QueueUrl=f"{endpoint}/{ACCOUNT}/{self.load.topic}")
+        endpoint = self.node.address
+        client = _client(endpoint, self.plan.timeout_s)
+        call = partial(getattr(client, operation), QueueUrl=f"{endpoint}/{ACCOUNT}/{self.load.topic}")
         try:
-            return await asyncio.get_running_loop().run_in_executor(self.thread, partial(call, **parameters))
+            response = await asyncio.get_running_loop().run_in_executor(self.thread, partial(call, **parameters))
         except (BotoCoreError, ClientError) as error:
-            self.turn += 1
+            self.node.move_on()
             raise _Failed(type(error).__name__) from error
+        if time.monotonic() > self.stay_began + self.plan.life_ms / 1000:
+            self.stay_began = time.monotonic()
+            self.node.begin_next_stay()
+        return response
 
 
 class _Sender(_Program):
@@ -136,7 +146,7 @@ class _Sender(_Program):
             return
         recorder.settle("send", op, "ok", offset=-1)
         if self.plan.fifo and self.rng.random() < REPEATED:
-            self.turn += 1
+            self.node.move_on()
             await self._attempt([entry | {"MessageBody": "came second"} for entry in entries])
 
     def _entry(self, value: int) -> dict[str, str]:
