@@ -1,6 +1,6 @@
 name: orders-idempotent
 shows: Every order is billed exactly once when the worker and the queue's leader are killed.
-duration: 6s
+duration: 12s
 settle: 1s
 application:
   processes:
@@ -11,4 +11,5 @@ application:
   check: '${RAFTMQ_CHAOS_PYTHON} orders.py check'
 faults:
   - {fault: application, process: worker, when: acknowledging, at: 0.5s, lasts: 0.5s}
-  - {fault: kill, target: leader, at: 4s, lasts: 2s}
+  - {fault: kill, target: leader, at: 4s, lasts: 8s}
+bounds: {wait_s_max: 6s}

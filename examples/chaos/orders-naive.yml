@@ -1,7 +1,7 @@
 # This experiment FAILs on purpose, because its worker is not idempotent.
 name: orders-naive
 shows: Every order is billed exactly once when the worker and the queue's leader are killed.
-duration: 6s
+duration: 12s
 settle: 1s
 application:
   processes:
@@ -12,4 +12,5 @@ application:
   check: '${RAFTMQ_CHAOS_PYTHON} orders.py check'
 faults:
   - {fault: application, process: worker, when: acknowledging, at: 0.5s, lasts: 0.5s}
-  - {fault: kill, target: leader, at: 4s, lasts: 2s}
+  - {fault: kill, target: leader, at: 4s, lasts: 8s}
+bounds: {wait_s_max: 6s}

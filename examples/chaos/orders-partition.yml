@@ -1,6 +1,6 @@
 name: orders-partition
-shows: Every order is billed exactly once when the network cuts the queue's leader off.
-duration: 8s
+shows: Every order is billed exactly once, and billing goes on, when the network cuts the queue's leader off.
+duration: 13s
 settle: 1s
 application:
   processes:
@@ -10,4 +10,5 @@ application:
     - {topic: orders, group: billing}
   check: '${RAFTMQ_CHAOS_PYTHON} orders.py check'
 faults:
-  - {fault: cut, shape: isolate, target: leader, at: 1s, lasts: 5s}
+  - {fault: cut, shape: isolate, target: leader, at: 1s, lasts: 12s}
+bounds: {wait_s_max: 10s}

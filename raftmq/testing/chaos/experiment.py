@@ -456,7 +456,7 @@ class Minimum(Model):
 
 
 class BoundsPlan(Model):
-    """Limits on recovery time, unavailability and elections, per partition.
+    """Limits on recovery time, unavailability and elections per partition, and on the waits of clients.
 
     A run that misses one is a FAIL, or INVALID if the machine stalled meanwhile.
     """
@@ -474,6 +474,13 @@ class BoundsPlan(Model):
     """
     unavailable_s_min: Annotated[float, Field(gt=0), IN_SECONDS] | None = None
     """The minimum time without an acknowledgement, for faults during which no node may acknowledge a record."""
+    wait_s_max: Annotated[float, Field(gt=0), IN_SECONDS] | None = None
+    """The maximum time for which a client waits, or the ``application`` stands still, during any fault that leaves a
+    majority connected. At least one fault must last longer.
+
+    By default, built-in clients may wait ten election timeouts while nodes are killed or the links between them are
+    cut, and an application that stands still for longer gets a warning.
+    """
     resume_s: Annotated[float, Field(gt=0), IN_SECONDS] = 30
     """The maximum time after each fault until the ``application`` processes messages again.
 

@@ -183,6 +183,9 @@ class FaultScheduler:
             "violation": proof.violation,
             "evidence": proof.evidence,
         }
+        # An earlier release may promise no progress, and a node that refuses to start is in no fault's disruption.
+        if fault.disruption and self.arena.launcher.previous_release is None and not self.arena.given_up:
+            entry["disruption"] = fault.disruption
         if proof.role is not None:
             entry["role_proof"] = proof.role.model_dump(mode="json")
         entry |= with_role_checked(entry)

@@ -67,6 +67,8 @@ def _missing_for(name: str, experiment: Experiment) -> str:
     section = _NEEDED_SECTIONS.get(name) or _NEEDED_SECTIONS.get(family)
     if section and getattr(experiment, section) is None:
         return f"the section '{section}'"
+    if name == "application-progress":
+        return "" if experiment.bounds.wait_s_max else "'bounds.wait_s_max'"
     if family == "application-" and experiment.application and name not in experiment.application.properties:
         return f"'application.{name.removeprefix(family).replace('resumes', 'queues')}'"
     if (bounds := _NEEDED_BOUNDS.get(name)) and all(getattr(experiment.bounds, bound) is None for bound in bounds):
@@ -104,10 +106,12 @@ def _unchecked_bounds(experiment: Experiment) -> Iterator[str]:
         for name in filter(is_set.__contains__, _BOUNDS_OF_WRITES):
             yield (
                 f"'bounds.{name}' is measured with the records of a workload such as produce; add one, or limit an "
-                "application's recovery with 'bounds.resume_s'"
+                "application's recovery with 'bounds.resume_s' and its stalls with 'bounds.wait_s_max'"
             )
     if "resume_s" in is_set and "application-resumes" not in experiment.properties:
         yield "'bounds.resume_s' needs an application with 'queues' or 'groups'"
+    if "wait_s_max" in is_set and not experiment.workloads and "application-resumes" not in experiment.properties:
+        yield "'bounds.wait_s_max' needs a workload, or an application with 'queues' or 'groups'"
     if (bounds.unavailable_s_min or 0) > (bounds.unavailable_s_max or math.inf):
         yield "'bounds.unavailable_s_min' must not be above 'bounds.unavailable_s_max'"
 

@@ -17,7 +17,7 @@ shows: {shows}
 cluster:
   nodes: 3
 
-duration: 20s  # the load runs this long while faults are injected
+duration: 30s  # the load runs this long while faults are injected
 settle: 10s    # and then this long without faults
 """
 _WORKLOADS = """
@@ -58,13 +58,14 @@ application:
 _FAULTS = """
 # A target is leader, follower, controller, coordinator, random or a node id.
 faults:
-  - {fault: kill, target: leader, at: 3s, lasts: 4s}
-  # - {fault: cut, shape: isolate, target: leader, at: 12s, lasts: 6s}
-  # - {fault: pause, target: random, repeat: {begin: 10s, end: 20s, lasts: [1s, 2s], pause: [1s, 3s]}}
+  - {fault: kill, target: leader, at: 3s, lasts: 12s}
+  # - {fault: cut, shape: isolate, target: leader, at: 18s, lasts: 12s}
+  # - {fault: pause, target: random, repeat: {begin: 20s, end: 30s, lasts: [1s, 2s], pause: [1s, 3s]}}
 """
 _WORKLOAD_END = """
 bounds:
   leader_s: 10s  # every partition has a leader this soon after the last fault
+  wait_s_max: 10s  # no client waits longer during a fault
 """
 _APPLICATION_END = """\
 
@@ -73,17 +74,17 @@ _APPLICATION_END = """\
   - fault: application
     process: worker
     when: acknowledged  # loses a message if a worker acknowledges before its work is durable
-    repeat: {begin: 0s, end: 20s, lasts: [0.2s, 0.5s], pause: [1s, 2s], hits: 15}
+    repeat: {begin: 16s, end: 30s, lasts: [0.2s, 0.5s], pause: [1s, 2s], hits: 15}
   - fault: application
     process: worker
     when: acknowledging  # the acknowledgement is lost, so a worker that is not idempotent does its work twice
-    repeat: {begin: 1s, end: 20s, lasts: [0.2s, 1s], pause: [3s, 6s], hits: 2}
+    repeat: {begin: 17s, end: 30s, lasts: [0.2s, 1s], pause: [3s, 6s], hits: 2}
   - fault: application
     process: worker
     when: received  # interrupts the work
-    repeat: {begin: 2s, end: 20s, lasts: [0.2s, 1s], pause: [3s, 6s], hits: 2}
+    repeat: {begin: 18s, end: 30s, lasts: [0.2s, 1s], pause: [3s, 6s], hits: 2}
   # This kills one instance, so the other must take over.
-  - {fault: application, process: worker, manner: kill, at: 12s, lasts: 2s}
+  - {fault: application, process: worker, manner: kill, at: 24s, lasts: 2s}
 
 one_at_a_time: true  # each fault waits until the one before it is healed
 
@@ -91,6 +92,8 @@ bounds:
   # The application processes messages again this soon after each fault. The time for which a killed consumer keeps
   # its partitions (its session timeout, 45 s by default with Kafka clients) does not count.
   resume_s: 30s
+  # The application never stands still for longer during a fault. At least one fault must last longer than this.
+  wait_s_max: 10s
 """
 
 

@@ -21,13 +21,21 @@ from pathlib import Path
 from typing import Any
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.testing.chaos import load_figures, run_validity
+from raftmq.testing.chaos import load_figures, run_validity, wait_limits
 from raftmq.testing.chaos.experiment import Experiment, StoragePlan
 from raftmq.testing.chaos.raft_roles import RoleProof
-from raftmq.testing.history import jsonl_recorder, properties
+from raftmq.testing.history import jsonl_recorder, properties, waits
 from raftmq.testing.history.history import History, Outcome
-from raftmq.testing.history.properties import application, availability, elections, latency, liveness, resource_leaks
-from raftmq.testing.history.properties.recovery_limits import Bounds
+from raftmq.testing.history.properties import (
+    application,
+    availability,
+    elections,
+    latency,
+    liveness,
+    progress,
+    resource_leaks,
+)
+from raftmq.testing.history.properties.recovery_limits import Bounds, WaitLimit
 
 HISTORY_FILE = "history.jsonl"
 FAULTS_FILE = "faults.jsonl"
@@ -99,7 +107,9 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
         # Skip the properties, because the gaps in an aborted history would look like data loss.
         level = Level.FAIL if wrong else Level.INVALID
         return Verdict(experiment.name, level, (*wrong, *events.broken), (), figures, tuple(faults))
-    bounds = _bounds(experiment)
+    bounds = _bounds(experiment, events, faults)
+    if warnings := _warn_of_stalls(experiment, events, faults):
+        figures["warnings"] = warnings
     promised = properties.promised(bounds)
     named = {*experiment.properties, *promised}
     judged, empty = [], []
@@ -136,15 +146,32 @@ def with_role_checked(fault: dict[str, Any]) -> dict[str, Any]:
     return fault | {"fired": False, "error": missed} if missed else fault
 
 
-def _bounds(experiment: Experiment) -> Bounds:
+def _bounds(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> Bounds:
     """Return the experiment's time limits, extended if the cluster's election timeout is longer than the one second
     that they assume."""
     cluster, found = experiment.cluster, experiment.bounds.model_dump()
     longer_s = ELECTION_TIMEOUTS * max(0, cluster.election_timeout_ms - 1000) / 1000
-    for name in ("leader_s", "acknowledged_s", "latency_s", "unavailable_s_max"):
+    for name in ("leader_s", "acknowledged_s", "latency_s", "unavailable_s_max", "wait_s_max"):
         if found[name] is not None:
             found[name] += longer_s
+    if (wait_s := found.pop("wait_s_max")) is not None:
+        limit = WaitLimit(wait_s, wait_limits.find_periods(experiment, faults, is_default=False))
+        found["client_wait"] = limit if experiment.workloads else None
+        found["application_wait"] = limit if "application-resumes" in experiment.properties else None
+    else:
+        periods = wait_limits.find_periods(experiment, faults, is_default=True)
+        limit = WaitLimit(wait_limits.derive_default_s(experiment), periods)
+        found["client_wait"] = limit if limit.can_be_exceeded and waits.list_clients(events) else None
     return Bounds(**found, retention_bytes=cluster.retention_bytes)
+
+
+def _warn_of_stalls(experiment: Experiment, events: History, faults: Sequence[dict[str, Any]]) -> list[str]:
+    """Describe the stalls of an application whose experiment sets no limit for them."""
+    if experiment.bounds.wait_s_max is not None:
+        return []
+    periods = wait_limits.find_periods(experiment, faults, is_default=False)
+    stalls = progress.find_stalls(events, WaitLimit(wait_limits.derive_default_s(experiment), periods))
+    return [f"{progress.describe_wait(stall)}; set 'bounds.wait_s_max' to make this a FAIL" for stall in stalls]
 
 
 def _is_strained(events: History) -> bool:
@@ -240,6 +267,7 @@ def _figures(events: History, faults: Sequence[dict[str, Any]]) -> dict[str, Any
         "resources": resources(events),
         **latencies(events),
         **service(events),
+        "waits": list_longest_waits(events),
     }
     if workloads := load_figures.of_workloads(events):
         figures["rates"] = {name: _rate_figures(found) for name, found in workloads.items()}
@@ -304,6 +332,22 @@ def service(events: History) -> dict[str, Any]:
         "elections_in_faults": max(held, default=None),
         "elections": {partition: sum(one.terms for one in found) for partition, found in later.items()},
     }
+
+
+def list_longest_waits(events: History) -> list[dict[str, Any]]:
+    """Return the longest wait during the faults of each client, and of each of the application's queues and groups."""
+    found = list(waits.find_client_waits(events))
+    for source, samples in events.progress.items():
+        found += waits.find_standstills(source, samples)
+    return [
+        {
+            "client": wait.client,
+            "purpose": wait.purpose,
+            "began_s": round(wait.begin / 1e6, 1),
+            "waited_s": round(wait.seconds, 1),
+        }
+        for wait in waits.find_longest(found, events.fault_spans)
+    ]
 
 
 def application_figures(events: History) -> dict[str, Any]:

@@ -124,6 +124,14 @@ class FinalLog:
         return zip(self.offset, self.value, self.epoch, strict=True)
 
 
+class Attempt(NamedTuple):
+    """One try of a client to get something done, such as a connection, a request or a transaction."""
+
+    invoked: int
+    returned: int
+    has_succeeded: bool
+
+
 class Latest(NamedTuple):
     """The response to a request for a partition's start and end offsets."""
 
@@ -634,6 +642,10 @@ class History:
     """Clients whose retries never create duplicates."""
     fences: dict[int, tuple[str, int]] = field(default_factory=dict)
     """For clients that share a producer id with others: the name of the producer, and the client's producer epoch."""
+    writers: dict[int, str] = field(default_factory=dict)
+    """For clients that should get all their records acknowledged: their name, which stays the same across restarts."""
+    attempts: dict[str, list[Attempt]] = field(default_factory=dict)
+    """The consecutive attempts of each client whose sends and polls do not show all of its waits."""
     sends: Sends = field(default_factory=Sends)
     due: dict[int, int] = field(default_factory=dict)
     """For the values of scheduled records: the time before which no queue may deliver the record."""

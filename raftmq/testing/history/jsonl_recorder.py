@@ -8,6 +8,7 @@ Every line has ``t``, microseconds since the run began, by a single monotonic cl
     {"f": "send", "type": "fail" | "info", "op": 7, "error": "NO_LEADER"}
     {"f": "poll", "client": ..., "session": 1, "partition": ..., "offset": 40, "epoch": 3, "values": [12, 13]}
     {"f": "read", "client": ..., "session": 1, "partition": ..., "offset": 40}            where a session begins to read
+    {"f": "attempt", "client": ..., "invoked": 1200, "ok": true}           an attempt has ended: see ``history.Attempt``
     {"f": "latest", "type": "invoke" | "ok" | "fail", "op": 8, "bounds": {"records/0": [start, high_watermark]}}
     {"f": "topic", "type": ..., "op": 9, "action": "create" | "delete" | "list", "topic": ..., "topics": {name: id}}
     {"f": "observe", "node": 1, "leads": {"records/0": [term, high_watermark, group]}}
@@ -86,6 +87,7 @@ The user's own application::
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
 time from which queues may deliver them. A ``client`` line with ``"at_least_once": true`` allows duplicate records.
+Its ``writer`` is the name under which the waits for its sends are judged.
 """
 
 from __future__ import annotations
@@ -102,6 +104,7 @@ from typing import Any, Self, TextIO
 
 from raftmq.testing.history.history import (
     NEVER,
+    Attempt,
     Below,
     Capacity,
     Commit,
@@ -274,6 +277,7 @@ class Reader:
         self._queues = queues
         self._take = {
             "client": self._client,
+            "attempt": self._add_attempt,
             "send": self._send,
             "poll": self._poll,
             "latest": self._latest_bounds,
@@ -340,6 +344,11 @@ class Reader:
             self.history.at_least_once.add(client)
         if "producer" in event:
             self.history.fences[client] = (event["producer"], event["epoch"])
+        if event.get("writer"):
+            self.history.writers[client] = event["writer"]
+
+    def _add_attempt(self, event: Mapping[str, Any]) -> None:
+        self.history.attempts.setdefault(event["client"], []).append(Attempt(event["invoked"], event["t"], event["ok"]))
 
     def _send(self, event: Mapping[str, Any]) -> None:
         sends = self.history.sends

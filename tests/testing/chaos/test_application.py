@@ -123,7 +123,8 @@ def test_chaos_run_is_invalid_if_the_users_application_only_dead_letters_its_mes
     found = verdict(recorded(progress(50, 9, 0, dead_letters=9, retries=3)))
     assert found.level is Level.INVALID
     assert says(" ".join(found.reasons), "application-processed-only", source="queue tasks")
-    (sentence,) = (one for one in summary.sentences(found.figures) if "queue tasks" in one)
+    wait, sentence = (one for one in summary.sentences(found.figures) if "queue tasks" in one)
+    assert found.figures["waits"][0]["purpose"] in wait
     assert ("9 dead letters" in sentence, "3 reported failures" in sentence) == (True, True)
 
 

@@ -13,6 +13,7 @@ from raftmq.testing.chaos.fault_schema import Targeted, Timed
 from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.fault_targets import NotAsPlanned as NotAsPlanned
 from raftmq.testing.chaos.raft_roles import RoleProof
+from raftmq.testing.chaos.wait_limits import Disruption
 
 PlanT = TypeVar("PlanT", bound=Timed)
 STOPS_SECONDS = 5.0
@@ -45,6 +46,8 @@ class Fault(ABC, Generic[PlanT]):
     """Whether `inject` and `heal` are quick, so that the whole fault must take about the planned time."""
     targets: tuple[NodeId, ...] = ()
     """The affected nodes. It is empty until `inject` has chosen them."""
+    disruption: Disruption | None = None
+    """Set by `inject` if the fault only removes nodes or links, so that the default limit on waits applies."""
 
     def __init__(self, plan: PlanT, arena: RunContext) -> None:
         self.plan = plan

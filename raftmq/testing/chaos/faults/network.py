@@ -21,6 +21,7 @@ from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
 from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic
 from raftmq.testing.chaos.topology import PROTOCOLS, link
+from raftmq.testing.chaos.wait_limits import Disruption
 
 UP: Stream = "upstream"
 DOWN: Stream = "downstream"
@@ -65,6 +66,12 @@ def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, in
         return [(peer, target) for peer in peers]
     apart = _apart(plan.shape, [target, *peers])
     return apart + [(b, a) for a, b in apart]
+
+
+def derive_disruption(silent: Sequence[tuple[int, int]]) -> Disruption | None:
+    """Return the links that these silences break. A connection needs both directions, whichever node has opened it."""
+    links = sorted({*silent, *((listener, speaker) for speaker, listener in silent)})
+    return Disruption(nodes=[], links=links) if links else None
 
 
 def _apart(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
@@ -193,6 +200,7 @@ class CutFault(Proxied[Cut]):
         proxies, tls = proxies_of(self.arena), self.arena.topology.tls
         self.is_punctual = self.plan.manner != "hold"  # releasing held data takes seconds for each dead connection
         target, peers = choose(self)
+        self.disruption = derive_disruption(silences(self.plan, target, peers))
         ways = [
             (proxy, stream)
             for name, stream in directions(self.plan, target, peers)

@@ -74,6 +74,9 @@ class SilenceFault(_Counted[Cut]):
         self._counted = Count.HELD if self.plan.manner == "hold" else Count.DROPPED
         self._before = self._count(self._counted)
         self._pairs = tuple(network.silences(self.plan, target, peers))
+        # Keepalives pass this layer, so the nodes would neither relay around a partial cut nor notice a one-way cut.
+        if self.plan.shape in ("isolate", "halves"):
+            self.disruption = network.derive_disruption(self._pairs)
         self._mark(True)
         self.proof.evidence["not_heard"] = [f"{speaker} by {listener}" for speaker, listener in self._pairs]
 

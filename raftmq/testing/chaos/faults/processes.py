@@ -22,6 +22,7 @@ from raftmq.common.ids import NodeId
 from raftmq.testing.chaos.fault_schema import Kill, Pause, RollingRestart, Starve
 from raftmq.testing.chaos.fault_targets import Capabilities
 from raftmq.testing.chaos.faults.base import Fault, until
+from raftmq.testing.chaos.wait_limits import Disruption
 from raftmq.testing.cluster_launcher import Processes
 
 
@@ -33,6 +34,7 @@ class KillFault(Fault[Kill]):
 
     async def inject(self) -> None:
         before = self.choose_running()
+        self.disruption = Disruption(nodes=list(before), links=[])
         await self.kill_targets()
         self.proof.evidence["killed"] = {str(node): pid for node, pid in before.items()}
         self.proof.fired = are_gone(before.values())

@@ -50,6 +50,7 @@ def _head(experiment: Experiment, verdict: Verdict, seed: int) -> str:
         f"The plan was {experiment.duration:g} s with faults and {experiment.settle:g} s without. Seed: {seed}."
     )
     reasons = "".join(f"<p>{escape(reason)}</p>" for reason in verdict.reasons)
+    reasons += "".join(f"<p>Warning: {escape(warning)}</p>" for warning in verdict.figures.get("warnings", ()))
     if life := verdict.figures.get("message_life"):
         reasons += f"<p>{escape(life[0])}</p><pre>{escape(chr(10).join(life[1:]))}</pre>"
     return (

@@ -31,6 +31,7 @@ def render(verdict: Verdict, folder: Path) -> RenderableType:
         parts += map(Text, sentences(figures))
     parts.append(Text(f"{verdict.experiment}: {verdict.level.value}", style=STYLES[verdict.level]))
     parts += [Text(f"  {reason}") for reason in verdict.reasons]
+    parts += [Text(f"  warning: {warning}", style="yellow") for warning in figures.get("warnings", ())]
     if verdict.level in (Level.INVALID, Level.UNAVAILABLE):
         parts.append(Text(MEANINGS[verdict.level], style="dim"))
     parts += map(Text, figures.get("message_life", ()))
@@ -53,6 +54,12 @@ def sentences(figures: dict[str, Any]) -> list[str]:
         said.append(f"During the faults, no partition went over {outage:g} s without an acknowledgement.")
         if (whole := figures.get("unavailable_s", 0)) > outage:
             said.append(f"Counting the time outside the faults too, the longest such wait was {whole:g} s.")
+    if waits := figures.get("waits"):
+        longest = waits[0]
+        said.append(
+            f"The longest wait during a fault was {longest['waited_s']:g} s: {longest['client']} waited "
+            f"{longest['purpose']} from {longest['began_s']:g} s on."
+        )
     if elections := figures.get("elections"):
         counts = elections.values()
         most = f", at most {max(counts)} in one partition" if any(counts) else ""

@@ -154,8 +154,9 @@ class _Program:
         """Yield a connection to this client's node. Raises _Lost if it fails."""
         line = _Connection(self.node.address)
         try:
-            await line.open()
-            await self._declare(line)
+            with self.load.attempt(self.name):
+                await line.open()
+                await self._declare(line)
             yield line
             self.node.begin_next_stay()
         finally:
@@ -230,8 +231,9 @@ class _Consumer(_Program):
     async def _consume(self, line: _Connection) -> None:
         load, ends = self.load, self._end_of_life()
         held: list[_Held] = []
-        await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
-        await line.ask(line.channel.basic_consume, load.topic, lambda _, *message: self._take(held, *message))
+        with load.attempt(self.name):
+            await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
+            await line.ask(line.channel.basic_consume, load.topic, lambda _, *message: self._take(held, *message))
         is_last = False
         while not is_last:
             await asyncio.sleep(TICK_S if load.stopping.is_set() else HOLD_S)
@@ -240,10 +242,9 @@ class _Consumer(_Program):
             said, held[:] = self._settle(line, held), []
             outcome = "info"
             try:
-                if is_last:
-                    await line.close()
-                elif said:
-                    await self._declare(line)
+                # It also asks if it has settled nothing, which tells an empty queue from one that is out of reach.
+                with load.attempt(self.name):
+                    await (line.close() if is_last else self._declare(line))
                 outcome = "ok"
             finally:
                 for op in said:

@@ -117,16 +117,27 @@ class Load:
             raise
         self.recorder.settle(f, op, "info" if "error" in answer else "ok", **answer)
 
-    def lives(self, name: str, *, idempotent: bool = True) -> Iterator[str]:
+    @contextmanager
+    def attempt(self, client: str) -> Iterator[None]:
+        """Record the ``with`` block as a wait of `client`. If it raises, the wait goes on until an attempt succeeds."""
+        invoked = self.recorder.now_us
+        has_succeeded = False
+        try:
+            yield
+            has_succeeded = True
+        finally:
+            self.recorder.write("attempt", client=client, invoked=invoked, ok=has_succeeded)
+
+    def lives(self, name: str, *, idempotent: bool = True, aborts: bool = False) -> Iterator[str]:
         """Yield a new client name for each restart of a producer, until the load ends.
 
-        The checks treat each as a separate client.
+        The checks treat each as a separate client. If the producer `aborts` sends on purpose, they do not show waits.
         """
         for life in itertools.count(1):
             if self.stopping.is_set():
                 return
             client = name if life == 1 else f"{name} life {life}"
-            self.recorder.write("client", client=client, idempotent=idempotent)
+            self.recorder.write("client", client=client, idempotent=idempotent, writer=None if aborts else name)
             yield client
 
     async def batches_due(self, rate: float, batch: int = 1) -> AsyncIterator[int]:

@@ -111,7 +111,8 @@ class _Program:
         client = _client(endpoint, self.plan.timeout_s)
         call = partial(getattr(client, operation), QueueUrl=f"{endpoint}/{ACCOUNT}/{self.load.topic}")
         try:
-            response = await asyncio.get_running_loop().run_in_executor(self.thread, partial(call, **parameters))
+            with self.load.attempt(self.name):
+                response = await asyncio.get_running_loop().run_in_executor(self.thread, partial(call, **parameters))
         except (BotoCoreError, ClientError) as error:
             self.node.move_on()
             raise _Failed(type(error).__name__) from error
@@ -130,7 +131,9 @@ class _Sender(_Program):
     async def run(self, is_made: asyncio.Event) -> None:
         await is_made.wait()
         recorder = self.load.recorder
-        recorder.write("client", client=self.name, idempotent=self.plan.fifo, at_least_once=not self.plan.fifo)
+        recorder.write(
+            "client", client=self.name, idempotent=self.plan.fifo, at_least_once=not self.plan.fifo, writer=self.name
+        )
         async for count in self.load.batches_due(self.plan.rate / self.plan.senders):
             if values := [recorder.new_value() for _ in range(min(count, BATCH_MAX))]:
                 await self._send(values)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raftmq.client import Client, RecordReceipt, Transaction
@@ -47,7 +48,7 @@ class TransactionLoop:
 
     async def run(self) -> None:
         plan = self.plan
-        for name in self.load.lives(self.name):
+        for name in self.load.lives(self.name, aborts=True):
             try:
                 async with self.load.client() as client:
                     async for count in self.load.batches_due(plan.rate / plan.users, plan.records):
@@ -65,14 +66,14 @@ class TransactionLoop:
         is_given_up = self.rng.random() < self.plan.given_up
         outcome, reason = "info", "CANCELLED"
         try:
-            async with client.transaction(self.name, timeout_ms=TIMEOUT_MS) as transaction:
-                for _ in range(self.plan.records):
-                    await self._send(transaction, name, sent)
-                if is_given_up:
-                    raise Abort
-            outcome, reason = "ok", ""
-        except Abort:
-            outcome, reason = "fail", GIVEN_UP
+            with self.load.attempt(self.name), suppress(Abort):
+                async with client.transaction(self.name, timeout_ms=TIMEOUT_MS) as transaction:
+                    for _ in range(self.plan.records):
+                        await self._send(transaction, name, sent)
+                    if is_given_up:
+                        raise Abort
+            outcome = "fail" if is_given_up else "ok"
+            reason = GIVEN_UP if is_given_up else ""
         except RaftmqError as error:
             outcome, reason = outcome_name(error), reason_of(error)
             if isinstance(error, FencedProducer):

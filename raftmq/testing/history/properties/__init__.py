@@ -21,6 +21,7 @@ from raftmq.testing.history.properties import (
     log_integrity,
     node_metadata,
     order,
+    progress,
     queues,
     resource_leaks,
     stored_copies,
@@ -88,7 +89,9 @@ _PROPERTIES: tuple[Callable[..., Findings], ...] = (
     application.application_queues,
     application.application_groups,
     application.application_resumes,
+    progress.application_progress,
     application.application_check,
+    progress.client_progress,
     availability.availability,
     elections.elections,
     liveness.liveness,
@@ -101,6 +104,8 @@ _BOUNDED = (
     elections.elections,
     liveness.liveness,
     application.application_resumes,
+    progress.application_progress,
+    progress.client_progress,
 )
 """Properties that also depend on the experiment's bounds."""
 
@@ -120,6 +125,9 @@ def promised(bounds: Bounds) -> dict[str, str]:
         found["availability"] = ", ".join(allowed)
     if bounds.elections_max is not None:
         found["elections"] = f"at most {bounds.elections_max}"
+    for name, limit in (("client-progress", bounds.client_wait), ("application-progress", bounds.application_wait)):
+        if limit is not None:
+            found[name] = f"at most {limit.seconds:g} s"
     return found
 
 

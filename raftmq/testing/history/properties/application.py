@@ -85,13 +85,13 @@ def _has_processed_since(history: History, since: int) -> bool:
 def _unexcused_s(history: History, source: str, begin: int, end: int) -> float:
     """Return the seconds between two times during which no fault was active and no killed consumer blocked `source`."""
     counted, reached = 0, begin
-    for first, last in sorted([*history.fault_spans, *_takeovers(history, source)]):
+    for first, last in sorted([*history.fault_spans, *find_takeovers(history, source)]):
         counted += max(0, min(first, end) - reached)
         reached = max(reached, last)
     return (counted + max(0, end - reached)) / 1e6
 
 
-def _takeovers(history: History, source: str) -> list[tuple[int, int]]:
+def find_takeovers(history: History, source: str) -> list[tuple[int, int]]:
     """Return the periods in which the broker had to assume that a killed consumer of `source` was still alive."""
     lasts = history.progress[source][-1].takeover_ms * 1000
     consumers = history.consumers.get(source)
@@ -104,7 +104,7 @@ def _takeovers(history: History, source: str) -> list[tuple[int, int]]:
 
 def takeover(history: History, source: str) -> str:
     """Explain the time after kills that does not count as a delay of `source`. Return "" if there is none."""
-    if not _takeovers(history, source):
+    if not find_takeovers(history, source):
         return ""
     held = "partitions until its session times out" if source.startswith("group ") else "keys until its lease expires"
     return (

@@ -5,12 +5,25 @@ from __future__ import annotations
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.check_result import Findings
+from raftmq.testing.history.waits import Period
 
 STALLS_COUNT = 4
 """The factor by which a stall of the machine extends a time bound.
 
 An election takes several steps on several nodes, and each step may wait for a CPU.
 """
+
+
+@frozen
+class WaitLimit:
+    """The longest allowed wait, and the periods of the run in which it applies."""
+
+    seconds: float
+    periods: tuple[Period, ...]
+
+    @property
+    def can_be_exceeded(self) -> bool:
+        return any(end - begin > self.seconds * 1e6 for begin, end in self.periods)
 
 
 @frozen
@@ -29,6 +42,8 @@ class Bounds:
     retention_bytes: int = 0
     """The retention limit per partition of the workload topic. 0 means that no records are removed."""
     resume_s: float = 30.0
+    client_wait: WaitLimit | None = None
+    application_wait: WaitLimit | None = None
 
 
 def judge_time(history: History, found: Findings, said: str, begin: int, end: int, bound: float) -> None:
