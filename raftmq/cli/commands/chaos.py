@@ -11,6 +11,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import datetime
 from enum import IntEnum
 from importlib.util import find_spec
@@ -36,6 +37,7 @@ from raftmq.testing.chaos import (
     experiment,
     hanging_store,
     mirror_failover,
+    packet_filter,
     proxies,
     storage_features,
     template,
@@ -217,6 +219,8 @@ def run_experiment(
         settings = Settings(
             folder, chosen, sys.executable, LocalCluster, previous_release=_release(previous_release, plan)
         )
+        if plan.drops_packets:
+            settings = replace(settings, why_no_packets=packet_filter.prepare())
         try:
             with view.shown():
                 found, events = await engine.run(plan, settings, view)

@@ -12,7 +12,7 @@ FIRST = ("kill-leader", "isolate-leader", "power-cut", "queue-kill-leader", "ful
 _APPLICATION, _FULL_LOAD, _ALL = "Your application", "Full load", "Everything together"
 _BY_FAULT = {
     "Killed, paused and starved nodes": "kill pause rolling-restart upgrade starve",
-    "Network": "cut disturb messages",
+    "Network": "cut packets disturb messages",
     "Disks and damaged files": "sync-error slow-sync read-error slow-read disk-full power-cut damage bit-rot flip-bit",
     "Clocks": "clock-jump clock-rate",
     "Replicas and leadership": "twin leader-storm outlive move-replicas drain-node",

@@ -14,7 +14,7 @@ import yaml
 from raftmq.common.ids import NodeId
 from raftmq.config import dump
 from raftmq.config.models import Limits
-from raftmq.testing.chaos import faults, shim, topology, workloads
+from raftmq.testing.chaos import faults, packet_filter, private_network, shim, topology, workloads
 from raftmq.testing.chaos.application import login, triggers
 from raftmq.testing.chaos.cluster_monitor import Observer, direct_client
 from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, SqsClients
@@ -50,6 +50,8 @@ class Settings:
     """Whether the nodes serve all protocols even if the experiment has no application."""
     previous_release: Path | None = None
     """The ``raftmq`` executable with which the nodes start, for experiments that upgrade them."""
+    why_no_packets: str = private_network.NOT_ENTERED
+    """The result of ``packet_filter.prepare``, which the caller must run before this process has threads."""
 
 
 async def start_cluster(
@@ -58,7 +60,8 @@ async def start_cluster(
     """Start the cluster. If a node exits immediately, retry on other ports, because another process may have taken
     one."""
     gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
-    apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
+    apart = workloads.process_names(experiment.workloads)
+    has_links = experiment.drops_packets or not means.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
     amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
     sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
@@ -73,7 +76,7 @@ async def start_cluster(
         built = topology.build(
             cluster,
             settings.folder,
-            proxied=proxied,
+            proxied=has_links,
             workers=apart,
             kafka=kafka,
             amqp=amqp,
@@ -122,7 +125,9 @@ async def _arena(
     ports = {NodeId(node.id): node.client_port for node in built.config.nodes}
     async with AsyncExitStack() as stack:
         server: Proxies | None = None
-        if built.routes:
+        if experiment.drops_packets:
+            await asyncio.to_thread(packet_filter.redirect, built.routes.values())
+        elif built.routes:
             traced = built.client_links if experiment.application else ()
             server = await Proxies.start(built.routes, folder / "toxiproxy.log", keep_ports=traced)
             stack.push_async_callback(server.stop)

@@ -59,6 +59,7 @@ GROWTH_S = SAMPLES_MIN * cluster_monitor.USAGE_EVERY_S
 STORAGE_MEASURE_S = 30.0
 """Backups and uploads come in bursts. A shorter measurement can fall between two, and find twice the real capacity."""
 TOPIC_TIMEOUT_MS = 30_000
+PROXIES_HIDE_PACKETS = "an experiment with the fault 'packets' runs without proxies, so use two experiments"
 
 
 async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[Verdict, History]:
@@ -74,7 +75,7 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[V
     history, begun = Recorder(folder / HISTORY_FILE), False
     try:
         async with AsyncExitStack() as stack:
-            means = _means(experiment, folder, stack)
+            means = _means(experiment, settings, stack)
             if reasons := _missing(experiment, means):
                 return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
             stack.enter_context(orphans_reaped())
@@ -121,11 +122,12 @@ def _end(folder: Path, verdict: Verdict, events: History) -> tuple[Verdict, Hist
     return verdict, events
 
 
-def _means(experiment: Experiment, folder: Path, stack: AsyncExitStack) -> Capabilities:
+def _means(experiment: Experiment, settings: Settings, stack: AsyncExitStack) -> Capabilities:
     """Detect which fault injection tools work on this machine, and mount the file systems that the experiment needs."""
-    built = topology.build(experiment.cluster, folder, proxied=proxies.why_missing() is None)
+    built = topology.build(experiment.cluster, settings.folder, proxied=proxies.why_missing() is None)
     return Capabilities(
-        why_no_proxies=proxies.why_missing() or "",
+        why_no_proxies=PROXIES_HIDE_PACKETS if experiment.drops_packets else proxies.why_missing() or "",
+        why_no_packets=settings.why_no_packets,
         why_no_shims=shim.why_missing() or "",
         why_no_disks=_mount_disks(experiment, built, stack),
     )

@@ -21,6 +21,7 @@ from raftmq.testing.chaos.durations import IN_MILLISECONDS, IN_SECONDS
 from raftmq.testing.chaos.fault_schema import (
     FaultPlan,
     Model,
+    Packets,
     Rolling,
     StrikeApplication,
     StrikeWorkers,
@@ -563,6 +564,10 @@ class Experiment(Model):
     @property
     def has_measured_rate(self) -> bool:
         return any(isinstance(plan, Produce) and plan.multiple for plan in self.workloads)
+
+    @property
+    def drops_packets(self) -> bool:
+        return any(isinstance(plan, Packets) for plan in self.faults)
 
     @property
     def separate_topics(self) -> dict[str, int]:

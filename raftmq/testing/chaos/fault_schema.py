@@ -16,7 +16,10 @@ Role = Literal["leader", "follower", "majority", "controller", "coordinator"]
 One = Literal["leader", "follower", "controller", "coordinator", "random"] | Annotated[int, Field(ge=1)]
 """Selects one node by its role, at random, or by its id."""
 Some = One | Literal["majority", "all"]
+Shape = Literal["isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"]
 Moment = Literal["received", "acknowledging", "acknowledged"]
+
+_FEWEST_NODES = {"clients": 1, "halves": 3, "bridge": 3, "cycle": 3, "ring": 4}
 
 
 class Model(BaseModel):
@@ -166,7 +169,7 @@ class Cut(Targeted):
     fault: Literal["cut"]
     target: One = "leader"
     """The node or nodes to hit, by role or by node id."""
-    shape: Literal["isolate", "deaf", "mute", "one-link", "halves", "bridge", "ring", "clients"] = "isolate"
+    shape: Shape = "isolate"
     """The links to cut.
 
     - isolate: all links between the target and its peers.
@@ -191,7 +194,59 @@ class Cut(Targeted):
         return self.shape == "clients"
 
     def fewest_nodes(self, replicas: int) -> int:
-        return {"clients": 1, "halves": 3, "bridge": 3, "ring": 4}.get(self.shape, 2)
+        return _FEWEST_NODES.get(self.shape, 2)
+
+
+class Packets(Targeted):
+    """Drops real packets, so that TCP retransmits and backs off.
+
+    The whole run then has a private network without Toxiproxy, from which an application reaches no other service.
+    """
+
+    fault: Literal["packets"]
+    target: One = "leader"
+    """The node or nodes to hit, by role or by node id."""
+    shape: Literal[Shape, "all-links", "one-way", "no-way-in", "no-way-out", "cycle"] = "isolate"
+    """The affected links: a shape of the fault ``cut``, or one of these.
+
+    - all-links: all links between nodes.
+    - one-way: the connections that one peer opens to the target.
+    - no-way-in: the connections that any peer opens to the target.
+    - no-way-out: the connections that the target opens.
+    - cycle: the connections that each node opens to the next one.
+    """
+    manner: Literal["black-hole", "refuse", "loss", "mtu", "forget"] = "black-hole"
+    """What happens to the packets.
+
+    - black-hole: all are dropped silently.
+    - refuse: all are answered with a TCP reset.
+    - loss: a random share is dropped.
+    - mtu: large ones are dropped silently, so that path MTU discovery fails.
+    - forget: a firewall drops those of any connection that it has seen, and that has then been idle.
+    """
+    loss: Annotated[float, Field(gt=0, lt=1)] = 0.05
+    """With loss, the share of packets that is dropped."""
+    mtu_bytes: Annotated[int, Field(ge=68, lt=1500)] = 1400
+    """With mtu, the size of the largest packet that passes. The nodes assume 1500 bytes."""
+    idle_ms: Annotated[int, Field(ge=10, le=3_600_000), IN_MILLISECONDS] = 4000
+    """With forget, the time without a packet after which a connection is forgotten."""
+
+    @property
+    def needs_client_links(self) -> bool:
+        return self.shape == "clients"
+
+    def fewest_nodes(self, replicas: int) -> int:
+        return _FEWEST_NODES.get(self.shape, 2)
+
+    @model_validator(mode="after")
+    def _check_manner(self) -> Self:
+        for key, manner in (("loss", "loss"), ("mtu_bytes", "mtu"), ("idle_ms", "forget")):
+            if self.manner != manner and getattr(self, key) != Packets.model_fields[key].default:
+                raise ValueError(f"'{key}' needs 'manner: {manner}'")
+        shortest_s = self.repeat.lasts[0] if self.repeat else self.lasts
+        if self.manner == "forget" and shortest_s * 1000 <= self.idle_ms:
+            raise ValueError("'lasts' must be longer than 'idle_ms', or no connection is forgotten")
+        return self
 
 
 class Disturb(Targeted):
@@ -585,6 +640,6 @@ class LeaderStorm(Timed):
 FaultPlan = Annotated[
     Kill | Pause | RollingRestart | Starve | Cut | Disturb | Messages | SyncError | SlowSync | ReadError | SlowRead
     | Die | DiskFull | PowerCut | ClockJump | ClockRate | Damage | Twin | LeaderStorm | SlowConsumers | Outlive
-    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication | Upgrade | BitRot | FlipBit | Burst,
+    | MoveReplicas | DrainNode | StrikeWorkers | StrikeApplication | Upgrade | BitRot | FlipBit | Burst | Packets,
     Field(discriminator="fault"),
 ]  # fmt: skip

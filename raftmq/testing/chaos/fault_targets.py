@@ -41,6 +41,7 @@ class Capabilities:
     why_no_shims: str = ""
     why_no_disks: str = ""
     """Why the data directories of nodes cannot be put on small file systems of their own."""
+    why_no_packets: str = ""
 
 
 @dataclass

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 from pydantic import TypeAdapter
 
-from raftmq.testing.chaos import disk_mounts, faults
+from raftmq.testing.chaos import disk_mounts, faults, packet_filter
 from raftmq.testing.chaos.fault_schema import FaultPlan
 from raftmq.testing.chaos.fault_targets import Capabilities, RunContext
 from raftmq.testing.chaos.faults import base, cluster, crash_points, disk, ld_preload, processes
@@ -32,6 +32,7 @@ PROXIED: list[dict[str, Any]] = [
     {"fault": "rolling-restart"},
     {"fault": "upgrade"},
     {"fault": "starve", "manner": "hogs", "hogs": 1},
+    {"fault": "packets"},
     {"fault": "cut"},
     {"fault": "cut", "manner": "hold"},
     {"fault": "cut", "manner": "refuse"},
@@ -105,6 +106,8 @@ def _without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_mounts, "restore_power", lambda directory: None)
     monkeypatch.setattr(disk, "_damage", lambda path, what: {})
     monkeypatch.setattr(disk, "_flip_any", lambda directory, rng: "")
+    monkeypatch.setattr(packet_filter, "_apply", lambda script: None)
+    monkeypatch.setattr(packet_filter, "count_packets", lambda table: {"seen": 9, "dropped": 0})
     monkeypatch.setattr(shutil, "rmtree", lambda directory: None)
     for module, name in (
         (base, "STOPS_SECONDS"), (ld_preload, "STARTS_SECONDS"), (processes, "READY_SECONDS"),

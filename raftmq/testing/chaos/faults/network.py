@@ -15,7 +15,7 @@ from dataclasses import asdict
 from itertools import combinations, permutations, product
 
 from raftmq.common.ids import NodeId
-from raftmq.testing.chaos.fault_schema import Cut, Disturb
+from raftmq.testing.chaos.fault_schema import Cut, Disturb, Packets
 from raftmq.testing.chaos.fault_targets import RunContext
 from raftmq.testing.chaos.faults import proxy_probe
 from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
@@ -179,7 +179,7 @@ def silence_s(before: proxy_probe.Seen) -> float:
     return max(LOOK_SECONDS, 2 * (before.done_ms or before.answered_ms or 0) / 1000)
 
 
-def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
+def choose(fault: Fault[Cut] | Fault[Packets]) -> tuple[NodeId, list[NodeId]]:
     """Choose the node to disconnect, and return it together with the other nodes in random order."""
     (target,) = fault.targets = fault.choose()
     peers = [node for node in fault.arena.nodes if node != target]
