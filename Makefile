@@ -114,7 +114,8 @@ CHAOS ?= kill-leader kill-all pause-leader die-at-sync die-at-write die-at-move 
 	queue-kill-leader queue-paused-worker queue-lost-workers queue-ordered queue-own-leases queue-effectively-once \
 	group-zombie group-lost-members group-coordinator-killed kafka-kill-leader kafka-isolate-leader kafka-share-kill-leader \
 	amqp-kill-leader amqp-paused-node amqp-cut-off-node sqs-kill-leader sqs-fifo-kill-leader \
-	transactions-kill-leader newest-kill-leader full-load-isolate-leader full-load-burst
+	transactions-kill-leader newest-kill-leader full-load-isolate-leader full-load-burst one-link-no-relays \
+	packets-one-link
 
 ALLOWED ?= UNAVAILABLE
 

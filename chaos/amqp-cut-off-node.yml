@@ -1,5 +1,5 @@
 name: amqp-cut-off-node
-shows: When a node is cut off from its peers, it confirms only committed messages to its AMQP clients, and clients of the other nodes continue.
+shows: When a node is cut off from its peers, it confirms only committed messages to its AMQP clients, and they continue at the other nodes.
 duration: 26
 cluster: {partitions: 1}
 workloads:
