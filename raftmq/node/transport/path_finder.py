@@ -157,7 +157,7 @@ class PathFinder:
     # -- leaving a path ----------------------------------------------------------------------------------------------
 
     def _start_search(self, peer: _Peer) -> None:
-        if not self._routes.list_detours(peer.node):
+        if peer.path == DIRECT and not self._routes.list_detours(peer.node):
             self._give_up(peer)
         elif peer.search is None or peer.search.done():
             peer.search = self._tasks.spawn(self._search(peer))
@@ -189,9 +189,11 @@ class PathFinder:
         peer.direct_since = now
 
     def _rank_detours(self, peer: _Peer) -> list[Path]:
-        """Prefer short paths, and then the current one. Chance spreads the load over equal relays."""
+        """Prefer short paths, and then the current one. Chance spreads the load over equal relays. If relays have
+        failed, the direct path is the last resort, steady or not."""
         detours = self._routes.list_detours(peer.node)
-        return sorted(detours, key=lambda path: (len(path), path != peer.path, self._rng.random()))
+        detours.sort(key=lambda path: (len(path), path != peer.path, self._rng.random()))
+        return detours if peer.path == DIRECT else [*detours, DIRECT]
 
     async def _race(self, node: NodeId, list_paths: Callable[[], Sequence[Path]]) -> Path | None:
         """Return the first path that passes its check, or None if all fail.

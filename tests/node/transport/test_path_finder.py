@@ -132,6 +132,14 @@ async def test_failed_relay_is_replaced(network):
     assert network.changes == [(3,), (4,), DIRECT]
 
 
+async def test_healed_link_is_used_at_once_if_the_relay_fails_for_some_connections(network):
+    await network.time_out((3,))
+    network.working = {DIRECT}
+    network.finder.on_failure(2, (3,), has_timed_out=True)
+    await asyncio.sleep(1)
+    assert network.changes == [(3,), DIRECT]
+
+
 async def test_late_failure_of_the_previous_path_is_ignored(network):
     await network.time_out((3,))
     network.checked.clear()
