@@ -304,6 +304,7 @@ def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     damage = {text: node for node, view in sorted(snapshot.views.items(), reverse=True) for text in view.damage}
     yield from (Finding(text, node, is_urgent=True) for text, node in sorted(damage.items()))
     yield from _clocks(snapshot)
+    yield from _on_probation(snapshot)
     behind = [
         (topic, described)
         for topic, described in snapshot.partitions
@@ -343,6 +344,16 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
             if node in (source, target) and (target, source) not in lost:
                 yield f"node {source} cannot reach node {target}, {look}{snapshot.describe_relays([(source, target)])}"
         lost = {pair for pair in lost if node not in pair}
+
+
+def _on_probation(snapshot: Snapshot) -> Iterator[Finding]:
+    nodes = {node for view in snapshot.views.values() for node in view.probation_node_ids}
+    for node in sorted(nodes.difference(snapshot.down)):
+        yield Finding(
+            f"node {node} keeps falling behind: until it is steady, it is an in-sync replica only where it is needed. "
+            "Check its network, its disk and the other programs on its host",
+            node,
+        )
 
 
 def _host_views(snapshot: Snapshot) -> list[tuple[int, NodeView]]:

@@ -296,6 +296,8 @@ class NodeView:
     """The users whose certificates expire first, each with the expiry of the newest one that the node has seen."""
     certificate_problems: tuple[str, ...] = ()
     """Why the node could not start with its certificate files as they are now."""
+    probation_node_ids: tuple[int, ...] = ()
+    """The nodes that keep falling behind this one, which leaves them out of the in-sync replicas for now."""
 
 
 @frozen

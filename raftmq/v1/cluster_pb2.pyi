@@ -401,6 +401,7 @@ class NodeView(_message.Message):
     SATURATION_FIELD_NUMBER: _builtins.int
     CLIENT_CERTIFICATES_FIELD_NUMBER: _builtins.int
     CERTIFICATE_PROBLEMS_FIELD_NUMBER: _builtins.int
+    PROBATION_NODE_IDS_FIELD_NUMBER: _builtins.int
     software_version: _builtins.str
     """The raftmq version that it runs."""
     metadata_index: _builtins.int
@@ -463,6 +464,10 @@ class NodeView(_message.Message):
     def certificate_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why it could not start with its certificate files as they are now. It still uses earlier ones."""
 
+    @_builtins.property
+    def probation_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The nodes that keep falling behind it, and that it leaves out of the in-sync replicas until they are steady."""
+
     def __init__(
         self,
         *,
@@ -485,10 +490,11 @@ class NodeView(_message.Message):
         saturation: Global___Saturation | None = ...,
         client_certificates: _abc.Mapping[_builtins.str, _timestamp_pb2.Timestamp] | None = ...,
         certificate_problems: _abc.Iterable[_builtins.str] | None = ...,
+        probation_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate_expires", b"certificate_expires", "saturation", b"saturation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_both", b"accepts_both", "certificate_expires", b"certificate_expires", "certificate_problems", b"certificate_problems", "client_certificates", b"client_certificates", "damage", b"damage", "enforces_permissions", b"enforces_permissions", "links", b"links", "metadata_index", b"metadata_index", "missing_rules", b"missing_rules", "nameless_clients", b"nameless_clients", "open", b"open", "plain_text_clients", b"plain_text_clients", "restraints", b"restraints", "saturation", b"saturation", "slow_sync_ms", b"slow_sync_ms", "software_version", b"software_version", "suspect", b"suspect", "time_ms", b"time_ms", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_both", b"accepts_both", "certificate_expires", b"certificate_expires", "certificate_problems", b"certificate_problems", "client_certificates", b"client_certificates", "damage", b"damage", "enforces_permissions", b"enforces_permissions", "links", b"links", "metadata_index", b"metadata_index", "missing_rules", b"missing_rules", "nameless_clients", b"nameless_clients", "open", b"open", "plain_text_clients", b"plain_text_clients", "probation_node_ids", b"probation_node_ids", "restraints", b"restraints", "saturation", b"saturation", "slow_sync_ms", b"slow_sync_ms", "software_version", b"software_version", "suspect", b"suspect", "time_ms", b"time_ms", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

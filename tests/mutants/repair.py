@@ -38,7 +38,7 @@ PARITY_FILES = "tests/node/storage/parity/test_files.py"
 @mutant(AREA, REBUILDS, "test_replica_rebuild_waits_until_the_other_replicas_form_a_quorum")
 def rebuild_costs_the_quorum(patch: Patch) -> None:
     """A damaged replica starts again empty while another is down, which leaves its group without a quorum."""
-    rewrite(patch, ReplicaRebuilder, "consent", "leadership.in_sync.members(now)", "replica.voters()")
+    rewrite(patch, ReplicaRebuilder, "consent", "leadership.in_sync.caught_up(now)", "replica.voters()")
 
 
 @mutant(AREA, REBUILDS, "test_leader_allows_only_one_of_three_replicas_at_a_time_to_discard_its_data_and_rebuild")

@@ -12,6 +12,7 @@ from raftmq.node.replica.leader.append import Ack, Acks, InSyncSet, PendingAck, 
 from raftmq.node.replica.leader.depth_limits import DepthLimiter
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.log_maintenance import LogMaintenance, Retention
 from raftmq.node.replica.manager import ReplicaManager
@@ -20,6 +21,7 @@ from tests.mutants.table import Patch, instead, mutant
 
 AREA = "replicas"
 IN_SYNC = "tests/node/replica/test_in_sync_set.py"
+PROBATION = "tests/node/replica/test_probation.py"
 PUMP = "tests/node/replica/test_replica.py"
 
 
@@ -219,3 +221,21 @@ def deposed_leader_denies_an_offset(patch: Patch) -> None:
             raise OffsetOutOfRange(f"offset {offset} is beyond the end", field="offset")
 
     patch.setattr(LocalPartitions, "_readable", readable)
+
+
+@mutant(AREA, IN_SYNC, "test_probation_never_costs_an_admission_or_a_required_copy")
+def probation_ignores_min_in_sync(patch: Patch) -> None:
+    """A replica on probation is left out although the partition needs it."""
+    patch.setattr(InSyncSet, "_can_spare", lambda self, caught_up: True)
+
+
+@mutant(AREA, PROBATION, "test_flapping_follower_stalls_writes_only_twice_and_returns_when_it_is_steady")
+def flapping_follower_is_always_readmitted(patch: Patch) -> None:
+    """A follower is in sync whenever it has caught up, however often it has fallen behind."""
+    patch.setattr(Probation, "note_behind", lambda self, node, now: None)
+
+
+@mutant(AREA, PROBATION, "test_one_outage_stalls_only_the_first_partition_and_causes_no_probation")
+def each_partition_counts_a_lapse(patch: Patch) -> None:
+    """One outage counts again in every partition that notices it."""
+    patch.setattr(Probation, "note_behind", lambda self, node, now: self._count_lapse(self._histories[node], now))

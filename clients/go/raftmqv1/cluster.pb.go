@@ -742,8 +742,10 @@ type NodeView struct {
 	ClientCertificates map[string]*timestamppb.Timestamp `protobuf:"bytes,18,rep,name=client_certificates,json=clientCertificates,proto3" json:"client_certificates,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Why it could not start with its certificate files as they are now. It still uses earlier ones.
 	CertificateProblems []string `protobuf:"bytes,19,rep,name=certificate_problems,json=certificateProblems,proto3" json:"certificate_problems,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The nodes that keep falling behind it, and that it leaves out of the in-sync replicas until they are steady.
+	ProbationNodeIds []uint32 `protobuf:"varint,20,rep,packed,name=probation_node_ids,json=probationNodeIds,proto3" json:"probation_node_ids,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeView) Reset() {
@@ -905,6 +907,13 @@ func (x *NodeView) GetClientCertificates() map[string]*timestamppb.Timestamp {
 func (x *NodeView) GetCertificateProblems() []string {
 	if x != nil {
 		return x.CertificateProblems
+	}
+	return nil
+}
+
+func (x *NodeView) GetProbationNodeIds() []uint32 {
+	if x != nil {
+		return x.ProbationNodeIds
 	}
 	return nil
 }
@@ -3827,7 +3836,7 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x1c\n" +
 	"\tconnected\x18\x02 \x01(\bR\tconnected\x12\x14\n" +
 	"\x05heard\x18\x03 \x01(\bR\x05heard\x12$\n" +
-	"\x0erelay_node_ids\x18\x04 \x03(\rR\frelayNodeIds\"\xbb\a\n" +
+	"\x0erelay_node_ids\x18\x04 \x03(\rR\frelayNodeIds\"\xe9\a\n" +
 	"\bNodeView\x12)\n" +
 	"\x10software_version\x18\x01 \x01(\tR\x0fsoftwareVersion\x12)\n" +
 	"\x05links\x18\x02 \x03(\v2\x13.raftmq.v1.NodeLinkR\x05links\x12%\n" +
@@ -3853,7 +3862,8 @@ const file_raftmq_v1_cluster_proto_rawDesc = "" +
 	"saturation\x18\x11 \x01(\v2\x15.raftmq.v1.SaturationR\n" +
 	"saturation\x12\\\n" +
 	"\x13client_certificates\x18\x12 \x03(\v2+.raftmq.v1.NodeView.ClientCertificatesEntryR\x12clientCertificates\x121\n" +
-	"\x14certificate_problems\x18\x13 \x03(\tR\x13certificateProblems\x1aa\n" +
+	"\x14certificate_problems\x18\x13 \x03(\tR\x13certificateProblems\x12,\n" +
+	"\x12probation_node_ids\x18\x14 \x03(\rR\x10probationNodeIds\x1aa\n" +
 	"\x17ClientCertificatesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x120\n" +
 	"\x05value\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05value:\x028\x01\"}\n" +

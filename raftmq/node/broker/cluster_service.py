@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -57,6 +57,8 @@ class NodeHealth:
     """Returns the readiness checks that fail, one line each."""
     restraints: Callable[[], Sequence[cluster_pb2.Restraint]] = tuple
     """Returns the throttles on producers to the partitions that this node leads."""
+    on_probation: Callable[[], Iterable[NodeId]] = tuple
+    """Returns the peers that keep falling behind this node."""
     slow_sync_ms: Callable[[], int] = lambda: 0
     """Returns how long a sync takes while the disk is slow, and 0 otherwise."""
     damage: Callable[[], Sequence[str]] = tuple
@@ -289,6 +291,7 @@ class ClusterService:
             saturation=health.saturation(),
             client_certificates={user: Timestamp(seconds=until_s) for user, until_s in watch.clients().items()},
             certificate_problems=watch.problems(),
+            probation_node_ids=sorted(health.on_probation()),
         )
 
     def _version(self) -> cluster_pb2.ClusterVersion:

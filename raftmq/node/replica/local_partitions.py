@@ -394,20 +394,26 @@ class LocalPartitions(PartitionReader):
 
     def transfer(self, group_id: GroupId, to: NodeId | None) -> NodeId:
         """Transfer leadership to an in-sync replica: the one on `to`, or else the most up-to-date. Return the target
-        node.
+        node. A node on probation is chosen only as a last resort, and cannot be named.
 
         Raises NotLeader, or PreconditionFailed if no replica qualifies.
         """
         group = self._led(group_id)
         if to == group.me.node:
             raise PreconditionFailed(f"node {to} is already the leader", field="to_node_id")
+        on_probation = self.replicas.probation.nodes
+        if to in on_probation:
+            raise PreconditionFailed(
+                f"node {to} keeps falling behind, so it gets no leadership until it is steady", field="to_node_id"
+            )
         leadership = self.replicas.leadership(group_id)
-        members = [] if leadership is None else leadership.in_sync.members(self._clock.tick())
+        members = [] if leadership is None else leadership.in_sync.caught_up(self._clock.tick())
         fit = [member for member in members if member != group.me and to in (None, member.node)]
         if not fit:
             which = "no other replica" if to is None else f"node {to} has no replica that"
             raise PreconditionFailed(f"{which} is in sync, so leadership cannot be transferred", field="to_node_id")
-        target: ReplicaId = max(fit, key=lambda member: (group.node.match_index(member), -member.node))
+        steady = [member for member in fit if member.node not in on_probation]
+        target: ReplicaId = max(steady or fit, key=lambda member: (group.node.match_index(member), -member.node))
         self.replicas.maintenance.checkpoint_clock(group, self._clock.tick(), self._clock.wall_ms(), hands_over=True)
         self.replicas.touch(group_id)
         try:

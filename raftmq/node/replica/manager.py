@@ -140,6 +140,7 @@ class ReplicaManager:
         self._wake, self.events = wake, events
         self._rearm = rearm
         self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
+        self.probation = self._leading.probation
         self.leaders: dict[GroupId, LeaderNotice] = self._leading.known
         """The newest leader announcement that this node has received for each Raft group."""
         self._hosted: dict[GroupId, Replica] = {}
@@ -455,6 +456,7 @@ class ReplicaManager:
                 self.adaptive_timeout.asked(node, beat.sequence, now)
             if beat is not None or ack is not None:
                 self._transport.send(node, Channel.RAFT, Frame(heartbeat=beat, heartbeat_ack=ack))
+        self._review_peers(now)
         self._deadlines.wake_silent(now)
         self._early.expire()
         for group_id in sorted(self._watched):
@@ -466,6 +468,18 @@ class ReplicaManager:
         if self._links.can_resume:  # nothing else may trigger a round
             self._wake()
 
+    def _review_peers(self, now: Tick) -> None:
+        """Act on the peers whose acknowledgements of heartbeats are overdue."""
+        silent = []
+        for node in self.adaptive_timeout.overdue_nodes():
+            slack = self.adaptive_timeout.slack(node)
+            if self.has_lost(node, int(slack * self._settings.replica_lag_max)):
+                silent.append(node)
+            elif not self.has_lost(node, self._settings.replica_lag_max):  # a longer wait is an outage, not a delay
+                self.probation.note_overdue(node, self._settings.raft.heartbeat_interval, now)
+        if self.probation.review(silent, now):
+            self.recheck_in_sync()
+
     # -- other nodes -----------------------------------------------------------------------------------------------
 
     def set_nodes(self, nodes: list[NodeId]) -> None:
@@ -474,6 +488,7 @@ class ReplicaManager:
         if sorted(peers) == self.heartbeats.nodes:
             return
         self.heartbeats.set_peers(peers)
+        self.probation.forget_removed()
         for group in self._hosted.values():
             self._leading.vouch(group)  # a new node does not know yet what this node leads
 
@@ -486,6 +501,7 @@ class ReplicaManager:
                 for notice in frame.notices:
                     self._leading.learn(notice)
                 return
+            self.probation.note_process(peer.node, now)
             self._forget(peer.node, now, is_new_process=True)
         if frame.heartbeat is not None:
             self._on_heartbeat(peer, frame.heartbeat, now)
@@ -658,6 +674,10 @@ class ReplicaManager:
 
     def _is_backlogged(self, node: NodeId) -> bool:
         return self.heartbeats.peer(node).is_backlogged
+
+    def recheck_in_sync(self) -> None:
+        """Have the next heartbeat recheck the in-sync sets of all Raft groups that this node leads."""
+        self._watched.update(self._leading.led)
 
     def _refresh(self, replica: Replica, now: Tick) -> None:
         """Recheck the in-sync set of a Raft group that this node leads."""

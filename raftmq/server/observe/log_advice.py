@@ -104,6 +104,10 @@ ADVICE = {
         "after disks are lost or a backup is restored. Check whether it was committed in other partitions."
     ),
     # -- replicas and leaders
+    "a peer keeps falling behind": (
+        "It is on probation: writes no longer wait for it unless min_in_sync_replicas needs it, and it gets no "
+        "leaderships. That ends once it is steady. Check its network, its disk and the other programs on its host."
+    ),
     "quorum lost": (
         "Too few replicas of these partitions are running to elect a leader. They cannot be read or written until the "
         "nodes in 'away' are started again. See 'raftmq cluster status' for details."

@@ -86,6 +86,8 @@ def _node(readings: Readings, observed: NodeParts) -> None:
     state = observed.state()
     readings.put(metrics.NODE_READY, ready(state).is_well)
     readings.put(metrics.NODE_CUT_OFF, bool(state.refusal))
+    if observed.node_core is not None:
+        readings.put(metrics.NODE_PEERS_ON_PROBATION, len(observed.node_core.replicas.probation.nodes))
     readings.put(metrics.LOG_LINES_DROPPED, observed.lines_dropped())
     if expires_s := observed.security.expires_s():
         readings.put(metrics.NODE_CERTIFICATE_EXPIRES, expires_s)

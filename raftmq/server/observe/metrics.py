@@ -46,6 +46,9 @@ NODE_INFO = _gauge(
 )
 NODE_READY = _gauge("node_ready", "1 if the node can serve clients. /readyz has the reason if it cannot.")
 NODE_CUT_OFF = _gauge("node_cut_off", "1 while the node reaches no majority, and so sends its clients to other nodes.")
+NODE_PEERS_ON_PROBATION = _gauge(
+    "node_peers_on_probation", "Number of peers that keep falling behind this node. The cluster's status names them."
+)
 NODE_BOOT_COUNT = _gauge("node_boot_count", "Number of times this node has started with its current data directory.")
 NODE_CERTIFICATE_EXPIRES = _gauge(
     "node_certificate_expires_seconds", "Expiry of the node's certificate, in Unix time. Absent without TLS."

@@ -1,6 +1,7 @@
 """Which replicas are in sync, and which of them acks=all waits for."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import product
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Tick
 from raftmq.node.replica.leader.append import InSyncSet
@@ -16,6 +17,11 @@ class Voters:
     dead: set[ReplicaId] = field(default_factory=set)
     short: set[ReplicaId] = field(default_factory=set)
     answered_at: dict[NodeId, int] = field(default_factory=dict)
+    left_out: set[NodeId] = field(default_factory=set)
+    required: int | None = 2
+
+    def min_in_sync(self) -> int | None:
+        return self.required
 
     def has_lost(self, node: NodeId, since: Tick) -> bool:
         return self.answered_at.get(node, since) < since
@@ -152,3 +158,26 @@ def test_acks_all_stops_waiting_for_a_follower_silent_for_the_maximum_lag_even_a
     in_sync = in_sync_set_of(Voters({ME: 9, B: 9, C: 0}, answered_at={C.node: -1_500}))
     assert in_sync.held_by_all(Tick(LAG - 1_500)) == 0
     assert in_sync.held_by_all(Tick(LAG - 1_499)) == 9
+
+
+def test_replica_on_probation_is_neither_in_sync_nor_waited_for() -> None:
+    in_sync = in_sync_set_of(Voters({ME: 9, B: 9, C: 5}, left_out={C.node}))
+    assert in_sync.members(Tick(LAG)) == [ME, B]
+    assert in_sync.held_by_all(Tick(LAG)) == 9
+
+
+def test_probation_never_costs_an_admission_or_a_required_copy() -> None:
+    """Compare with the same voters without probation, for every state of four voters."""
+    everyone = (ME, B, C, ReplicaId(NodeId(4), StoreId(40)))
+    states = product(
+        product((4, 5, 9), repeat=4), ({C.node}, {B.node, C.node}), (set(), {B}), (None, 1, 3, 4), (1, LAG)
+    )
+    for matches, left_out, dead, required, now in states:
+        voters = Voters(dict(zip(everyone, matches, strict=True)), dead=dead, required=required)
+        plain = in_sync_set_of(voters)
+        in_sync = in_sync_set_of(replace(voters, left_out=left_out))
+        needed = max(required or 4, 3)
+        assert len(in_sync.members(now)) >= min(needed, len(plain.members(now)))
+        held = in_sync.held_by_all(now)
+        assert held == plain.held_by_all(now) or sum(match >= held for match in matches) >= needed
+        assert all(voters.match[member] >= held for member in in_sync.members(now) if member != ME)

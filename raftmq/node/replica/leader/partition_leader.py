@@ -72,6 +72,7 @@ from raftmq.node.replica.leader.depth_limits import DepthContext, DepthLimiter
 from raftmq.node.replica.leader.mirror import MirrorLeader
 from raftmq.node.replica.leader.transactions import Enlistment, Enlistments, TransactionEnd
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.log import Proposal
 
 Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
@@ -190,11 +191,18 @@ class PartitionLeader:
     """
 
     def __init__(
-        self, replica: LeadingReplica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
+        self,
+        replica: LeadingReplica,
+        machine: PartitionMachine | None,
+        nodes: NodeHeartbeats,
+        probation: Probation,
+        now: Tick,
+        lag_max: int,
     ) -> None:
         self.group = replica
         self.term: Term = replica.node.term
-        self.in_sync = InSyncSet(replica.me, GroupFollowers(replica.node, nodes), now, replica.node.last_index, lag_max)
+        followers = GroupFollowers(replica.node, nodes, probation, replica.id)
+        self.in_sync = InSyncSet(replica.me, followers, now, replica.node.last_index, lag_max)
         self.pending_acks = PendingAcks()
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()

@@ -229,6 +229,10 @@ class AdaptiveTimeout:
             answers.lateness.note_at(max(0, now - answers.timed[1] - self._interval), now)
             answers.timed = None
 
+    def overdue_nodes(self) -> list[NodeId]:
+        """Return the nodes that have left as many heartbeats unacknowledged as may be in flight."""
+        return [node for node, answers in self._answers.items() if answers.owed >= AHEAD]
+
     def unread_since(self, member: ReplicaId) -> Tick | None:
         """Return when a heartbeat was sent that the node of `member` has not acknowledged although it is overdue, or
         None if there is none. Whatever was sent later waits behind that heartbeat."""

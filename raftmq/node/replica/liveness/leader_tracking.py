@@ -21,6 +21,7 @@ from raftmq.node.io_interfaces import Clock, Frame, LeaderNotice
 from raftmq.node.replica.leader.append import nodes_of
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 
@@ -119,6 +120,9 @@ class ReplicaEvents:
     def leader_known(self, notice: LeaderNotice) -> None:
         """Called when a new leader or a new in-sync set of a Raft group becomes known."""
 
+    def probation_changed(self, node: NodeId, has_begun: bool) -> None:
+        """Called when this node puts a peer on probation, or ends that."""
+
     def group_progressed(self, replica: Replica) -> None:
         """Called when a local replica has applied entries or changed its role."""
 
@@ -174,6 +178,7 @@ class LeaderTable:
         self._barriers = barriers
         self._events = events
         self._lag_max = lag_max
+        self.probation = Probation(heartbeats, lag_max, events.probation_changed)
         self.untold: dict[GroupId, LeaderNotice] = {}
         """The notices that ``take_notices`` will return."""
         self.led: dict[GroupId, Replica] = {}
@@ -204,7 +209,9 @@ class LeaderTable:
         begins = leads and replica.leadership is None
         if begins:
             machine = replica.machine if isinstance(replica.machine, PartitionMachine) else None
-            replica.leadership = PartitionLeader(replica, machine, self._heartbeats, self._clock.tick(), self._lag_max)
+            replica.leadership = PartitionLeader(
+                replica, machine, self._heartbeats, self.probation, self._clock.tick(), self._lag_max
+            )
             self.led[replica.id] = replica
             if machine is None:
                 self.coordinated[replica.id] = replica
@@ -263,7 +270,7 @@ class LeaderTable:
         leadership = replica.leadership
         if leadership is None or not replica.can_serve():
             return
-        members = tuple(leadership.in_sync.members(now))
+        members = tuple(leadership.in_sync.report(self.probation, now))
         if leadership.announce(members):
             notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
             self.untold[notice.group] = notice

@@ -79,7 +79,7 @@ class ReplicaRebuilder:
         if replica in self._host.damage.replicas():
             raise PreconditionFailed("the leader's replica is damaged too")
         leadership = replica.leadership
-        survivors = set(leadership.in_sync.members(now)) - leadership.rebuilding - {applicant}
+        survivors = set(leadership.in_sync.caught_up(now)) - leadership.rebuilding - {applicant}
         if any(len(voters & survivors) < majority(len(voters)) for voters in halves(replica.node.membership)):
             is_pair = group != CONTROLLER_GROUP and len(replica.node.membership.voters) == 2
             raise PreconditionFailed(

@@ -245,7 +245,7 @@ class Repairer:
         if replica.leadership is None:
             raise PreconditionFailed("it has only just been elected")
         now, (due, turn) = asyncio.get_running_loop().time(), self._hand_overs.get(replica.id, (0.0, 0))
-        others = sorted(set(replica.leadership.in_sync.members(self._clock.tick())) - {replica.me})
+        others = sorted(set(replica.leadership.in_sync.caught_up(self._clock.tick())) - {replica.me})
         if not others:
             raise PreconditionFailed("no other replica is in sync")
         if now >= due:
