@@ -120,6 +120,9 @@ class ReplicaEvents:
     def leader_known(self, notice: LeaderNotice) -> None:
         """Called when a new leader or a new in-sync set of a Raft group becomes known."""
 
+    def peer_silent(self, node: NodeId) -> None:
+        """Called at every heartbeat while `node` has not been heard for an election timeout."""
+
     def probation_changed(self, node: NodeId, has_begun: bool) -> None:
         """Called when this node puts a peer on probation, or ends that."""
 
