@@ -9,7 +9,10 @@ from contextlib import suppress
 
 from raftmq.core.metadata import cross_protocol_queues
 from raftmq.errors import RaftmqError
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
+from raftmq.node.broker.dispatch.cut_off_watch import CutOffWatch
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.forwarded_receives import ForwardedReceives
 from raftmq.node.broker.monitoring import diagnostics
 from raftmq.node.replica.leader import queue_full
 from raftmq.node.replica.queues.inherited_leases import InheritedLeases
@@ -174,3 +177,38 @@ def new_leader_forgets_receive_attempts(patch: Patch) -> None:
 def attempt_id_changed_after_an_empty_response(patch: Patch) -> None:
     """An AMQP consumer's next receive call cannot collect the lease of one that reported only its acknowledgements."""
     rewrite(patch, LeasedQueue, "_receive", "if received.messages or not received.combines_acks:", "if True:")
+
+
+CUT_OFF = "tests/node/broker/test_cut_off_watch.py"
+
+
+@mutant("front ends", CUT_OFF, "test_cut_off_node_closes_the_connections_of_every_protocol")
+def cut_off_node_keeps_its_clients(patch: Patch) -> None:
+    """A node that is cut off refuses only new connections."""
+
+    async def evict(self: ConnectionTable) -> None:
+        pass
+
+    patch.setattr(ConnectionTable, "evict", evict)
+
+
+@mutant("front ends", CUT_OFF, "test_node_whose_partitions_work_without_a_controller_keeps_its_clients")
+def no_controller_means_cut_off(patch: Patch) -> None:
+    """A node without a controller evicts its clients although its partitions work."""
+    patch.setattr(CutOffWatch, "_serves_partitions", lambda self, lost: False)
+
+
+@mutant("front ends", CUT_OFF, "test_overloaded_peers_get_more_time")
+def overload_means_cut_off(patch: Patch) -> None:
+    """Peers are lost after a fixed time, however late they have been."""
+
+    def advance(self: CutOffWatch) -> None:
+        self._horizon = self._clock.tick() - 4 * self._election_timeout_ms
+
+    patch.setattr(CutOffWatch, "_advance_horizon", advance)
+
+
+@mutant("front ends", CUT_OFF, "test_poll_that_a_silent_node_has_forwarded_takes_no_message")
+def silent_node_keeps_polling(patch: Patch) -> None:
+    """A leader leases messages to the polls of a node that it no longer hears."""
+    patch.setattr(ForwardedReceives, "cancel", lambda self, node: None)

@@ -1,17 +1,21 @@
-"""The connection limit and the keepalive that all front ends share."""
+"""The connection limit, the keepalive and the refusal of clients that all front ends share."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 import sys
+from contextlib import closing
 
 import pytest
 from structlog.testing import capture_logs
 
+from raftmq.common.tls.node_credentials import PLAIN_TEXT
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.net.listener_info import ListenerProfile
 from raftmq.node.net.tcp import PortListener
-from raftmq.protocols.listener import ConnectionRegistry
+from raftmq.node.scheduling.scheduler import Scheduler
+from raftmq.protocols.listener import ConnectionRegistry, FrontEnd, Listener
 
 
 class FakeConnection:
@@ -65,3 +69,51 @@ async def test_accepted_connection_is_probed_after_the_configured_silence_for_a_
         assert option(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) * option(socket.IPPROTO_TCP, socket.TCP_KEEPCNT) == 60
         transport.abort()
     await listener.close()
+
+
+class Greeter(FrontEnd, asyncio.Protocol):
+    connections = ConnectionRegistry("kafka", 1)
+
+    def accept(self) -> asyncio.BaseProtocol:
+        return self
+
+    def connection_made(self, transport):
+        transport.write(b"hello")
+        transport.close()
+
+    async def close(self, grace_s: float) -> None:
+        pass
+
+
+async def until(condition) -> None:
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(0)
+
+
+async def read_greeting(port: int) -> bytes:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    with closing(writer):
+        return await reader.read()
+
+
+@pytest.mark.parametrize("was_used", [False, True])
+async def test_port_is_closed_while_clients_are_refused_and_reopens_once_it_is_free(was_used, monkeypatch) -> None:
+    monkeypatch.setattr("raftmq.protocols.listener.REOPEN_PAUSE_S", 0)
+    connections = ConnectionTable(Scheduler())
+    listener = Listener(Greeter(), PLAIN_TEXT)
+    port = await listener.start("127.0.0.1", 0)
+    following = asyncio.create_task(listener.follow_refusal(connections))
+    if was_used:
+        await read_greeting(port)
+    connections.set_refusal("cut off")
+    await until(lambda: not listener.is_open)
+    with pytest.raises(ConnectionRefusedError):
+        await read_greeting(port)
+    with socket.create_server(("127.0.0.1", port)), capture_logs() as logged:
+        connections.set_refusal("")
+        await until(lambda: bool(logged))
+        assert not listener.is_open
+    await until(lambda: listener.is_open)
+    assert await read_greeting(port) == b"hello"
+    following.cancel()
+    await listener.close(0)

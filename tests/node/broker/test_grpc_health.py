@@ -107,3 +107,12 @@ async def test_grpc_reflection_lists_all_services_when_enabled(node: Node) -> No
     await server.stop(0)
     own = {service.full_name for service in services()}
     assert set(names) == own | {"grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
+
+
+async def test_health_is_not_serving_while_the_node_is_cut_off(node: Node, health: Any) -> None:
+    watched = health.Watch(health_request(""))
+    assert (await watched.read()).status == SERVING
+    for refusal, status in (("cut off", NOT_SERVING), ("", SERVING)):
+        node.calls.connections.set_refusal(refusal)
+        assert (await watched.read()).status == status
+        assert (await health.Check(health_request(""))).status == status
