@@ -38,6 +38,7 @@ from typing import (
 
 from raftmq.client._blocking.admin_wrappers import BlockingMessage, Facade, WaitingParts, named, waited
 from raftmq.client._blocking.admin_wrappers import Inner as Inner  # kept for compatibility
+from raftmq.client._blocking.futures import with_thread_future
 from raftmq.client._blocking.key_value_table import BlockingTable, WithTables
 from raftmq.client._blocking.transactions import BlockingTransaction
 from raftmq.client._consume.commits import RebalanceCallback
@@ -96,11 +97,16 @@ class _PostedRecord(NamedTuple):
 
 
 class BlockingProducer(Facade[Producer]):
-    """The blocking version of `Producer`. It adds `post`, which never blocks."""
+    """The blocking version of `Producer`. It adds `post`, which never blocks.
+
+    `enqueue` and `enqueue_batch` return a ``concurrent.futures.Future``, whose callbacks must not block.
+    """
 
     _what = "producer"
     send = waited(Producer.send)
     send_batch = waited(Producer.send_batch)
+    enqueue = waited(with_thread_future(Producer.enqueue))
+    enqueue_batch = waited(with_thread_future(Producer.enqueue_batch))
 
     @property
     def topic(self) -> str:

@@ -11,7 +11,7 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import blocking
+from raftmq.client import NewRecord, blocking
 from raftmq.client._blocking import admin_wrappers
 from raftmq.client.blocking import BlockingClient
 from raftmq.errors import Outcome, RaftmqError
@@ -312,5 +312,23 @@ async def test_blocking_client_returns_a_group_consumer_if_the_consumer_is_given
         assert (member.topics, member.group) == (("t", "u"), "g")
         with pytest.raises(errors.InvalidArgument, match=message("did-you-mean", hint="commit")):
             client.consumer("t", group="g", comit="manual")  # type: ignore[call-overload]
+
+    await program(cluster, work)
+
+
+async def test_blocking_producer_enqueue_returns_a_future_before_the_acknowledgement(cluster: Cluster) -> None:
+    cluster.create("t")
+    gate = asyncio.Event()
+    cluster.script("Produce", Fault(gate=gate))
+    loop = asyncio.get_running_loop()
+
+    def work(client: BlockingClient) -> None:
+        with client.producer("t") as producer:
+            receipts = [producer.enqueue(b"x") for _ in range(3)]
+            assert not any(receipt.done() or receipt.cancel() for receipt in receipts)
+            loop.call_soon_threadsafe(gate.set)
+            assert [receipt.result().offset for receipt in receipts] == [0, 1, 2]
+            misplaced = producer.enqueue_batch([NewRecord(b"y")], 0, expected_offset=9)
+            assert isinstance(misplaced.exception(), errors.UnexpectedOffset)
 
     await program(cluster, work)
