@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftmq import config
-from raftmq.config import ClusterConfig, NodeEntry
+from raftmq.config import ClusterConfig, NodeEntry, load
 from raftmq.testing.cluster_launcher import free_ports
 from tests.cli.conftest import Command
 from tests.support.messages import says
@@ -42,6 +42,7 @@ async def test_cluster_is_started_with_up_used_and_stopped_with_down(
     try:
         assert up.code == 0, up.err
         assert up.out.startswith("healthy: 3 nodes")
+        assert f"http://127.0.0.1:{load(cluster_file).nodes[0].http_port}" in up.err
         again = await raftmq_command("up", "--detach")
         assert (again.code, says(again.err, "all-nodes-are-already-running")) == (0, True)
         assert (await raftmq_command("topic", "create", "orders")).code == 0

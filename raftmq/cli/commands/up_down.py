@@ -23,7 +23,7 @@ from raftmq.cli.exit_codes import CommandError, ExitCode
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client import Client
 from raftmq.common.ids import NodeId
-from raftmq.config import load
+from raftmq.config import Address, load
 from raftmq.errors import RaftmqError
 
 REFRESH_SECONDS = 1.0
@@ -149,11 +149,20 @@ async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None
             await asyncio.sleep(REFRESH_SECONDS / 4)
             snapshot = await take_snapshot(client)
     output.show(status_formatting.render(snapshot))
+    _show_console_address(cluster)
     output.notice("'raftmq down' stops the nodes")
     if problem is not None:
         raise problem
     if level is status_formatting.Level.UNAVAILABLE:
         raise typer.Exit(ExitCode.FAILED)
+
+
+def _show_console_address(cluster: LocalCluster) -> None:
+    scheme = "http" if cluster.config.tls is None else "https"
+    for node in map(cluster.config.node, sorted(cluster.running)):
+        if node.serves_console:
+            output.notice(f"the web console is at {scheme}://{Address(node.entry.host, node.entry.http_port)}")
+            return
 
 
 async def _watch(cluster: LocalCluster) -> None:
