@@ -12,7 +12,10 @@ _LISTED_PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
 
 def waits(saturation: Saturation) -> str:
     resources = ((saturation.cpu_wait_ms, "CPU time"), (saturation.memory_wait_ms, "memory"))
-    return "work waits " + " and ".join(f"up to {ms / 1000:.1f} s for {name}" for ms, name in resources if ms)
+    text = "work waits " + " and ".join(f"up to {ms / 1000:.1f} s for {name}" for ms, name in resources if ms)
+    if saturation.cpu_wait_ms and not saturation.users:
+        return f"{text}, although clients take little: check for a CPU limit, and for other programs on its host"
+    return text
 
 
 def usage(load: UserLoad) -> str:

@@ -80,7 +80,7 @@ class LoadHistory:
         return sum(second.longest_wait_s >= SATURATED_WAIT_S for second in self._recent(now_s)) >= SATURATED_SECONDS
 
     def used_s(self, now_s: float) -> dict[Client, float]:
-        """Return the time that each client's steps have taken."""
+        """Return the CPU time that each client's steps have taken."""
         total: Counter[Client] = Counter()
         for second in self._recent(now_s):
             total.update(second.used_s)

@@ -251,7 +251,7 @@ class Scheduler:
                 if work_clock:
                     cost_s = max(work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S))
                 queue.served(lane, cost_s)
-                self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, elapsed_s)
+                self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, cost_s)
 
 
 class _Step:

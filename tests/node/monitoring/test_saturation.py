@@ -251,3 +251,23 @@ def test_metrics_report_memory_use_by_purpose_and_total_capacity_when_no_memory_
         }
         assert not budget.limit
         assert read(cluster, 1, metrics.MEMORY_CAPACITY) == read(cluster, 1, metrics.MEMORY_ALLOWED) == 100 * MB
+
+
+async def test_no_quota_is_advised_when_other_programs_take_the_cpu() -> None:
+    elapsed_s = 0.0
+
+    def wait_for_a_core() -> None:
+        nonlocal elapsed_s
+        elapsed_s += 0.5
+
+    scheduler = Scheduler(lambda: elapsed_s, work_clock=lambda: 0.0)
+    scheduler.start()
+    flow = Flow(scheduler, "tiny", "grpc a:1")
+    done = asyncio.Event()
+    for step in [wait_for_a_core] * 10 + [done.set]:
+        flow.defer(step, WorkClass.NEW)
+    await done.wait()
+    found = report(scheduler, MemoryBudget(0))
+    assert found.cpu_wait_ms
+    assert not found.users
+    assert "raftmq quota" not in str(health(with_saturated_node(*found.users)))

@@ -12,6 +12,8 @@ from raftmq.v1 import cluster_pb2
 
 MEMORY_WAIT_S = 1.0
 """A node is saturated while a reservation has been waiting this long for memory."""
+LIGHT_LOAD_S = 0.3
+"""If all scheduled work took less CPU time than this in ten seconds, no user is to blame for the waits."""
 USERS_NAMED = 3
 NEGLIGIBLE = 0.01
 """A user is not named if it takes less than this fraction of what the busiest takes."""
@@ -29,6 +31,8 @@ def saturation(scheduler: Scheduler, budget: MemoryBudget) -> cluster_pb2.Satura
     if not cpu_wait_ms and not memory_wait_ms:
         return None
     used_s = scheduler.history.used_s(scheduler.clock())
+    if not memory_wait_ms and sum(used_s.values()) < LIGHT_LOAD_S:
+        return cluster_pb2.Saturation(cpu_wait_ms=cpu_wait_ms)
     held_bytes = budget.held_bytes()
     total_s = sum(used_s.values()) or 1.0
     total_bytes = sum(held_bytes.values()) or 1
