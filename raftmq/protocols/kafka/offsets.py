@@ -16,7 +16,15 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.feature_gates import KAFKA, OFFSETS_LEFT
 from raftmq.core.records.kafka_batch import EPOCH_MAX
-from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, StaleMember, UnknownGroup
+from raftmq.errors import (
+    GroupNotEmpty,
+    LeadershipLost,
+    NoLeader,
+    PreconditionFailed,
+    RaftmqError,
+    StaleMember,
+    UnknownGroup,
+)
 from raftmq.node.broker.groups import METADATA_BYTES_MAX
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
@@ -94,6 +102,8 @@ class OffsetHandlers:
             failure = stale
         except GroupNotEmpty:
             failure = ErrorCode.UNKNOWN_MEMBER_ID  # a former member then rejoins; clients know no other code here
+        except (NoLeader, LeadershipLost):
+            failure = ErrorCode.NOT_COORDINATOR  # after any other code, kafkajs keeps committing to this node
         except (GroupError, RaftmqError) as error:
             failure = coordinator_code(error)
         codes |= too_large

@@ -7,6 +7,7 @@ from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.core.consumer_groups.types import Assignor
 from raftmq.core.metadata.feature_gates import ASSIGNOR_VOTES, FORWARDED_COMMITS, RANGE_ASSIGNOR, TRANSACTIONS
+from raftmq.errors import LeadershipLost, NoLeader
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
@@ -388,6 +390,17 @@ async def test_offset_commit_forwarded_by_a_former_coordinator_can_advance_but_n
         assert (await coordinator.fetch(stable=False))[0] == (0, 9)
         assert await coordinator.commit(*member, p0=5) == {"p0": 0}
         assert (await coordinator.fetch(stable=False))[0] == (0, 5)
+
+
+@pytest.mark.parametrize("error", [NoLeader, LeadershipLost])
+async def test_offset_commit_without_a_leader_sends_the_client_to_another_coordinator(error, monkeypatch) -> None:
+    async with running(1) as (node,):
+        lead(node)
+        clients = Clients(node)
+        await clients.find(SimpleNamespace(key=GROUP, key_type=0), 3, clients.session)
+        member = await clients.join_classic()
+        monkeypatch.setattr(clients.session, "call", AsyncMock(side_effect=error("cut off")))
+        assert await clients.commit(member, 1, p0=5) == {"p0": ErrorCode.NOT_COORDINATOR}
 
 
 async def test_require_stable_fetch_fails_only_for_pending_transactional_offsets(clients: Clients) -> None:
