@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import socket
+
+import aiohttp
 import pytest
 from grpc import aio
 
@@ -94,3 +97,25 @@ async def _error_from_isolated_leader(cluster: LocalCluster, load: Workload, lin
         with pytest.raises(RaftmqError) as told:
             await producer.send(UNKNOWN, partition=0)
     return told.value
+
+
+async def test_last_node_closes_its_ports_until_a_majority_is_back(cluster: LocalCluster) -> None:
+    survivor = cluster.config.nodes[0]
+
+    def accepts(port: int) -> bool:
+        with socket.socket() as probe:
+            return not probe.connect_ex((survivor.host, port))
+
+    async def all_ports_are(is_open: bool) -> bool:
+        return all(accepts(port) == is_open for port in (survivor.kafka_port, survivor.amqp_port, survivor.sqs_port))
+
+    for node in cluster.nodes[1:]:
+        await cluster.kill(node)
+    await until(lambda: all_ports_are(is_open=False))
+    async with aiohttp.ClientSession(f"http://{survivor.host}:{survivor.http_port}") as http:
+        assert "[-] clients" in await (await http.get("/readyz")).text()
+        assert "raftmq_node_cut_off 1" in await (await http.get("/metrics")).text()
+    async with raftmq.connect(cluster.bootstrap) as client:
+        assert await client.cluster.list_replicas(survivor.id)
+    await cluster.start_all()
+    await until(lambda: all_ports_are(is_open=True))
