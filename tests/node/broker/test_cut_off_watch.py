@@ -135,3 +135,18 @@ def test_poll_that_a_silent_node_has_forwarded_takes_no_message() -> None:
 
     with front_end_cluster() as cluster:
         cluster.run(check(cluster))
+
+
+def test_amqp_consumer_that_has_moved_does_not_wait_for_the_node_that_it_left() -> None:
+    async def time_to_consume(cluster: FrontEndCluster) -> float:
+        loop = asyncio.get_running_loop()
+        async with cluster.amqp(2) as amqp:
+            await amqp.declare("orders")
+            cluster.sim.nodes[1].process.pause()
+            await asyncio.sleep(8)
+            began = loop.time()
+            await amqp.consume("orders")
+            return loop.time() - began
+
+    with front_end_cluster() as cluster:
+        assert cluster.run(time_to_consume(cluster)) < 0.5

@@ -105,12 +105,16 @@ class DirectoryGossip:
         cluster metadata up to `metadata_version`.
         """
         self._metadata_version = max(metadata_version, self._metadata_version)
-        links = [link for link in self._links.values() if not link.is_failing]
-        for link in links if metadata_version else ():
+        links = {node: link for node, link in self._links.items() if not link.is_failing}
+        for link in links.values() if metadata_version else ():
             link.wake()
-        for link in links:
-            if not link.is_failing:
+        for node, link in links.items():
+            if not link.is_failing and not self._is_lost(node):
                 await link.progress.caught_up()
+
+    def _is_lost(self, node: NodeId) -> bool:
+        """Return whether `node` is known to be unreachable. An idle link would notice only after its next timeout."""
+        return self._context.view.local_partitions.replicas.has_lost(node, TELL_MS)
 
     async def probe(self, node: NodeId) -> None:
         """Check whether `node` is up, and wait for the result. If it is down, its directory entries are removed by
