@@ -186,7 +186,7 @@ class Timeouts(Model):
     least ten heartbeats."""
     replica_lag_max_ms: Milliseconds = 2000
     """A replica stays in sync while it has all entries that the leader's log had this long ago, plus the time that the
-    majority takes to write."""
+    majority takes to write. A node that is silent for this long, or keeps falling behind, is left out."""
     session_timeout_ms: Milliseconds = 6000
     """A node that is silent for this long gets no new replicas or leaders. It must span two election timeouts."""
     produce_timeout_ms: Milliseconds = 30_000
