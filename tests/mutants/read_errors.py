@@ -73,7 +73,7 @@ def current_pointed_at_any_manifest(patch: Patch) -> None:
 @mutant(AREA, *START)
 def unreadable_directory_taken_for_empty(patch: Patch) -> None:
     """A data directory that cannot be examined gets the sync checkpoint of a new disk."""
-    patch.setattr(data_directory, "_exists", os.path.lexists)
+    patch.setattr(data_directory, "exists", os.path.lexists)
 
 
 @mutant(AREA, *START)
