@@ -170,7 +170,11 @@ class PathFinder:
             self._switch(peer, DIRECT)
 
     async def _search(self, peer: _Peer) -> None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         detour = await self._race(peer.node, lambda: self._rank_detours(peer))
+        if loop.time() - began > HEAD_START_S:
+            peer.has_timed_out = False  # It was slow on other paths too, so the timeout may be its own fault.
         winner = None if detour is None else await self._race(peer.node, lambda: (DIRECT, detour))
         if detour is None or winner is None:
             self._give_up(peer)

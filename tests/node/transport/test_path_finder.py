@@ -61,6 +61,7 @@ class Network:
 
     def __init__(self):
         self.working = {DIRECT, (3,), (4,)}
+        self.answer_s = 0.001
         self.checked = []
         self.changes = []
         self.offers = []
@@ -80,7 +81,7 @@ class Network:
     async def check_path(self, node, path):
         self.checked.append(path)
         works = path in self.working
-        await asyncio.sleep(0.001 if works else 1.5)
+        await asyncio.sleep(self.answer_s if works else 1.5)
         return works
 
     def on_path_changed(self, node):
@@ -150,12 +151,19 @@ async def test_late_failure_of_the_previous_path_is_ignored(network):
 
 async def test_peer_that_freezes_again_and_again_is_never_relayed(network):
     for _ in range(10):
-        await network.time_out()
         network.offer({})
+        await network.time_out()
         network.working = {DIRECT, (3,), (4,)}
         network.offer({2: DIRECT})
         await asyncio.sleep(1)
         network.finder.on_stream_up(2)
+    assert network.changes == []
+
+
+async def test_peer_that_stalls_too_briefly_for_others_to_notice_is_never_relayed(network):
+    network.answer_s = 0.6
+    for _ in range(10):
+        await network.time_out(DIRECT, (3,), (4,))
     assert network.changes == []
 
 
