@@ -118,6 +118,12 @@ def test_missing_leader_is_blamed_on_a_broken_link_unless_a_relay_bypasses_it(is
     assert ("relayed by node 3" in diagnostics.explain_node(seen, 2).cause) == is_relayed
 
 
+def test_explain_node_names_a_probation_that_another_node_reports() -> None:
+    seen = snapshot_with_node_view(probation_node_ids=(3,))
+    assert "falling behind" in diagnostics.explain_node(seen, 3).cause
+    assert diagnostics.explain_node(seen, 2).level is Level.HEALTHY
+
+
 def snapshot_with_node_view(**changes: object) -> Snapshot:
     """Return a snapshot in which `changes` apply to node 2's report about itself."""
     seen = snapshot()

@@ -192,6 +192,10 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
         return Explanation(Level.DEGRADED, cause, evidence, [("check its log and the load on its host", "")])
     if view is not None and view.saturation is not None:
         return _saturated_node(view.saturation, evidence)
+    if any(number in other.probation_node_ids for other in snapshot.views.values()):
+        cause = "the node keeps falling behind: until it is steady, it is an in-sync replica only where it is needed"
+        steps = [("check its network, its disk and the other programs on its host", "")]
+        return Explanation(Level.DEGRADED, cause, evidence, steps)
     if node.leaving:
         cause = "the node is drained, and gets no new replicas"
         steps = [
