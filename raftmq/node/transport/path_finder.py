@@ -85,6 +85,7 @@ class PathFinder:
     """Keeps a path for each peer. Events about other nodes, or about a path that is no longer in use, are ignored."""
 
     def __init__(self, me: NodeId, user: PathUser, rng: Random) -> None:
+        self._me = me
         self._user = user
         self._rng = rng
         self._routes = RouteTable(me)
@@ -129,6 +130,8 @@ class PathFinder:
             return
         self._routes.set_neighbour(node, offer)
         self._schedule_offer()
+        if offer.get(self._me, DIRECT) != DIRECT:
+            self._start_search(sender)  # Its link to this node has failed, and a wrong MTU would hit ours next.
         for peer in self._peers.values():
             if peer.has_failed and not peer.is_connected:
                 self._start_search(peer)

@@ -126,6 +126,14 @@ async def test_silent_link_is_bypassed_through_the_relay_that_works(network, rel
     assert network.changes == [(relay,)]
 
 
+@pytest.mark.parametrize(("working", "changes"), [({(3,)}, [(3,)]), ({DIRECT, (3,)}, [])])
+async def test_link_is_checked_when_its_other_direction_has_failed(network, working, changes):
+    network.working = working
+    network.finder.on_offer(2, {1: (3,)})
+    await asyncio.sleep(3)
+    assert network.changes == changes
+
+
 async def test_failed_relay_is_replaced(network):
     await network.time_out((3,))
     await network.time_out((4,))
