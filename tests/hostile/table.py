@@ -628,6 +628,8 @@ def exchanges() -> Iterator[Row]:
 def peers() -> Iterator[Row]:
     yield row(f"{PEER}/Forward", "another cluster", peer_pb2.ForwardRequest(cluster_id="x"), "NOT_READY", "cluster_id")
     yield row(f"{PEER}/Forward", "no cluster", peer_pb2.ForwardRequest(), "NOT_READY", "cluster_id")
+    yield row(f"{PEER}/CheckPath", "no cluster", peer_pb2.CheckPathRequest(), "NOT_READY", "cluster_id")
+    yield row(f"{PEER}/Relay", "no cluster", peer_pb2.TunnelChunk(to_node=2), "NOT_READY", "cluster_id")
     yield row(
         f"{PEER}/FetchSnapshot",
         "another cluster",
