@@ -157,7 +157,7 @@ class Snapshot:
         if not relayed.keys() >= set(links):
             return ""
         relays = sorted({relay for link in links for relay in relayed[link]})
-        return f". Meanwhile their traffic is relayed by {self.name_hosts(relays)}"
+        return f". Their traffic is relayed by {self.name_hosts(relays)} until the link has been steady for a while"
 
     @property
     def partitions(self) -> list[tuple[TopicDescription, PartitionDescription]]:

@@ -205,7 +205,7 @@ class CallDispatcher:
                 waits = context.wait_for_leader and not context.forwarded and not target.no_forward
                 if not (waits and may_route_again(error, reads=method.reads)):
                     raise
-                if self._has_lost_quorum(target.group):  # the client may find it through another node
+                if self.has_lost_quorum(target.group):  # the client may find it through another node
                     raise self._leaderless(target.group) from None
                 retry = retry or self.leader_retry(context)
                 await retry.wait_after(error)
@@ -290,7 +290,7 @@ class CallDispatcher:
         found = self._controller.image.partition(group)
         return [] if found is None else [voter.node for voter in found[1].replicas]
 
-    def _has_lost_quorum(self, group: GroupId) -> bool:
+    def has_lost_quorum(self, group: GroupId) -> bool:
         """Return whether this node has not heard a majority of `group` for longer than an election takes."""
         has_lost = self._local_partitions.replicas.has_lost
         return bool(missing(self._voters(group), lambda node: has_lost(node, SILENT_AFTER_MS)))

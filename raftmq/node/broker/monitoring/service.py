@@ -12,7 +12,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.common.auth.principals import NODE
-from raftmq.common.ids import LogIndex, NodeId, Offset, QueueId
+from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId, Offset, QueueId
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.share_groups import share_group
@@ -392,7 +392,7 @@ class MonitoringService:
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
         found = await self._explained(request, context)
-        is_cut_off = bool(self._dispatcher.connections.refusal)
+        is_cut_off = bool(self._dispatcher.connections.refusal) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
         if is_cut_off:
             diagnostics.warn_of_partial_view(found, self._view.controller.node_id)
         return monitoring_pb2.ExplainResponse(
