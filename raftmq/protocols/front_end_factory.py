@@ -7,7 +7,7 @@ by the nodes that need it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from raftmq.common.ids import NodeId
@@ -29,7 +29,7 @@ class FrontEnds:
     If any node of the cluster has an AMQP or SQS port, every node has that front end. A node without the port still
     routes the dead letters and runs the move tasks of the queues that it leads.
 
-    `is_connected` returns whether this node's links to a peer are up.
+    `is_reachable` returns whether a peer is connected, or answers through a relay.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class FrontEnds:
         node_core: NodeCore,
         counts: CallCounts,
         *,
-        is_connected: Callable[[NodeId], bool],
+        is_reachable: Callable[[NodeId], Awaitable[bool]],
         connections_max: int,
     ) -> None:
         self._config = config
@@ -48,7 +48,7 @@ class FrontEnds:
         self._background_tasks: list[Callable[[], Coroutine[Any, Any, None]]] = []
         nodes = config.cluster.nodes
         self.kafka = self._kafka() if config.entry.has_port("kafka_port") else None
-        self.amqp = self._amqp(is_connected) if any(node.has_port("amqp_port") for node in nodes) else None
+        self.amqp = self._amqp(is_reachable) if any(node.has_port("amqp_port") for node in nodes) else None
         self.sqs = self._sqs() if any(node.has_port("sqs_port") for node in nodes) else None
         for front_end in filter(None, (self.kafka, self.amqp, self.sqs)):
             node_core.dispatcher.connections.include(front_end.connections)
@@ -98,13 +98,13 @@ class FrontEnds:
         address = self._node_core.listener_address(listener, "kafka_port", node)
         return None if address is None else (address.host, address.port)
 
-    def _amqp(self, is_connected: Callable[[NodeId], bool]) -> AmqpFrontEnd:
+    def _amqp(self, is_reachable: Callable[[NodeId], Awaitable[bool]]) -> AmqpFrontEnd:
         from raftmq.protocols.amqp.server import AmqpFrontEnd
         from raftmq.protocols.amqp.shared_state import AmqpContext
 
         node_core = self._node_core
         context = AmqpContext(
-            self._config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, is_connected
+            self._config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, is_reachable
         )
         amqp = AmqpFrontEnd(context, self._connections_max)
         node_core.view.temporary_queues = amqp.node.queues.listed

@@ -1,4 +1,4 @@
-"""Bugs in the relaying of peer connections. They lose no data, but stop clients or exhaust a relay."""
+"""Bugs in the relaying of peer connections. They stop clients or exhaust a relay."""
 
 from __future__ import annotations
 
@@ -74,3 +74,13 @@ def relay_memory_unbounded(patch: Patch) -> None:
 def leader_notice_dropped(patch: Patch) -> None:
     """A node drops the only announcement of a new leader, and forwards to the old one for good."""
     rewrite(patch, ReplicaManager, "on_frame", "                    self._leading.learn(notice)", " " * 20 + "pass")
+
+
+@mutant(
+    AREA,
+    "tests/protocols/amqp/test_broken_link.py",
+    "test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled",
+)
+def transient_queue_given_up_before_the_relay(patch: Patch) -> None:
+    """One broken link cancels the consumers of a transient queue, and so deletes it if it is an auto-delete queue."""
+    rewrite(patch, PathFinder, "has_detour", "self._routes.list_detours(node)", "[]")

@@ -28,6 +28,7 @@ from raftmq.node.transport.route_table import DIRECT, Offer, Path, RouteTable
 
 HEAD_START_S = 0.25
 """How long one path is checked before the next one is checked beside it."""
+DETOUR_WAIT_S = 1.0
 OFFER_DELAY_S = 0.05
 """The changes within this time are announced in one offer."""
 RECHECK_S = 1.0
@@ -105,6 +106,14 @@ class PathFinder:
     def path_to(self, node: NodeId) -> Path:
         peer = self._peers.get(node)
         return DIRECT if peer is None else peer.path
+
+    async def has_detour(self, node: NodeId) -> bool:
+        """Return whether `node` answers through other nodes within ``DETOUR_WAIT_S``."""
+        try:
+            async with asyncio.timeout(DETOUR_WAIT_S * self._user.slack(node)):
+                return await self._race(node, lambda: self._routes.list_detours(node)) is not None
+        except TimeoutError:
+            return False
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -238,7 +247,7 @@ class PathFinder:
         peer.has_timed_out = False
         if path == DIRECT:
             peer.direct_since = asyncio.get_running_loop().time()
-            _log.info("connections to a peer are no longer relayed", peer=peer.node)
+            _log.info("connections to a peer are dialled directly again", peer=peer.node)
         else:
             peer.recheck = self._tasks.spawn(self._return_when_steady(peer))
             _log.warning("connections to a peer are relayed", peer=peer.node, relays=list(path))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 import structlog
@@ -38,7 +38,7 @@ EVENTS = (
 class AmqpContext:
     """The shared state of the AMQP front end on one node.
 
-    `forward` calls a peer, and `is_connected` returns whether this node's links to a peer are up.
+    `forward` calls a peer, and `is_reachable` returns whether a peer is connected, or answers through a relay.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class AmqpContext:
         calls: CallDispatcher,
         counts: CallCounts,
         forward: Forward,
-        is_connected: Callable[[NodeId], bool],
+        is_reachable: Callable[[NodeId], Awaitable[bool]],
     ) -> None:
         self.limits = config.limits
         self.consumer_timeout_ms = config.timeouts.consumer_timeout_ms
@@ -58,7 +58,7 @@ class AmqpContext:
         self.call_counts = counts
         self.leaders = LeaderWatch(view.local_partitions)
         self.forward = forward
-        self.is_connected = is_connected
+        self.is_reachable = is_reachable
         self.messages = dict.fromkeys(EVENTS, 0)
         self.bytes_uncommitted = 0
         """The size of the messages in open transactions."""

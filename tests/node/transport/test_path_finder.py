@@ -203,10 +203,10 @@ async def test_link_is_not_used_while_it_flaps(network):
 
 async def test_link_that_keeps_timing_out_is_left_although_it_passes_its_checks(network):
     for _ in range(path_finder.OUTAGES_TOLERATED):
-        await network.time_out(DIRECT, (3,))
+        await network.time_out(DIRECT, (3,), (4,))
     assert network.changes == []
-    await network.time_out(DIRECT, (3,))
-    assert network.changes == [(3,)]
+    await network.time_out(DIRECT, (3,), (4,))
+    assert network.changes in ([(3,)], [(4,)])
 
 
 async def test_removed_peer_is_no_longer_checked_or_offered(network):

@@ -9,7 +9,7 @@ A declaration or binding is confirmed to the client when all reachable nodes kno
 is routed by it through any of them. The same holds for changes of the cluster's metadata.
 
 A node with directory entries (facts) sends a heartbeat every `HEARTBEAT_S`, and one without facts sends nothing. A
-node's facts are forgotten when it has been silent for `SILENCE_S` or its connection is lost. It sends them again when
+node's facts are forgotten when it has been silent for `SILENCE_S` or no path leads to it. It sends them again when
 it returns.
 """
 
@@ -134,7 +134,7 @@ class DirectoryGossip:
             except RaftmqError as error:
                 link.version, link.changed, link.is_failing = None, {}, True
                 begun = link.progress.begun
-                if type(error) is Unavailable and not self._context.is_connected(node):
+                if type(error) is Unavailable and not await self._context.is_reachable(node):
                     self._directory.forget(node)
             link.progress.reach(begun)
             with suppress(TimeoutError):

@@ -426,7 +426,7 @@ class NodeProcess(Process):
 
     async def _serve_front_ends(self, node_core: NodeCore, links: Links) -> None:
         front_ends = FrontEnds(
-            self.node.config, node_core, CallCounts(), is_connected=links.is_connected, connections_max=CONNECTIONS_MAX
+            self.node.config, node_core, CallCounts(), is_reachable=links.is_reachable, connections_max=CONNECTIONS_MAX
         )
         for front_end in front_ends.by_port.values():
             front_end.start()

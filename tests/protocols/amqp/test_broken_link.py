@@ -1,0 +1,33 @@
+"""Transient queues outlive a link that a relay bypasses, on a simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.world.network import Cut
+from tests.support.protocols.simulated import SETTINGS, front_end_cluster
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.mark.parametrize("how", [Cut.DROP, Cut.REFUSE])
+@pytest.mark.parametrize("seed", range(4))
+def test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled(seed, how):
+    async def scenario():
+        async with cluster.amqp(1) as publisher, cluster.amqp(2) as consumer:
+            await publisher.declare("events", lasts=False, auto_delete=True)
+            await consumer.consume("events", 100)
+            await asyncio.sleep(1 + seed / 2)
+            cluster.sim.network.cut(1, 2, how)
+            cluster.sim.network.cut(2, 1, how)
+            for body in bodies:
+                await publisher.publish("events", body)
+                await asyncio.sleep(0.5)
+            return [(await consumer.delivery()).body for _ in bodies]
+
+    bodies = [b"%d" % number for number in range(12)]
+    with front_end_cluster(plan=Plan(seed, 3, 3, relays=True, **SETTINGS)) as cluster:
+        assert cluster.run(scenario()) == bodies
