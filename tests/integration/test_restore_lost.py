@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,9 @@ async def test_command_suggested_by_cluster_status_restores_a_lost_segment_from_
     def segment_files(node: int) -> list[Path]:
         return sorted(home.config.node(node).data_directory.glob("db/segments/*.seg"))
 
+    def all_have_files(count: int) -> bool:
+        return all(len(segment_files(node)) >= count for node in cluster.nodes)
+
     def advice() -> re.Match[str] | None:
         home.run("consume", "orders", "--from", "earliest", "--max", "1")
         return re.search(
@@ -40,9 +44,9 @@ async def test_command_suggested_by_cluster_status_restores_a_lost_segment_from_
         await cluster.start_all()
         await cluster.wait_ready()
         home.done("topic", "create", "orders", "--partitions", "1")
-        for _ in range(2):
+        for count in (1, 2):  # A late checkpoint would put both into one file.
             home.done("produce", "orders", text="\n".join(VALUES))
-        await until(lambda: asyncio.to_thread(lambda: all(len(segment_files(node)) > 1 for node in cluster.nodes)))
+            await until(partial(asyncio.to_thread, all_have_files, count))
         home.done("backup", "kept")
         for node in cluster.nodes:
             assert await cluster.stop(node)

@@ -174,8 +174,9 @@ async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(n
         for _ in calls:
             await entered.acquire()
         assert len(tasks) - idle >= grpc_acceptors.ACCEPTORS // 2
+        running = list(tasks)
         await server.stop(0)
-    await asyncio.wait(tasks)
+    await asyncio.wait(running)
 
 
 async def test_calls_beyond_a_connections_window_hold_up_neither_another_connection_nor_the_stop(
