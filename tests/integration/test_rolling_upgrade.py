@@ -17,6 +17,7 @@ from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.testing.chaos.verdict import Level
 from raftmq.testing.cluster_launcher import started
 from tests.integration.clusters import configuration, show_logs
+from tests.integration.workload import until
 from tests.support.integration import released_data
 from tests.support.releases import RELEASES, Release
 from tests.testing.chaos import short_runs
@@ -105,8 +106,13 @@ async def test_data_that_a_release_has_stored_is_complete_after_an_upgrade(relea
         await released_cluster.stop_all()
     released_cluster.python = sys.executable
     async with started(released_cluster), raftmq.connect(released_cluster.bootstrap) as client:
-        while (await client.cluster.describe()).version.behind:  # noqa: ASYNC110  the nodes have yet to register
-            await asyncio.sleep(0.1)
+
+        async def have_registered():
+            """Until the first node has, none is behind another."""
+            version = (await client.cluster.describe()).version
+            return version.newest == CLUSTER_VERSION and not version.behind
+
+        await until(have_registered)
         await client.cluster.raise_version(CLUSTER_VERSION)
         await released_data.check(client, node, release.cluster_version)
 
