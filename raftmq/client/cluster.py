@@ -24,7 +24,7 @@ from raftmq.client.types import (
 )
 from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method
-from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, RaftmqError, Unavailable
+from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.health.merge_reports import Survey as Survey
 from raftmq.health.merge_reports import joined as joined
 from raftmq.health.merge_reports import newest
@@ -400,12 +400,25 @@ class Cluster(ClientPart):
             timeout_ms=timeout_ms,
             judge=may_retry_write if plan_id else may_retry_read,
         )
+        if not plan_id and (missing := [disk.node_id for disk in response.given_up if not disk.replaced]):
+            await self._expect_gone(missing, response.header.node_id)
         return RecoveryPlan(
             response.plan_id,
             tuple(GivenUpDisk(wire.node_id, wire.store_id, wire.replaced) for wire in response.given_up),
             tuple(_group(wire) for wire in response.groups),
             response.done,
         )
+
+    async def _expect_gone(self, nodes: Iterable[int], planner: int) -> None:
+        """Raise PreconditionFailed if one of `nodes` is running behind a network partition. The node that plans a
+        recovery cannot see across that, but its client often can."""
+        survey = await self.survey()
+        running = [str(node) for node in sorted(nodes) if node in survey.views and (planner, node) in survey.lost]
+        if running:
+            raise PreconditionFailed(
+                f"a recovery would abandon nodes that still answer this client ({', '.join(running)}), and split the "
+                "cluster in two: repair the network between the nodes"
+            )
 
     async def restore_lost_records(
         self,

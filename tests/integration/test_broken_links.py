@@ -10,6 +10,7 @@ import pytest
 from grpc import aio
 
 import raftmq
+from raftmq.errors import PreconditionFailed
 from raftmq.health.assessment import Level, Snapshot, health
 from raftmq.v1 import monitoring_pb2, monitoring_pb2_grpc
 from tests.integration.workload import Workload, until
@@ -41,7 +42,7 @@ async def test_replicas_stay_in_sync_across_a_cut_link_which_the_status_and_a_me
         await load.check_log()
 
 
-async def test_explain_gives_the_view_of_the_majority_and_a_cut_off_node_doubts_its_own(linked):
+async def test_explain_and_recover_do_not_take_the_view_of_a_cut_off_node_for_the_truth(linked):
     cluster, links = linked
     address = str(cluster.config.node(1).client_address)
     async with raftmq.connect(address) as client, aio.insecure_channel(address) as channel:
@@ -55,3 +56,13 @@ async def test_explain_gives_the_view_of_the_majority_and_a_cut_off_node_doubts_
         await until(doubts_its_view)
         explanations = await asyncio.gather(*(client.monitoring.explain_node(2) for _ in cluster.nodes))
         assert not any("view of node 1" in repr(explanation) for explanation in explanations)
+
+        async def refuses_a_recovery():
+            """Node 1 plans one as soon as it has not heard the others for a while."""
+            try:
+                assert not (await client.cluster.recover()).given_up
+            except PreconditionFailed as error:
+                return "answer this client (2, 3)" in error.message
+            return False
+
+        await until(refuses_a_recovery)
