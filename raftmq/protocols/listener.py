@@ -215,19 +215,19 @@ class Listener:
         """Whether all ports accept connections."""
         return len(self._ports) == len(self._endpoints)
 
-    async def follow_refusal(self, connections: ConnectionTable) -> None:
+    async def follow_rejection(self, connections: ConnectionTable) -> None:
         """Keep the ports closed whenever the node refuses clients. Cancel this before ``close``.
 
         Accepting a connection and closing it would not do: kafkajs and TCP load balancers try their next address only
         if connecting fails.
         """
         changed = asyncio.Event()
-        connections.on_refusal_changed.append(changed.set)
+        connections.on_rejection_changed.append(changed.set)
         log_limiter = LogLimiter()
         while True:
             changed.clear()
             try:
-                await (self._close_ports() if connections.refusal else self._reopen_ports())
+                await (self._close_ports() if connections.rejection else self._reopen_ports())
             except OSError as error:
                 if log_limiter.should_log():
                     protocol = self._front_end.connections.protocol

@@ -60,7 +60,7 @@ def path_checked_with_small_packets(patch: Patch) -> None:
 
 @mutant(AREA, TUNNELS, "test_death_of_a_relay_is_not_taken_for_that_of_the_peer")
 def relayed_peer_probed_directly(patch: Patch) -> None:
-    """A firewall's refusal on the broken link counts as proof that the peer is dead."""
+    """A firewall's rejection on the broken link counts as proof that the peer is dead."""
     rewrite(patch, PeerLink, "_dial", "if path != DIRECT:", "if False:")
 
 

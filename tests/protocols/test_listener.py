@@ -1,4 +1,4 @@
-"""The connection limit, the keepalive and the refusal of clients that all front ends share."""
+"""The connection limit, the keepalive and the rejection of clients that all front ends share."""
 
 from __future__ import annotations
 
@@ -102,15 +102,15 @@ async def test_port_is_closed_while_clients_are_refused_and_reopens_once_it_is_f
     connections = ConnectionTable(Scheduler())
     listener = Listener(Greeter(), PLAIN_TEXT)
     port = await listener.start("127.0.0.1", 0)
-    following = asyncio.create_task(listener.follow_refusal(connections))
+    following = asyncio.create_task(listener.follow_rejection(connections))
     if was_used:
         await read_greeting(port)
-    connections.set_refusal("cut off")
+    connections.set_rejection("cut off")
     await until(lambda: not listener.is_open)
     with pytest.raises(ConnectionRefusedError):
         await read_greeting(port)
     with socket.create_server(("127.0.0.1", port)), capture_logs() as logged:
-        connections.set_refusal("")
+        connections.set_rejection("")
         await until(lambda: bool(logged))
         assert not listener.is_open
     await until(lambda: listener.is_open)

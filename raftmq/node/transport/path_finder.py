@@ -214,7 +214,7 @@ class PathFinder:
     async def _race(self, node: NodeId, list_paths: Callable[[], Sequence[Path]]) -> Path | None:
         """Return the first path that passes its check, or None if all fail.
 
-        The paths are listed anew for each check, because the offers change most just after a failure.
+        The paths are listed again for each check, because the offers change most just after a failure.
         """
         results: asyncio.Queue[Path | None] = asyncio.Queue()
         checks: dict[Path, asyncio.Task[None]] = {}

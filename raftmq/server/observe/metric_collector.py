@@ -85,7 +85,7 @@ def _node(readings: Readings, observed: NodeParts) -> None:
     readings.put(metrics.BUILD_INFO, 1, __version__)
     state = observed.state()
     readings.put(metrics.NODE_READY, ready(state).is_well)
-    readings.put(metrics.NODE_CUT_OFF, bool(state.refusal))
+    readings.put(metrics.NODE_CUT_OFF, bool(state.rejection))
     if observed.node_core is not None:
         readings.put(metrics.NODE_PEERS_ON_PROBATION, len(observed.node_core.replicas.probation.nodes))
     readings.put(metrics.LOG_LINES_DROPPED, observed.lines_dropped())

@@ -112,7 +112,7 @@ async def test_grpc_reflection_lists_all_services_when_enabled(node: Node) -> No
 async def test_health_is_not_serving_while_the_node_is_cut_off(node: Node, health: Any) -> None:
     watched = health.Watch(health_request(""))
     assert (await watched.read()).status == SERVING
-    for refusal, status in (("cut off", NOT_SERVING), ("", SERVING)):
-        node.calls.connections.set_refusal(refusal)
+    for rejection, status in (("cut off", NOT_SERVING), ("", SERVING)):
+        node.calls.connections.set_rejection(rejection)
         assert (await watched.read()).status == status
         assert (await health.Check(health_request(""))).status == status

@@ -158,7 +158,7 @@ async def test_call_in_flight_survives_the_return_to_the_direct_path(mesh, monke
 
 
 async def test_death_of_a_relay_is_not_taken_for_that_of_the_peer(mesh, monkeypatch):
-    monkeypatch.setattr(peer_stream._StreamCall, "is_proxied", False)  # The refusal then counts as proof.
+    monkeypatch.setattr(peer_stream._StreamCall, "is_proxied", False)  # The rejection then counts as proof.
     await mesh.start(*map(Node, (1, 2, 3, 4)), cut=[(1, 2), (1, 4)])
     await until(lambda: mesh.nodes[1].transport.is_connected(2))
     await mesh.links[1, 4].start()

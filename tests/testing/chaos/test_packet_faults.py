@@ -65,7 +65,7 @@ def check_black_hole(link: Link) -> None:
     install()
 
 
-def check_refusal(link: Link) -> None:
+def check_rejection(link: Link) -> None:
     install(manner="refuse")
     link.near.sendall(b"x")
     with pytest.raises(ConnectionResetError):
@@ -101,7 +101,7 @@ def check_forgetting(link: Link) -> None:
 def check_all_manners() -> None:
     socket.setdefaulttimeout(60)
     with socket.create_server((HOST, NODE_PORT)) as node:
-        for check in (check_black_hole, check_refusal, check_loss, check_mtu, check_forgetting):
+        for check in (check_black_hole, check_rejection, check_loss, check_mtu, check_forgetting):
             private_network.run_tool("nft", "flush", "ruleset")
             packet_filter.redirect([(FAULTY_PORT, NODE_PORT), (HEALTHY_PORT, NODE_PORT)])
             check(Link(node, FAULTY_PORT))

@@ -67,7 +67,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
         self._is_leaving = False
         self._has_ended = False
         self._changed = asyncio.Event()
-        connections.on_refusal_changed.append(self._wake_watchers)
+        connections.on_rejection_changed.append(self._wake_watchers)
 
     def leave(self) -> None:
         """Answer all further health checks with NOT_SERVING. This is idempotent."""
@@ -100,7 +100,7 @@ class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no
     def _report(self, service: str) -> health_pb2.HealthCheckResponse:
         if service not in self._services:
             return health_pb2.HealthCheckResponse(status=_UNKNOWN)
-        is_serving = not self._is_leaving and not self._connections.refusal
+        is_serving = not self._is_leaving and not self._connections.rejection
         return health_pb2.HealthCheckResponse(status=_SERVING if is_serving else _NOT_SERVING)
 
     def _wake_watchers(self) -> None:

@@ -392,7 +392,7 @@ class MonitoringService:
         self, request: monitoring_pb2.ExplainRequest, context: CallContext
     ) -> monitoring_pb2.ExplainResponse:
         found = await self._explained(request, context)
-        is_cut_off = bool(self._dispatcher.connections.refusal) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
+        is_cut_off = bool(self._dispatcher.connections.rejection) or self._dispatcher.has_lost_quorum(CONTROLLER_GROUP)
         if is_cut_off:
             diagnostics.warn_of_partial_view(found, self._view.controller.node_id)
         return monitoring_pb2.ExplainResponse(

@@ -276,7 +276,7 @@ class InSyncSet:
     when nothing has been committed for ``lag_max`` do the lagging replicas leave, and producers are rejected.
 
     ``probation`` leaves out the voters on unsteady or silent nodes, but only while the others that have caught up are a
-    majority and at least ``min_in_sync_replicas``. Otherwise it has no effect, and this is decided anew for every
+    majority and at least ``min_in_sync_replicas``. Otherwise it has no effect, and this is decided again for every
     admission and acknowledgement. So it rejects no write, and an acknowledgement that passes over such a voter still
     proves that many durable copies. The voter still receives entries, votes and counts for commits, so Raft's safety
     does not depend on probation, and leaders need not agree on it.

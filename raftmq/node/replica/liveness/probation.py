@@ -5,7 +5,7 @@ node that is starved of CPU time may never fall that far behind, but delays ever
 delays is a lapse too. A second lapse puts the node on *probation* in all partitions that this node leads.
 
 A node that has not answered for ``lag_max`` is left out in the same way, until it answers. Otherwise the first write to
-each idle partition would wait for it anew.
+each idle partition would wait for it again.
 
 Each leader decides for itself, and nothing is stored or sent. ``InSyncSet`` explains why that is safe.
 

@@ -533,7 +533,7 @@ class NodeProcess(Process):
         return peer_pb2.IdentifyResponse.FromString(data)
 
     def accepts_clients_at(self, port: int) -> bool:
-        return port in self.listeners and not self.core.dispatcher.connections.refusal
+        return port in self.listeners and not self.core.dispatcher.connections.rejection
 
     def listens_at(self, peer_port: int) -> bool:
         return peer_port == self.node.config.entry.peer_port
