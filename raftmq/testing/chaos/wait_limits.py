@@ -7,21 +7,19 @@ No limit applies while no majority is connected. The default limit applies only 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import pairwise, permutations, product
+from itertools import pairwise, permutations
 from typing import Any, TypedDict
 
 from raftmq.config import CONTROLLER_VOTERS_MAX
 from raftmq.core.raft.membership import majority
 from raftmq.testing.chaos.experiment import ClusterPlan, ConsumerGroup, Experiment
+from raftmq.testing.history.connected_nodes import Link, find_largest_component
 from raftmq.testing.history.history import NEVER
 from raftmq.testing.history.waits import Period
 
 ELECTION_TIMEOUTS = 10
 SHORTEST_LIMIT_MS = 10_000
 """The clients' back-off and the keepalives between nodes do not shrink with the election timeout."""
-
-Link = tuple[int, int]
-"""The connections that the first node opens to the second."""
 
 
 class Disruption(TypedDict):
@@ -59,7 +57,8 @@ def find_periods(
         cut = {(source, target) for lost in active if lost for source, target in lost["links"]}
         down = {node for lost in active if lost for node in lost["nodes"]}
         down |= {node for begin, end, nodes in restarts if begin <= now < end for node in nodes}
-        connected = _find_connected(cluster, down, cut)
+        running = [node for node in range(1, cluster.nodes + 1) if node not in down]
+        connected = find_largest_component(running, set(permutations(running, 2)) - cut)
         if not _has_majority(cluster, connected):
             is_recovering = not down
             continue
@@ -75,17 +74,6 @@ def find_periods(
 
 def _find_span(fault: Mapping[str, Any]) -> tuple[int, int, Disruption | None]:
     return round(fault["injected_s"] * 1e6), round(fault["healed_s"] * 1e6), fault.get("disruption")
-
-
-def _find_connected(cluster: ClusterPlan, down: set[int], cut: set[Link]) -> set[int]:
-    """Return the largest set of nodes that can all dial each other, directly or through other nodes."""
-    nodes = set(range(1, cluster.nodes + 1)) - down
-    paths = set(product(nodes, nodes)) - cut
-    for via, source, target in product(nodes, repeat=3):  # Warshall's transitive closure
-        if (source, via) in paths and (via, target) in paths:
-            paths.add((source, target))
-    components = ({other for other in nodes if {(node, other), (other, node)} <= paths} for node in nodes)
-    return max(components, key=len, default=set())
 
 
 def _has_majority(cluster: ClusterPlan, connected: set[int]) -> bool:

@@ -10,8 +10,9 @@ from random import Random
 import pytest
 
 from raftmq.common.process_layout import ID_STEP
+from raftmq.testing.history.connected_nodes import find_largest_component
 from raftmq.testing.sim.invariants import Violated
-from raftmq.testing.sim.progress.link_graphs import draw_cuts, find_largest_component
+from raftmq.testing.sim.progress.link_graphs import draw_cuts
 from raftmq.testing.sim.progress.runner import ProgressRun
 from raftmq.testing.sim.scenario_generator import draw_progress
 from raftmq.testing.sim.simulation import Simulation, run_plan

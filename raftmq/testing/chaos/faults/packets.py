@@ -15,8 +15,9 @@ from raftmq.testing.chaos.faults.base import Fault
 from raftmq.testing.chaos.faults.network import DOWN, UP, Direction
 from raftmq.testing.chaos.packet_filter import Flow
 from raftmq.testing.chaos.topology import link
-from raftmq.testing.chaos.wait_limits import Disruption, Link
+from raftmq.testing.chaos.wait_limits import Disruption
 from raftmq.testing.cluster_launcher import HOST
+from raftmq.testing.history.connected_nodes import Link
 
 _MANNERS = {
     "black-hole": "drop all packets",

@@ -7,9 +7,7 @@ from itertools import permutations
 from random import Random
 
 from raftmq.core.raft.membership import majority
-
-Link = tuple[int, int]
-"""The node that dials, and the node that it dials."""
+from raftmq.testing.history.connected_nodes import Link, find_largest_component
 
 
 def draw_cuts(rng: Random, nodes: Sequence[int], groups: Collection[Collection[int]]) -> list[Link]:
@@ -24,12 +22,3 @@ def draw_cuts(rng: Random, nodes: Sequence[int], groups: Collection[Collection[i
         connected = find_largest_component(nodes, [link for link in links if link not in cuts])
         if cuts and all(len(connected.intersection(voters)) >= majority(len(voters)) for voters in groups):
             return cuts
-
-
-def find_largest_component(nodes: Sequence[int], links: Collection[Link]) -> set[int]:
-    """Return the most nodes that can all dial each other, directly or through others."""
-    reachable = {node: {node} for node in nodes}
-    for _ in nodes:
-        for source, target in links:
-            reachable[source] |= reachable[target]
-    return max(({other for other in reachable[node] if node in reachable[other]} for node in nodes), key=len)
