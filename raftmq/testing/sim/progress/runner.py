@@ -91,8 +91,8 @@ class ProgressRun:
         self.longest_wait_micros = max(self.longest_wait_micros, now - watch.grew_at)
         if now - watch.grew_at > WAIT_TIMEOUTS * self._cluster.plan.election_ms * 1000:
             raise Violated(
-                f"progress: the {watch.role} of {watch.application.name} has stood still for {WAIT_TIMEOUTS} election "
-                f"timeouts, although a majority is connected. Its last error: {watch.application.last_error}"
+                f"progress: the {watch.role} of {watch.application.name} has made no progress for {WAIT_TIMEOUTS} "
+                f"election timeouts, although a majority is connected. Last error: {watch.application.last_error}"
             )
 
     def finish(self) -> None:
