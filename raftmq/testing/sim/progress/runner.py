@@ -6,9 +6,10 @@ from collections.abc import Iterable, Sized
 from dataclasses import dataclass
 from random import Random
 
+from raftmq.testing.history.connected_nodes import Link
 from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.progress.clients import APPLICATIONS, Application
-from raftmq.testing.sim.progress.link_graphs import Link, draw_cuts
+from raftmq.testing.sim.progress.link_graphs import draw_cuts
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import Cut
 
