@@ -1,8 +1,8 @@
-"""Decides which connection's waiting work runs next: fair between users, and then between a user's connections.
+"""Decides which waiting work runs next: it chooses a user, then that user's class of work, and then a connection.
 
-Both levels use start-time fair queuing (Goyal, Vin and Cheng, 1996). Each member has a *tag*, the virtual time up to
-which it has been served, and the lowest tag goes first. A step advances its member's tag by the time that it took, so
-a member gains nothing from having many steps, or long ones. The module is pure.
+Users and connections are chosen by start-time fair queuing (Goyal, Vin and Cheng, 1996). Each member has a *tag*, the
+virtual time up to which it has been served, and the lowest tag goes first. A step advances its member's tag by the time
+that it took, so a member gains nothing from having many steps, long ones or urgent ones. The module is pure.
 """
 
 from __future__ import annotations
@@ -13,6 +13,10 @@ from math import inf
 from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from raftmq.node.scheduling.load_history import WorkClass
+
+NEW_SHARE = 1 / 8
+"""The part of a user's time that its new work gets in any case, so that its urgent work cannot starve it."""
 CREDIT_S = 0.02
 """How much of its share a member can save up while it is idle. A request takes many short steps, and with this credit
 none of them waits for the busy members to have a turn each."""
@@ -82,22 +86,26 @@ class _Level(Generic[MemberT]):
 
 
 class Lane(_Member, Generic[StepT]):
-    """The waiting steps of one connection, in order of arrival."""
+    """The waiting steps of one connection and class, in order of arrival."""
 
-    __slots__ = ("steps", "user")
+    __slots__ = ("steps", "user", "work_class")
 
-    def __init__(self) -> None:
+    def __init__(self, work_class: WorkClass = WorkClass.NEW) -> None:
         super().__init__()
+        self.work_class = work_class
         self.steps: deque[StepT] = deque()
         self.user: _User[StepT] | None = None
 
 
 class _User(_Member, Generic[StepT]):
-    __slots__ = ("__weakref__", "lanes")
+    __slots__ = ("__weakref__", "lanes", "owed_s")
 
     def __init__(self) -> None:
         super().__init__()
-        self.lanes: _Level[Lane[StepT]] = _Level()
+        self.lanes: tuple[_Level[Lane[StepT]], _Level[Lane[StepT]]] = (_Level(), _Level())
+        """Its connections with waiting steps, by class."""
+        self.owed_s = 0.0
+        """How much less than `NEW_SHARE` its new work has had while both classes were waiting."""
 
 
 class FairQueue(Generic[StepT]):
@@ -120,7 +128,7 @@ class FairQueue(Generic[StepT]):
         if user is not lane.user:
             lane.user = user
             lane.tag = -inf
-        user.lanes.add(lane)
+        user.lanes[lane.work_class].add(lane)
         if not user.is_listed:
             self._waiting.add(user)
 
@@ -132,11 +140,18 @@ class FairQueue(Generic[StepT]):
     def take(self) -> tuple[Lane[StepT], StepT]:
         self.size -= 1
         user = heappop(self._waiting.heap)[2]
-        lane = heappop(user.lanes.heap)[2]
+        urgent, new = user.lanes
+        is_new_next = new.heap and (user.owed_s > 0 or not urgent.heap)
+        lane = heappop(new.heap if is_new_next else urgent.heap)[2]
         return lane, lane.steps.popleft()
 
     def served(self, lane: Lane[StepT], cost_s: float) -> None:
         user = lane.user
         assert user is not None
-        user.lanes.served(lane, cost_s, has_more=bool(lane.steps))
-        self._waiting.served(user, cost_s, has_more=bool(user.lanes.heap))
+        user.lanes[lane.work_class].served(lane, cost_s, has_more=bool(lane.steps))
+        urgent, new = user.lanes
+        if lane.work_class is WorkClass.NEW:
+            user.owed_s = user.owed_s - (1 - NEW_SHARE) * cost_s if urgent.heap else 0.0
+        elif new.heap:
+            user.owed_s += NEW_SHARE * cost_s
+        self._waiting.served(user, cost_s, has_more=bool(urgent.heap or new.heap))

@@ -45,8 +45,6 @@ Another user's request needs several passes and a sync, and would otherwise wait
 FREE_PASSES = 2
 """The passes between two turns. What a socket or gRPC has received needs them to reach the task that waits for it,
 whose step would otherwise just miss the next turn."""
-NEW_SHARE = 1 / 8
-"""The part of the budget that new work gets in any case, so that nothing can starve it."""
 PAUSE_CHARGED_S = 0.001
 """A step is charged for its CPU time, or for its elapsed time up to this, so that blocking the loop is not free."""
 PASS_MAX_S = 0.1
@@ -72,7 +70,7 @@ class Flow:
     def __init__(self, scheduler: Scheduler, user: str, connection: str) -> None:
         self.scheduler = scheduler
         self.client = Client(user, connection)
-        self.lanes: tuple[Lane[_Waiting], Lane[_Waiting]] = (Lane(), Lane())
+        self.lanes: tuple[Lane[_Waiting], Lane[_Waiting]] = (Lane(WorkClass.RELEASING), Lane(WorkClass.NEW))
         self.held_bytes = 0
         """The memory that is reserved for this connection."""
 
@@ -131,7 +129,7 @@ class Scheduler:
         """A step that leaves no more than this calls ``run_low``. It is 0 while a renewal is due."""
         self.age_s = 0.0
         """A clock that runs while the scheduler is busy. It measures the waits."""
-        self._queues: tuple[FairQueue[_Waiting], FairQueue[_Waiting]] = (FairQueue(), FairQueue())
+        self._queue: FairQueue[_Waiting] = FairQueue()
         self._dispatched_s = self._ended_s = 0.0
         self._budget_s = BUDGET_S
         self._spent_s = 0.0
@@ -170,7 +168,7 @@ class Scheduler:
         self._after_turn.append(callback)
 
     def enqueue(self, flow: Flow, work_class: WorkClass, step: Callable[[], object]) -> None:
-        self._queues[work_class].add(flow.client.user, flow.lanes[work_class], (flow, step, self.age_s))
+        self._queue.add(flow.client.user, flow.lanes[work_class], (flow, step, self.age_s))
         self.become_busy()
 
     def become_busy(self, free_passes: int = 0) -> None:
@@ -198,15 +196,12 @@ class Scheduler:
         self.age_s += min(now_s - self._dispatched_s, PASS_MAX_S)
         self._dispatched_s = now_s
         self._measure_load()
-        budget_s = self._budget_s = self.left_s = min(max(BUDGET_S, now_s - self._ended_s), LONG_BUDGET_S)
-        releasing, new = self._queues
+        self._budget_s = self.left_s = min(max(BUDGET_S, now_s - self._ended_s), LONG_BUDGET_S)
         try:
-            self._serve(WorkClass.RELEASING, budget_s * NEW_SHARE)
-            self._serve(WorkClass.NEW, min(0.0, self.left_s - budget_s * NEW_SHARE))
-            self._serve(WorkClass.RELEASING, 0.0)
+            self._serve()
         finally:
             self._ended_s = self.clock()
-            self.is_busy = bool(releasing.size or new.size or self.left_s <= 0)
+            self.is_busy = bool(self._queue.size or self.left_s <= 0)
             while self._after_turn:
                 asyncio.get_running_loop().call_soon(self._after_turn.pop(), context=self._context)
             if self.is_busy:
@@ -239,9 +234,10 @@ class Scheduler:
                 self._loaded_until_s = now_s + LOADED_FOR_S
             self._spent_s, self._window_began_s = 0.0, now_s
 
-    def _serve(self, work_class: WorkClass, until_left_s: float) -> None:
-        queue, work_clock = self._queues[work_class], self._work_clock
-        while queue.size and self.left_s > until_left_s and not (self._rests_left and queue.is_next_ahead):
+    def _serve(self) -> None:
+        queue = self._queue
+        work_clock = self._work_clock
+        while queue.size and self.left_s > 0 and not (self._rests_left and queue.is_next_ahead):
             lane, (flow, step, since_s) = queue.take()
             left_s, worked_s = self.left_s, work_clock() if work_clock else 0.0
             try:
@@ -251,7 +247,7 @@ class Scheduler:
                 if work_clock:
                     cost_s = max(work_clock() - worked_s, min(elapsed_s, PAUSE_CHARGED_S))
                 queue.served(lane, cost_s)
-                self.history.add(self._dispatched_s, flow.client, work_class, self.age_s - since_s, cost_s)
+                self.history.add(self._dispatched_s, flow.client, lane.work_class, self.age_s - since_s, cost_s)
 
 
 class _Step:

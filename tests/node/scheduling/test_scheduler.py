@@ -14,7 +14,7 @@ import pytest
 from raftmq.errors import Overloaded
 from raftmq.node.broker.dispatch.overload import reject_if_overloaded
 from raftmq.node.net.rejection_limit import RejectionLimit
-from raftmq.node.scheduling.fair_queue import ALL_CREDIT_S, CREDIT_S, FairQueue, Lane
+from raftmq.node.scheduling.fair_queue import ALL_CREDIT_S, CREDIT_S, NEW_SHARE, FairQueue, Lane
 from raftmq.node.scheduling.load_history import Client
 from raftmq.node.scheduling.scheduler import (
     BUDGET_S,
@@ -22,7 +22,6 @@ from raftmq.node.scheduling.scheduler import (
     LOAD_WINDOW_S,
     LOADED_FOR_S,
     LOADED_SHARE,
-    NEW_SHARE,
     OVERRUN_S,
     Flow,
     Scheduler,
@@ -262,6 +261,14 @@ async def test_scheduler_prefers_acks_without_starving_new_work(node: Node) -> N
         node.keep_busy(node.flow("ann"), "new")
     await node.run_for(2)
     assert NEW_SHARE <= node.share("new") <= 2 * NEW_SHARE
+
+
+async def test_urgent_work_gets_its_user_no_larger_share(node: Node) -> None:
+    for _ in range(50):
+        node.keep_busy(node.flow("ann"), "ann", work_class=WorkClass.RELEASING)
+        node.keep_busy(node.flow("bob"), "bob")
+    await node.run_for(2)
+    assert node.share("bob") == pytest.approx(0.5, abs=0.05)
 
 
 async def test_scheduler_runs_a_connections_steps_in_order(node: Node) -> None:
