@@ -8,7 +8,7 @@ Accepting a call costs a fraction of starting it. So the acceptors multiply duri
 ``CallQueue``, which starts them in a fair order.
 
 gRPC has no option for this, so the acceptors use its private functions, as its own loop does. If a release changes
-their parameters, only gRPC's own loop accepts calls, and a test fails.
+their parameters, only gRPC's own loop accepts calls, the node logs a warning, and a test fails.
 """
 
 from __future__ import annotations
@@ -17,17 +17,20 @@ import asyncio
 from collections import Counter
 from collections.abc import Coroutine, Mapping
 from functools import partial
-from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 
+import grpc
+import structlog
 from grpc import aio
 
 from raftmq.node.net.grpc_internals import can_accept_calls, core
 from raftmq.node.net.interceptor import CallInterceptor, Handler
 
+_log = structlog.get_logger(__name__)
+
 ACCEPTORS, ACCEPTORS_MAX = 32, 512
-"""The calls of one method that a pass can accept: usually, and during a flood. Accepting is not scheduled, so this
-bounds the time that it takes."""
+"""The calls of one method that a pass can accept: once the method is in use, and during a flood. Accepting is not
+scheduled, so this bounds the time that it takes."""
 
 
 class Acceptors:
@@ -45,14 +48,12 @@ class Acceptors:
         """Accept calls of a running server. `handlers` are its registered methods, by path."""
         self._is_closed = False
         self._loop = asyncio.get_running_loop()
-        if not can_accept_calls():
+        if not can_accept_calls(server):
+            _log.warning("grpc calls are not accepted fairly", grpcio=grpc.__version__)
             return
-        try:
-            self._server, self._shut_down = attrgetter("_server")(server), core._RequestCallError
-            self._resolver = core._MethodResolver([], dict(handlers))
-        except (AttributeError, TypeError):
-            return
-        for path in [*handlers] * ACCEPTORS:
+        self._server = cast(Any, server)._server
+        self._resolver = core._MethodResolver([], dict(handlers))
+        for path in handlers:
             self._add_acceptor(path)
 
     def close(self) -> None:
@@ -71,13 +72,14 @@ class Acceptors:
             request.send(None).add_done_callback(partial(self._resume, path, request))
         except StopIteration as accepted:
             call = accepted.value
-        except self._shut_down:
+        except core._RequestCallError:
             return
         else:
             self._counts[path] += 1
             return
         is_backlog = self._queue.add(path, partial(self._peer, call), partial(self._start, path, call))
-        for _ in range(min(1 + is_backlog, (ACCEPTORS_MAX if is_backlog else ACCEPTORS) - self._counts[path])):
+        wanted = ACCEPTORS_MAX if is_backlog else ACCEPTORS
+        for _ in range(min(2, wanted - self._counts[path])):
             self._add_acceptor(path)
 
     def _peer(self, call: Any) -> str:

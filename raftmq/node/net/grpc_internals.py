@@ -21,10 +21,14 @@ _PARAMETERS = {
 }
 
 
-def can_accept_calls() -> bool:
-    """Return whether the functions with which gRPC accepts and starts a call have the parameters that raftmq knows."""
+def can_accept_calls(server: aio.Server) -> bool:
+    """Return whether everything with which gRPC accepts and starts a call of `server` is as raftmq knows it."""
     try:
-        found = {name: " ".join(inspect.signature(attrgetter(name)(core)).parameters) for name in _PARAMETERS}
+        parameters = {name: " ".join(inspect.signature(attrgetter(name)(core)).parameters) for name in _PARAMETERS}
+        # Constructors in Cython have no signature, so they are tried.
+        core._MethodResolver([], {})
+        core._ServicerContext(None, None, None, None)
+        has_core_server = isinstance(cast(Any, server)._server, core.AioServer)
     except (AttributeError, TypeError, ValueError):
         return False
-    return found == _PARAMETERS
+    return parameters == _PARAMETERS and has_core_server and hasattr(core, "_RequestCallError")

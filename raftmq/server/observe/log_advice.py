@@ -257,6 +257,10 @@ ADVICE = {
     "the data directory was open to other users": (
         "Its permissions were restricted again. Check who else has access to this machine."
     ),
+    "grpc calls are not accepted fairly": (
+        "This version of grpcio is not supported, so one client's flood of calls delays the others. Install a version "
+        "that raftmq's package allows."
+    ),
     "memory": (
         "The node is close to its memory limit, so it shrinks its caches and slows clients down. Send less at once, or "
         "give it more memory."

@@ -21,7 +21,7 @@ from raftmq.errors import InternalError, MessageTooLarge, NotEnoughReplicas, Out
 from raftmq.node.broker import CallCounts, ClientServer
 from raftmq.node.broker.security.quotas import CLIENT_ID_METADATA
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.net import call_queue, call_slots, grpc_acceptors
+from raftmq.node.net import call_queue, call_slots, grpc_acceptors, grpc_internals
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
@@ -177,6 +177,24 @@ async def test_acceptors_take_concurrent_calls_with_the_installed_grpc_release(n
         running = list(tasks)
         await server.stop(0)
     await asyncio.wait(running)
+
+
+async def test_every_method_has_acceptors(node: Node) -> None:
+    server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
+    await server.start()
+    assert set(server._acceptors._counts) == {*node.calls.methods, *node.calls.streams}
+    await server.stop(0)
+
+
+async def test_server_warns_and_serves_if_grpc_lacks_a_private_function(node: Node, monkeypatch) -> None:
+    monkeypatch.setitem(grpc_internals._PARAMETERS, "_renamed", "")
+    server = ClientServer("127.0.0.1:0", node.calls, max_message_bytes=MAX_MESSAGE_BYTES)
+    with capture_logs() as logs:
+        port = await server.start()
+    assert [(log["log_level"], log["event"]) for log in logs] == [("warning", "grpc calls are not accepted fairly")]
+    async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        await broker_pb2_grpc.BrokerStub(channel).Produce(produce())
+    await server.stop(0)
 
 
 async def test_calls_beyond_a_connections_window_hold_up_neither_another_connection_nor_the_stop(

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextvars import ContextVar
 from functools import partial
-from itertools import starmap
 from typing import Any, cast
 
 import grpc
@@ -120,12 +119,6 @@ BARE_FACTOR = 2
 but one above gRPC's limit gets only a bare status."""
 
 EXTRA_BYTES = {path: method.extra_bytes for path, method in rpc_methods.BY_PATH.items() if method.extra_bytes}
-
-_FLOODED = frozenset(
-    method.path for method in (rpc_methods.PRODUCE, rpc_methods.FETCH, rpc_methods.RECEIVE, rpc_methods.SUBSCRIBE)
-)
-"""The methods that applications call thousands of times at once. They get `Acceptors`, but each one listed here makes
-the calls of all other methods a little more expensive."""
 
 
 def server_options(
@@ -275,9 +268,8 @@ class ClientServer:
     def _add_handlers(self, server: aio.Server) -> dict[str, Handler]:
         """Add the handlers without serializers, so that a request stays bytes and can be forwarded unchanged.
 
-        gRPC keeps the calls that it has not accepted yet in one queue for each registered method, and in one for all
-        others. The methods in `_FLOODED` are registered, so that a flood of them does not hold up other calls. Their
-        handlers are returned.
+        All are registered, so that gRPC keeps a queue for each method, and `Acceptors` can take their calls. They are
+        returned by path.
         """
         handlers = {
             path: grpc.unary_unary_rpc_method_handler(self._behaviour(entry.method))
@@ -286,14 +278,10 @@ class ClientServer:
             path: grpc.stream_stream_rpc_method_handler(self._streaming(stream))
             for path, stream in self._dispatcher.streams.items()
         }
-        by_service: dict[str, dict[str, Handler]] = {}
         for path, handler in handlers.items():
             _, service, name = path.split("/")
-            by_service.setdefault(service, {})[name] = handler
-            if path in _FLOODED:
-                cast(Any, server).add_registered_method_handlers(service, {name: handler})
-        server.add_generic_rpc_handlers(tuple(starmap(grpc.method_handlers_generic_handler, by_service.items())))
-        return {path: handlers[path] for path in _FLOODED if path in handlers}
+            cast(Any, server).add_registered_method_handlers(service, {name: handler})
+        return handlers
 
     def _behaviour(self, method: AnyMethod) -> Behaviour:
         dispatcher, budget, work_class = self._dispatcher, self._budget, work_class_of(method)
