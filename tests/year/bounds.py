@@ -27,6 +27,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
         "raftmq.core.partition.queues.leases.SETTLED_MAX",
         "raftmq.node.broker.queues.receive.TURNS_MAX",
         "raftmq.node.replica.leader.append.PERSISTED_NOTES",
+        "raftmq.node.replica.liveness.pauses.PAUSES_KEPT",
         "raftmq.node.wiring.REMOTE_FLOWS_MAX",
         "raftmq.protocols.amqp.queue_set.PRUNE_FROM",
         "raftmq.protocols.kafka.consumer_protocol.PATTERNS_MAX",
@@ -37,7 +38,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
 
 CACHES = {
     # These drop entries when they reach a cap.
-    "AdaptiveTimeout._pauses": 3 * 200,  # pairs, one for each heartbeat of the longest election timer
+    "Pauses._pauses": 4 * CAP,  # each has three fields
     "EntryCache._entries": TAIL_CACHE_BYTES // 100,
     "FairQueue._users": 2 * (CAP + 2),  # those of the flows
     "Flow.lanes": 2 * (CAP + 6),  # of remote flows, and of the node's own
@@ -53,6 +54,7 @@ CACHES = {
     "ReceiveMethod._turns": CAP,
     "TimeIndexes._indexes": 1,  # for the one topic that is searched by time
     "_Second.used_s": KEPT_S * CAP,
+    "_Second.waits_s": KEPT_S * CAP,
     # These hold only the last value that was used or computed.
     "Channel._last_queue": 2,
     "ChannelPublisher._envelope": 2,

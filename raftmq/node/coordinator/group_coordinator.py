@@ -34,6 +34,7 @@ from raftmq.node.coordinator.sessions import GRACE_MS, Sessions
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.leader.transactions import Enlistments, TransactionEnd
 from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.scheduling.scheduler import current_user
 
 _log = structlog.get_logger(__name__)
 
@@ -191,7 +192,7 @@ class Coordinator:
         member = self._member(at, name, heartbeat)
         deadline = asyncio.get_running_loop().time() + min(wait_ms, member.session_timeout_ms // 3) / 1000
         self._expect_trusted(at, name, member_id)
-        self._session(at).heard(name, member_id, member.session_timeout_ms, self._clock.tick())
+        self._session(at).heard(name, member_id, member.session_timeout_ms, self._clock.tick(), current_user())
         while True:
             result = self._result(at, name, heartbeat)
             self._expect_trusted(at, name, member_id)
@@ -353,8 +354,7 @@ class Coordinator:
 
     def _due(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
         due: list[tuple[str, Change]] = []
-        delay_ms = self._local_partitions.replicas.heartbeats.delay_ms()
-        for name, member_id, why in self._session(at).lapsed(now, delay_ms):
+        for name, member_id, why in self._session(at).lapsed(now, self._local_partitions.scheduler.extension_s):
             _log.info("group member expired", group=name, member=member_id, reason=why)
             due.append((name, commands.Expire(member_id, why)))
         return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)

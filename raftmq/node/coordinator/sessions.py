@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from raftmq.common.ids import LogIndex, Term, Tick
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.node.scheduling.scheduler import Extension
 
 GRACE_MS = 5_000
 """The extra session time that a new coordinator gives each member. It is longer than a partitioned leader takes to step
@@ -27,8 +28,13 @@ _NEVER = 1 << 62
 class _Session:
     heard: Tick
     deadline: Tick
+    user: str = ""
     revoking_since: Tick | None = None
     """The time since which the member has had partitions to revoke."""
+
+    def is_overdue(self, since: Tick, deadline: int, now: Tick, extension: Extension) -> bool:
+        """Return whether a timeout that began at `since` has ended, even with its extension."""
+        return deadline <= now and deadline + 1000 * extension((now - since) / 1000, self.user) <= now
 
 
 class Sessions:
@@ -46,12 +52,14 @@ class Sessions:
         for name, member_id, timeout_ms in self._members():
             self._of[name, member_id] = _Session(now, Tick(now + timeout_ms + grace_ms))
 
-    def heard(self, name: str, member_id: str, timeout_ms: int, now: Tick) -> None:
+    def heard(self, name: str, member_id: str, timeout_ms: int, now: Tick, user: str = "") -> None:
         session = self._of.get((name, member_id))
         if session is None:
-            self._of[name, member_id] = _Session(now, Tick(now + timeout_ms))
+            self._of[name, member_id] = _Session(now, Tick(now + timeout_ms), user)
         else:
-            session.heard, session.deadline = now, Tick(max(session.deadline, now + timeout_ms))
+            session.heard = now
+            session.deadline = Tick(max(session.deadline, now + timeout_ms))
+            session.user = user
 
     def is_expiring(self, name: str, member_id: str) -> bool:
         """Return whether the member's session has timed out, but its removal from the group is not known to be
@@ -71,9 +79,9 @@ class Sessions:
         session = self._of.get((name, member_id))
         return 0 if session is None else now - session.heard
 
-    def lapsed(self, now: Tick, delay_ms: int = 0) -> list[tuple[str, str, str]]:
+    def lapsed(self, now: Tick, extension: Extension = lambda *_: 0.0) -> list[tuple[str, str, str]]:
         """Return (consumer group, member id, reason) for each member to expire. A member is listed until ``decided`` is
-        called. `delay_ms` is how late this node is, and extends all timeouts: a heartbeat may be waiting here.
+        called.
         """
         applied = self._machine.applied_index
         if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
@@ -94,9 +102,9 @@ class Sessions:
             ends.append(session.deadline)
             if session.revoking_since is not None:
                 ends.append(session.revoking_since + wait_timeout_ms)
-                if ends[-1] + delay_ms <= now:
+                if session.is_overdue(session.revoking_since, ends[-1], now, extension):
                     expiring.setdefault(key, f"did not release its partitions within {wait_timeout_ms} ms")
-            if session.deadline + delay_ms <= now:
+            if session.is_overdue(session.heard, session.deadline, now, extension):
                 expiring.setdefault(key, f"sent no heartbeat for {now - session.heard} ms")
                 found.append((name, member_id, expiring[key]))
         for gone in self._of.keys() - present:

@@ -37,6 +37,7 @@ from raftmq.node.net.call_slots import CallSlots
 from raftmq.node.net.grpc_internals import CALL_IS_GONE
 from raftmq.node.net.request_admission import Arrivals, read
 from raftmq.node.scheduling.memory_budget import MemoryBudget
+from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.v1 import types_pb2
 
 _log = structlog.get_logger(__name__)
@@ -111,6 +112,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         limits: CallLimits,
         admit: Callable[[str, Context], Awaitable[Admitted]] | None = None,
         budget: MemoryBudget | None = None,
+        scheduler: Scheduler | None = None,
     ) -> None:
         self._admit = admit
         self._counts = counts
@@ -118,7 +120,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._unidentified = 0
         self.slots = CallSlots(limits.calls, budget)
         self.queue = CallQueue(self.slots)
-        self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting)
+        self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget, lambda: self.slots.waiting, scheduler)
         self._wrapped: dict[str, tuple[Handler, Handler]] = {}
 
     @property

@@ -24,7 +24,9 @@ from grpc import aio
 from raftmq.errors import DeadlineExceeded, MemoryPressure, Outcome
 from raftmq.node.net.call_queue import add_held_time
 from raftmq.node.net.fair_semaphore import FairSemaphore
+from raftmq.node.scheduling.client_timeout import ClientTimeout
 from raftmq.node.scheduling.memory_budget import MemoryBudget
+from raftmq.node.scheduling.scheduler import Scheduler
 
 if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
@@ -48,7 +50,12 @@ class Arrivals:
     """Receives requests within a timeout and, optionally, within the node's memory budget."""
 
     def __init__(
-        self, largest: int, within_s: float, budget: MemoryBudget | None = None, waiting: Callable[[], int] = lambda: 0
+        self,
+        largest: int,
+        within_s: float,
+        budget: MemoryBudget | None = None,
+        waiting: Callable[[], int] = lambda: 0,
+        scheduler: Scheduler | None = None,
     ) -> None:
         """Set the limits. `largest` is the maximum request size in bytes, and `within_s` is how long a request may take
         to arrive. `waiting` returns the number of calls that wait elsewhere with an unread request.
@@ -59,6 +66,7 @@ class Arrivals:
         self._within_s = within_s
         self._budget = budget
         self._waiting = waiting
+        self._flow = (scheduler or Scheduler()).background
         self._usual_bytes = 0
         self._turns: FairSemaphore | None = None
         if budget is not None and budget.limit:
@@ -67,7 +75,8 @@ class Arrivals:
     async def message(self, context: Context, lane: Hashable = "") -> bytes | None:
         """Return the next message, or None if the client has closed its side. Raises DeadlineExceeded or
         MemoryPressure."""
-        arrival, turn = asyncio.timeout(self._within_s), None
+        arrival = ClientTimeout(self._within_s, self._flow)
+        turn = None
         if self._turns is not None and self._budget is not None:
             await self._take_turn(self._turns, self._budget, lane)
             turn = _Turn(self._turns, self._budget, self._largest, arrival)
@@ -75,7 +84,7 @@ class Arrivals:
             async with arrival:
                 data = await read(context)
         except TimeoutError:
-            if not arrival.expired():
+            if not arrival.has_expired:
                 raise
             if turn is not None and turn.rejection is not None:
                 raise turn.rejection from None
@@ -112,7 +121,7 @@ class _Turn:
     request has arrived or the permit is released.
     """
 
-    def __init__(self, turns: FairSemaphore, budget: MemoryBudget, size: int, arrival: asyncio.Timeout) -> None:
+    def __init__(self, turns: FairSemaphore, budget: MemoryBudget, size: int, arrival: ClientTimeout) -> None:
         self.rejection: MemoryPressure | None = None
         self._turns = turns
         self._budget = budget
@@ -131,7 +140,7 @@ class _Turn:
             self._budget.check(self._size + self._budget.allowed // 2)
         except MemoryPressure as error:
             self.rejection = error
-            self._arrival.reschedule(loop.time())
+            self._arrival.expire()
             return
         self._budget.take(self._size)
         self._counts = True

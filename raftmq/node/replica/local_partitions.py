@@ -86,6 +86,7 @@ class LocalPartitions(PartitionReader):
         super().__init__(replicas, reader, clock, budget, remote)
         self.scheduler = scheduler or Scheduler()
         replicas.heartbeats.waiting_ms = self.scheduler.waiting_ms
+        self.scheduler.paused_s = replicas.paused_s
         replicas.write_backlog.fit(budget.capacity)
         self.backpressure = Backpressure(replicas.maintenance, clock, partition_of, name_of_queue)
         self.held_bytes = 0

@@ -668,7 +668,12 @@ class ReplicaManager:
         return self.heartbeats.plausible_wall(now, self._clock.wall_ms())
 
     def before_pauses(self, contact: Tick) -> Tick:
-        return self.adaptive_timeout.before_pauses(contact)
+        return self.adaptive_timeout.pauses.subtract_from(contact)
+
+    def paused_s(self, within_s: float) -> float:
+        """Return for how long this node has not run within the last `within_s` seconds."""
+        since = Tick(self._clock.tick() - round(1000 * within_s))
+        return self.adaptive_timeout.paused_ms(since, self._clock.tick()) / 1000
 
     def takes_records(self, node: NodeId) -> bool:
         """Return whether the disk of `node` has space for records, as far as is known."""

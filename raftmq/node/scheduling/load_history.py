@@ -33,12 +33,14 @@ class Client(NamedTuple):
 
 
 class _Second:
-    __slots__ = ("longest_wait_s", "number", "used_s")
+    __slots__ = ("longest_wait_s", "number", "used_s", "waits_s")
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.longest_wait_s = 0.0
         self.used_s: dict[Client, float] = {}
+        self.waits_s: dict[str, float] = {}
+        """The longest wait of each user."""
 
 
 _longest_wait = attrgetter("longest_wait_s")
@@ -59,8 +61,9 @@ class LoadHistory:
         if not self._seconds or self._seconds[-1].number != int(now_s):
             self._seconds.append(_Second(int(now_s)))
         second = self._seconds[-1]
-        if waited_s > second.longest_wait_s:
-            second.longest_wait_s = waited_s
+        if waited_s > second.waits_s.get(client.user, 0.0):
+            second.waits_s[client.user] = waited_s
+            second.longest_wait_s = max(second.longest_wait_s, waited_s)
             self._longest.longest_wait_s = max(self._longest.longest_wait_s, waited_s)
         second.used_s[client] = second.used_s.get(client, 0.0) + cost_s
 
@@ -73,6 +76,11 @@ class LoadHistory:
             longest.number = int(now_s)
             longest.longest_wait_s = max(map(_longest_wait, self._recent(now_s)), default=0.0)
         return longest.longest_wait_s
+
+    def longest_wait_of(self, user: str, now_s: float, within_s: float) -> float:
+        """Return the longest wait of a user that has ended recently, and within about `within_s` seconds."""
+        seconds = (second for second in self._recent(now_s) if second.number >= int(now_s - within_s))
+        return max((second.waits_s.get(user, 0.0) for second in seconds), default=0.0)
 
     def is_saturated(self, now_s: float) -> bool:
         if self.longest_wait_s(now_s) < SATURATED_WAIT_S:

@@ -58,6 +58,8 @@ RIDE_ALONG_MS = 2_000
 OVERLOADED_S = 1.0
 """A client whose request has waited this long for its turns is asked to slow down."""
 
+Extension = Callable[[float, str], float]
+"""The type of ``Scheduler.extension_s``."""
 _Waiting = tuple["Flow", Callable[[], object], float]
 """A step with its flow, and the scheduler's age when it was queued."""
 
@@ -65,7 +67,7 @@ _Waiting = tuple["Flow", Callable[[], object], float]
 class Flow:
     """The work of one client connection."""
 
-    __slots__ = ("client", "held_bytes", "lanes", "scheduler")
+    __slots__ = ("client", "held_back_since_s", "held_bytes", "lanes", "scheduler")
 
     def __init__(self, scheduler: Scheduler, user: str, connection: str) -> None:
         self.scheduler = scheduler
@@ -73,6 +75,8 @@ class Flow:
         self.lanes: tuple[Lane[_Waiting], Lane[_Waiting]] = (Lane(WorkClass.RELEASING), Lane(WorkClass.NEW))
         self.held_bytes = 0
         """The memory that is reserved for this connection."""
+        self.held_back_since_s: float | None = None
+        """The event loop time since which flow control has left the connection's socket unread, if it does."""
 
     @property
     def has_new_work(self) -> bool:
@@ -82,6 +86,16 @@ class Flow:
     def set_user(self, user: str) -> None:
         if user != self.client.user:
             self.client = Client(user, self.client.connection)
+
+    def time_left_s(self, timeout_s: float, since_s: float) -> float:
+        """Return what is left of a timeout for this client that began at the event loop time `since_s`, or 0.
+
+        Call this again after that time, because the timeout may have been extended.
+        """
+        elapsed_s = asyncio.get_running_loop().time() - since_s
+        if (left_s := round(timeout_s - elapsed_s, 3)) > 0:
+            return left_s
+        return max(0.0, round(left_s + self.scheduler.extension_s(elapsed_s, self.client.user), 3))
 
     def task(self, work: Coroutine[Any, Any, T], work_class: WorkClass = WorkClass.NEW) -> Coroutine[Any, Any, T]:
         """Return the coroutine for a new task that runs `work` in this flow. Tasks that it creates inherit the flow."""
@@ -121,6 +135,8 @@ class Scheduler:
         self.history = LoadHistory()
         self.background = Flow(self, "", "background tasks")
         """The flow of work that belongs to no connection, such as expiries. It counts as one user."""
+        self.paused_s: Callable[[float], float] = lambda _within_s: 0.0
+        """Returns for how long the node has not run within the given number of seconds until now."""
         self.is_busy = False
         """Whether steps have to wait. ``_dispatch`` is then due or running."""
         self.left_s: float = BUDGET_S
@@ -157,6 +173,14 @@ class Scheduler:
     def waiting_ms(self) -> int:
         """Return the longest time that a step has recently waited."""
         return int(1000 * self.history.longest_wait_s(self.clock()))
+
+    def extension_s(self, elapsed_s: float, user: str) -> float:
+        """Return for how much of the last `elapsed_s` seconds this node could not have heard a client of `user`.
+
+        That is its pauses, plus one wait of that user for a turn, in which a heartbeat may be now. Every timeout that
+        the node applies to a client is extended by this, and by nothing that other users do.
+        """
+        return self.paused_s(elapsed_s) + self.history.longest_wait_of(user, self.clock(), elapsed_s)
 
     def add_wait(self, step: _Step, waited_s: float) -> None:
         step.waited_s += waited_s
@@ -401,6 +425,12 @@ def current_flow() -> Flow | None:
     """Return the flow of the running step, or None in code that is not scheduled."""
     step = _running.step
     return None if step is None else step.flow
+
+
+def current_user() -> str:
+    """Return the user whom the running step is charged to."""
+    step = _running.step
+    return "" if step is None else step.flow.client.user
 
 
 def add_wait_s(waited_s: float) -> None:

@@ -13,7 +13,6 @@ import asyncio
 import contextvars
 from collections.abc import Coroutine
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import structlog
@@ -22,7 +21,7 @@ from raftmq.common.auth.audit import client_address
 from raftmq.core.metadata import feature_gates
 from raftmq.errors import RaftmqError
 from raftmq.node.scheduling.load_history import Client
-from raftmq.node.scheduling.scheduler import WorkClass, must_pause
+from raftmq.node.scheduling.scheduler import WorkClass, collect_wait_s, must_pause
 from raftmq.protocols.amqp import methods
 from raftmq.protocols.amqp.channel import Channel, closing_fields
 from raftmq.protocols.amqp.channel_consumers import UNACKNOWLEDGED_MAX
@@ -44,8 +43,6 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-HANDSHAKE_EXTENSIONS = 5
-"""How often the time for the handshake is renewed while this node is too busy to do its part."""
 CLOSE_S = 5.0
 """The time that a client has to confirm that its connection is closed, or to close the socket."""
 ARRIVAL_S = 60.0
@@ -109,6 +106,7 @@ class Connection(BaseConnection):
         self._queues: QueueSet[MemoryQueue] = QueueSet()
         self._heartbeat_s = 0
         self._heard_s = 0.0
+        self._handshake_since_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -125,11 +123,12 @@ class Connection(BaseConnection):
         if self._is_rejected:
             self._registry.log_rejection(peer.host)
         if (self._rejected if self._is_rejected else self._registry).admit(self, peer.host):
-            self._after(HANDSHAKE_S, partial(self._handshake_timed_out, HANDSHAKE_EXTENSIONS))
+            self._handshake_since_s = asyncio.get_running_loop().time()
+            self._after(HANDSHAKE_S, self._check_handshake)
 
-    def _handshake_timed_out(self, extensions: int) -> None:
-        if extensions and self.context.is_late():
-            self._after(HANDSHAKE_S, partial(self._handshake_timed_out, extensions - 1))
+    def _check_handshake(self) -> None:
+        if left_s := self.flow.time_left_s(HANDSHAKE_S, self._handshake_since_s):
+            self._after(left_s, self._check_handshake)
         else:
             self.abort()
 
@@ -278,6 +277,7 @@ class Connection(BaseConnection):
     async def _step(self, step: Coroutine[Any, Any, None]) -> None:
         try:
             await step
+            self._handshake_since_s += collect_wait_s()  # the client has waited for this node
         except RaftmqError as error:
             self.close_with(to_amqp_error(error))
         except AmqpError as error:
@@ -335,25 +335,28 @@ class Connection(BaseConnection):
     # -- the open connection -----------------------------------------------------------------------------------------
 
     def _check_heartbeat(self) -> None:
-        """Send a heartbeat, and close the connection if the client has missed its own.
-
-        Time during which this node was not reading, or was late, does not count.
-        """
-        now = asyncio.get_running_loop().time()
+        """Send a heartbeat, and close the connection if the client has missed its own."""
         self._after(min(self._heartbeat_s or HEARTBEAT_S, HEARTBEAT_S) / 2, self._check_heartbeat)
         if self._heartbeat_s or not self.is_reading:
             self.write(_HEARTBEAT)
-        if not self.is_reading or self.context.is_late():
-            self._heard_s = now
-            for channel in self.channels.values():
-                channel.publisher.arriving_since_s = channel.publisher.arriving_since_s and now
-        elif self._heartbeat_s and now - self._heard_s > 2 * self._heartbeat_s:
+        if self.flow.held_back_since_s is not None:
+            return
+        time_left_s = self.flow.time_left_s
+        arrivals = (channel.publisher.arriving_since_s for channel in self.channels.values())
+        if self._heartbeat_s and not time_left_s(2 * self._heartbeat_s, self._heard_s):
             self.log_error(AmqpError(Code.CONNECTION_FORCED, "missed heartbeats from the client"))
             self._transport.abort()
-        elif any(now - (one.publisher.arriving_since_s or now) > ARRIVAL_S for one in self.channels.values()):
+        elif not all(time_left_s(ARRIVAL_S, since_s) for since_s in arrivals if since_s is not None):
             self.close_with(
                 AmqpError(Code.RESOURCE_ERROR, f"a message was not fully received within {ARRIVAL_S:.0f} s")
             )
+
+    def discount_unread_time(self, seconds: float) -> None:
+        now_s = asyncio.get_running_loop().time()
+        self._heard_s = min(now_s, self._heard_s + seconds)
+        for channel in self.channels.values():
+            if (since_s := channel.publisher.arriving_since_s) is not None:
+                channel.publisher.arriving_since_s = min(now_s, since_s + seconds)
 
     def reauthorize(self) -> None:
         """Recheck the client's access after users, ACLs or virtual hosts have changed, and close the connection or

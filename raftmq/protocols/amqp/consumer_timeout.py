@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from raftmq.node.scheduling.scheduler import Flow
 from raftmq.protocols.amqp.errors import AmqpError, precondition_failed
 
 CHECK_PAUSE_S = 1.0
@@ -18,8 +19,9 @@ class AcknowledgementTimer:
     """
 
     def __init__(
-        self, deliveries: Callable[[], Iterable[tuple[float, int]]], expired: Callable[[AmqpError], None]
+        self, flow: Flow, deliveries: Callable[[], Iterable[tuple[float, int]]], expired: Callable[[AmqpError], None]
     ) -> None:
+        self._flow = flow
         self._deliveries = deliveries
         self._expired = expired
         self._timer: asyncio.TimerHandle | None = None
@@ -40,7 +42,7 @@ class AcknowledgementTimer:
         self._timer, now = None, asyncio.get_running_loop().time()
         deadlines = ((at + limit_ms / 1000, limit_ms) for at, limit_ms in self._deliveries() if limit_ms)
         due_s, timeout_ms = min(deadlines, default=(0.0, 0))
-        if timeout_ms and due_s <= now:
+        if timeout_ms and not self._flow.time_left_s(timeout_ms / 1000, due_s - timeout_ms / 1000):
             self._expired(
                 precondition_failed(f"delivery acknowledgement timed out after {timeout_ms} ms (consumer timeout)")
             )

@@ -95,10 +95,6 @@ class AmqpContext:
         that it belongs to."""
         return self._tasks.spawn((flow or self.flow()).task(work, work_class), variables or contextvars.Context())
 
-    def is_late(self) -> bool:
-        """Return whether this node has recently been too busy to handle requests on time."""
-        return self.view.local_partitions.replicas.heartbeats.delay_ms() > 0
-
     async def cancel(self) -> None:
         """Cancel all tasks, including those that are started during the cancellation."""
         await self._tasks.close()

@@ -39,8 +39,8 @@ SWITCH_PAUSE_S = 0.5
 """The delay of the response to a member that must wait for those of the other protocol. Java's KIP-848 consumer retries
 almost at once, and logs each attempt."""
 
-RECHECK_S = 0.25
-"""How often a timeout is checked again while it is extended because this node is late."""
+RECHECK_S = 0.05
+"""How often a timeout is checked again while it is extended."""
 
 
 class GroupHandlers:
@@ -125,10 +125,8 @@ class GroupHandlers:
             self._clearing.spawn(self._clear(name, group))
 
     def _advance(self, name: GroupName) -> None:
-        """Apply the timeouts that are due. They are longer while this node is late, as a heartbeat may be waiting."""
-        delay_s = self._coordinators.delay_s()
-        self._groups[name].advance(_now(), delay_s)
-        self._watch(name, _now() + min(delay_s, RECHECK_S))
+        self._groups[name].advance(_now(), self._coordinators.extension_s)
+        self._watch(name, _now() + RECHECK_S)
 
     def check_committer(
         self, name: GroupName, request: request_types.OffsetCommit | request_types.TxnOffsetCommit, *, is_member: bool
@@ -223,6 +221,7 @@ class GroupHandlers:
                 rebalance_s=(request.session_timeout_ms if rebalance_ms < 0 else min(rebalance_ms, 3_600_000)) / 1000,
                 protocols={protocol.name: protocol.metadata for protocol in request.protocols or ()},
                 last_seen_at=_now(),
+                user=session.quota_principal,
             )
             joining = group.join(member, request.protocol_type, _now())
             self._watch(name)

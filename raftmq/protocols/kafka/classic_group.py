@@ -23,6 +23,7 @@ from raftmq.common.ids import Term
 from raftmq.core.consumer_groups.classic_subscriptions import have_same_topics
 from raftmq.core.consumer_groups.types import ClassicMembers
 from raftmq.internal.v1 import groups_pb2
+from raftmq.node.scheduling.scheduler import Extension
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
 
 CONSUMER_PROTOCOL = "consumer"
@@ -58,6 +59,12 @@ class ClassicMember:
     joined: asyncio.Future[JoinResult] | None = None
     """The result of its pending JoinGroup."""
     synced: asyncio.Future[bytes] | None = None
+    user: str = ""
+    """The user whom the scheduler charges for its requests. It is unknown after a change of the coordinator."""
+
+    def is_overdue(self, since: float, deadline: float, now: float, extension: Extension) -> bool:
+        """Return whether a timeout that began at `since` has ended, even with its extension."""
+        return deadline <= now and deadline + extension(now - since, self.user) <= now
 
 
 @frozen
@@ -89,6 +96,7 @@ class ClassicGroup:
     """Member ids that were issued but not used yet, with their expiry times."""
     _superseded: deque[str] = field(default_factory=lambda: deque(maxlen=SUPERSEDED_MAX))
     """The ids of the latest static members that members of the KIP-848 protocol have replaced."""
+    _join_since: float = 0.0
     _join_until: float = 0.0
     _is_first_round: bool = False
 
@@ -213,21 +221,27 @@ class ClassicGroup:
             ends.append(self._join_until)
         return min(ends, default=None)
 
-    def advance(self, now: float, delay_s: float = 0.0) -> None:
-        """Expire silent members, and complete the join phase when all have joined or it has timed out. Members get
-        `delay_s` longer than their timeouts."""
+    def advance(self, now: float, extension: Extension = lambda *_: 0.0) -> None:
+        """Expire silent members, and complete the join phase when all have joined or it has timed out."""
         self._promised = {name: until for name, until in self._promised.items() if until > now}
         silent = [
             member
             for member in self.members.values()
-            if not self._waits(member) and member.last_seen_at + member.session_s + delay_s <= now
+            if not self._waits(member)
+            and member.is_overdue(member.last_seen_at, member.last_seen_at + member.session_s, now, extension)
         ]
         if silent:
             self._remove(silent, now)
         if self.state is not State.JOINING:
             return
-        all_joined = all(member.joined is not None for member in self.members.values()) and not self._promised
-        if now >= self._join_until + (0.0 if all_joined else delay_s) or (all_joined and not self._is_first_round):
+        missing = [member for member in self.members.values() if member.joined is None]
+        if now >= self._join_until:
+            is_complete = all(
+                member.is_overdue(self._join_since, self._join_until, now, extension) for member in missing
+            )
+        else:
+            is_complete = not (missing or self._promised or self._is_first_round)
+        if is_complete:
             self._complete(now)
 
     # -- internals ---------------------------------------------------------------------------------------------------
@@ -292,6 +306,7 @@ class ClassicGroup:
         self.state = State.JOINING
         self._is_first_round = is_first
         longest = max(member.rebalance_s for member in self.members.values())
+        self._join_since = now
         self._join_until = now + (FIRST_JOIN_S if is_first else longest)
 
     def _remove(self, gone: Sequence[ClassicMember], now: float) -> None:

@@ -141,7 +141,7 @@ class _Connection:
             "kafka", writer.transport, self._disconnect, lambda: (session.caller.name, session.client_id)
         )
         self._flow = session.flow = Flow(session.calls.scheduler, session.quota_principal, self.activity.label)
-        self._frames = FrameReader(reader, server.budget, lambda: server.request_bytes_max(session))
+        self._frames = FrameReader(reader, server.budget, self._flow, lambda: server.request_bytes_max(session))
         self._in_flight: set[asyncio.Task[Encoded | None]] = set()
         self._takes_records = False
         """Whether all requests in flight are Produce requests."""

@@ -55,15 +55,12 @@ class GroupCoordinators:
     def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
         self.local = coordinator
         """The coordinator on this node."""
+        self.extension_s = view.local_partitions.scheduler.extension_s
         self._view = view
 
     @property
     def image(self) -> MetadataImage:
         return self._view.controller.image
-
-    def delay_s(self) -> float:
-        """Return how late this node has recently been in handling requests, which extends its members' timeouts."""
-        return self._view.local_partitions.replicas.heartbeats.delay_ms() / 1000
 
     def group_id(self, name: str) -> GroupId | None:
         """Return the Raft group that stores the consumer group, or None if the groups topic does not exist yet."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.share_groups import TOPICS_MAX
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.metadata_view import NAME_SHOWN, MetadataView
+from raftmq.node.scheduling.scheduler import Extension
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka import share_configs
 from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
@@ -51,6 +52,8 @@ class ShareMember:
     epoch: int = JOIN
     confirmed_epoch: int = JOIN
     """The epoch in the member's latest heartbeat, which it repeats if the response was lost."""
+    quota_principal: str = ""
+    last_seen_at: float = 0.0
     expires_at: float = 0.0
 
 
@@ -61,8 +64,7 @@ class Membership:
     term: Term
     complete_at: float
     """The loop time by which the members of the previous coordinator have rejoined."""
-    delay_s: Callable[[], float]
-    """Returns how late this node is. A heartbeat may be waiting for that long."""
+    extension: Extension
     epoch: int = 0
     members: dict[str, ShareMember] = field(default_factory=dict)
     subscriptions: Subscriptions = field(default_factory=Subscriptions)
@@ -72,9 +74,11 @@ class Membership:
     """The times to which new queue groups must seek before their topics are assigned, for ``by_duration``."""
 
     def expire(self) -> None:
-        now = _now() - self.delay_s()
+        now = _now()
         for member_id in [member_id for member_id, member in self.members.items() if member.expires_at <= now]:
-            self.remove(member_id)
+            member = self.members[member_id]
+            if member.expires_at + self.extension(now - member.last_seen_at, member.quota_principal) <= now:
+                self.remove(member_id)
 
     def put(self, member_id: str, member: ShareMember, topics: Sequence[str]) -> None:
         """Add or replace a member, with a subscription to the sorted `topics`."""
@@ -158,7 +162,7 @@ class ShareMemberHandlers:
             interval_s = int(share_configs.value_of(record, share_configs.HEARTBEAT_INTERVAL)) / 1000
             complete_at = self._term_began_at(name, term) + 2 * interval_s
             group = self._groups[name] = Membership(
-                term, complete_at if record.exists else 0.0, self._coordinators.delay_s
+                term, complete_at if record.exists else 0.0, self._coordinators.extension_s
             )
         return group
 
@@ -175,6 +179,8 @@ class ShareMemberHandlers:
             session.authorize(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=name, topics=topics))
             member.rack = (request.rack_id or "")[:NAME_SHOWN] or member.rack
             record = self._store.get(name)
+            member.quota_principal = session.quota_principal
+            member.last_seen_at = _now()
             member.expires_at = _now() + int(share_configs.value_of(record, share_configs.SESSION_TIMEOUT)) / 1000
             group.put(request.member_id, member, sorted({sys.intern(topic) for topic in topics}))
             await self._assign(name, group, request.member_id, member, session)

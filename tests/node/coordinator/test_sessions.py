@@ -36,5 +36,5 @@ def test_overloaded_coordinator_extends_member_sessions_by_its_delay() -> None:
     log.do(joining("a"))
     sessions = Sessions(Term(1), log.machine, Tick(0), grace_ms=0)
     sessions.heard(GROUP, "a", 30_000, Tick(0))
-    assert sessions.lapsed(Tick(34_999), delay_ms=5_000) == []
-    assert [member for _, member, _ in sessions.lapsed(Tick(35_000), delay_ms=5_000)] == ["a"]
+    assert sessions.lapsed(Tick(34_999), lambda *_: 5) == []
+    assert [member for _, member, _ in sessions.lapsed(Tick(35_000), lambda *_: 5)] == ["a"]

@@ -61,7 +61,9 @@ def test_occasional_single_stalls_do_not_lengthen_the_adaptive_election_timeout(
         node.beat(0)
         assert {node.adaptive_timeout.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
         assert node.heartbeats.lateness == 0
-        assert node.heartbeats.delay_ms() > outage // 2, "clients' timeouts are still extended"
+        assert node.adaptive_timeout.paused_ms(Tick(0), node.now) == sequence * outage, (
+            "clients' timeouts are still extended"
+        )
 
 
 def test_two_event_loop_stalls_lengthen_the_election_timeout_temporarily() -> None:

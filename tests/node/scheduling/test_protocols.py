@@ -90,12 +90,12 @@ def test_a_share_fetch_does_not_poll_idle_partitions(cluster: FrontEndCluster, m
 
 
 def test_overloaded_node_extends_the_sessions_of_share_group_members(cluster: FrontEndCluster) -> None:
-    heartbeats = cluster.sim.assemblies[0].replicas.heartbeats
+    scheduler = cluster.sim.assemblies[0].scheduler
 
     async def stay_silent() -> None:
         async with cluster.kafka_requests(1) as kafka:
             await joined(kafka, await new_topic(cluster, 1))
-            heartbeats.waiting_ms = lambda: 10_000
+            scheduler.paused_s = lambda _: 10
             await asyncio.sleep(50)
             assert await delete_group(kafka, "workers") != 0
             await asyncio.sleep(10)

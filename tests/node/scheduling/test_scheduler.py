@@ -263,6 +263,19 @@ async def test_scheduler_prefers_acks_without_starving_new_work(node: Node) -> N
     assert NEW_SHARE <= node.share("new") <= 2 * NEW_SHARE
 
 
+async def test_timeout_is_extended_by_pauses_and_by_the_waits_of_its_own_user_only(node: Node) -> None:
+    node.scheduler.paused_s = lambda _: 2.0
+    flow = node.flow("ann")
+    for _ in range(1_000):
+        node.keep_busy(flow, "ann")
+    await node.run_for(2)
+    assert node.scheduler.extension_s(5, "bob") == 2
+    assert node.scheduler.extension_s(5, "ann") == pytest.approx(2 + 1_000 * STEP_S, abs=0.05)
+    now_s = asyncio.get_running_loop().time()
+    assert node.flow("bob").time_left_s(3, now_s - 3) > 0
+    assert node.flow("bob").time_left_s(3, now_s - 5) == 0
+
+
 async def test_urgent_work_gets_its_user_no_larger_share(node: Node) -> None:
     for _ in range(50):
         node.keep_busy(node.flow("ann"), "ann", work_class=WorkClass.RELEASING)

@@ -199,7 +199,7 @@ class ClientServer:
         self._limits = CallLimits(max_message_bytes, max_concurrent_calls, extra_bytes=EXTRA_BYTES)
         self._max_connections = max_connections
         self._budget = MemoryBudget(0) if budget is None else budget
-        self._interceptor = CallInterceptor(self.counts, self._limits, admit=self._admit, budget=self._budget)
+        self._interceptor = CallInterceptor(self.counts, self._limits, self._admit, self._budget, dispatcher.scheduler)
         self._acceptors = Acceptors(self._interceptor)
         self._rejections = RejectionLimit(THROTTLED_PER_S)
         self._reflection = reflection

@@ -9,6 +9,7 @@ from raftmq.common.aligned_timers import turn_after
 from raftmq.common.ids import NodeId, ReplicaId, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.pauses import Pauses
 
 DEVIATIONS = 4
 MEAN_RISES, DEVIATION_RISES = 8, 4
@@ -140,12 +141,11 @@ class AdaptiveTimeout:
         self._new_lag = partial(RepeatedLag, self._most, CALM * self._least)
         self._own = self._new_lag()
         self._any = LoopLag(self._most)
-        """The delay including single pauses, for which clients must not be blamed."""
+        """The delay including single pauses."""
         self._sustained = LoopLag(self._most)
         """The delay that two consecutive heartbeats had in common, to which a single pause adds nothing."""
         self._last_delay = 0
-        self._pauses: deque[tuple[Tick, int]] = deque(maxlen=2 * self._most // self._interval)
-        """The end and length of the latest pauses: one for each heartbeat until a follower's longest timer expires."""
+        self.pauses = Pauses(self._interval)
         self._answers: dict[NodeId, HeartbeatAcks] = {}
         self._of: dict[NodeId, int] = {}
         self._majority = self._quorum = self._least
@@ -158,10 +158,8 @@ class AdaptiveTimeout:
             return False
         if self.next_beat:  # the first heartbeat is delayed by start-up, which does not count
             delay = now - self.next_beat
-            # The timeouts already allow for the expected delay, which must not count twice.
-            if (pause := delay - self._own.expected) > self._interval:
-                self._heartbeats.discount_pause(pause, now)
-                self._pauses.append((now, pause))
+            if (pause := self.pauses.detect(delay, self._own.expected, now)) is not None:
+                self._heartbeats.discount_pause(pause.unexpected_ms, now)
             self._own.note_at(delay, now)
             self._any.note(delay)
             self._sustained.note(min(delay, self._last_delay))
@@ -170,17 +168,10 @@ class AdaptiveTimeout:
         self._recompute(now)
         return True
 
-    def before_pauses(self, contact: Tick) -> Tick:
-        """Return the time `contact`, less this node's pauses since a peer was last heard while it ran.
-
-        A pause moves contacts forward, and what arrives during it is read only after it. Delays that were expected are
-        not subtracted, nor is a pause whose messages took longer than a heartbeat interval to read.
-        """
-        for end, length in reversed(self._pauses):
-            if contact > end + self._interval:
-                break
-            contact = Tick(contact - length)
-        return contact
+    def paused_ms(self, since: Tick, now: Tick) -> int:
+        """Return the total of the pauses, including one that has ended before the heartbeat timer could run."""
+        overdue_ms = now - max(self.next_beat, since) if self.next_beat else 0
+        return self.pauses.total_ms(since) + max(0, overdue_ms)
 
     def _recompute(self, now: Tick) -> None:
         heartbeats = self._heartbeats

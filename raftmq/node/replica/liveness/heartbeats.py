@@ -72,8 +72,6 @@ class PeerState:
 
 
 _UNKNOWN_PEER = PeerState()
-LATE_MS = 200
-"""A node that handles requests this late counts as overloaded."""
 
 
 class SenderStatus(Enum):
@@ -135,11 +133,6 @@ class NodeHeartbeats:
         ``follower_contact``). It is not called for a node that merely goes silent; see ``is_steady``.
         """
         self._shaken = listener
-
-    def delay_ms(self) -> int:
-        """Return how late this node has recently been in handling clients' requests, or 0 if it was about on time."""
-        delay_ms = self.loop_delay + self.waiting_ms()
-        return delay_ms if delay_ms >= LATE_MS else 0
 
     def discount_pause(self, pause_ms: int, now: Tick) -> None:
         """Move the last contact with each peer forward by `pause_ms`, for which this node did not run.

@@ -12,9 +12,6 @@ from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.replica import Replica
 
-STALL = 3
-"""A gap of this number of heartbeat intervals between ticks means that the process was paused."""
-
 
 class ReplicaTimers:
     """The timers of all replicas on a node, kept in a heap so that the periodic timer callback does not visit every
@@ -54,7 +51,7 @@ class ReplicaTimers:
         self._touch = touch
         self._interval = config.heartbeat_interval
         self._adaptive_timeout = adaptive_timeout or AdaptiveTimeout(config, heartbeats)
-        self._ticked = clock.tick()
+        self._adaptive_timeout.pauses.ends_long_pause(clock.tick())  # loading the replicas can be one
         self._listens_until: Tick | None = None
         """After a pause, timers are suspended until this time. It is None otherwise."""
         self._heap: list[tuple[Tick, GroupId]] = []
@@ -104,12 +101,12 @@ class ReplicaTimers:
         """Run the timers of every Raft group whose deadline has passed. Call this at least once per heartbeat
         interval.
         """
-        stood_still, self._ticked = now - self._ticked > STALL * self._interval, now
+        was_paused = self._adaptive_timeout.pauses.ends_long_pause(now)
         if self._listens_until is not None:  # not twice in a row: an always late machine must still hold elections
             if now < self._listens_until:
                 return
             self._listens_until = None
-        elif stood_still:
+        elif was_paused:
             self._listens_until = Tick(now + self._interval)
             return
         since = self._heard_since(now)

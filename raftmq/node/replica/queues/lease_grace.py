@@ -19,12 +19,14 @@ from itertools import islice
 from raftmq.common.ids import NodeId, Tick
 from raftmq.core.partition.queues.commands import QueueAnswer, Retime, Retimed, Status
 from raftmq.errors import RaftmqError
-from raftmq.node.replica.liveness.heartbeats import LATE_MS, NodeHeartbeats
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.queues.lease_secrets import LeaseScope
 from raftmq.node.replica.queues.outputs import ENTRY_MESSAGES
 from raftmq.node.replica.queues.views import GroupView
 
 GRACE_MS = 50_000
+LATE_MS = 200
+"""A node that handles requests this late counts as overloaded."""
 SILENT_MS = 10_000
 """A holder that has not been heard for this long has no excuse."""
 STEP_MESSAGES = ENTRY_MESSAGES // 2
@@ -47,8 +49,9 @@ def node_of(worker: str) -> NodeId | None:
 def is_excused(heartbeats: NodeHeartbeats, me: NodeId, now: Tick, holder: NodeId) -> bool:
     """Return whether the node `holder` is alive, and overload may be why it has not extended a lease."""
     alive = [node for node in heartbeats.nodes if heartbeats.silence(node, now) < SILENT_MS]
-    is_any_late = any(peer.lateness + peer.waiting_ms >= LATE_MS for peer in map(heartbeats.peer, alive))
-    return holder in (me, *alive) and (is_any_late or heartbeats.delay_ms() > 0)
+    delays_ms = [peer.lateness + peer.waiting_ms for peer in map(heartbeats.peer, alive)]
+    delays_ms.append(heartbeats.loop_delay + heartbeats.waiting_ms())
+    return holder in (me, *alive) and max(delays_ms) >= LATE_MS
 
 
 class LapsedLeases:
