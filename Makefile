@@ -53,7 +53,7 @@ test-all: JOBS ?= 4
 test-all: $(STAMP) ## Run all tests except the slow ones; SUITE=extended leaves out those of 'make test'
 	@$(PYTEST) -m 'not slow' $(if $(SUITE),--suite $(SUITE))
 
-overload: $(STAMP) ## Overload real clusters in ten ways, one at a time, because each takes the whole machine
+overload: $(STAMP) ## Overload real clusters in twelve ways, one at a time, because each takes the whole machine
 	@$(BIN)/python -m pytest tests/integration/test_bench_overload.py
 
 upgrade: $(STAMP) ## Upgrade real clusters from the two newest releases, and downgrade them again

@@ -21,6 +21,8 @@ CELLS = [
     ("amqp", "burst"),
     ("sqs", "tenfold"),
     ("kafka", "large"),
+    ("amqp", "publishers"),
+    ("grpc", "exchange"),
     ("grpc", "stalled"),
     ("sqs", "stalled"),
     ("grpc", "reconnect"),

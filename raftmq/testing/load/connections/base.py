@@ -55,6 +55,8 @@ class Queue:
     name: str
     partition: int
     address: Address
+    exchange: str = ""
+    """The exchange through which gRPC clients send to it, if any."""
 
 
 @dataclass(slots=True)

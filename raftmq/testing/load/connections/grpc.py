@@ -9,7 +9,7 @@ from raftmq.core.records.batch import make_batch
 from raftmq.testing.load.connections.base import WORKER_GROUP, Queue
 from raftmq.testing.load.connections.http2 import Http2Connection
 from raftmq.testing.load.tasks import run_all
-from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
+from raftmq.v1 import broker_pb2, exchanges_pb2, queue_pb2, types_pb2
 
 _FETCH_BYTES = 1024 * 1024
 _WAIT_S = 5
@@ -22,6 +22,10 @@ class GrpcConnection(Http2Connection):
     async def send(self, queue: Queue, values: Sequence[bytes], *, compress: bool = False) -> None:
         codec = types_pb2.CODEC_ZSTD if compress else types_pb2.CODEC_UNSPECIFIED
         batch = make_batch([types_pb2.Record(value=value) for value in values], codec=codec)
+        if queue.exchange:
+            publish = exchanges_pb2.PublishRequest(exchange=queue.exchange, batch=batch, acks=types_pb2.ACKS_ALL)
+            await self._call("/raftmq.v1.Exchanges/Publish", publish.SerializeToString())
+            return
         request = broker_pb2.ProduceRequest(
             topic=queue.name, partition=queue.partition, batch=batch, acks=types_pb2.ACKS_ALL
         )

@@ -84,12 +84,13 @@ def overload(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Overload a cluster in eight ways with each protocol, and measure what another user's quiet client notices.
+    """Overload a cluster in up to ten ways with each protocol, and measure what another user's client notices.
 
     Each cell of the table starts three new nodes with a memory limit of 512 MiB. The scenarios are many consumers that
     read a backlog (catch-up), a burst on 1,000 queues or partitions (burst), ten times the best throughput (tenfold),
-    large and highly compressed messages (large), consumers that stop reading their sockets (stalled), 2,000 clients
-    that reconnect (reconnect), the 200,000 leases of a killed node (dead-node), and a disk that hangs (hung-disk).
+    large and highly compressed messages (large), 300 publishers of 100 kB messages (publishers), a flood of gRPC's
+    Publish (exchange), consumers that stop reading their sockets (stalled), 2,000 clients that reconnect (reconnect),
+    the 200,000 leases of a killed node (dead-node), and a disk that hangs (hung-disk).
 
     The whole table takes about 20 minutes. Exits with code 1 if a cell misses a goal, and keeps that cell's logs.
     """
@@ -102,7 +103,7 @@ def overload(
         if not Path(f"/proc/{pid}").exists():
             raise typer.BadParameter(f"no process has the id {pid}", param_hint="--pid")
     cells = [
-        Cell(protocol, scenario, why_skipped(scenario, is_external=bool(external)))
+        Cell(protocol, scenario, why_skipped(protocol, scenario, is_external=bool(external)))
         for protocol in dict.fromkeys(protocols or external or Protocol)
         for scenario in dict.fromkeys(scenarios or Scenario)
     ]

@@ -77,6 +77,12 @@ class OwnCluster(Broker):
     async def create_worker_group(self, queue: Queue, lease_seconds: float) -> None:
         await self._client.queues.set_group(queue.name, WORKER_GROUP, QueueSettings(lease_ms=int(lease_seconds * 1000)))
 
+    async def bind_to_exchange(self, queue: Queue) -> None:
+        """Create an exchange for a topic of one partition, through which gRPC clients then send to it."""
+        queue.exchange = queue.name
+        await self._client.exchanges.declare(queue.exchange, "fanout")
+        await self._client.exchanges.bind(queue.exchange, topic=queue.name)
+
     async def after_failover(self, queue: Queue) -> Queue:
         """Wait until the killed node leads no partition of a queue's topic, and return the queue at its leader."""
 

@@ -24,6 +24,8 @@ from raftmq.testing.load.traffic import Batch, Traffic, in_turns
 
 SMALL_DIVISOR = 5
 OVERLOAD_FACTOR = 10
+PUBLISHERS_SECONDS_MAX = 90.0
+"""Publishers that are not done by then are taken to be stuck."""
 AMQP_LEASE_GRACE_SECONDS = 10.0
 """How long the leases of an AMQP consumer outlive its node."""
 
@@ -33,6 +35,8 @@ class Scenario(StrEnum):
     BURST = "burst"
     TENFOLD = "tenfold"
     LARGE = "large"
+    PUBLISHERS = "publishers"
+    EXCHANGE = "exchange"
     STALLED = "stalled"
     RECONNECT = "reconnect"
     DEAD_NODE = "dead-node"
@@ -163,6 +167,44 @@ async def large(stage: Stage) -> None:
     )
 
 
+async def publishers(stage: Stage) -> None:
+    """Many publishers each send a burst of large messages to one node, together more than it has memory."""
+    (queue,) = await stage.create(1)
+    traffic = stage.traffic
+    count = stage.scaled(300)
+    each = 20
+    batch = Batch(queue, 1, 100_000)
+    in_flight = 4 if traffic.kind.is_pipelined else 1
+    await stage.begin()
+
+    async def publish(client: Client) -> None:
+        for _ in range(each // in_flight):
+            await client.send(queue, traffic.values(batch))
+
+    began = time.monotonic()
+    with traffic.clients(count) as clients:
+        is_done = await within(PUBLISHERS_SECONDS_MAX, run_all(map(publish, in_flight * clients)))
+    stage.load = (
+        f"of {each * count:,} messages of 100 kB from {count} publishers, {len(traffic.tally.acknowledged):,} were "
+        f"acknowledged in {time.monotonic() - began:.1f} s"
+    )
+    if not is_done:
+        raise TimeoutError(stage.load)
+
+
+async def exchange(stage: Stage) -> None:
+    """One application keeps thousands of gRPC Publish calls in flight. The quiet client uses that method too."""
+    assert isinstance(stage.broker, OwnCluster)
+    (queue,) = await stage.create(1)
+    for bound in (queue, stage.quiet_queue):
+        await stage.broker.bind_to_exchange(bound)
+    calls = stage.scaled(3600)
+    flooded = replace(queue, address=stage.quiet_queue.address)
+    await stage.begin()
+    await within(stage.seconds, stage.traffic.send(in_turns([flooded], 1, 100), calls))
+    stage.load = f"with {calls:,} calls in flight, {len(stage.traffic.tally.acknowledged):,} were acknowledged"
+
+
 async def stalled(stage: Stage) -> None:
     """Consumers ask for a backlog and stop reading their sockets, while a producer goes on."""
     queues = await stage.create(24)
@@ -283,6 +325,8 @@ SCENARIOS: Mapping[Scenario, Callable[[Stage], Awaitable[None]]] = {
     Scenario.BURST: burst,
     Scenario.TENFOLD: tenfold,
     Scenario.LARGE: large,
+    Scenario.PUBLISHERS: publishers,
+    Scenario.EXCHANGE: exchange,
     Scenario.STALLED: stalled,
     Scenario.RECONNECT: reconnect,
     Scenario.DEAD_NODE: dead_node,
@@ -290,8 +334,10 @@ SCENARIOS: Mapping[Scenario, Callable[[Stage], Awaitable[None]]] = {
 }
 
 
-def why_skipped(scenario: Scenario, *, is_external: bool) -> str | None:
+def why_skipped(protocol: Protocol, scenario: Scenario, *, is_external: bool) -> str | None:
     """Return why a cell cannot run, or None if it can."""
+    if scenario is Scenario.EXCHANGE and protocol is not Protocol.GRPC:
+        return "it floods a method of gRPC"
     if scenario in (Scenario.DEAD_NODE, Scenario.HUNG_DISK) and is_external:
         return "the benchmark injects faults only into nodes that it starts itself"
     return shim.why_missing() if scenario is Scenario.HUNG_DISK else None
