@@ -24,7 +24,7 @@ from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.message_envelope import Envelope
 from raftmq.protocols.amqp.queue_interface import MESSAGE_BYTES, Queue, Receipt, Settlement
 from raftmq.protocols.amqp.queued_message import Message
-from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
+from raftmq.protocols.amqp.shared_state import AmqpContext
 
 
 class QueueRegistry(Protocol):
@@ -106,8 +106,16 @@ class MemoryQueue(Queue):
 
     @property
     def depth(self) -> tuple[int, int]:
-        """The number of ready messages, and the total size of their bodies."""
-        return len(self._ready), self._ready_bytes
+        """The number of ready messages, and the total size of their bodies.
+
+        Those that consumers have credit for, and that only wait for a turn or for memory, count as delivered. They are
+        taken to have the mean size.
+        """
+        length = len(self._ready)
+        if not (self._is_resuming and length):
+            return length, self._ready_bytes
+        left = length - self.consumers.credit(length)
+        return left, self._ready_bytes * left // length
 
     def is_idle(self, now_s: float) -> bool:
         """Return whether the queue is empty, and has not lost a message recently."""
@@ -146,7 +154,8 @@ class MemoryQueue(Queue):
             return
         if self._rejects:
             self._expire()
-            if len(self._ready) >= self._length_max or self._ready_bytes + len(body) > self._bytes_max:
+            length, size = self.depth
+            if length >= self._length_max or size + len(body) > self._bytes_max:
                 receipt.error = QueueFull(f"queue {self.declared.name!r} has reached its length limit")
                 return
         message = Message(envelope, body)
@@ -217,11 +226,19 @@ class MemoryQueue(Queue):
             if done >= AT_ONCE or (self.consumers.credit(1) and must_pause()):
                 flow.defer(self._resume)
             elif self.consumers.credit(1) and not Reservation(self._context.calls.budget, Purpose.RESPONSES).fits(size):
-                asyncio.get_running_loop().call_later(PAUSE_S, flow.call, self._resume)
+                self._context.spawn(self._resume_with_memory(size), flow)
             else:
                 return False
         self._is_resuming = True
         return True
+
+    async def _resume_with_memory(self, size: int) -> None:
+        with Reservation(self._context.calls.budget, Purpose.RESPONSES) as memory:
+            await memory.acquire(size)
+            self._expire()
+            if self._ready and (consumer := self.consumers.next()) is not None:
+                consumer.deliver([self._hand_out(self._pop())])
+        self._resume()
 
     def _resume(self) -> None:
         self._is_resuming = False
@@ -285,7 +302,7 @@ class MemoryQueue(Queue):
         if is_use:
             self.touch()
         self._expire()
-        return len(self._ready)
+        return self.depth[0]
 
     async def purge(self) -> int:
         return self._clear()
