@@ -22,8 +22,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from enum import StrEnum
 from typing import NamedTuple, NoReturn
 
@@ -39,6 +38,8 @@ SMALL_STATE_BYTES = 256 * 1024
 """A partition with less state accepts everything, so that a full node can still move dead letters to another topic."""
 SMALL_BYTES = 32 * 1024
 """A connection may always reserve this much in total, so heartbeats and small messages never wait for memory."""
+UNCOUNTED_BYTES = 4_096
+"""A response of at most this size needs no reservation."""
 MODEST_SHARE = 256
 """A user who holds less than the capacity divided by this gets memory even when the others have used up theirs."""
 READ_SHARE = 16
@@ -57,6 +58,8 @@ class Purpose(StrEnum):
     """Requests that are arriving or being handled."""
     PUBLISHES = "publishes"
     """AMQP messages on their way to their queues. They stay in memory if a leader rejects them, and are sent again."""
+    TRANSACTIONS = "transactions"
+    """AMQP messages that wait for their commit."""
     READS = "reads"
     """Batches that were read for queues, and are not decoded yet."""
     RESPONSES = "responses"
@@ -80,7 +83,7 @@ class MemoryBudget:
     def __init__(self, limit: int, others: Callable[[], int] = lambda: 0) -> None:
         self.limit = limit
         self.capacity = limit or sys.maxsize
-        """The memory that the process should stay within. Without a limit, it is what the system offers."""
+        """The memory that the process should stay within: the limit, or less if the system offers less."""
         self.resident = 0
         """The resident size at the last measurement, or 0 before the first."""
         self.state_bytes = 0
@@ -89,6 +92,8 @@ class MemoryBudget:
         """Whether that state must not grow, as of the last measurement."""
         self.refused = 0
         self.by_purpose = dict.fromkeys(Purpose, 0)
+        self.ceilings: dict[Purpose, int] = {}
+        """Lower limits for the reservations of single purposes."""
         self.others = others
         self.measure: Callable[[], None] = lambda: None
         """Takes a measurement, and passes it to ``observe``."""
@@ -100,7 +105,6 @@ class MemoryBudget:
         self._by_user: dict[tuple[str, Purpose], int] = {}
         self._reservations: dict[Reservation, None] = {}
         self._waiting: dict[tuple[str, Purpose], deque[_Waiter]] = {}
-        self._polling_since_s: dict[object, float] = {}
 
     @property
     def used(self) -> int:
@@ -204,27 +208,17 @@ class MemoryBudget:
 
     def longest_wait_s(self) -> float:
         """Return how long the oldest of the waiting reservations has waited, or 0 if none waits."""
-        if not self._waiting and not self._polling_since_s:
+        if not self._waiting:
             return 0.0
-        now_s = asyncio.get_running_loop().time()
-        firsts = [waiters[0].since_s for waiters in self._waiting.values()]
-        return now_s - min([*firsts, *self._polling_since_s.values()])
+        return asyncio.get_running_loop().time() - min(waiters[0].since_s for waiters in self._waiting.values())
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Record that the block waits for memory in some other way than ``Reservation.acquire``."""
-        self._polling_since_s[key := object()] = asyncio.get_running_loop().time()
-        try:
-            yield
-        finally:
-            del self._polling_since_s[key]
-
-    def _free(self) -> int:
+    def _free(self, purpose: Purpose) -> int:
         """Return what may still be reserved. Half of the capacity is kept for caches, which grow with the load."""
-        return min(self.allowed, self.capacity // 2) - self.used
+        free = min(self.allowed, self.capacity // 2) - self.used
+        return min(free, self.ceilings[purpose] - self.by_purpose[purpose]) if purpose in self.ceilings else free
 
     def _headroom(self, key: tuple[str, Purpose]) -> int:
-        return self._free() - self._by_user.get(key, 0)
+        return self._free(key[1]) - self._by_user.get(key, 0)
 
     def _may_grow(self, key: tuple[str, Purpose], size: int) -> bool:
         """Return whether a user's reservations for a purpose may grow by `size` bytes.
@@ -233,7 +227,7 @@ class MemoryBudget:
         can finish. One that is larger than all free memory may when little else is reserved.
         """
         reserved = self.by_purpose[key[1]]
-        fits = size <= self._free() or reserved < self.allowed // 4
+        fits = size <= self._free(key[1]) or reserved < self.allowed // 4
         if not reserved or (fits and self._headroom(key) > 0):
             return True
         return self._is_modest(key[0], size) and self.used + size <= self.allowed + self.capacity // LEAST_SHARE // 2
@@ -253,6 +247,7 @@ class MemoryBudget:
             while waiters and (waiters[0].granted.done() or self._may_grow(key, waiters[0].size)):
                 reservation, size, granted, _ = waiters.popleft()
                 if not granted.done():
+                    assert not reservation.size, "a reservation has grown while it was waiting"
                     reservation.resize(size)
                     granted.set_result(None)
             if not waiters:
@@ -267,13 +262,15 @@ class Reservation:
     It belongs to `flow`, by default that of the running step.
     """
 
-    __slots__ = ("_budget", "_flow", "_key", "_purpose", "size")
+    __slots__ = ("_budget", "_flow", "_key", "_purpose", "_task", "size")
 
     def __init__(self, budget: MemoryBudget, purpose: Purpose, flow: Flow | None = None) -> None:
         self._budget = budget
         self._purpose = purpose
         self._flow = flow or current_flow()
         self._key = "", purpose
+        self._task: asyncio.Task[object] | None = None
+        """The task that is inside its ``with`` block."""
         self.size = 0
 
     @property
@@ -321,24 +318,27 @@ class Reservation:
         return fits
 
     async def acquire(self, size: int) -> None:
-        """Resize the reservation as soon as `size` bytes fit. It is empty while it waits, which rules out deadlocks."""
-        if not self.try_resize(size):
-            self.release()
-            await self._budget._enqueue(self, size)
+        """Resize the reservation as soon as `size` bytes fit. This is the only way to wait for memory.
+
+        Neither the reservation nor its task holds memory of this purpose meanwhile. So whoever holds some does not wait
+        for more of it, and a purpose of which nothing is held is always granted. That rules out deadlocks.
+        """
+        if self.try_resize(size):
+            return
+        self.release()
+        task = asyncio.current_task()
+        held = (other for other in self._budget._reservations if other._task is task)
+        assert all(other._purpose is not self._purpose for other in held), "a task waits for memory that it holds"
+        await self._budget._enqueue(self, size)
 
     def affordable(self, wanted: int) -> int:
         """Return how many of `wanted` bytes to read. That gets less as memory gets short."""
         return min(wanted, max(self.size, SMALL_BYTES // 2, self._budget._headroom(self.key) // READ_SHARE))
 
-    async def wait_for_room(self) -> None:
-        """Wait while memory is short for this user, before work whose result has an unknown size. Reserve nothing."""
-        budget = self._budget
-        if budget.by_purpose[self._purpose]:
-            with self:
-                await self.acquire(SMALL_BYTES + 1 if budget.used > 3 * budget._free() else 1)
-
     def __enter__(self) -> Reservation:
+        self._task = asyncio.current_task()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.release()
+        self._task = None
+        self.resize(0)

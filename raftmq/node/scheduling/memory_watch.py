@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import count
 from math import inf
 from pathlib import Path
 from typing import Protocol
@@ -21,6 +22,7 @@ from raftmq.node.scheduling.memory_budget import MemoryBudget
 _log = structlog.get_logger(__name__)
 
 LOOK_EVERY_S = 1.0
+LOOKS_PER_UPDATE = 5
 TRIM_EVERY_S = 2.0
 CALM_S = 10.0
 """The log reports the end of a shortage only after this long, because shrinking the caches ends it for a moment."""
@@ -62,25 +64,33 @@ def _limit_files(root: Path) -> Iterator[Path]:
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             if not controllers or "memory" in controllers.split(","):
-                mount, name = ("memory", "memory.limit_in_bytes") if controllers else ("", "memory.max")
+                mount = root / "sys/fs/cgroup" / ("memory" if controllers else "")
+                # Above memory.high, the kernel throttles the whole process, including its heartbeats.
+                names = ["memory.limit_in_bytes"] if controllers else ["memory.max", "memory.high"]
                 group = Path(path.lstrip("/"))
-                yield from (root / "sys/fs/cgroup" / mount / one / name for one in (group, *group.parents))
+                yield from (mount / ancestor / name for ancestor in (group, *group.parents) for name in names)
 
 
 class MemoryWatch:
     """A background task that reports the process's memory use to a budget.
 
     ``look`` returns the resident bytes. ``trim`` returns freed memory to the system and runs off the event loop; memory
-    that stays with the process leaves less for calls.
+    that stays with the process leaves less for calls. ``update_capacity`` applies the present limits of the system.
     """
 
     def __init__(
-        self, budget: MemoryBudget, look: Callable[[], int], trim: Callable[[], None], caches: Sequence[Cache] = ()
+        self,
+        budget: MemoryBudget,
+        look: Callable[[], int],
+        trim: Callable[[], None],
+        caches: Sequence[Cache] = (),
+        update_capacity: Callable[[], None] = lambda: None,
     ) -> None:
         self._budget = budget
         self._look = look
         self._trim = trim
         self._caches = caches
+        self._update_capacity = update_capacity
         self._trimmed_at = -TRIM_EVERY_S
         self._task: asyncio.Task[None] | None = None
         self._is_due = False
@@ -88,6 +98,7 @@ class MemoryWatch:
         self._is_logged = False
 
     def start(self) -> None:
+        self._update_capacity()
         self.look()
         self._budget.measure = self._look_soon
         self._task = supervised(self._run(), "memory")
@@ -118,8 +129,10 @@ class MemoryWatch:
             cache.shrink(budget.capacity // CACHE_SHARE)
 
     async def _run(self) -> None:
-        while True:
+        for looks in count(1):
             await next_turn(LOOK_EVERY_S)
+            if not looks % LOOKS_PER_UPDATE:
+                self._update_capacity()
             self.look()
             if self._budget.is_tight and time.monotonic() - self._trimmed_at >= TRIM_EVERY_S:
                 gc.collect(1)  # the tracebacks of recent errors can hold whole requests in reference cycles

@@ -18,7 +18,7 @@ from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE, Envelope
 from raftmq.protocols.amqp.queue_interface import MESSAGE_BYTES, Receipt
 from raftmq.protocols.amqp.queue_registry import REPLIES
 from raftmq.protocols.amqp.routing import Route
-from raftmq.protocols.amqp.shared_state import PAUSE_S, Progress
+from raftmq.protocols.amqp.shared_state import Progress
 
 PUBLISH = methods.METHODS["basic.publish"].code
 _REPLIES = REPLIES.encode()
@@ -35,6 +35,7 @@ class ChannelPublisher:
     def __init__(self, channel: BaseChannel) -> None:
         self._channel = channel
         self._connection = channel.connection
+        self._memory = channel.connection.memory
         self._node = channel.connection.node
         self._vhost = channel.connection.session.vhost
         self._context = self._node.context
@@ -86,8 +87,11 @@ class ChannelPublisher:
         if size > LARGE_BYTES:
             self._check_large(size)
         size += len(written) + MESSAGE_BYTES
-        reason = self._connection.shortage(size, self.held is not None)
-        return self._wait_for_memory(size, reason) if reason else self._begin(size)
+        if self.held is not None:
+            self._memory.admit_to_transaction(size)
+        self._size = size
+        self._memory.announce(size)
+        return None if self._left else self._arrived(b"")
 
     def _read_envelope(self, written: bytes) -> None:
         method, self._header = self._method, b""
@@ -118,20 +122,6 @@ class ChannelPublisher:
             raise precondition_failed(f"message size {size} is larger than configured max size {most}")
         self._authorize()
         self.arriving_since_s = asyncio.get_running_loop().time()
-
-    async def _wait_for_memory(self, size: int, reason: str) -> None:
-        connection, is_transactional = self._connection, self.held is not None
-        with connection.blocked(reason), self._context.calls.budget.waiting():
-            # There is no event for freed memory.
-            while not connection.is_lost and connection.shortage(size, is_transactional):  # noqa: ASYNC110
-                await asyncio.sleep(PAUSE_S)
-        if self._is_arriving and (waiting := self._begin(size)) is not None:
-            await waiting
-
-    def _begin(self, size: int) -> Waiting:
-        self._size = size
-        self._connection.reserve(size)
-        return None if self._left else self._arrived(b"")
 
     def on_body(self, payload: bytes) -> Waiting:
         if not self._is_arriving or self._left is None:
@@ -181,37 +171,36 @@ class ChannelPublisher:
             await self._connection.session.throttle_publish(envelope.size + len(body))
             route = routes.at_once(self._vhost, envelope, keys) or await routes.surely(self._vhost, envelope, keys)
             if self.held is None:
-                await self._wait_for_room(route)
+                await self._wait_for_transient_queues(route)
         except BaseException:
-            self._connection.reserve(-size)
+            self._memory.discard(size)
             raise
         self._routed(route, envelope, body, is_mandatory, size)
 
-    async def _wait_for_room(self, route: Route) -> None:
+    async def _wait_for_transient_queues(self, route: Route) -> None:
         if route.fills_memory and self._context.is_memory_full:
             with self._connection.blocked("this node's transient queues have reached their memory limit"):
-                while self._context.is_memory_full:  # noqa: ASYNC110  as above
-                    await asyncio.sleep(PAUSE_S)
+                await self._context.until_queues_have_room()
 
     def _routed(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
         """Send a message to its queues. As in RabbitMQ, a transaction uses the route computed at publish time, not at
         commit."""
         if route.is_internal:
-            self._connection.reserve(-size)
+            self._memory.discard(size)
             raise AmqpError(
                 Code.ACCESS_REFUSED,
                 f"cannot publish to internal {resource_name('exchange', envelope.exchange, self._vhost)}",
             )
         if route.rejection:
-            self._connection.reserve(-size)
+            self._memory.discard(size)
             raise AmqpError(Code.PRECONDITION_FAILED, route.rejection)
         if self.held is None:
             self._put(route, envelope, body, is_mandatory, size)
         elif self._channel.is_open:
             self.held.append((route, envelope, body, is_mandatory, size))
-            self._connection.keep_uncommitted(size)
+            self._memory.keep_uncommitted(size)
         else:
-            self._connection.reserve(-size)
+            self._memory.discard(size)
 
     def _put(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
         if is_mandatory and route.deleted_keys and not envelope.raw_exchange:
@@ -281,10 +270,10 @@ class ChannelPublisher:
         failures, held = self._failures, self.held
         held.reverse()
         while held:
-            await self._wait_for_room(held[-1][0])
+            await self._wait_for_transient_queues(held[-1][0])
             if held:  # The channel may have closed meanwhile.
                 route, envelope, body, is_mandatory, size = held.pop()
-                self._connection.keep_uncommitted(-size)
+                self._memory.keep_uncommitted(-size)
                 self._put(self._node.routes.renewed(route), envelope, body, is_mandatory, size)
         await self.flush()
         if self._failures > failures:
@@ -293,11 +282,11 @@ class ChannelPublisher:
     def roll_back(self) -> None:
         if self.held:
             size = sum(message[-1] for message in self.held)
-            self._connection.keep_uncommitted(-size)
-            self._connection.reserve(-size)
+            self._memory.keep_uncommitted(-size)
+            self._memory.discard(size)
             self.held.clear()
 
     def end(self) -> None:
         self.roll_back()
-        self._connection.reserve(-self._size)
+        self._memory.discard(self._size)
         self._size, self._body, self._is_arriving, self.arriving_since_s = 0, [], False, None

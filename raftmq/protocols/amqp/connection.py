@@ -99,6 +99,8 @@ class Connection(BaseConnection):
         self._arrived = b""
         self._is_parsing = False
         """Whether `_arrived` waits for its turn, or is being parsed."""
+        self._is_cut_short = False
+        """Whether the turn has ended before the parsing."""
         self._expected: str | None = None
         """The next handshake method. It is None before the protocol header, and empty while it is the server's turn."""
         self._is_open = self._is_closing = self._is_garbled = self._is_throttled = False
@@ -153,6 +155,9 @@ class Connection(BaseConnection):
             return
         self._heard_s = asyncio.get_running_loop().time()
         self._arrived += data
+        self.parse_on()
+
+    def parse_on(self) -> None:
         if not self._is_parsing:
             self._is_parsing = True
             self.flow.call(self._parse, WorkClass.RELEASING)  # acknowledgements and heartbeats are among the frames
@@ -161,7 +166,8 @@ class Connection(BaseConnection):
 
     def _parse(self) -> None:
         """Handle the frames that have arrived, as far as this turn allows."""
-        data, self._is_parsing = self._arrived, False
+        data = self._arrived
+        self._is_cut_short = False
         try:
             at = 0 if self._expected is not None else self._greet(data)
             if self._expected is not None:
@@ -173,6 +179,7 @@ class Connection(BaseConnection):
             self._is_garbled, data, at = True, b"", 0
             self.failed(error)
         self._arrived = data[at:]
+        self._is_parsing = self._is_cut_short
         if self._is_parsing:
             self.flow.defer(self._parse, WorkClass.RELEASING)
         elif self.is_lost:
@@ -193,10 +200,11 @@ class Connection(BaseConnection):
         return 0
 
     def _take_frames(self, data: bytes, at: int) -> int:
-        """Handle the complete frames until the turn is over, and return the position of the first that is left."""
+        """Handle the complete frames as time and memory allow, and return the position of the first one left."""
         first = at
         length, unpack, channels = len(data), FRAME_HEAD.unpack_from, self.channels
-        while length - at >= FRAME_HEAD.size:
+        memory = self.memory
+        while length - at >= FRAME_HEAD.size and memory.waiting is None:
             kind, number, size = unpack(data, at)
             if size > self.frame_bytes:  # some clients do not count the frame overhead
                 raise AmqpError(
@@ -206,7 +214,7 @@ class Connection(BaseConnection):
             if end >= length:
                 break
             if kind == METHOD and at > first and must_pause():
-                self._is_parsing = True
+                self._is_cut_short = True
                 break
             if kind == HEARTBEAT and number:
                 raise AmqpError(Code.UNEXPECTED_FRAME, f"heartbeats must use channel 0, not channel {number}")
@@ -448,9 +456,7 @@ class Connection(BaseConnection):
         super().connection_lost(error)
         self.flow_changed()
         self._after(0, None)
-        if not self._is_parsing:  # otherwise the frames that have arrived take effect first
-            self._is_parsing = True
-            self.flow.call(self._parse, WorkClass.RELEASING)
+        self.parse_on()  # The frames that have arrived take effect first.
 
     def _ended_by_loss(self) -> None:
         self._arrived = b""
@@ -461,6 +467,7 @@ class Connection(BaseConnection):
 
     def _end(self, *, is_requested: bool = False) -> None:
         self._is_open = False
+        self.memory.close()
         self.flow_changed()
         self.ending = self.ending or self.spawn(self._clean_up(is_requested=is_requested))
 

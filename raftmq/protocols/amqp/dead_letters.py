@@ -63,13 +63,13 @@ class DeadLetterRoutes:
         while self._waiting:
             vhost, envelope, keys, body = self._waiting[0]
             size = len(body) + envelope.size
-            self._context.add_in_flight(size)
+            self._context.calls.budget.take(size)
             route = self._routes.at_once(vhost, envelope, keys) or Route(())
             self._put(vhost, route, envelope, body, Receipt(self._ended, size))
             self._waiting.popleft()
 
     def _ended(self, receipt: Receipt) -> None:
-        self._context.add_in_flight(-receipt.size)
+        self._context.calls.budget.give(receipt.size)
         self._context.messages["dropped"] += receipt.error is not None
 
     def _put(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:

@@ -17,6 +17,7 @@ from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import Forward
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, current_flow
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.log_limiter import LogLimiter
@@ -27,7 +28,8 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 PAUSE_S, PAUSE_MAX_S = 0.1, 1.0
 """The first and the longest pause before a retry."""
-LOW_ON_MEMORY = "low on memory"
+COPIES = 3
+"""A message on its way to a queue is in memory as a record, in a batch, and in a request or a log entry."""
 EVENTS = (
     "published", "unroutable", "refused", "delivered", "acknowledged", "acknowledged_late", "requeued", "rejected",
     "dead_lettered", "dropped",
@@ -60,10 +62,9 @@ class AmqpContext:
         self.forward = forward
         self.is_reachable = is_reachable
         self.messages = dict.fromkeys(EVENTS, 0)
-        self.bytes_uncommitted = 0
-        """The size of the messages in open transactions."""
-        self.bytes_in_flight = 0
-        """The size of the messages that were published and have not reached their queues yet."""
+        calls.budget.ceilings[Purpose.PUBLISHES] = COPIES * self.limits.produce_memory_bytes
+        calls.budget.ceilings[Purpose.TRANSACTIONS] = self.limits.produce_memory_bytes
+        self._first_waiter = asyncio.Lock()
         self.bytes_in_memory = 0
         """The size of the messages in this node's transient queues."""
         self.stall_reason = ""
@@ -101,26 +102,11 @@ class AmqpContext:
 
     # -- memory ------------------------------------------------------------------------------------------------------
 
-    def add_in_flight(self, size: int) -> None:
-        """Add `size` to the count of message bytes in flight on this node. A negative size releases bytes."""
-        self.bytes_in_flight += size
-        if size > 0:
-            self.calls.budget.take(size)
-        else:
-            self.calls.budget.give(-size)
-
-    def shortage(self, size: int) -> str:
-        """Return why a message of `size` bytes cannot be accepted now, or an empty string if it can."""
-        if self.bytes_in_flight and self.bytes_in_flight + size > self.limits.produce_memory_bytes:
-            return self.stall_reason or "messages are waiting to be written to disk"
-        budget = self.calls.budget
-        return LOW_ON_MEMORY if budget.limit and not budget.has_room(size) else ""
-
     def transaction_limit(self, size: int) -> int:
         """Return the memory for open transactions if `size` more bytes exceed it, and otherwise 0."""
         budget, most = self.calls.budget, self.limits.produce_memory_bytes
         most = min(most, budget.allowed // 2) if budget.limit else most
-        return most if self.bytes_uncommitted > max(most // 2, most - size) else 0
+        return most if budget.by_purpose[Purpose.TRANSACTIONS] > max(most // 2, most - size) else 0
 
     @property
     def is_memory_full(self) -> bool:
@@ -128,6 +114,12 @@ class AmqpContext:
         return self.bytes_in_memory >= self.limits.temporary_queue_bytes or (
             self.bytes_in_memory > 0 and self.calls.budget.limit > 0 and self.calls.budget.is_tight
         )
+
+    async def until_queues_have_room(self) -> None:
+        """Wait while the transient queues are full. Callers go on in order, and only the first of them checks."""
+        async with self._first_waiter:
+            while self.is_memory_full:  # noqa: ASYNC110  it also depends on the size of the process
+                await asyncio.sleep(PAUSE_S)
 
 
 class Progress:

@@ -73,8 +73,6 @@ class RequestHandler:
                 await continue_as(WorkClass.RELEASING)
             else:
                 reject_if_overloaded(self._rejections)
-            if name == "ReceiveMessage":
-                connection.require_memory(0)
             session = Session(self._context, caller, connection.host, *_place(request), _trace(request))
             connection.flow.set_user(session.quota_principal)
             activity = session.activity = connection.activity

@@ -15,8 +15,8 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from raftmq.common.auth.principals import ANONYMOUS
-from raftmq.errors import Overloaded
 from raftmq.node.broker.security.quotas import client_at
+from raftmq.node.scheduling.client_timeout import ClientTimeout
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
 from raftmq.protocols.connection_stats import TransportActivity
@@ -34,6 +34,8 @@ BODY_BYTES_MAX = 5 * 1024 * 1024
 """A message of 1 MiB takes up to three times that in JSON, and four times in a form."""
 SMALL_BYTES = 64 * 1024
 """Requests and responses up to this size are not charged to the memory budget."""
+COPIES = 3
+"""A message that is being sent is in memory as a parameter, as a record and in a batch."""
 
 _silent_log = logging.Logger("sqs", logging.CRITICAL + 1)
 """A logger that discards everything. aiohttp logs each malformed request, and any client could send millions."""
@@ -59,7 +61,6 @@ class Connection(web.RequestHandler):
         )
         self._registry = http.connections
         self._context = http.context
-        self._held = 0
         self.host = ""
         """The client's address."""
         self.certified = ANONYMOUS
@@ -71,6 +72,7 @@ class Connection(web.RequestHandler):
         self.host, self.certified = peer.host, peer.caller
         self.activity = TransportActivity("sqs", transport, lambda _reason: self.abort())
         self.flow = Flow(self._context.calls.scheduler, peer.caller.name or client_at(peer.host), self.activity.label)
+        self._request_memory = Reservation(self._context.calls.budget, Purpose.REQUESTS, self.flow)
         if self._registry.admit(self, peer.host):
             self._registry.mark_idle(self)
 
@@ -85,22 +87,14 @@ class Connection(web.RequestHandler):
 
     # -- memory ------------------------------------------------------------------------------------------------------
 
-    def _hold(self, size: int) -> None:
-        """Charge `size` more bytes to the memory budget, until ``release_memory``."""
-        self._held += size
-        self._context.bytes_in_flight += size
-        self._context.calls.budget.take(size)
-
     def release_memory(self) -> None:
-        if size := self._held:
-            self._held = 0
-            self._context.bytes_in_flight -= size
-            self._context.calls.budget.give(size)
+        self._request_memory.release()
 
     async def read(self, request: web.BaseRequest) -> bytes:
         """Read the request body, or raise SqsError or RaftmqError.
 
-        Memory is charged as bytes arrive, so merely announcing a large body costs other clients nothing.
+        A large body stays in the socket until there is memory for it. That is reserved only once its first part has
+        arrived, so merely announcing one costs other clients nothing.
         """
         content = request.content
         if (request.content_length or 0) > BODY_BYTES_MAX:
@@ -121,41 +115,32 @@ class Connection(web.RequestHandler):
 
     async def _read_slowly(self, request: web.BaseRequest) -> bytes:
         data = bytearray()
-        async with asyncio.timeout(BODY_S):
-            async for chunk in request.content.iter_any():
-                data += chunk
-                if len(data) > BODY_BYTES_MAX:
-                    raise _too_large()
-                if len(data) > SMALL_BYTES:
-                    self.require_memory(len(chunk))
-                    self._hold(len(data) - self._held)
+        await self._read_into(data, request, SMALL_BYTES)
+        if len(data) > SMALL_BYTES:
+            await self._request_memory.acquire(COPIES * (request.content_length or BODY_BYTES_MAX))
+            await self._read_into(data, request, BODY_BYTES_MAX)
+            if len(data) > BODY_BYTES_MAX:
+                raise _too_large()
+            self._request_memory.resize(COPIES * len(data))
         return bytes(data)
 
-    def require_memory(self, size: int) -> None:
-        """Raise RaftmqError if there is no memory for `size` more bytes.
-
-        A request always fits if no other one holds any.
-        """
-        context = self._context
-        if context.bytes_in_flight > self._held:
-            if context.bytes_in_flight + size > context.config.limits.produce_memory_bytes:
-                raise Overloaded("this node has reached its memory limit for large requests and responses")
-            context.calls.budget.check(size)
+    async def _read_into(self, data: bytearray, request: web.BaseRequest, size: int) -> None:
+        """Append to `data` until the body has ended, or it has more than `size` bytes."""
+        async with ClientTimeout(BODY_S, self.flow):
+            while len(data) <= size and (chunk := await request.content.readany()):
+                data += chunk
 
     async def write(self, request: web.BaseRequest, response: web.Response) -> None:
         """Send a large response. It is charged to the memory budget until the client has read it, within `BODY_S`."""
         size = response.content_length or 0
-        self._context.bytes_in_flight += size
         try:
             with Reservation(self._context.calls.budget, Purpose.RESPONSES, self.flow) as memory:
                 memory.resize(size)
-                async with asyncio.timeout(BODY_S):
+                async with ClientTimeout(BODY_S, self.flow):
                     await response.prepare(request)
                     await response.write_eof()
         except (TimeoutError, ConnectionError):
             self.abort()
-        finally:
-            self._context.bytes_in_flight -= size
 
 
 def _too_large() -> SqsError:

@@ -25,8 +25,6 @@ class SqsContext:
         self.calls = calls
         self.call_counts = counts
         self.leaders = LeaderWatch(view.local_partitions)
-        self.bytes_in_flight = 0
-        """The size of the large requests in progress, and of the large responses that clients have yet to read."""
         self.polls: set[asyncio.Timeout] = set()
         self.is_closing = False
         self.requests: Counter[tuple[str, str]] = Counter({("SendMessage", "OK"): 0, ("ReceiveMessage", "OK"): 0})

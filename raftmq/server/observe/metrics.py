@@ -240,7 +240,8 @@ MEMORY_CAPACITY = _gauge(
 )
 MEMORY_BY_PURPOSE = _gauge(
     "memory_bytes",
-    "Memory by purpose: requests, publishes (AMQP), reads (for queues), responses, sessions (of Kafka consumers), "
+    "Memory by purpose: requests, publishes and transactions (AMQP), reads (for queues), responses, "
+    "sessions (of Kafka consumers), "
     "waiting_entries (for a disk or a quorum), tail_cache, queue_cache, tier_cache or state.",
     "purpose",
 )

@@ -163,13 +163,13 @@ def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(clust
     async def publish() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await amqp.declare("jobs")
-            budget.take(16 * MB)
+            budget.take(16 * MB, Purpose.PUBLISHES)
             amqp.begin_publish("jobs", bytes(1_000_000))
             await asyncio.sleep(3)
-            assert len(budget._polling_since_s) == 1
+            assert budget.longest_wait_s() > 2
             (blocked,) = [one for one in (await client.connections.list()).connections if one.protocol == "amqp"]
             await client.connections.close(blocked.id)
             await asyncio.sleep(15)
-            assert not budget._polling_since_s
+            assert not budget.longest_wait_s()
 
     cluster.run(publish())

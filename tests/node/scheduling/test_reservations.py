@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from raftmq.node.scheduling import memory_watch
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.memory_watch import MemoryWatch, system_bytes
 from raftmq.node.scheduling.scheduler import Flow, Scheduler
@@ -87,6 +88,32 @@ async def test_memory_reservations_are_served_in_order_and_cancelled_ones_skippe
     assert (budget.used, budget.held_bytes()) == (0, {})
 
 
+async def test_task_must_not_wait_for_memory_of_a_purpose_that_it_holds() -> None:
+    budget = unlimited()
+    with reservation(budget, "ann") as held:
+        held.resize(CAPACITY)
+        with pytest.raises(AssertionError, match="waits for memory that it holds"):
+            await reservation(budget, "ann").acquire(MB)
+        await reservation(budget, "ann", Purpose.READS).acquire(MB)
+
+
+def test_users_share_the_ceiling_of_a_purpose() -> None:
+    budget = unlimited()
+    budget.ceilings[Purpose.RESPONSES] = 64 * MB
+    assert [len(fill(budget, user)) for user in ("ann", "bob")] == [32, 16]
+
+
+async def test_capacity_is_updated_while_the_node_runs(monkeypatch) -> None:
+    monkeypatch.setattr(memory_watch, "next_turn", lambda _: asyncio.sleep(0))
+    updates = []
+    watch = MemoryWatch(unlimited(), lambda: MB, lambda: None, update_capacity=lambda: updates.append(None))
+    watch.start()
+    for _ in range(2 * memory_watch.LOOKS_PER_UPDATE):
+        await asyncio.sleep(0)
+    watch.stop()
+    assert len(updates) == 2
+
+
 def test_caches_shrink_only_while_memory_is_low() -> None:
     class Cache:
         total = 100 * MB
@@ -106,6 +133,7 @@ def test_caches_shrink_only_while_memory_is_low() -> None:
     ("cgroup", "files"),
     [
         ("0::/", {"memory.max": "268435456"}),
+        ("0::/", {"memory.max": "536870912", "memory.high": "268435456"}),
         ("0::/pods/broker", {"pods/broker/memory.max": "max", "pods/memory.max": "268435456"}),
         ("5:cpu:/other\n4:memory:/broker", {"memory/broker/memory.limit_in_bytes": "268435456"}),
     ],

@@ -101,10 +101,10 @@ class FrontEndCluster:
             streams[1].transport.abort()
 
     @asynccontextmanager
-    async def amqp(self, node: int, vhost: str = "/") -> AsyncIterator[AmqpClient]:
+    async def amqp(self, node: int, vhost: str = "/", heartbeat: int = 0) -> AsyncIterator[AmqpClient]:
         async with self._connected(node, "amqp_port") as streams:
             client = AmqpClient(*streams)
-            await client.open("guest", "guest", vhost=vhost)
+            await client.open("guest", "guest", vhost=vhost, heartbeat=heartbeat)
             yield client
 
     @asynccontextmanager

@@ -41,6 +41,7 @@ from raftmq.node.broker.dispatch.client_activity import DELIVERING, ClientActivi
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, answer_within_ms
 from raftmq.node.broker.dispatch.fan_out import fan_out
+from raftmq.node.broker.dispatch.forwarded_responses import ForwardedResponses
 from raftmq.node.broker.dispatch.method_table import (
     AtNode,
     FanOut,
@@ -62,8 +63,8 @@ from raftmq.node.controller.unused_topics import Readers
 from raftmq.node.replica.leader.append import Done
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import SILENT_AFTER_MS, missing, no_leader
-from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
-from raftmq.node.scheduling.scheduler import Scheduler, must_pause, pause, promptly
+from raftmq.node.scheduling.memory_budget import MemoryBudget
+from raftmq.node.scheduling.scheduler import Scheduler
 
 BACKSTOP_MS = 20
 """Grace period after the deadline before a handler is cancelled. It lets the handler raise its own, more specific
@@ -93,6 +94,7 @@ class CallDispatcher:
         self._local_partitions = local_partitions
         self._controller = controller
         self._forwarder = forwarder
+        self._forwarded = ForwardedResponses(local_partitions.budget)
         self._rng = rng
         self.admit_by(admission)
         self.authenticator = authenticator
@@ -242,7 +244,7 @@ class CallDispatcher:
             leaderless=partial(self._leaderless, target.group),
         )
         body = request.SerializeToString() if target.amended or data is None else data
-        answer = await self._forward_to(node, method, body, context)
+        answer = await self._forward_to(node, method, body, context, target.group)
         if method.catches_up:
             await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer
@@ -263,26 +265,20 @@ class CallDispatcher:
             return answer
         return self.authorizer.answer(method, request, context.caller, answer)
 
-    async def _forward_to(self, node: NodeId, method: AnyMethod, body: bytes, context: CallContext) -> bytes:
+    async def _forward_to(
+        self, node: NodeId, method: AnyMethod, body: bytes, context: CallContext, group: GroupId | None = None
+    ) -> bytes:
+        def forward() -> Awaitable[bytes]:
+            return self._forwarder(node, method.path, body, context.within(context.remaining_ms), context.caller)
+
         try:
             if method.fetches:
-                return await self._fetch_from(node, method, body, context)
-            return await self._forwarder(node, method.path, body, context.within(context.remaining_ms), context.caller)
+                return await self._forwarded.receive((method.path, group), forward, is_repeatable=method.reads)
+            return await forward()
         except RaftmqError as error:
             if method.reads:
                 error.outcome = Outcome.NOT_APPLIED
             raise
-
-    async def _fetch_from(self, node: NodeId, method: AnyMethod, body: bytes, context: CallContext) -> bytes:
-        """Forward a call that returns records once there is memory, and count its response from its arrival."""
-        with Reservation(self.budget, Purpose.RESPONSES) as memory:
-            await memory.wait_for_room()
-            within_ms = context.within(context.remaining_ms)
-            response = await promptly(self._forwarder(node, method.path, body, within_ms, context.caller))
-            if must_pause():
-                memory.resize(len(response))
-                await pause()
-            return response
 
     def _voters(self, group: GroupId) -> list[NodeId]:
         if (held := self._local_partitions.replicas.group(group)) is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, cast
@@ -42,7 +42,7 @@ from raftmq.node.net.listener_info import KEEPALIVE_MS
 from raftmq.node.net.rejection_limit import RejectionLimit
 from raftmq.node.net.request_admission import UNREAD_BYTES
 from raftmq.node.net.tls_sniffing import PlainTextClients
-from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import add_wait_s
 
 HEALTH_SERVICE = "grpc.health.v1.Health"
@@ -111,8 +111,6 @@ _client: ContextVar[Client] = ContextVar("client")
 """The client of the current call."""
 RESPONSE_COPIES = 2
 """An unsent response is in memory as bytes, and in gRPC's buffer."""
-UNCOUNTED_BYTES = 4_096
-"""A smaller response is not counted in the memory budget."""
 IDLE_MS = 600_000
 BARE_FACTOR = 2
 """gRPC's own limits are this multiple of raftmq's. A request above raftmq's limit gets an error with raftmq's trailers,
@@ -314,17 +312,28 @@ class ClientServer:
             add_wait_s(held_s)
         if method.produces or method.fetches:
             reject_if_overloaded(self._rejections)
-        if (method.reads or method.fetches) and not method.free:
-            await Reservation(self._budget, Purpose.RESPONSES).wait_for_room()
-        remaining_s = context.time_remaining()
-        remaining_ms = None if remaining_s is None else remaining_s * 1000
-        response = await dispatcher.serve(method.path, request, remaining_ms, client.caller, activity=activity)
+        response = await self._dispatch(method, request, context, activity)
+        if len(response) > UNCOUNTED_BYTES and method.reads and not (method.fetches or method.free):
+            # Only records are read into reserved memory. Any other response is made again if it has to wait for some.
+            with Reservation(self._budget, Purpose.RESPONSES) as memory:
+                if not memory.fits(size := RESPONSE_COPIES * len(response)):
+                    del response
+                    await memory.acquire(size)
+                    memory.release()  # the method may wait for memory itself
+                    response = await self._dispatch(method, request, context, activity)
         # Recheck the caller only after repeatable long polls. Queue messages are already leased by then.
         if method.reads and method.fetches and client.authorization:
             await self._identification.check(client)  # the user may have been deleted meanwhile
         if dispatcher.quotas.active:
             dispatcher.quotas.answered(client.quota, method, len(response))
         return response
+
+    def _dispatch(
+        self, method: AnyMethod, request: bytes, context: Context, activity: GrpcActivity
+    ) -> Awaitable[bytes]:
+        remaining_s = context.time_remaining()
+        remaining_ms = None if remaining_s is None else remaining_s * 1000
+        return self._dispatcher.serve(method.path, request, remaining_ms, _client.get().caller, activity=activity)
 
     def _streaming(self, entry: StreamHandler) -> Behaviour:
         method, dispatcher, budget, identification = entry.method, self._dispatcher, self._budget, self._identification

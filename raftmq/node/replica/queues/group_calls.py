@@ -63,7 +63,7 @@ from raftmq.node.replica.queues.request_types import (
     SettleRequest,
     by_lease,
 )
-from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
+from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, Purpose, Reservation
 
 CATCH_UP_MS = 1_000
 STEP_TIMEOUT_MS = 10_000
@@ -148,7 +148,7 @@ class GroupCalls:
         """Read a lease's records once there is memory for the response. If that takes a quarter of the lease, release
         them as undelivered."""
         records, max_bytes = self.driver.records, call.request.bytes
-        if (size := len(leased.granted.offsets) * records.mean_bytes) <= SMALL_BYTES:
+        if (size := len(leased.granted.offsets) * records.mean_bytes) <= UNCOUNTED_BYTES:
             return await read_deliveries(self.leader, records, leased, max_bytes)
         with Reservation(self.driver.partitions.budget, Purpose.RESPONSES) as memory:
             if not memory.try_resize(size):

@@ -17,6 +17,7 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError
 from raftmq.node.replica.queues.group_calls import GroupCalls
 from raftmq.node.replica.queues.record_cache import ENQUEUE_MAX, DecodedBatch
+from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.v1 import types_pb2
 
@@ -167,6 +168,12 @@ def routed(group: GroupCalls, most: int) -> list[Peeked]:
 
 async def _with_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]:
     """Add the readable record contents to `peeked`, keeping the first record and as many more as fit in PEEK_BYTES."""
+    with Reservation(group.driver.partitions.budget, Purpose.RESPONSES) as memory:
+        await memory.acquire(min(PEEK_BYTES, len(peeked) * group.driver.records.mean_bytes))
+        return await _read_records(group, peeked)
+
+
+async def _read_records(group: GroupCalls, peeked: list[Peeked]) -> list[Peeked]:
     size, records = 0, group.driver.records
     batch: DecodedBatch | RaftmqError | None = None
     for position, message in enumerate(peeked):

@@ -149,6 +149,9 @@ class Request(InboundCall):
         if self._task is not None:
             self._task.cancel()
 
+    def on_last_sent(self) -> None:
+        self.on_room()
+
     def on_room(self) -> None:
         if self._has_left is not None:
             self._has_left.set()
@@ -157,8 +160,11 @@ class Request(InboundCall):
         """Send a response and wait until it has been written."""
         self.answer(message)
         if not self.has_room:
-            self._has_left = asyncio.Event()
-            await self._has_left.wait()
+            await self._until_written()
+
+    async def _until_written(self) -> None:
+        self._has_left = asyncio.Event()
+        await self._has_left.wait()
 
     async def _serve(self, message: bytes) -> None:
         try:
@@ -180,3 +186,6 @@ class Request(InboundCall):
             elif self.is_open:
                 self._counts.add(self._method, "OK")
                 self.send_unary(headers.RESPONSE, answer, headers.OK)
+                if self.is_open:  # The response's memory is reserved for as long as this task lasts.
+                    del response, answer
+                    await self._until_written()

@@ -20,6 +20,7 @@ from raftmq.errors import (
     Unavailable,
 )
 from raftmq.node.broker.exchange_routing import Headers
+from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.protocols.amqp.declarations import exchange_of
 from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.message_envelope import TTL_MS_MAX, Envelope, route_of
@@ -68,16 +69,16 @@ class TransientQueueBridge:
         now_ms = context.view.local_partitions.wall_ms()
         messages = self._messages(exchange, routing_key, records, now_ms)
         size = sum(envelope.size + len(record.value) for envelope, record in messages)
-        if reason := context.shortage(size):
-            raise MemoryPressure(f"transient queues cannot accept messages now: {reason}")
+        memory = Reservation(context.calls.budget, Purpose.PUBLISHES)
+        if not memory.try_resize(size):
+            raise MemoryPressure("transient queues cannot accept messages now: this node is low on memory")
         arrived = asyncio.Event()
 
-        def ended(receipt: Receipt) -> None:
-            context.add_in_flight(-receipt.size)
+        def ended(_receipt: Receipt) -> None:
+            memory.release()
             arrived.set()
 
-        context.add_in_flight(size)
-        receipt, wrapped = Receipt(ended, size), [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
+        receipt, wrapped = Receipt(ended), [self._routes.with_overflow_policy(*pair) for pair in targets.items()]
         for envelope, record in messages:
             for queue in wrapped:
                 queue.put(envelope, record.value, receipt, max(0, record.deliver_at_ms - now_ms))
