@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.protocols.sqs.operations import OPERATIONS
-from tests.protocols.amqp.client import until
 from tests.protocols.sqs.speaker import Refused, arn, redrive, refused, sqs_json_client
 from tests.support.hostile.sqs import MIB, node
 
@@ -143,29 +142,11 @@ async def test_sqs_listener_answers_unusual_http_requests_with_the_right_status(
         assert int((await reader.readline()).split()[1]) == status
 
 
-async def test_incomplete_sqs_uploads_throttle_only_large_requests_until_they_close(node: LocalCluster) -> None:
-    large = b"{}" + b" " * (MIB // 2)
-    async with sqs_json_client(node) as sqs, AsyncExitStack() as stack:
-
-        async def outcome() -> str:
-            try:
-                await sqs.post("ListQueues", large)
-            except Refused as error:
-                return error.name
-            return ""
-
-        async def passes() -> bool:
-            return not await outcome()
-
-        async def outcome_behind_an_unfinished_body() -> str:
-            # If the node reads the large request first, it rejects the unfinished one, so each attempt sends a new one.
-            _, writer = await stack.enter_async_context(sent(node, head(f"Content-Length: {4 * MIB}") + bytes(MIB)))
+async def test_incomplete_sqs_uploads_do_not_delay_small_requests_and_free_their_memory(node: LocalCluster) -> None:
+    async with sqs_json_client(node) as sqs:
+        async with sent(node, head(f"Content-Length: {4 * MIB}") + bytes(MIB)) as (_, writer):
             await writer.drain()
             await sqs.ask("ListQueues")
-            return await outcome()
-
-        await until(passes)
-        assert await until(outcome_behind_an_unfinished_body) == "RequestThrottled"
-        await sqs.ask("ListQueues")
-        await stack.aclose()
-        await until(passes)
+            large = asyncio.create_task(sqs.post("ListQueues", b"{}" + b" " * (4 * MIB)))
+            small = await sqs.ask("ListQueues")
+        assert await large == small

@@ -41,7 +41,7 @@ from raftmq.node.replica.partition_reader import (
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS
 from raftmq.node.replica.snapshots.transfer import LogReader
-from raftmq.node.scheduling.memory_budget import MemoryBudget
+from raftmq.node.scheduling.memory_budget import COPIES, MemoryBudget, Purpose
 from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 from raftmq.settings import Overflow
 
@@ -83,6 +83,7 @@ class LocalPartitions(PartitionReader):
         scheduler: Scheduler | None = None,
     ) -> None:
         budget = MemoryBudget(limit_bytes, lambda: max(self.held_bytes, replicas.write_backlog.size))
+        budget.ceilings = {Purpose.PUBLISHES: COPIES * memory_bytes, Purpose.TRANSACTIONS: memory_bytes}
         super().__init__(replicas, reader, clock, budget, remote)
         self.scheduler = scheduler or Scheduler()
         replicas.heartbeats.waiting_ms = self.scheduler.waiting_ms

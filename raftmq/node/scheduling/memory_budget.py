@@ -38,6 +38,8 @@ SMALL_STATE_BYTES = 256 * 1024
 """A partition with less state accepts everything, so that a full node can still move dead letters to another topic."""
 SMALL_BYTES = 32 * 1024
 """A connection may always reserve this much in total, so heartbeats and small messages never wait for memory."""
+COPIES = 3
+"""A message on its way to a queue is in memory as a record, in a batch, and in a request or a log entry."""
 UNCOUNTED_BYTES = 4_096
 """A response of at most this size needs no reservation."""
 MODEST_SHARE = 256
@@ -57,7 +59,7 @@ class Purpose(StrEnum):
     REQUESTS = "requests"
     """Requests that are arriving or being handled."""
     PUBLISHES = "publishes"
-    """AMQP messages on their way to their queues. They stay in memory if a leader rejects them, and are sent again."""
+    """AMQP and SQS messages on their way to their queues. AMQP's stay in memory if a leader rejects them."""
     TRANSACTIONS = "transactions"
     """AMQP messages that wait for their commit."""
     READS = "reads"
@@ -154,7 +156,7 @@ class MemoryBudget:
         """Return whether a request of `size` bytes fits. A single one of any size fits if no other is in flight.
 
         Consumers that read nothing cannot keep producers out, and a reserve is kept for small requests and for users
-        who hold little. If the request `is_admitted` and needs room for its log entry, AMQP messages do not count: they
+        who hold little. If the request `is_admitted` and needs room for its log entry, publishes do not count: they
         may all be waiting for the same.
         """
         responses, least = self.by_purpose[Purpose.RESPONSES], self.capacity // LEAST_SHARE

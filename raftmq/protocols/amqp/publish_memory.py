@@ -13,10 +13,10 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
+from raftmq.node.scheduling.memory_budget import COPIES, SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, WorkClass
 from raftmq.protocols.amqp.errors import AmqpError, Code
-from raftmq.protocols.amqp.shared_state import COPIES, AmqpContext
+from raftmq.protocols.amqp.shared_state import AmqpContext
 
 SPARE_BYTES = 16 * 1024
 """The connection reserves this much more memory than it needs, so that most messages do not change its reservation."""

@@ -28,8 +28,6 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 PAUSE_S, PAUSE_MAX_S = 0.1, 1.0
 """The first and the longest pause before a retry."""
-COPIES = 3
-"""A message on its way to a queue is in memory as a record, in a batch, and in a request or a log entry."""
 EVENTS = (
     "published", "unroutable", "refused", "delivered", "acknowledged", "acknowledged_late", "requeued", "rejected",
     "dead_lettered", "dropped",
@@ -62,8 +60,6 @@ class AmqpContext:
         self.forward = forward
         self.is_reachable = is_reachable
         self.messages = dict.fromkeys(EVENTS, 0)
-        calls.budget.ceilings[Purpose.PUBLISHES] = COPIES * self.limits.produce_memory_bytes
-        calls.budget.ceilings[Purpose.TRANSACTIONS] = self.limits.produce_memory_bytes
         self._first_waiter = asyncio.Lock()
         self.bytes_in_memory = 0
         """The size of the messages in this node's transient queues."""

@@ -17,7 +17,7 @@ from aiohttp.http import HttpProcessingError
 from raftmq.common.auth.principals import ANONYMOUS
 from raftmq.node.broker.security.quotas import client_at
 from raftmq.node.scheduling.client_timeout import ClientTimeout
-from raftmq.node.scheduling.memory_budget import Purpose, Reservation
+from raftmq.node.scheduling.memory_budget import COPIES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow
 from raftmq.protocols.connection_stats import TransportActivity
 from raftmq.protocols.listener import ConnectionRegistry, peer_of
@@ -34,8 +34,6 @@ BODY_BYTES_MAX = 5 * 1024 * 1024
 """A message of 1 MiB takes up to three times that in JSON, and four times in a form."""
 SMALL_BYTES = 64 * 1024
 """Requests and responses up to this size are not charged to the memory budget."""
-COPIES = 3
-"""A message that is being sent is in memory as a parameter, as a record and in a batch."""
 
 _silent_log = logging.Logger("sqs", logging.CRITICAL + 1)
 """A logger that discards everything. aiohttp logs each malformed request, and any client could send millions."""
@@ -72,7 +70,7 @@ class Connection(web.RequestHandler):
         self.host, self.certified = peer.host, peer.caller
         self.activity = TransportActivity("sqs", transport, lambda _reason: self.abort())
         self.flow = Flow(self._context.calls.scheduler, peer.caller.name or client_at(peer.host), self.activity.label)
-        self._request_memory = Reservation(self._context.calls.budget, Purpose.REQUESTS, self.flow)
+        self._request_memory = Reservation(self._context.calls.budget, Purpose.PUBLISHES, self.flow)
         if self._registry.admit(self, peer.host):
             self._registry.mark_idle(self)
 

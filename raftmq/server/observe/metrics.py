@@ -240,7 +240,7 @@ MEMORY_CAPACITY = _gauge(
 )
 MEMORY_BY_PURPOSE = _gauge(
     "memory_bytes",
-    "Memory by purpose: requests, publishes and transactions (AMQP), reads (for queues), responses, "
+    "Memory by purpose: requests, publishes (AMQP and SQS), transactions (AMQP), reads (for queues), responses, "
     "sessions (of Kafka consumers), "
     "waiting_entries (for a disk or a quorum), tail_cache, queue_cache, tier_cache or state.",
     "purpose",

@@ -15,6 +15,7 @@ from raftmq.protocols.amqp.stream_delivery import Stream
 from raftmq.protocols.kafka import request_handler
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.share_acquisition import Acquisition
+from raftmq.protocols.sqs.http_server import BODY_S
 from tests.protocols.amqp.client import Client, rejection
 from tests.protocols.sqs.speaker import refused
 from tests.support.kafka.share import ShareMember, delete_group
@@ -166,10 +167,30 @@ def test_blocked_amqp_publisher_stops_waiting_for_memory_when_it_is_closed(clust
             budget.take(16 * MB, Purpose.PUBLISHES)
             amqp.begin_publish("jobs", bytes(1_000_000))
             await asyncio.sleep(3)
-            assert budget.longest_wait_s() > 2
+            assert len(budget._waiting) == 1
             (blocked,) = [one for one in (await client.connections.list()).connections if one.protocol == "amqp"]
             await client.connections.close(blocked.id)
             await asyncio.sleep(15)
-            assert not budget.longest_wait_s()
+            assert not budget._waiting
 
     cluster.run(publish())
+
+
+def test_only_large_sqs_requests_wait_for_memory(cluster: FrontEndCluster) -> None:
+    budget = cluster.sim.assemblies[0].local_partitions.budget
+    budget.capacity = 16 * MB
+
+    async def send() -> None:
+        async with cluster.sqs(1) as sqs, cluster.sqs(1) as other:
+            await sqs.create("jobs")
+            budget.take(16 * MB, Purpose.PUBLISHES)
+            large = asyncio.create_task(other.send("jobs", "x" * 200_000))
+            await sqs.send("jobs", "small")
+            await asyncio.sleep(2 * BODY_S)
+            assert not large.done()
+            budget.give(16 * MB, Purpose.PUBLISHES)
+            await large
+            assert await sqs.counts("jobs") == (2, 0, 0)
+
+    cluster.run(send())
+    assert not budget.used

@@ -8,6 +8,7 @@ from typing import Any
 
 from aiohttp import web
 
+from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.protocols.listener import ConnectionRegistry
 from raftmq.protocols.sqs.http_server import Connection, HttpServer
@@ -16,7 +17,9 @@ REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 async def test_connection_limit_evicts_silent_connections_but_not_busy_ones() -> None:
-    context: Any = SimpleNamespace(is_closing=False, calls=SimpleNamespace(scheduler=Scheduler()))
+    context: Any = SimpleNamespace(
+        is_closing=False, calls=SimpleNamespace(scheduler=Scheduler(), budget=MemoryBudget(0))
+    )
     asked, may_answer, writers = asyncio.Semaphore(0), asyncio.Event(), []
 
     async def answer(_request: web.BaseRequest, connection: Connection) -> web.Response:
