@@ -51,7 +51,11 @@ AMQP_STREAM = Grant(rpc_methods.FETCH, rpc_methods.LIST_OFFSETS)
 """The consumers of a stream are checked and charged like those of a durable queue, by their channels."""
 
 AMQP_DECLARE_QUEUE = Grant(
-    rpc_methods.CREATE_TOPIC, rpc_methods.ALTER_TOPIC, rpc_methods.SET_GROUP, rpc_methods.DESCRIBE_GROUP
+    rpc_methods.CREATE_TOPIC,
+    rpc_methods.ALTER_TOPIC,
+    rpc_methods.SET_GROUP,
+    rpc_methods.DESCRIBE_GROUP,
+    rpc_methods.LIST_OFFSETS,
 )
 """Declaring a durable queue creates a topic and its queue group, which would also need permissions on the group. As in
 RabbitMQ, the user needs only `create` on the queue and `write` on the destination of its dead letters. A user who may

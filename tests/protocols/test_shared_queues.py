@@ -195,6 +195,28 @@ async def test_mandatory_amqp_publish_is_returned_if_the_queue_is_deleted_but_it
 
 
 @simulated
+async def test_stream_that_is_declared_again_is_empty_and_has_its_new_arguments(c: Clients) -> None:
+    """A webhook is a queue group, which keeps the topic of the deleted stream."""
+    await c.amqp.declare("events", x_queue_type="stream", x_max_age="1D")
+    await c.grpc.queues.set_group("events", "webhook", QueueSettings())
+    await c.amqp.publish("events", b"old")
+    for arguments, retention_ms in (({"x_max_age": "2h"}, 7_200_000), ({}, 0)):
+        await c.amqp.call(Queue.Delete(queue="events"))
+        assert (await c.amqp.declare("events", x_queue_type="stream", **arguments)).message_count == 0
+        assert (await c.grpc.admin.describe_topic("events")).retention_ms == retention_ms
+        for start in ("first", "last", 0, "7D"):
+            async with c.cluster.amqp(3) as consumer:
+                await consumer.consume("events", 10, arguments={"x-stream-offset": start})
+                await c.amqp.publish("events", b"%d" % retention_ms)
+                assert (await consumer.delivery()).body == b"%d" % retention_ms
+        assert await c.amqp.count("events") == 4
+    assert (await c.grpc.queues.describe_group("events", "webhook"))[1][0].backlog == 9
+    await c.grpc.queues.delete_group("events", "webhook")
+    await c.amqp.call(Queue.Delete(queue="events"))
+    assert not await c.has_topic("events")
+
+
+@simulated
 async def test_sqs_queue_delete_keeps_the_amqp_side_of_a_shared_queue(c: Clients) -> None:
     await c.sqs.send(await c.sqs.create("sqs-first"), "old")
     await c.amqp.declare("sqs-first")

@@ -33,6 +33,7 @@ DELAYED_MESSAGES = "raftmq.delayed"
 
 # The keys of a label that this module reads or writes:
 _IS_OWN = "is_own"
+_WAS_OWN_STREAM = "was_own_stream"
 _WAS_DELETED = "was_deleted"
 _SUSPENDED_RECEIVES = "suspended_receives"
 
@@ -67,6 +68,12 @@ def was_created_by(topic: TopicRecord, protocol: str) -> bool:
     if protocol == AMQP and not was_deleted(topic, AMQP):
         return bool(topic.settings.amqp_settings) and not streams.is_adopted(topic.settings)
     return _label(topic, protocol).get(_IS_OWN) is True
+
+
+def was_left_by_amqp(topic: TopicRecord) -> bool:
+    """Return whether the topic was created for an AMQP queue or stream that has been deleted."""
+    label = _label(topic, AMQP)
+    return was_deleted(topic, AMQP) and True in (label.get(_IS_OWN), label.get(_WAS_OWN_STREAM))
 
 
 def was_created_as_queue(topic: TopicRecord) -> bool:
@@ -182,7 +189,8 @@ def _leave(image: MetadataImage, topic: TopicRecord, protocol: str) -> list[Even
             field="protocol",
         )
     is_own = was_created_by(topic, protocol) and not streams.is_stream(topic.settings)
-    tombstone = _text({_IS_OWN: is_own, _WAS_DELETED: True})
+    was_own_stream = protocol == AMQP and streams.is_own(topic.settings)
+    tombstone = _text({_IS_OWN: is_own, _WAS_OWN_STREAM: was_own_stream, _WAS_DELETED: True})
     if protocol == SQS:
         settings = replace(topic.settings, sqs_settings=tombstone)
     else:  # x-expires ends with the declaration

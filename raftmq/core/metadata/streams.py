@@ -5,6 +5,10 @@ no queue group, because each consumer keeps its own position.
 
 A topic that existed before it was declared as a stream is *adopted*. It still belongs to its other clients, so policies
 for streams do not apply to it, and deleting the stream does not delete it.
+
+A stream that replaces a deleted one, whose topic was kept for other clients, begins at a *first offset*. Releases up to
+0.7.0 reject a label with a new key, so the offset is stored as ``"is_adopted": {"first_offset": 7}``. They take such a
+stream for an adopted one.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ def is_stream(settings: TopicSettings) -> bool:
 
 
 def is_adopted(settings: TopicSettings) -> bool:
-    return bool(_declaration(settings.amqp_settings).get("is_adopted"))
+    return _declaration(settings.amqp_settings).get("is_adopted") is True
 
 
 def is_own(settings: TopicSettings) -> bool:

@@ -73,6 +73,8 @@ class Declaration:
     """Only the arguments that have an effect."""
     is_adopted: bool = False
     """Whether this is a stream whose topic existed before: see ``raftmq.core.metadata.streams``."""
+    first_offset: int = 0
+    """The topic's records before this offset belong to a deleted stream of the same name."""
 
     @property
     def original(self) -> Declaration:
@@ -111,7 +113,10 @@ class Declaration:
 
     @property
     def label(self) -> str:
-        return json.dumps({name: value for name, value in asdict(self).items() if value or name == "durable"})
+        stored = asdict(self)
+        if first_offset := stored.pop("first_offset"):
+            stored["is_adopted"] = {"first_offset": first_offset}
+        return json.dumps({name: value for name, value in stored.items() if value or name == "durable"})
 
     @property
     def kind(self) -> ExchangeKind:
@@ -151,8 +156,11 @@ def from_label(label: str) -> Declaration | None:
     """Parse a queue or exchange declaration from its stored JSON text. Return None if the text is empty or invalid."""
     try:
         declared = Declaration(**json.loads(label))
+        if isinstance(adoption := declared.is_adopted, dict):
+            declared = replace(declared, is_adopted=False, first_offset=adoption["first_offset"])
         rules = _OF_HASH_EXCHANGES if declared.type else _OF_STREAMS if declared.is_stream else _OF_QUEUES
         is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
+        is_sound = is_sound and _number(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None

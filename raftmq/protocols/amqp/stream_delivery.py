@@ -83,11 +83,14 @@ class Stream(Queue):
         await self.flush()
         offsets = await self._offsets(subscription.since_ms)
         if subscription.since_ms is not None:
-            return offsets.offset_appended_at
-        if subscription.start == LAST:
-            return await self._last_offset(offsets.log_start_offset, offsets.last_stable_offset)
-        named = {FIRST: offsets.log_start_offset, NEXT: offsets.last_stable_offset}
-        return named[subscription.start] if isinstance(subscription.start, str) else max(0, subscription.start)
+            start = offsets.offset_appended_at
+        elif subscription.start == LAST:
+            start = await self._last_offset(offsets.log_start_offset, offsets.last_stable_offset)
+        elif isinstance(subscription.start, str):
+            start = {FIRST: offsets.log_start_offset, NEXT: offsets.last_stable_offset}[subscription.start]
+        else:
+            start = subscription.start
+        return max(start, self.declared.first_offset)
 
     async def _last_offset(self, start: int, end: int) -> int:
         """Return the offset of the last record before `end`, or `end` if there is none. Transaction markers, aborted
@@ -181,7 +184,7 @@ class Stream(Queue):
         """Return the number of retained offsets, which includes those of transaction markers and removed records."""
         await self.flush()
         offsets = await self._offsets()
-        return max(0, offsets.last_stable_offset - offsets.log_start_offset)
+        return max(0, offsets.last_stable_offset - max(offsets.log_start_offset, self.declared.first_offset))
 
     async def get(self) -> tuple[Message | None, int]:
         raise AmqpError(Code.NOT_IMPLEMENTED, f"basic.get is not supported by stream '{self.declared.name}'")

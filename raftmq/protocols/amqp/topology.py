@@ -56,7 +56,7 @@ from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation, RemoteQueue
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
-from raftmq.v1 import admin_pb2, exchanges_pb2, queue_pb2
+from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
 if TYPE_CHECKING:
     from raftmq.protocols.amqp import request_types
@@ -231,17 +231,28 @@ class Topology:
         await self._wait_for_propagation()
 
     async def _adopt(self, session: Session, topic: TopicRecord, wanted: Declaration) -> None:
-        """Make an existing topic a stream. Only its label changes, so the arguments must agree with its retention."""
+        """Make an existing topic a stream.
+
+        If the topic was created for a deleted AMQP queue or stream, the new one starts empty and sets the retention.
+        Any other topic only gets a label, so the arguments must agree with its retention.
+        """
         await session.require_audited(*_declare_permissions(topic.name, wanted))
         rejection = f"cannot declare {resource_name('stream', wanted.name, session.vhost)}: a topic has this name, and"
-        if any(getattr(topic.settings, name) != limit for name, limit in wanted.retention.items()):
-            raise precondition_failed(f"{rejection} its retention differs from x-max-age or x-max-length-bytes")
         if cross_protocol_queues.needs_group_at_once(self._cluster.image, topic):
             raise precondition_failed(f"{rejection} its records are removed when they are acknowledged")
-        label = replace(wanted, is_adopted=True).label
-        request = admin_pb2.AlterTopicRequest(name=topic.name, amqp_settings=label, expected_version=topic.version)
+        elevated = session.elevated(privileged_calls.AMQP_DECLARE_QUEUE)
+        request = admin_pb2.AlterTopicRequest(name=topic.name, expected_version=topic.version)
+        if cross_protocol_queues.was_left_by_amqp(topic):
+            listing = broker_pb2.ListOffsetsRequest(topic=topic.name, topic_id=topic.topic_id, partitions=[0])
+            (offsets,) = (await elevated.change(rpc_methods.LIST_OFFSETS, listing)).partitions
+            request.amqp_settings = replace(wanted, first_offset=offsets.high_watermark).label
+            TOPIC_SETTINGS.write({"retention_ms": 0, "retention_bytes": 0} | wanted.retention, request)
+        elif any(getattr(topic.settings, name) != limit for name, limit in wanted.retention.items()):
+            raise precondition_failed(f"{rejection} its retention differs from x-max-age or x-max-length-bytes")
+        else:
+            request.amqp_settings = replace(wanted, is_adopted=True).label
         with suppress(UnexpectedVersion):  # the caller checks the topic again
-            await session.elevated(privileged_calls.AMQP_DECLARE_QUEUE).change(rpc_methods.ALTER_TOPIC, request)
+            await elevated.change(rpc_methods.ALTER_TOPIC, request)
         await self._wait_for_propagation()
 
     async def purge_queue(self, session: Session, name: str) -> int:
