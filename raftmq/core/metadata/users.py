@@ -342,7 +342,7 @@ def _check_each(verifiers: Sequence[Verifier]) -> None:
         size = 64 if verifier.mechanism == "SCRAM-SHA-512" else 32
         where = f"verifiers[{number}]"
         if len(verifier.salt) not in SALT_BYTES:
-            raise InvalidArgument("must be 8 to 64 bytes long", field=f"{where}.salt")
+            raise InvalidArgument("a salt must be 8 to 64 bytes long", field=f"{where}.salt")
         if not ITERATIONS_MIN <= verifier.iterations <= ITERATIONS_MAX:
             raise InvalidArgument(f"must be between {ITERATIONS_MIN} and {ITERATIONS_MAX}", field=f"{where}.iterations")
         for name in ("stored_key", "server_key"):
