@@ -29,6 +29,7 @@ from raftmq.node.broker.produce import ProduceMethod
 from raftmq.node.broker.produce_stream import produce_stream
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.replica.partition_reader import Visibility
+from raftmq.node.scheduling.scheduler import paced
 from raftmq.v1 import broker_pb2
 from raftmq.version import __version__
 
@@ -381,11 +382,12 @@ class BrokerService:
             names = sorted({name for name in request.topics if name in image.topics})
         else:
             names = sorted(name for name, topic in image.topics.items() if topic.kind is TopicKind.RECORDS)
+        topics = [self._view.topic_info(image.topics[name]) async for name in paced(names)]
         controller, _ = self._view.controller.controller() or NOBODY
         return broker_pb2.GetMetadataResponse(
             header=self._view.controller_header(),
             nodes=self._view.nodes(),
-            topics=[self._view.topic_info(image.topics[name]) for name in names],
+            topics=topics,
             controller_node_id=controller,
             metadata_version=image.version,
             time_ms=self._clock.wall_ms(),

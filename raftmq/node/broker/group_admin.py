@@ -267,7 +267,6 @@ class GroupAdminService:
         await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         group = self._coordinator.group(at, request.group)
         image = self._view.controller.image
-        topics = topics_by_id(image)
         response = groups_pb2.DescribeConsumerGroupResponse(
             header=self._view.header(at),
             group=group.name,
@@ -277,6 +276,7 @@ class GroupAdminService:
             or _classic_members(group),
         )
         wanted = group_partitions(group, image)
+        topics = {key.topic_id: image.topics[image.topic_names[key.topic_id]] for key in wanted}
         known: dict[TopicPartition, Lag] = {}
         if not request.without_lag:
             known = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)

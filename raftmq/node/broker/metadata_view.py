@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any, NoReturn, Protocol
 
 from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
@@ -34,13 +35,14 @@ from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.replica.leader.append import Ack, AppendRequest, TopicLimits
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.queues.leader_lookup import LocalQueues
-from raftmq.settings import TOPIC_SETTINGS
+from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 REPLAY_WAIT_MS = 1_000
 REPLAY_PAUSE_MS = 50
 PARTITIONS_MAX = 10_000
 """Maximum number of partitions that one request names, counting duplicates."""
+SETTINGS_CACHED = 8_192
 NAME_SHOWN = 100
 """Maximum number of characters of a requested name that an error message quotes."""
 
@@ -300,10 +302,7 @@ class MetadataView:
             internal=topic.kind is not TopicKind.RECORDS,
             mirror_source=topic.mirror_source,
         )
-        TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(topic.settings), info)
-        if not topic.settings.message_id_window_ms:  # created before topics had it
-            info.message_id_window.FromMilliseconds(DEFAULT_WINDOW.age_ms)
-        info.message_id_window_count = info.message_id_window_count or DEFAULT_WINDOW.count
+        info.MergeFromString(_encoded_settings(topic.settings))
         return info
 
     def topics(self, include_internal: bool = False) -> list[broker_pb2.TopicInfo]:
@@ -324,6 +323,17 @@ class MetadataView:
             in_sync=self.local_partitions.in_sync(partition.group),
             is_added=bool(partition.added_ms),
         )
+
+
+@lru_cache(SETTINGS_CACHED)
+def _encoded_settings(settings: TopicSettings) -> bytes:
+    """Return a TopicInfo with only these settings. Writing them takes ten times as long as the rest of a topic."""
+    info = broker_pb2.TopicInfo()
+    TOPIC_SETTINGS.write(TOPIC_SETTINGS.complete(settings), info)
+    if not settings.message_id_window_ms:  # created before topics had it
+        info.message_id_window.FromMilliseconds(DEFAULT_WINDOW.age_ms)
+    info.message_id_window_count = info.message_id_window_count or DEFAULT_WINDOW.count
+    return info.SerializeToString()
 
 
 def node_info(node: NodeRecord) -> broker_pb2.NodeInfo:

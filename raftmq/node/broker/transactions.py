@@ -188,7 +188,7 @@ class TransactionService:
         known = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
         if known is None:
             raise UnknownTransaction(f"there is no transactional id {request.id}", field="id")
-        names = {topic.topic_id: topic.name for topic in self._view.controller.image.topics.values()}
+        names = self._view.controller.image.topic_names
         response = transactions_pb2.DescribeTransactionResponse(
             header=self._view.header(at),
             transaction=_listing(request.id, known, self._coordinator.log_tick(at)),

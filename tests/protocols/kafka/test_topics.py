@@ -49,6 +49,15 @@ async def test_topic_already_exists_takes_precedence_over_other_errors(value: st
         assert ("no room" in answer["error_message"]) is False, "the first error has the details"
 
 
+async def test_create_topics_rejects_a_topic_that_it_names_twice() -> None:
+    topic = SimpleNamespace(name="orders", num_partitions=1, replication_factor=3, assignments=[], configs=[])
+    request = SimpleNamespace(topics=[topic, topic], timeout_ms=1, validate_only=False)
+    (answer,) = (await TopicHandlers(lambda _: None, TopicPolicy(), creates=True).create_topics(request, 5, None))[
+        "topics"
+    ]
+    assert answer["error_code"] == ErrorCode.INVALID_REQUEST
+
+
 async def test_create_topics_without_a_controller_returns_not_controller() -> None:
     class Nobody:
         calls = CALLS

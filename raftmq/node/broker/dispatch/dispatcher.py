@@ -315,6 +315,10 @@ class CallDispatcher:
         """The cluster version in this node's metadata."""
         return self._controller.image.cluster_version
 
+    def topic_name(self, topic_id: int) -> str:
+        """Return the name of a topic, or the empty string if this node knows none with this id."""
+        return self._controller.image.topic_names.get(topic_id, "")
+
     def admits(self, caller: Caller) -> bool:
         """Return whether `caller` may call methods other than login. Check this before any costly work on a request."""
         return self._admission.admits(caller)

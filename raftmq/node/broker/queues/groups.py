@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from raftmq.common import rpc_methods
@@ -90,7 +91,7 @@ class QueueGroupMethods:
             [self._view.topic(request.topic)] if request.topic else [topic for _, topic in sorted(image.topics.items())]
         )
         names = {topic.topic_id: topic.name for topic in wanted}
-        groups = [group for _, group in sorted(image.queue_groups.items()) if group.topic_id in names]
+        groups = sorted(chain.from_iterable(map(image.queue_groups_of, names)), key=lambda group: group.id)
         return queue_pb2.ListGroupsResponse(
             header=self._view.controller_header(),
             groups=[self.info(names[group.topic_id], group) for group in groups],
