@@ -53,10 +53,6 @@ class _Level(Generic[MemberT]):
         self._now = 0.0
         self._count = self._with_credit = 0
 
-    @property
-    def is_next_ahead(self) -> bool:
-        return self.heap[0][0] > self._now
-
     def add(self, member: MemberT) -> None:
         if member.tag == -inf:
             member.joined_at = self._now
@@ -131,11 +127,6 @@ class FairQueue(Generic[StepT]):
         user.lanes[lane.work_class].add(lane)
         if not user.is_listed:
             self._waiting.add(user)
-
-    @property
-    def is_next_ahead(self) -> bool:
-        """Whether even the next user has had more than its share. The queue must not be empty."""
-        return self._waiting.is_next_ahead
 
     def take(self) -> tuple[Lane[StepT], StepT]:
         self.size -= 1

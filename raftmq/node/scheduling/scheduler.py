@@ -39,9 +39,6 @@ RENEW_BELOW_S = 0.6 * BUDGET_S
 only an empty budget would split requests that arrive together, which then need two rounds of replication."""
 LONG_BUDGET_S = 3 * BUDGET_S
 """The budget grows to this when the rest of a pass takes long. Replication then has larger and fewer rounds."""
-OVERRUN_S, REST_PASSES, REST_PAUSE_S = 0.03, 6, 0.001
-"""After a step has exceeded the budget by over `OVERRUN_S`, users that have had their share sit out these passes.
-Another user's request needs several passes and a sync, and would otherwise wait for a long step in each."""
 FREE_PASSES = 2
 """The passes between two turns. What a socket or gRPC has received needs them to reach the task that waits for it,
 whose step would otherwise just miss the next turn."""
@@ -151,7 +148,6 @@ class Scheduler:
         self._spent_s = 0.0
         """The time that steps have taken since `_window_began_s`, which is on the event loop's clock."""
         self._window_began_s = self._loaded_until_s = self._idle_from_s = -math.inf
-        self._rests_left = 0
         self._after_turn: list[Callable[[], object]] = []
         self._context = contextvars.Context()
 
@@ -229,21 +225,8 @@ class Scheduler:
             while self._after_turn:
                 asyncio.get_running_loop().call_soon(self._after_turn.pop(), context=self._context)
             if self.is_busy:
-                self._dispatch_again()
-            else:
-                self._rests_left = 0
-
-    def _dispatch_again(self) -> None:
-        loop = asyncio.get_running_loop()
-        if self._rests_left:
-            self._rests_left -= 1  # a rest is never extended, so that it cannot starve anyone
-        elif self.left_s < -OVERRUN_S:
-            self._rests_left = REST_PASSES
-        if self._rests_left and self.left_s > 0:
-            loop.call_later(REST_PAUSE_S, self._dispatch, context=self._context)
-        else:
-            self._dispatch_after(FREE_PASSES)
-        self.left_s = 0.0
+                self._dispatch_after(FREE_PASSES)
+                self.left_s = 0.0
 
     def _dispatch_after(self, passes: int) -> None:
         callback = partial(self._dispatch_after, passes - 1) if passes else self._dispatch
@@ -261,7 +244,7 @@ class Scheduler:
     def _serve(self) -> None:
         queue = self._queue
         work_clock = self._work_clock
-        while queue.size and self.left_s > 0 and not (self._rests_left and queue.is_next_ahead):
+        while queue.size and self.left_s > 0:
             lane, (flow, step, since_s) = queue.take()
             left_s, worked_s = self.left_s, work_clock() if work_clock else 0.0
             try:

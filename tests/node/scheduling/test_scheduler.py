@@ -22,7 +22,6 @@ from raftmq.node.scheduling.scheduler import (
     LOAD_WINDOW_S,
     LOADED_FOR_S,
     LOADED_SHARE,
-    OVERRUN_S,
     Flow,
     Scheduler,
     WorkClass,
@@ -227,23 +226,6 @@ async def test_data_that_arrives_during_a_turn_is_handled_in_the_next_one(node):
         await asyncio.create_task(node.flow("quiet").task(exchange()))
     writer.close()
     assert (node.used["busy"] - before) / 25 <= 23
-
-
-@pytest.mark.parametrize("users", [1, 3])
-async def test_quiet_request_of_several_passes_waits_for_at_most_two_long_steps(node: Node, users: int) -> None:
-    long_steps = round(4 * OVERRUN_S / STEP_S)
-    for number in range(6):
-        node.keep_busy(node.flow(f"heavy-{number % users}"), "heavy", steps=long_steps)
-    await node.run_for(2)
-
-    async def request() -> None:
-        for _ in range(4):
-            node.spend("quiet")
-            await asyncio.sleep(0)
-
-    before = node.used["heavy"]
-    await asyncio.create_task(node.flow("quiet").task(request()))
-    assert node.used["heavy"] - before <= 2 * long_steps
 
 
 async def test_requests_that_arrive_together_and_fit_the_budget_never_wait(node: Node) -> None:
