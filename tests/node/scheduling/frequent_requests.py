@@ -136,6 +136,7 @@ async def _share_group(kafka, name, measure):
     await configure(kafka, f"{name}-share", EARLIEST)
     while not member.partitions:
         await member.heartbeat()
+    await asyncio.sleep(1)  # virtual time, in which the partition sets up the group
     with measure("SHARE_GROUP_HEARTBEAT"):
         await member.heartbeat()
     with measure("SHARE_FETCH"):
