@@ -157,10 +157,10 @@ class DriverHarness:
         self.failures.append(error)
         self.failed.set()
 
-    async def take_turns(self, count, *, appending, connections=2):
+    async def take_turns(self, count, *, appending):
         """Keep the scheduler busy for `count` turns, of which the first `appending` have input for the replicas.
         Return the rounds that were made before the last turn."""
-        flows = [Flow(self.scheduler, "ann", str(number)) for number in range(connections)]
+        flow = Flow(self.scheduler, "ann", "1")
         before, made = self.pump.rounds, asyncio.Future()
 
         def turn(number):
@@ -171,7 +171,7 @@ class DriverHarness:
                 made.set_result(self.pump.rounds - before)
 
         for number in range(count):
-            flows[number % connections].defer(partial(turn, number))
+            flow.defer(partial(turn, number))
         return await made
 
     async def put(self, *numbers: int, must_sync: bool = True, more: Sequence[WriteOp] = ()) -> None:
@@ -276,25 +276,11 @@ async def test_io_driver_polls_replicas_once_for_all_wakeups_that_arrive_during_
 )
 async def test_round_of_a_busy_node_waits_for_further_turns(monkeypatch, limit_s, appending, rounds):
     monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", limit_s)
-    monkeypatch.setattr("raftmq.node.replica.io_driver.PIPELINE_GATHER_S", limit_s)
     async with running() as bench:
         await bench.pump.went.wait()
         assert await bench.take_turns(10, appending=appending) == rounds
         await bench.put(1)
         await bench.pump.until("persisted 1")
-
-
-@pytest.mark.parametrize(
-    ("limit_s", "connections", "rounds"),
-    [(3_600, 1, 0), (3_600, 2, 5), (0, 1, 9)],
-    ids=["for its waiting requests", "until another connection adds to it", "and not beyond its limit"],
-)
-async def test_round_of_a_single_connection_waits_longer(monkeypatch, limit_s, connections, rounds):
-    monkeypatch.setattr("raftmq.node.replica.io_driver.BUSY_GATHER_S", 0)
-    monkeypatch.setattr("raftmq.node.replica.io_driver.PIPELINE_GATHER_S", limit_s)
-    async with running() as bench:
-        await bench.pump.went.wait()
-        assert await bench.take_turns(10, appending=10, connections=connections) == rounds
 
 
 async def test_io_driver_keeps_polling_replicas_for_work_while_an_fsync_hangs() -> None:
