@@ -52,7 +52,6 @@ class FrontEnds:
         self.sqs = self._sqs() if any(node.has_port("sqs_port") for node in nodes) else None
         for front_end in filter(None, (self.kafka, self.amqp, self.sqs)):
             node_core.dispatcher.connections.include(front_end.connections)
-            front_end.scheduler = node_core.scheduler
 
     @property
     def by_key(self) -> dict[str, FrontEnd]:

@@ -26,7 +26,6 @@ from raftmq.node.net.listener import ClientPort, MakeContext
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
 from raftmq.node.net.tcp import PortListener
 from raftmq.node.net.tls_sniffing import PlainTextClients, origin
-from raftmq.node.scheduling.scheduler import Flow, Scheduler
 from raftmq.protocols.log_limiter import LogLimiter
 
 _log = structlog.get_logger(__name__)
@@ -143,8 +142,6 @@ class FrontEnd(ABC):
     """The server side of one protocol on one node."""
 
     connections: ConnectionRegistry[Any]
-    scheduler: Scheduler | None = None
-    """The scheduler from which new connections take their turns. Without one, they are accepted at once."""
     allows_anonymous = False
     """Whether a TLS client may connect without a certificate even if the cluster otherwise requires one."""
     spare_connections = 0
@@ -280,9 +277,7 @@ class Listener:
             if not self._is_loaded:
                 await self._front_end.load()
                 self._is_loaded = True
-        scheduler, protocol = self._front_end.scheduler, self._front_end.connections.protocol
-        flow = None if scheduler is None else Flow(scheduler, "", f"new {protocol} connections")
-        return PortListener(self._front_end.accept, tls, HANDSHAKE_S, profile, flow)
+        return PortListener(self._front_end.accept, tls, HANDSHAKE_S, profile)
 
 
 async def _close_port(port: ClientPort[LazyListener]) -> None:

@@ -9,13 +9,11 @@ import socket
 import ssl
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
-from functools import partial
 from typing import Any
 
 from raftmq.config import is_wildcard
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
 from raftmq.node.net.listener_info import DEFAULT_PROFILE, ListenerProfile, current_listener
-from raftmq.node.scheduling.scheduler import Flow
 
 BACKLOG = 4_096
 """The number of connections that may wait in the kernel, as after a restart of all clients."""
@@ -32,7 +30,7 @@ class PortListener:
     """Accepts TCP connections, and gives each the protocol that `accept` returns.
 
     `tls` returns the current TLS context. Without it, the listener speaks plain text. The connections see
-    `profile` as their ``current_listener``. With a `flow`, accepting takes its turns from the scheduler.
+    `profile` as their ``current_listener``.
 
     The event loop's own server is not used, because uvloop's accepts one connection in each pass.
     """
@@ -43,17 +41,13 @@ class PortListener:
         tls: Callable[[], ssl.SSLContext] | None,
         handshake_timeout_s: float,
         profile: ListenerProfile = DEFAULT_PROFILE,
-        flow: Flow | None = None,
     ) -> None:
         self._make_protocol = accept
         self._profile = profile
         self._tls = tls
         self._handshake_timeout_s = handshake_timeout_s
-        self._flow = flow
         self._tls_options: dict[str, Any] = {}
         self._sockets: list[socket.socket] = []
-        self._due: set[socket.socket] = set()
-        """The sockets that wait for their turn to accept."""
         self._connecting = BackgroundTasks("accept", log_bug)
 
     async def start(self, host: str, port: int) -> int:
@@ -88,18 +82,10 @@ class PortListener:
 
     def _watch(self, listener: socket.socket) -> None:
         if listener in self._sockets:
-            asyncio.get_running_loop().add_reader(listener.fileno(), self._on_readable, listener)
-
-    def _on_readable(self, listener: socket.socket) -> None:
-        if self._flow is None:
-            self._accept(listener)
-        elif listener not in self._due:
-            self._due.add(listener)
-            self._flow.call(partial(self._accept, listener))
+            asyncio.get_running_loop().add_reader(listener.fileno(), self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        self._due.discard(listener)
-        for _ in range(ACCEPTS_MAX if listener in self._sockets else 0):
+        for _ in range(ACCEPTS_MAX):
             try:
                 arrival, _ = listener.accept()
             except BlockingIOError:
