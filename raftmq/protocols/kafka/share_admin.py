@@ -87,10 +87,14 @@ class ShareAdminHandlers:
         name = _describable(group.group_id, session)
         present, known = self._store.queue_groups(name), self._store.image.topics
 
+        def has_offset(topic: str, partition: int) -> bool:
+            exists = topic in present and 0 <= partition < len(known[topic].partitions)
+            return exists and self._members.is_initialized(name, topic, partition)
+
         async def describe(topic: str, partition: int) -> Response:
             if not session.sees(Resource.TOPIC, topic):
                 return {"partition_index": partition, "error_code": ErrorCode.TOPIC_AUTHORIZATION_FAILED}
-            if topic not in present or not 0 <= partition < len(known[topic].partitions):
+            if not has_offset(topic, partition):
                 return {"partition_index": partition}
             request = queue_pb2.DescribeGroupRequest(topic=topic, group=name, partitions=[partition])
             try:
@@ -101,9 +105,10 @@ class ShareAdminHandlers:
             return {"partition_index": partition, "start_offset": counts.lowest_unfinished, "lag": lag}
 
         everything = [
-            SimpleNamespace(topic_name=topic, partitions=range(len(known[topic].partitions)))
+            SimpleNamespace(topic_name=topic, partitions=partitions)
             for topic in present
             if session.sees(Resource.TOPIC, topic)
+            and (partitions := [index for index in range(len(known[topic].partitions)) if has_offset(topic, index)])
         ]
         topics = everything if group.topics is None else group.topics
         return self._with_ids(await each_partition(topics, "partitions", describe, name="topic_name"), session)
@@ -128,6 +133,8 @@ class ShareAdminHandlers:
             except RaftmqError as error:
                 failure = share_partition_error(error, is_visible=session.sees(Resource.TOPIC, topic))
                 return {"partition_index": partition.partition_index, **failure}
+            if topic in group.initialized:
+                group.initialized[topic].add(partition.partition_index)
             return {"partition_index": partition.partition_index}
 
         try:
@@ -140,7 +147,9 @@ class ShareAdminHandlers:
             group = self._members.membership(name, creates=True)
             async with group.lock:
                 group.expect_empty()
-                await self._members.add_topics(name, group, [one for one in topics if one not in denied], session)
+                allowed = [one for one in topics if one not in denied]
+                for created in await self._members.add_topics(name, group, allowed, session):
+                    group.initialized[created] = set()
                 responses = await each_partition(request.topics, "partitions", seek, name="topic_name")
         except (GroupError, RaftmqError) as error:
             return share_group_error(error)

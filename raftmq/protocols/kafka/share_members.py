@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -72,6 +72,9 @@ class Membership:
     """Held while the group's queue groups are created, reset or deleted."""
     starts_ms: dict[str, int] = field(default_factory=dict)
     """The times to which new queue groups must seek before their topics are assigned, for ``by_duration``."""
+    initialized: dict[str, set[int]] = field(default_factory=dict)
+    """The partitions that have a start offset, for each topic that a reset has added and no member has subscribed to.
+    A queue group covers all partitions of its topic, but Kafka initializes only those that a reset names."""
 
     def expire(self) -> None:
         now = _now()
@@ -206,6 +209,8 @@ class ShareMemberHandlers:
             raise
         if group.members.get(member_id) is not member:
             raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID, "the member has left or rejoined meanwhile")
+        for subscribed in member.subscribed:
+            group.initialized.pop(subscribed, None)
         present = self._store.queue_groups(name).keys() - group.starts_ms.keys()
         topics = [topic for one in member.subscribed if one in present and (topic := self._store.topic(one))]
         assigned = group.subscriptions.assign(member_id, topics)
@@ -214,8 +219,16 @@ class ShareMemberHandlers:
             member.epoch = group.epoch
         member.assigned = assigned
 
-    async def add_topics(self, name: GroupName, group: Membership, topics: Sequence[str], session: Session) -> None:
-        """Create the group and its missing queue groups, at the configured start. The caller holds the group's lock.
+    def is_initialized(self, name: GroupName, topic: str, partition: int) -> bool:
+        """Return whether a partition of one of the group's topics has a start offset. See ``Membership``."""
+        group = self._groups.get(name)
+        return group is None or topic not in group.initialized or partition in group.initialized[topic]
+
+    async def add_topics(
+        self, name: GroupName, group: Membership, topics: Sequence[str], session: Session
+    ) -> Collection[str]:
+        """Create the group and its missing queue groups, at the configured start, and return the topics of those. The
+        caller holds the group's lock.
 
         If the coordinator fails before it has sought to the start of ``by_duration``, the queue group starts at the
         earliest offset, so that nothing is skipped.
@@ -232,6 +245,7 @@ class ShareMemberHandlers:
                     if partition.HasField("error"):
                         raise grpc_status.from_message(partition.error)
             del group.starts_ms[topic]
+        return created
 
 
 def _check(request: request_types.ShareGroupHeartbeat) -> None:

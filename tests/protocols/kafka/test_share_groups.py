@@ -625,6 +625,32 @@ async def test_share_group_offsets_can_be_described_altered_and_deleted(cluster:
 
 
 @simulated
+async def test_reset_gives_offsets_only_to_its_partitions_until_a_member_subscribes(cluster: FrontEndCluster) -> None:
+    name = await new_topic(cluster, 3)
+    async with cluster.kafka_requests(1) as kafka:
+
+        async def reset(partition: int) -> None:
+            topics = [{"topic_name": name, "partitions": [{"partition_index": partition, "start_offset": 0}]}]
+            assert not (await kafka.call(ApiKey.ALTER_SHARE_GROUP_OFFSETS, group_id=name, topics=topics)).error_code
+
+        async def offsets(topics: Any = None) -> dict[int, int]:
+            groups = [{"group_id": name, "topics": topics}]
+            (group,) = (await kafka.call(ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS, groups=groups)).groups
+            return {one.partition_index: one.start_offset for topic in group.topics for one in topic.partitions}
+
+        await kafka.call(ApiKey.FIND_COORDINATOR, coordinator_keys=[name])
+        await asyncio.sleep(1)
+        await reset(1)
+        assert await offsets() == {1: 0}
+        assert await offsets([{"topic_name": name, "partitions": [0, 1]}]) == {0: -1, 1: 0}
+        await reset(2)
+        assert await offsets() == {1: 0, 2: 0}
+        await (await ShareMember(kafka, name, name, "ann").join()).leave()
+        await reset(1)
+        assert await offsets() == {0: 0, 1: 0, 2: 0}
+
+
+@simulated
 async def test_deleting_a_share_group_keeps_queue_groups_on_other_topics(cluster: FrontEndCluster) -> None:
     other = await new_topic(cluster, 1)
     async with joined(cluster, 0) as member, cluster.grpc() as client:
