@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from itertools import starmap
+from unittest.mock import AsyncMock, Mock, call
 
 import aiohttp
 import pytest
@@ -13,6 +15,8 @@ from structlog.testing import capture_logs
 
 import raftmq
 from raftmq.errors import Unavailable
+from raftmq.node.io_interfaces import StorageError
+from raftmq.server import main
 from raftmq.server.console import gateway
 from raftmq.server.main import Node
 from tests.integration.clusters import alone
@@ -83,3 +87,20 @@ async def test_http_requests_get_200_503_or_504_but_never_500_at_every_step_of_n
     assert {step["/metrics"] for step in statuses} == {200}
     assert snapshots
     assert not node.failed.done()
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+async def test_storage_failure_at_a_stop_is_a_failure_to_start_only_if_the_start_failed(monkeypatch, has_started):
+    failure = StorageError("the flush has failed")
+
+    async def start():
+        if not has_started:
+            raise StorageError("the disk cannot be read")
+        signal.raise_signal(signal.SIGTERM)
+
+    node = Mock(start=start, stop=AsyncMock(side_effect=failure), failed=asyncio.get_running_loop().create_future())
+    for name in ("keep_polling", "_tune_garbage_collector", "_fail_stop"):
+        monkeypatch.setattr(main, name, Mock())
+    with nullcontext() if has_started else pytest.raises(StorageError):
+        await main._serve(node, None)
+    assert main._fail_stop.call_args_list == [call(failure, None)] * has_started
