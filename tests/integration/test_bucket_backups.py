@@ -20,6 +20,7 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.testing.seaweedfs import BUCKET, READER_KEY_ID, SeaweedFs
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import free_ports
+from tests.integration.workload import until
 from tests.support.integration.processes import configuration, started
 from tests.support.messages import says
 from tests.support.mirrors import read, write
@@ -84,6 +85,28 @@ async def test_restore_that_excludes_a_topic_keeps_the_rest_of_its_transactions(
     async with started(new) as cluster, raftmq.connect(cluster.bootstrap) as client:
         assert [topic.name for topic in await client.admin.list_topics()] == ["orders"]
         assert await read(client, "orders") == [(0, b"value")]
+
+
+async def test_backup_fails_once_if_its_expiry_finds_damage(raftmq_command: Command, tmp_path: Path) -> None:
+    bucket = tmp_path / "bucket"
+    async with started(configuration(tmp_path / "old", 1, hosts=1)) as old, raftmq.connect(old.bootstrap) as client:
+        backup = partial(raftmq_command, "backup", f"file://{bucket}", "--bootstrap", old.bootstrap)
+        await client.admin.create_topic("orders", partitions=1)
+        await write(client, secrets.token_bytes(50_000), topic="orders", partition=0)
+        assert (await backup()).code == 0
+        first = set(bucket.rglob("*"))
+        assert (await backup("--full")).code == 0
+        pack = max((one for one in set(bucket.rglob("*")) - first if one.is_file()), key=lambda one: one.stat().st_size)
+        content = bytearray(pack.read_bytes())
+        content[len(content) // 2] ^= 1
+        pack.write_bytes(content)
+
+        async def expiry_fails() -> bool:
+            return (await backup("--keep", "1s")).code == ExitCode.FAILED
+
+        await until(expiry_fails)
+        assert all(one.exists() for one in first)
+        assert (await backup("--keep", "1s")).code == 0
 
 
 async def test_continuous_backup_creates_restore_points_and_exposes_their_age_as_a_metric(

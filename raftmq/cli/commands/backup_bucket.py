@@ -109,6 +109,11 @@ async def back_up(target: Target, location: str, options: BucketOptions, *, as_j
             if options.every_ms is None:
                 taken = await backup.take()
                 await backup.expire()
+                if backup.has_found_damage:
+                    raise CommandError(
+                        "a restore point was taken, but the bucket has a damaged one, so old chains were kept",
+                        hint=f"run the backup again, and then check it with 'raftmq verify {location}'",
+                    )
                 return taken
             if address is not None:
                 try:

@@ -81,6 +81,11 @@ class ContinuousBackup:
     def __post_init__(self) -> None:
         self._expiry = Expiry(self.store, self.key, self._count_problem)
 
+    @property
+    def has_found_damage(self) -> bool:
+        """Whether expiry has found a damaged restore point."""
+        return self._expiry.has_found_damage
+
     async def take(self) -> Taken:
         """Take one restore point. Raises RaftmqError, ObjectStoreError, DamagedBackup and NoBackup."""
         chain = await self._current_chain()

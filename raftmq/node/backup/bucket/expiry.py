@@ -53,6 +53,8 @@ class Expiry:
         self._read_back = ""
         """The chain that was read back for deletions that have not succeeded yet."""
         self._reported: set[str] = set()
+        self.has_found_damage = False
+        """Whether a chain has been kept because it, or the one that replaces it, is damaged."""
 
     async def expire(self, history: str, since_ms: int, in_use: Collection[str] = ()) -> list[str]:
         """Delete the expired chains of a history, and return them. Those `in_use` or with another key are kept.
@@ -94,6 +96,7 @@ class Expiry:
             return None  # A later restore point with the current key will be the successor.
         except DamagedBackup as error:
             self._on_problem(f"old chains are kept, because restore point {successor.id} is damaged: {error}")
+            self.has_found_damage = True
             await objects.mark_damaged()
             return None
         self._read_back = successor.chain
@@ -105,6 +108,7 @@ class Expiry:
             contents = await read_contents(ChainObjects(self._store, point.chain, self._key), point)
         except (DamagedBackup, WrongKey) as error:
             self._report_kept(point.chain, f"it may have the last copy of lost records, but cannot be read: {error}")
+            self.has_found_damage |= not isinstance(error, WrongKey)
             return True
         return any(map(contents.holds, lost))
 
