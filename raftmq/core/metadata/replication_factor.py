@@ -21,6 +21,7 @@ from raftmq.core.metadata.image import (
     OperationRecord,
     PartitionRecord,
     TopicRecord,
+    taken,
 )
 from raftmq.core.metadata.placement import Assignment, Candidate, count_hosts, substitute
 from raftmq.core.metadata.topics import INTERNAL_TOPICS
@@ -115,6 +116,21 @@ def moves_to_begin(
             leaders[partition.replicas[0]] -= 1
             leaders[replicas[0]] += 1
             yield MoveBegun(operation.id, partition.group, None, None, replicas)
+
+
+def find_awaited_nodes(image: MetadataImage, operation: OperationRecord, in_sync: InSync) -> list[NodeId]:
+    """Return the nodes whose return may let the operation start its remaining moves: those with a replica that is down
+    or out of sync, and for a higher factor all that are down.
+    """
+    found, factor = image.partition(operation.group), operation.replication_factor
+    down = {node.id.node for node in image.nodes.values() if node.fenced and not node.leaving}
+    awaited: set[NodeId] = set()
+    for partition in () if found is None else found[0].partitions:
+        if len(partition.replicas) != factor:
+            nodes = {replica.node for replica in taken(partition.replicas)}
+            awaited |= nodes.difference(in_sync.get(partition.group) or nodes)
+            awaited |= down if len(partition.replicas) < factor else down & nodes
+    return sorted(awaited)
 
 
 def _candidates(image: MetadataImage) -> list[Candidate]:

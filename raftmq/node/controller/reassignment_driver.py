@@ -14,7 +14,7 @@ replica moves.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
 from functools import partial
 
@@ -360,7 +360,9 @@ class Operations:
             await self._end(operation, is_cancelled=True, reason="the topic was deleted")
             return ""
         if is_resize and replication_factor.moves_left(image, operation):
-            return "the remaining partitions lack live nodes or in-sync replicas, or are being moved"
+            why = "the remaining partitions lack live nodes or in-sync replicas, or are being moved"
+            awaited = replication_factor.find_awaited_nodes(image, operation, self._in_sync(image))
+            return why + _name_waited_for(awaited)
         if not is_resize and (waits_for := self._unsettled(image, operation)):
             return waits_for
         is_leaving = operation.kind in (OperationKind.DRAIN_NODE, OperationKind.REMOVE_NODE)
@@ -481,7 +483,7 @@ class Operations:
         again makes the group's leader reject it.
         """
         if not found.is_settled:
-            return Step(waits="a change of the group's membership is being committed")
+            return _wait_for_commit(found)
         outdated = self._outdated.setdefault((operation.id, partition.group), found.index)
         return Step(arrived=True) if found.index > outdated else Step(Membership(found.membership.voters))
 
@@ -615,12 +617,25 @@ class Step:
     waits: str = ""
 
 
+def _name_waited_for(nodes: Sequence[NodeId]) -> str:
+    return f": waiting for node {listed(nodes)}" if nodes else ""
+
+
+def _name_late(found: Configuration, replicas: Iterable[ReplicaId]) -> str:
+    return _name_waited_for(sorted({replica.node for replica in replicas if replica not in found.caught_up}))
+
+
+def _wait_for_commit(found: Configuration) -> Step:
+    late = _name_late(found, found.membership.all_voters)
+    return Step(waits=f"a change of the group's membership is being committed{late}")
+
+
 def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
     """Return the next Raft membership change that leads to a configuration with exactly the voters `wanted` and no
     learners, or what to wait for first.
     """
     if not found.is_settled:
-        return Step(waits="a change of the group's membership is being committed")
+        return _wait_for_commit(found)
     goal = frozenset(wanted)
     now = found.membership
     newcomers = goal - now.voters
@@ -630,7 +645,7 @@ def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
         behind = found.last_index - found.match_index.get(late[0], 0)
         return Step(waits=f"the replica on node {late[0].node} is catching up: {behind} entries behind")
     if len(goal) < len(now.voters) and len(goal.intersection(found.caught_up)) < majority(len(goal)):
-        return Step(waits="too few of the replicas that stay are in sync")
+        return Step(waits=f"too few of the replicas that stay are in sync{_name_late(found, goal)}")
     if now.voters != goal or now.learners:
         return Step(Membership(goal))
     return Step(arrived=True)
@@ -644,7 +659,7 @@ def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Co
     left to ``VoterRestorer``.
     """
     if not found.is_settled:
-        return Step(waits="a change of the group's membership is being committed")
+        return _wait_for_commit(found)
     voters = found.membership.voters
     if voters <= frozenset(before) and voters != frozenset(after):
         return next_step(found, voters)

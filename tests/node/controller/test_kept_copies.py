@@ -8,7 +8,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId, ReplicaId, Sto
 from raftmq.core.metadata.image import OperationState
 from raftmq.core.raft.types import Membership
 from raftmq.errors import Unavailable
-from raftmq.node.controller.reassignment_driver import rollback_step
+from raftmq.node.controller.reassignment_driver import next_step, rollback_step
 from raftmq.node.io_interfaces import StateKind, StorageError
 from raftmq.node.replica import replica_scan, requested_scans
 from raftmq.node.replica.membership import Configuration
@@ -386,3 +386,12 @@ def test_rollback_in_a_recovered_partition_does_not_wait_for_the_new_replica():
     found = Configuration(learning, LogIndex(5), True, (leader, survivor), {}, LogIndex(5))
     step = rollback_step(found, (leader, survivor), (leader, survivor, added))
     assert step.target == Membership(frozenset({leader}))
+
+
+@pytest.mark.parametrize("is_settled", [True, False])
+def test_wait_for_a_majority_names_the_nodes_that_are_late(is_settled):
+    replicas = [ReplicaId(NodeId(number), StoreId(7)) for number in (1, 2, 3)]
+    found = Configuration(
+        Membership(frozenset(replicas)), LogIndex(5), is_settled, tuple(replicas[:2]), {}, LogIndex(5)
+    )
+    assert says(next_step(found, replicas[1:]).waits, "waiting-for-nodes", value=3)

@@ -19,6 +19,7 @@ from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
+from tests.support.messages import says
 
 pytestmark = pytest.mark.extended
 
@@ -229,3 +230,15 @@ def test_growing_from_one_node_to_three_replicates_the_metadata_and_consumer_off
         check_groups(cluster, topic_of(cluster, "__groups"), 3)
         assert len(cluster.group(cluster.leader(), CONTROLLER_GROUP).node.membership.voters) == 3
         assert (old.has_chosen_replicas, cluster.create_topic("new", replicas=1).has_chosen_replicas) == (False, True)
+
+
+def test_higher_factor_names_the_node_that_it_lacks() -> None:
+    with running() as cluster:
+        (partition,) = cluster.create_topic("orders", replicas=2).partitions
+        (spare,) = cluster.nodes.keys() - {replica.node for replica in partition.replicas}
+        operation = ask(cluster, "change_replication_factor", "orders", 3)
+        cluster.stop(spare)
+        cluster.until(lambda: cluster.image(cluster.others(spare)[0]).nodes[spare].fenced)
+        cluster.pass_time(5)
+        operations = cluster.node_core(cluster.leader()).operations
+        assert says(operations.waits(operations.get(operation.id)), "waiting-for-nodes", value=spare)
