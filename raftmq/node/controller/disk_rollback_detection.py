@@ -41,6 +41,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 
 import structlog
@@ -214,7 +215,8 @@ class DiskEpochs:
         rolled back.
 
         The peer confirms this by storing an epoch that this process created. Until then, up to ``FRAMES_HELD_MAX`` of
-        its messages are buffered, and further ones are dropped. A peer whose version cannot store epochs is exempt.
+        its frames are buffered. Of further ones, only the newest leader notice of each group is kept, because notices
+        are not sent again. A peer whose version cannot store epochs is exempt.
         """
         if self.is_lost:
             return
@@ -227,6 +229,9 @@ class DiskEpochs:
             self._tasks.spawn(self._introduce(peer))
         if len(held) < FRAMES_HELD_MAX:
             held.append(frame)
+        elif frame.notices:
+            newest = {notice.group: notice for notice in (*held[-1].notices, *frame.notices)}
+            held[-1] = replace(held[-1], notices=tuple(newest.values()))
 
     # -- sending epochs ----------------------------------------------------------------------------------------------
 

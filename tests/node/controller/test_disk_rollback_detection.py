@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.common.ids import BootCount
+from raftmq.common.ids import BootCount, NodeId, Term
 from raftmq.node.controller import disk_rollback_detection
 from raftmq.node.controller.disk_rollback_detection import Epoch, ShownEpochs, _knows
+from raftmq.node.io_interfaces import Frame, LeaderNotice
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
 from tests.support.messages import says
@@ -129,3 +130,19 @@ def test_disk_epoch_for_rollback_detection_advances_on_restart_only_after_a_peer
     after = ShownEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
     assert after.pending is not None
     assert (after.pending.number, after.pending.boot_count) == (2, 2)
+
+
+def test_leader_notices_outlast_a_full_buffer_of_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_rollback_detection, "FRAMES_HELD_MAX", 1)
+    with running() as cluster:
+        topic = cluster.create_topic("orders", partitions=3, replicas=1)
+        core, sender = cluster.node_core(2), cluster.process(1)
+        witness = core.epochs._witnesses.pop(sender.info.store)
+        notices = [LeaderNotice(one.group, Term(99), NodeId(1), (NodeId(1),), 1) for one in topic.partitions]
+
+        async def receive() -> None:
+            for notice in notices:
+                core.epochs.on_frame(witness, Frame(notices=(notice,)))
+
+        cluster.do(2, receive())
+        cluster.until(lambda: all(core.replicas.leaders.get(notice.group) == notice for notice in notices))
