@@ -13,8 +13,10 @@ import raftmq
 from raftmq.errors import PreconditionFailed
 from raftmq.health.assessment import Level, Snapshot, health
 from raftmq.v1 import monitoring_pb2, monitoring_pb2_grpc
+from tests.cli.conftest import raftmq_command
 from tests.integration.workload import Workload, until
 
+__all__ = ["raftmq_command"]
 pytestmark = pytest.mark.integration
 
 
@@ -66,3 +68,18 @@ async def test_explain_and_recover_do_not_take_the_view_of_a_cut_off_node_for_th
             return False
 
         await until(refuses_a_recovery)
+
+
+async def test_explain_does_not_call_an_isolated_node_down(linked, raftmq_command):
+    cluster, links = linked
+    async with raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.create_topic("orders", partitions=1, replication_factor=3)
+    links.isolate(1)
+    address = str(cluster.config.node(2).client_address)
+
+    async def names_the_network(*subject):
+        ended = await raftmq_command("explain", *subject, "--bootstrap", address, "--json")
+        return ended.code == 1 and "cannot reach" in ended.out and "down" not in ended.out
+
+    for subject in (["node", "1"], ["cluster"], ["partition", "orders", "0"]):
+        await until(partial(names_the_network, *subject))

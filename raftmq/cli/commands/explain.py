@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from datetime import datetime
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.text import Text
@@ -14,7 +14,11 @@ from raftmq.cli import output
 from raftmq.cli.amqp_formatting import topic_of
 from raftmq.cli.command_runner import JsonOption, Target, client_command
 from raftmq.cli.exit_codes import ExitCode
-from raftmq.client.monitoring import Explanation, Monitoring, RecordTrace
+from raftmq.client.monitoring import Explanation, Monitoring, NextStep, RecordTrace
+from raftmq.errors import RaftmqError
+
+if TYPE_CHECKING:
+    from raftmq.node.broker.monitoring.diagnostics import Subject
 
 app = typer.Typer(
     help="Diagnose the cluster, a partition, a consumer group, a queue, a node or a record.", no_args_is_help=True
@@ -24,10 +28,20 @@ PartitionArgument = Annotated[int, typer.Argument(metavar="PARTITION", min=0, he
 _COLOURS = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 
 
-async def _explain(target: Target, as_json: bool, ask: Callable[[Monitoring], Awaitable[Explanation]]) -> None:
-    """Print a diagnosis, and exit with code 1 if it reports a problem."""
+async def _explain(
+    target: Target,
+    as_json: bool,
+    ask: Callable[[Monitoring], Awaitable[Explanation]],
+    subject: Subject | None = None,
+) -> None:
+    """Print a diagnosis, and exit with code 1 if it reports a problem.
+
+    A problem of a `subject` is diagnosed again if this command sees more of the cluster than the nodes do.
+    """
     async with target.look_up() as client:
         found = await ask(client.monitoring)
+    if found.level != "healthy" and subject is not None:
+        found = await _explain_across_broken_links(target, subject) or found
     if as_json:
         output.show_json(asdict(found))
     else:
@@ -40,11 +54,30 @@ async def _explain(target: Target, as_json: bool, ask: Callable[[Monitoring], Aw
         raise typer.Exit(ExitCode.FAILED)
 
 
+async def _explain_across_broken_links(target: Target, subject: Subject) -> Explanation | None:
+    """Diagnose a problem from the responses of all nodes, if some of them cannot reach each other. To a node, a peer
+    behind a network partition looks the same as one that is down.
+    """
+    from raftmq.cli.commands.cluster import take_snapshot
+    from raftmq.node.broker.monitoring.diagnostics import explain_subject
+
+    try:
+        async with target.during_outage() as client:
+            snapshot = await take_snapshot(client, target.named)
+    except RaftmqError:
+        return None
+    found = explain_subject(snapshot, subject) if snapshot.find_broken_links(snapshot.views) else None
+    if found is None or found.level.value == "healthy":
+        return None
+    steps = tuple(NextStep(*step) for step in found.steps)
+    return Explanation(found.level.value, found.cause, tuple(found.evidence), steps)
+
+
 @app.command("cluster")
 @client_command
 async def explain_cluster(target: Target, as_json: JsonOption = False) -> None:
     """Explain the state of the cluster as a whole."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_cluster())
+    await _explain(target, as_json, lambda monitoring: monitoring.explain_cluster(), "cluster")
 
 
 @app.command("partition")
@@ -53,7 +86,9 @@ async def explain_partition(
     target: Target, topic: TopicArgument, partition: PartitionArgument, as_json: JsonOption = False
 ) -> None:
     """Explain whether a partition accepts records, and if not, why."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_partition(topic, partition))
+    await _explain(
+        target, as_json, lambda monitoring: monitoring.explain_partition(topic, partition), (topic, partition)
+    )
 
 
 @app.command("group")
@@ -89,7 +124,7 @@ async def explain_node(
     as_json: JsonOption = False,
 ) -> None:
     """Explain what is wrong with a node."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_node(node))
+    await _explain(target, as_json, lambda monitoring: monitoring.explain_node(node), node)
 
 
 @app.command("operation")

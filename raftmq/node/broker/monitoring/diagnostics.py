@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from shlex import quote
+from typing import Literal
 
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
@@ -21,6 +22,9 @@ from raftmq.health.types import (
     Saturation,
     TopicDescription,
 )
+
+Subject = Literal["cluster"] | int | tuple[str, int]
+"""The whole cluster, a node's id, or a topic and a partition."""
 
 _CHECK_NETWORK = "check the network and firewalls between the nodes, also with large packets", "ping -M do -s 1472 HOST"
 
@@ -40,6 +44,20 @@ def warn_of_partial_view(explanation: Explanation, node: int) -> None:
         0, f"this is the view of node {node}, which reaches no majority: the others may run behind a network partition"
     )
     explanation.steps.insert(0, ("first ask every node whether it is running", "raftmq cluster status"))
+
+
+def explain_subject(snapshot: Snapshot, subject: Subject) -> Explanation | None:
+    """Diagnose a subject from a client's own snapshot, which holds only what that client may see. Return None if the
+    snapshot lacks the subject.
+    """
+    if subject == "cluster":
+        return explain_cluster(snapshot)
+    if isinstance(subject, int):
+        return explain_node(snapshot, subject)
+    for topic, partition in snapshot.partitions:
+        if (topic.name, partition.partition) == subject:
+            return explain_partition(snapshot, topic, partition, lambda *_: True)
+    return None
 
 
 # -- the cluster -------------------------------------------------------------------------------------------------------
@@ -84,6 +102,8 @@ def explain_partition(
     ]
     down = [node for node in silent if node in snapshot.down]
     to_start = [_revive(node, is_down=node in down) for node in silent]
+    broken = snapshot.find_broken_links(replicas)
+    evidence += [f"node {source} cannot reach node {target}" for source, target in broken]
     if partition.leader is None:
         if 2 * (len(replicas) - len(down)) <= len(replicas):
             cause = f"the partition has no leader, because most of its replicas are down: {name_nodes(down)}"
@@ -92,13 +112,14 @@ def explain_partition(
         if 2 * (len(replicas) - len(silent)) <= len(replicas):
             cause = f"the partition has no leader, because most of its replicas do not respond: {name_nodes(silent)}"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, *to_start])
-        if broken := snapshot.find_broken_links(replicas):
-            evidence += [f"node {source} cannot reach node {target}" for source, target in broken]
+        if broken:
             cause = "the partition has no leader, and links between its replicas are broken"
             return Explanation(Level.UNAVAILABLE, cause, evidence, [_CHECK_NETWORK, ("check again", again)])
         soon = [("check again in a few seconds", again)]
         return Explanation(Level.UNAVAILABLE, "the partition has no leader: an election is in progress", evidence, soon)
     evidence.insert(0, f"node {partition.leader} is the leader, in term {partition.leader_epoch}")
+    if broken:
+        to_start.insert(0, _CHECK_NETWORK)
     if 0 < len(partition.in_sync) < topic.min_in_sync_replicas:
         cause = (
             f"the partition rejects writes: it has {count(len(partition.in_sync), 'in-sync replica')}, "
