@@ -7,9 +7,11 @@ import os
 import socket
 from contextlib import AsyncExitStack
 from itertools import permutations
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
+from structlog.testing import capture_logs
 
 from raftmq.common.tls.node_credentials import PLAIN_TEXT
 from raftmq.internal.v1 import peer_pb2
@@ -247,3 +249,12 @@ async def test_relay_holds_bounded_memory_for_a_target_that_reads_nothing(mesh, 
         sender.write(bytes(8 * CALL_WINDOW))
     await until(lambda: all(end._owed == CALL_WINDOW for end in tunnels))
     assert 0 < sum(end.buffered_bytes for end in tunnels) <= tunnel.BUFFERED_BYTES_MAX
+
+
+async def test_bug_in_a_path_check_fails_only_that_check(mesh, monkeypatch):
+    await mesh.start()
+    transport = mesh.nodes[1].transport
+    monkeypatch.setattr(transport._dialer, "check", AsyncMock(side_effect=ValueError("a bug")))
+    with capture_logs() as logs:
+        assert not await transport.check_path(2, (3,))
+    assert "error" in [line["log_level"] for line in logs]
