@@ -33,6 +33,18 @@ def relayed_for_ever(patch: Patch) -> None:
     rewrite(patch, PathFinder, "_return_when_steady", "self._switch(peer, DIRECT)", "pass")
 
 
+@mutant(AREA, PROGRESS, "test_repeated_cuts_of_one_link_are_bypassed_before_a_node_falls_out_of_sync")
+def stalls_start_no_search(patch: Patch) -> None:
+    """A link is left only when a connection times out, which on a lossy one may be never."""
+    patch.setattr(PathFinder, "on_stall", lambda finder, node: None)
+
+
+@mutant(AREA, PATHS, "test_lossy_link_is_left_at_a_stall_and_not_used_while_it_is_slower_than_the_relay")
+def return_to_a_lossy_link(patch: Patch) -> None:
+    """A check of the direct path counts however long it takes."""
+    rewrite(patch, PathFinder, "_is_direct_path_good", "head_start_ends) > 0", "head_start_ends) > 60")
+
+
 @mutant(AREA, PATHS, "test_link_is_not_used_while_it_flaps")
 def return_to_a_flapping_link(patch: Patch) -> None:
     """Checks of the direct path count although others failed between them."""

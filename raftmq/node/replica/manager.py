@@ -473,6 +473,8 @@ class ReplicaManager:
         silent = []
         for node in self.adaptive_timeout.overdue_nodes():
             slack = self.adaptive_timeout.slack(node)
+            if self.has_lost(node, int(slack * self._settings.raft.election_timeout / 2)):
+                self.events.peer_stalled(node)
             if self.silence(node) > slack * self._settings.raft.election_timeout:
                 self.events.peer_silent(node)
             if self.has_lost(node, int(slack * self._settings.replica_lag_max)):

@@ -1,8 +1,11 @@
 """Chooses the one path on which all connections to a peer are opened: directly, or through other nodes.
 
-    direct ── a connection fails ──> does an offered path work? ── yes ──> does the direct one? ── no ──> relayed
+    direct ── it fails or stalls ──> does an offered path work? ── yes ──> does the direct one? ── no ──> relayed
       ^                                      │ no                               │ yes                       │
       └──────────────────────────────────────┴──────────────────────────────────┴──── once it is steady ────┘
+
+The direct path counts as working only if it is at most ``HEAD_START_S`` slower than the other one. So a link that loses
+many packets is left like a dead one.
 
 A path is left only for one on which the peer has just answered. A peer that is dead, frozen or slow is so on every
 path, and is therefore not relayed. Nothing here runs while all links work.
@@ -32,7 +35,7 @@ DETOUR_WAIT_S = 1.0
 OFFER_DELAY_S = 0.05
 """The changes within this time are announced in one offer."""
 RECHECK_S = 1.0
-"""The pause between two checks of the direct path to a relayed peer."""
+"""The pause between two checks of the direct path to a relayed peer, and between two searches for a stalled one."""
 CHECKS_MIN = 5
 """The direct path is used again once it has passed this many checks in a row, and twice as many after each relapse."""
 DOUBLINGS_MAX = 6
@@ -73,6 +76,7 @@ class _Peer:
     outages: int = 0
     """How often in a row the direct path has failed while another one worked."""
     direct_since: float = 0.0
+    ignores_stalls_until: float = 0.0
     search: asyncio.Task[None] | None = None
     recheck: asyncio.Task[None] | None = None
 
@@ -152,6 +156,13 @@ class PathFinder:
             peer.has_timed_out |= has_timed_out
             self._start_search(peer)
 
+    def on_stall(self, node: NodeId) -> None:
+        """Note that an answer of `node` is overdue. On a lossy link, that happens long before a connection fails."""
+        peer, now = self._peers.get(node), asyncio.get_running_loop().time()
+        if peer is not None and peer.is_connected and peer.path == DIRECT and now >= peer.ignores_stalls_until:
+            peer.ignores_stalls_until = now + RECHECK_S * self._user.slack(node)
+            self._start_search(peer)
+
     # -- offers ------------------------------------------------------------------------------------------------------
 
     def _schedule_offer(self) -> None:
@@ -187,7 +198,7 @@ class PathFinder:
         detour = await self._race(peer.node, lambda: self._rank_detours(peer))
         if loop.time() - began > HEAD_START_S:
             peer.has_timed_out = False  # It was slow on other paths too, so the timeout may be its own fault.
-        winner = None if detour is None else await self._race(peer.node, lambda: (DIRECT, detour))
+        winner = detour if detour is None or detour == DIRECT else await self._race(peer.node, lambda: (DIRECT, detour))
         if detour is None or winner is None:
             self._give_up(peer)
             return
@@ -259,5 +270,17 @@ class PathFinder:
         passed = 0
         while passed < needed:
             await asyncio.sleep(RECHECK_S)
-            passed = passed + 1 if await self._user.check_path(peer.node, DIRECT) else 0
+            passed = passed + 1 if await self._is_direct_path_good(peer) else 0
         self._switch(peer, DIRECT)
+
+    async def _is_direct_path_good(self, peer: _Peer) -> bool:
+        """Return whether the direct path would win a race. The relays are checked only if it is slow."""
+        loop = asyncio.get_running_loop()
+        head_start_ends = loop.time() + HEAD_START_S * self._user.slack(peer.node)
+        if not await self._user.check_path(peer.node, DIRECT):
+            return False
+        if (late_s := loop.time() - head_start_ends) > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(late_s):
+                    return not await self._user.check_path(peer.node, peer.path)
+        return True

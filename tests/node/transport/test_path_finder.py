@@ -62,6 +62,8 @@ class Network:
     def __init__(self):
         self.working = {DIRECT, (3,), (4,)}
         self.answer_s = 0.001
+        self.retransmission_s = 0.0
+        """The additional delay of the direct path."""
         self.checked = []
         self.changes = []
         self.offers = []
@@ -81,7 +83,7 @@ class Network:
     async def check_path(self, node, path):
         self.checked.append(path)
         works = path in self.working
-        await asyncio.sleep(self.answer_s if works else 1.5)
+        await asyncio.sleep(self.answer_s + self.retransmission_s * (path == DIRECT) if works else 1.5)
         return works
 
     def on_path_changed(self, node):
@@ -96,6 +98,11 @@ class Network:
         self.finder.on_stream_down(2)
         self.finder.on_failure(2, self.finder.path_to(2), has_timed_out=True)
         await asyncio.sleep(3)
+
+    async def stall(self, seconds):
+        for _ in range(10 * seconds):
+            self.finder.on_stall(2)
+            await asyncio.sleep(0.1)
 
     async def count_checks_until_direct(self):
         self.working.add(DIRECT)
@@ -207,6 +214,29 @@ async def test_link_that_keeps_timing_out_is_left_although_it_passes_its_checks(
     assert network.changes == []
     await network.time_out(DIRECT, (3,), (4,))
     assert network.changes in ([(3,)], [(4,)])
+
+
+async def test_lossy_link_is_left_at_a_stall_and_not_used_while_it_is_slower_than_the_relay(network):
+    network.retransmission_s = 0.6
+    await network.stall(3)
+    await asyncio.sleep(600)
+    assert network.changes in ([(3,)], [(4,)])
+    network.retransmission_s = 0
+    await network.count_checks_until_direct()
+
+
+@pytest.mark.parametrize("answer_s", [0.001, 0.6])
+async def test_stalled_peer_that_is_no_faster_through_a_relay_is_rarely_checked_and_never_relayed(network, answer_s):
+    network.answer_s = answer_s
+    await network.stall(10)
+    assert network.changes == []
+    assert 0 < network.checked.count(DIRECT) <= 10
+
+
+async def test_healed_link_is_used_again_if_all_paths_are_slow(network):
+    await network.time_out((3,))
+    network.answer_s = 0.6
+    await network.count_checks_until_direct()
 
 
 async def test_removed_peer_is_no_longer_checked_or_offered(network):

@@ -49,6 +49,20 @@ def test_clients_get_on_with_one_link_cut_and_its_traffic_returns():
         assert find_relayed(cluster) == {}
 
 
+def test_repeated_cuts_of_one_link_are_bypassed_before_a_node_falls_out_of_sync():
+    with running() as (cluster, progress):
+        for _ in range(2):
+            for link in ONE_LINK:
+                cluster.network.cut(*link, Cut.DROP)
+            assert not cluster.run(
+                10_000_000, lambda: any(one.replicas.probation.left_out for one in cluster.assemblies)
+            )
+            assert find_relayed(cluster) == dict.fromkeys(ONE_LINK, (3,))
+            cluster.network.heal_all()
+            assert cluster.run(60_000_000, lambda: not find_relayed(cluster))
+            progress.freeze([], Cut.DROP)
+
+
 def test_progress_check_finds_the_stall_of_a_cluster_without_relays():
     with pytest.raises(Violated, match=r"^progress"), running(relays=False) as (_, progress):
         progress.freeze(ONE_LINK, Cut.DROP)

@@ -120,6 +120,9 @@ class ReplicaEvents:
     def leader_known(self, notice: LeaderNotice) -> None:
         """Called when a new leader or a new in-sync set of a Raft group becomes known."""
 
+    def peer_stalled(self, node: NodeId) -> None:
+        """Called at every heartbeat while `node` has acknowledged none for half an election timeout."""
+
     def peer_silent(self, node: NodeId) -> None:
         """Called at every heartbeat while `node` has not been heard for an election timeout."""
 
