@@ -289,9 +289,14 @@ class GroupHandlers:
         if group.generation == generation and group.state is State.STABLE:
             group.release()
 
-    async def heartbeat(self, request: request_types.Heartbeat, _version: int, session: Session) -> Response:
+    async def heartbeat(self, request: request_types.Heartbeat, version: int, session: Session) -> Response:
         try:
             name = authorized_member(request.group_id, session)
+            if version == 0:
+                # This is kafka-go's version. After an error it looks for the coordinator once, often at this node. If
+                # there is none, it gives up its member id, and the group waits for that session to expire. Other
+                # clients keep looking, and kafkajs must be sent away before this node closes its port.
+                await self._coordinators.wait_for_election(name)
             group = self.group(name)
             group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _now())
         except (GroupError, RaftmqError) as error:

@@ -5,6 +5,8 @@ As for gRPC clients, a node coordinates the groups whose partition of the intern
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from typing import Any, cast
 
 from raftmq.common import rpc_methods
@@ -16,6 +18,7 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import RaftmqError
+from raftmq.node.broker.dispatch.cut_off_watch import LOST_AFTER_TIMEOUTS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError
@@ -24,6 +27,7 @@ from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import groups_pb2
 
 CHANGE_WITHIN_MS = 5_000
+ELECTION_POLL_S = 0.1
 
 
 class GroupName(str):
@@ -69,6 +73,20 @@ class GroupCoordinators:
     def leads(self, name: str) -> bool:
         at = self.group_id(name)
         return at is not None and self._view.local_partitions.leads(at)
+
+    async def wait_for_election(self, name: GroupName) -> None:
+        """Wait until this node knows a coordinator of the consumer group that can serve, but no longer than it takes a
+        node to find out that it is cut off.
+        """
+        at, partitions = self.group_id(name), self._view.local_partitions
+        if at is None or partitions.leads(at):
+            return
+        timeouts = partitions.replicas.adaptive_timeout
+        limit_ms = max(LOST_AFTER_TIMEOUTS * timeouts.with_leader(None), timeouts.with_leader(partitions.replicas.me))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_ms / 1000):
+                while partitions.leader_of(at) is None or not partitions.in_sync(at):  # noqa: ASYNC110
+                    await asyncio.sleep(ELECTION_POLL_S)
 
     def term(self, name: str) -> Term:
         """Return the Raft term in which this node is the coordinator of the consumer group. Raise GroupError if it is

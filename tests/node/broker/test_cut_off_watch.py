@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from itertools import product
+from string import ascii_lowercase
 
 import pytest
 
+from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
@@ -150,3 +154,27 @@ def test_amqp_consumer_that_has_moved_does_not_wait_for_the_node_that_it_left() 
 
     with front_end_cluster() as cluster:
         assert cluster.run(time_to_consume(cluster)) < 0.5
+
+
+def test_kafka_member_is_not_sent_away_before_the_next_coordinator_can_be_found() -> None:
+    """A kafka-go reader looks for the coordinator only once, and at its first address, before it drops its id."""
+
+    async def find(cluster: FrontEndCluster, node: int, name: str) -> int:
+        async with cluster.kafka_requests(node) as kafka:
+            return int((await kafka.call(ApiKey.FIND_COORDINATOR, coordinator_keys=[name])).coordinators[0].node_id)
+
+    async def check(cluster: FrontEndCluster) -> None:
+        await find(cluster, 1, "group")
+        await asyncio.sleep(3)
+        name, *_ = [name for name in ascii_lowercase if await find(cluster, 1, name) == 1]
+        async with cluster.kafka_requests(1) as kafka:
+            split(cluster.sim, {1})
+            with suppress(EOFError, ConnectionError):
+                code = None
+                while code != ErrorCode.NOT_COORDINATOR:
+                    await asyncio.sleep(0.1)
+                    code = (await kafka.call(ApiKey.HEARTBEAT, 0, group_id=name)).error_code
+        assert await find(cluster, 2 if refusing(cluster.sim) else 1, name) in (2, 3)
+
+    with front_end_cluster() as cluster:
+        cluster.run(check(cluster))
