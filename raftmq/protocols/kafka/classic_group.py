@@ -136,7 +136,7 @@ class ClassicGroup:
         self.protocol_type = protocol_type
         member.joined = response
         self.members[member.member_id] = member
-        self.begin(now, is_first=len(self.members) == 1)
+        self.begin(now, is_first=known is None and not others)
         self.advance(now)
         return response
 

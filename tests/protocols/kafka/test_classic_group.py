@@ -56,6 +56,12 @@ async def test_new_member_triggers_a_rebalance():
     assert rejection(group.heartbeat, "a", None, 1, now) is ErrorCode.ILLEGAL_GENERATION
 
 
+async def test_only_member_rejoins_without_the_delay_of_a_new_group():
+    group = ClassicGroup()
+    now = await form_stable_group(group, "a")
+    assert join(group, member("a", now), now).done()
+
+
 async def test_members_that_time_out_or_do_not_rejoin_are_removed():
     group = ClassicGroup()
     now = await form_stable_group(group, "a", "b", "c")
