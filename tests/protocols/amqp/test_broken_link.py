@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from raftmq.node.transport.path_finder import PathFinder
 from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.testing.sim.world.network import Cut
 from tests.support.protocols.simulated import SETTINGS, front_end_cluster
@@ -15,7 +16,10 @@ pytestmark = pytest.mark.extended
 
 @pytest.mark.parametrize("how", [Cut.DROP, Cut.REFUSE])
 @pytest.mark.parametrize("seed", range(4))
-def test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled(seed, how):
+def test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled(seed, how, monkeypatch):
+    """Stalls are ignored, so that connections fail before the relay is ready, as with a long election timeout."""
+    monkeypatch.setattr(PathFinder, "on_stall", lambda finder, node: None)
+
     async def scenario():
         async with cluster.amqp(1) as publisher, cluster.amqp(2) as consumer:
             await publisher.declare("events", lasts=False, auto_delete=True)
