@@ -124,12 +124,17 @@ async def test_grpc_calls_authenticate_with_basic_auth_metadata(home: Home) -> N
 
 async def test_external_jwt_authenticates_unless_it_has_expired(home: Home) -> None:
     claims = {"iss": "test", "aud": "raftmq", "sub": "robot", "exp": int(time.time()) + 60}
-    tokens = iter([jwt.encode(claims | {"exp": 1}, ISSUER_KEY, "ES256"), jwt.encode(claims, ISSUER_KEY, "ES256")])
+    tokens = iter(
+        [
+            jwt.encode(claims | {"exp": 1}, jwt.Key.load(ISSUER_KEY, "ES256")),
+            jwt.encode(claims, jwt.Key.load(ISSUER_KEY, "ES256")),
+        ]
+    )
     async with raftmq.connect(home.addresses[0], tls=home.admin, token=lambda: next(tokens)) as client:
         assert await client.users.who_am_i() == "robot"
     with pytest.raises(Unauthenticated, match=message("token-has-expired-get-new")):
         async with raftmq.connect(
-            home.addresses[0], tls=home.admin, token=jwt.encode(claims | {"exp": 1}, ISSUER_KEY, "ES256")
+            home.addresses[0], tls=home.admin, token=jwt.encode(claims | {"exp": 1}, jwt.Key.load(ISSUER_KEY, "ES256"))
         ):
             pass
 
@@ -484,7 +489,7 @@ def _kafka(home: Home, node: int, mechanism: str, settings: dict[str, Any]) -> d
 
 def _token(user: str, lifetime_s: int = 600, groups: Sequence[str] = ()) -> str:
     claims = {"iss": "test", "aud": "raftmq", "sub": user, "exp": int(time.time()) + lifetime_s, "groups": groups}
-    return jwt.encode(claims, ISSUER_KEY, "ES256")
+    return jwt.encode(claims, jwt.Key.load(ISSUER_KEY, "ES256"))
 
 
 def _with_token(

@@ -80,7 +80,7 @@ class Listeners:
 
     def token(self, claims: dict[str, Any]) -> str:
         usual = {"iss": self.issuer, "aud": "raftmq", "sub": "1", "exp": int(time.time()) + 600}
-        return jwt.encode(usual | claims, ISSUER_KEY, "ES256")
+        return jwt.encode(usual | claims, jwt.Key.load(ISSUER_KEY, "ES256"))
 
     async def bearing(self, token: str, name: str = "") -> list[str]:
         return [await self.grpc(token), await self.kafka(token, name), await self.api(token)]

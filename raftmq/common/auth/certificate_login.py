@@ -45,7 +45,8 @@ def make_assertion(pems: Pems, challenge: str) -> bytes:
         kind = type(key).__name__.removesuffix("PrivateKey")
         size = f" of {bits} bits" if (bits := getattr(key, "key_size", 0)) else ""
         raise Unauthenticated(f"the certificate's key ({kind}{size}) cannot sign a login: it must be {USABLE}")
-    return jwt.encode(content, key, algorithm=algorithms[0], headers={"x5c": ders}).encode()  # type: ignore[arg-type]
+    signing_key = jwt.Key.load(key, algorithms[0])  # type: ignore[arg-type]
+    return jwt.encode(content, signing_key, headers={"x5c": ders}).encode()
 
 
 def check_assertion(

@@ -50,7 +50,7 @@ def token(key: Any = EC, algorithm: str = "ES256", kid: str | None = None, **cha
     claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "billing", "exp": int(time.time()) + 60} | changes
     headers = None if kid is None else {"kid": kid}
     present = {name: value for name, value in claims.items() if value is not None}
-    return jwt.encode(present, key, algorithm=algorithm, headers=headers)
+    return jwt.encode(present, key and jwt.Key.load(key, algorithm), algorithm=algorithm, headers=headers)
 
 
 @pytest.fixture

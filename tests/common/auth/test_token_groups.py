@@ -163,7 +163,7 @@ def nodes(tmp_path: Path) -> Nodes:
 
 def id_token(**changes: Any) -> str:
     claims = {"iss": "issuer", "aud": "console", "exp": time.time() + 60, "nonce": "n", "email": "ada"}
-    return jwt.encode(claims | {"groups": ["platform"]} | changes, KEY, "ES256")
+    return jwt.encode(claims | {"groups": ["platform"]} | changes, jwt.Key.load(KEY, "ES256"))
 
 
 async def caller(node: Authenticator, token: str) -> Caller:

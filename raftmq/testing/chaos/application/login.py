@@ -94,5 +94,6 @@ async def _renew_tokens(topology: SecuredTopology) -> None:
     while topology.method == "token":
         # Nodes accept a token beyond its expiry time, to allow for clock skew.
         claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": USER, "exp": time.time() + TOKEN_LIFETIME_S - CLOCK_SKEW_S}
-        write(topology.secret_file, f"{jwt.encode(claims, topology.signing_key, 'ES256')}\n".encode(), secret=True)
+        token = jwt.encode(claims, jwt.Key.load(topology.signing_key, "ES256"))
+        write(topology.secret_file, f"{token}\n".encode(), secret=True)
         await asyncio.sleep(TOKEN_LIFETIME_S / 8)
