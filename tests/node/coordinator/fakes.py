@@ -12,9 +12,9 @@ from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_BYTES, LogEntry, seal
 from raftmq.errors import NotLeader, RaftmqError
-from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
+from raftmq.node.scheduling.scheduler import Scheduler
 
 
 class ManualClock:
@@ -77,7 +77,7 @@ class GroupsHost:
 
     def __init__(self, leads: Callable[[GroupId], bool] = lambda _: True) -> None:
         self.replicas = self
-        self.heartbeats = NodeHeartbeats(lambda _: None)
+        self.scheduler = Scheduler()
         self.held: dict[GroupId, FakeRaftGroup] = {}
         self.entries = 0
         self.barriers = 0

@@ -243,7 +243,8 @@ def test_metrics_report_memory_use_by_purpose_and_total_capacity_when_no_memory_
         budget.others = lambda: 22
         budget.take(33, Purpose.SESSIONS)
         found = {sample.labels["purpose"]: sample.value for sample in samples(cluster, 1, metrics.MEMORY_BY_PURPOSE)}
-        assert found == dict.fromkeys(["requests", "publishes", "reads", "responses", "queue_cache"], 0) | {
+        unused = ["requests", "publishes", "transactions", "reads", "responses", "queue_cache"]
+        assert found == dict.fromkeys(unused, 0) | {
             "state": 11,
             "waiting_entries": 22,
             "sessions": 33,
