@@ -7,6 +7,7 @@ from shlex import quote
 from raftmq.health.types import Saturation, UserLoad
 
 ADD_CAPACITY = "add nodes or processes"
+ADD_MEMORY = "raise limits.memory_bytes"
 _LISTED_PROTOCOLS = ("grpc", "kafka", "amqp", "sqs")
 
 
@@ -28,7 +29,7 @@ def usage(load: UserLoad) -> str:
 
 def summary(saturation: Saturation) -> str:
     """Describe a saturation in one line, with the remedies that apply to its busiest user."""
-    remedies = [ADD_CAPACITY]
+    remedies = [ADD_MEMORY, ADD_CAPACITY] if saturation.memory_wait_ms else [ADD_CAPACITY]
     if search := connection_search(saturation):
         remedies.insert(0, f"find its connection with '{search}' and close it with 'raftmq connection close ID'")
     if command := quota_command(saturation):

@@ -46,6 +46,8 @@ MODEST_SHARE = 256
 """A user who holds less than the capacity divided by this gets memory even when the others have used up theirs."""
 READ_SHARE = 16
 """A read takes at most what its user may still reserve, divided by this."""
+TRANSACTIONS_SHARE = 16
+"""Large transactions begin only within the limit divided by this. Open ones cannot wait, so they need room to grow."""
 RETRY_S = 0.01
 """How often reservations that wait are checked. Memory is freed in too many places to be notified of it."""
 MEASURE_EVERY_BYTES = 8 * 1024 * 1024
@@ -217,6 +219,8 @@ class MemoryBudget:
     def _free(self, purpose: Purpose) -> int:
         """Return what may still be reserved. Half of the capacity is kept for caches, which grow with the load."""
         free = min(self.allowed, self.capacity // 2) - self.used
+        if purpose is Purpose.TRANSACTIONS and self.limit:
+            free = min(free, self.limit // TRANSACTIONS_SHARE - self.by_purpose[purpose])
         return min(free, self.ceilings[purpose] - self.by_purpose[purpose]) if purpose in self.ceilings else free
 
     def _headroom(self, key: tuple[str, Purpose]) -> int:

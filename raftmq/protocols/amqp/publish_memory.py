@@ -40,6 +40,8 @@ class PublishMemory:
         self.in_flight = 0
         """The bytes of the messages that are on their way to their queues."""
         self._uncommitted = 0
+        self._admitted = 0
+        """What a transaction has reserved while its first large message arrives, so that others see it at once."""
         self._context = context
         self._budget = context.calls.budget
         self._flow = flow
@@ -61,6 +63,8 @@ class PublishMemory:
     def discard(self, size: int) -> None:
         """Forget an announced message that goes to no queue."""
         self.announced -= size
+        if self._admitted and not self.announced:
+            self._count_transactions(admitted=0)
         self.shrink()
 
     def grow(self) -> None:
@@ -106,18 +110,26 @@ class PublishMemory:
                     f"the uncommitted transactions on this node have reached their limit of {most} bytes; commit fewer "
                     "messages at a time",
                 )
-        elif self._uncommitted + size > SMALL_BYTES and not self._transactions.fits(self._uncommitted + size):
-            self._begin_waiting(self._wait_for_transaction)
+        elif (needed := self._uncommitted + size) > SMALL_BYTES:
+            if self._transactions.fits(needed):
+                self._count_transactions(admitted=needed)
+            else:
+                self._begin_waiting(self._wait_for_transaction)
 
     def keep_uncommitted(self, size: int) -> None:
         """Move `size` announced bytes into a transaction, or back out of it if `size` is negative."""
         self._uncommitted += size
-        self._transactions.resize(self._uncommitted if self._uncommitted > SMALL_BYTES else 0)
+        self._count_transactions(admitted=0)
         self.announced -= size
         if size > 0:
             self.shrink()
         elif self.waiting is None:  # These messages are in memory already.
             self._messages.resize(COPIES * (self.in_flight + self.announced + self.unhandled))
+
+    def _count_transactions(self, *, admitted: int) -> None:
+        self._admitted = admitted
+        size = max(admitted, self._uncommitted)
+        self._transactions.resize(size if size > SMALL_BYTES else 0)
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
@@ -130,6 +142,7 @@ class PublishMemory:
     async def _wait_for_transaction(self) -> None:
         with Reservation(self._budget, Purpose.TRANSACTIONS) as memory:
             await memory.acquire(self._uncommitted + self.announced)
+        self._count_transactions(admitted=self._uncommitted + self.announced if self.announced else 0)
         await self._wait_for_messages()
 
     async def _wait_for_messages(self) -> None:

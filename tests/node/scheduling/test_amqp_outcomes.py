@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 from pamqp import body, frame, header
-from pamqp.commands import Basic, Channel, Connection
+from pamqp.commands import Basic, Channel, Connection, Tx
 
 from raftmq.node.scheduling.load_history import Client, WorkClass
 from raftmq.node.scheduling.memory_budget import Purpose
@@ -60,6 +60,25 @@ def test_publishers_of_more_than_the_memory_all_finish(cluster, budget, channels
             assert await amqp.count("jobs") == 30 * 6
 
     cluster.run(publish_together())
+    assert not budget.used
+
+
+def test_transactions_that_fit_one_at_a_time_all_commit(cluster, budget):
+    async def commit():
+        async with cluster.amqp(1, confirms=False) as amqp:
+            await amqp.call(Tx.Select())
+            for _ in range(3):
+                send_as_burst(amqp, "jobs", [bytes(200_000)])
+                await asyncio.sleep(0.5)
+            await amqp.call(Tx.Commit())
+
+    async def commit_together():
+        async with cluster.amqp(1) as amqp:
+            await amqp.declare("jobs")
+            await asyncio.gather(*(commit() for _ in range(24)))
+            assert await amqp.count("jobs") == 24 * 3
+
+    cluster.run(commit_together())
     assert not budget.used
 
 

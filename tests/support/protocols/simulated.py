@@ -101,9 +101,12 @@ class FrontEndCluster:
             streams[1].transport.abort()
 
     @asynccontextmanager
-    async def amqp(self, node: int, vhost: str = "/", heartbeat: int = 0) -> AsyncIterator[AmqpClient]:
+    async def amqp(
+        self, node: int, vhost: str = "/", heartbeat: int = 0, *, confirms: bool = True
+    ) -> AsyncIterator[AmqpClient]:
         async with self._connected(node, "amqp_port") as streams:
             client = AmqpClient(*streams)
+            client.confirms = confirms
             await client.open("guest", "guest", vhost=vhost, heartbeat=heartbeat)
             yield client
 

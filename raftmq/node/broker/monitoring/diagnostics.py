@@ -243,6 +243,8 @@ def _saturated_node(report: Saturation, evidence: list[str]) -> Explanation:
         steps.append((f"{saturation.quota_advice(report)} with --requests, --produce-bytes or --fetch-bytes", command))
     if search := saturation.connection_search(report):
         steps.append((f"or close its busiest connection, whose id '{search}' shows", "raftmq connection close ID"))
+    if report.memory_wait_ms:
+        steps.append((f"or {saturation.ADD_MEMORY}, and restart the nodes one at a time", "raftmq cluster status"))
     more = f"if the load is expected, {saturation.ADD_CAPACITY}, and spread the partitions over them"
     steps.append((more, "raftmq cluster balance"))
     cause = f"the node is saturated: {saturation.waits(report)}"
