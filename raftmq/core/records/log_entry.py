@@ -49,7 +49,7 @@ FIXED_BYTES = _FIXED.size
 _CRC = struct.Struct(">I")
 _INLINE_AT = _FIXED.size + CHAIN_BYTES
 _CRC_AT = -_CRC.size
-_PAYLOAD_LENGTH_AT = 52
+_PAYLOAD_LENGTH = slice(52, 56)
 _KINDS = {kind.value: kind for kind in EntryKind}
 assert _FIXED.size == 60
 ROW_BYTES = _INLINE_AT + _CRC.size
@@ -101,7 +101,7 @@ class LogEntry:
     @property
     def stored_bytes(self) -> int:
         """The stored size of the entry's header and payload in bytes, even if the payload was not loaded."""
-        return len(self.row) + int.from_bytes(self.row[_PAYLOAD_LENGTH_AT : _PAYLOAD_LENGTH_AT + 4], "big")
+        return len(self.row) + int.from_bytes(self.row[_PAYLOAD_LENGTH])
 
 
 def seal(

@@ -273,12 +273,14 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         if not request.HasField("partition"):
             raise InvalidArgument("a partition is required when expected_offset is set", field="partition")
         expect_at_most(OFFSET_MAX, request.expected_offset, "expected_offset")
+    if not request.records:
+        return
     if len(request.records) > PLAIN_RECORDS_MAX:
         raise InvalidArgument(
             f"{len(request.records)} plain records exceed the limit of {PLAIN_RECORDS_MAX}: send them as a batch",
             field="records",
         )
-    if request.records and not topic.settings.deletes:
+    if not topic.settings.deletes:
         check_keys(request.records, "records")
 
 
