@@ -163,7 +163,7 @@ ELEMENTS_MAX = 2**21
 """The maximum total number of records and headers in a batch."""
 _RECORD, _HEADER = 1 << 3 | _BYTES, 3 << 3 | _BYTES
 """Tags: field 1 of a RecordSet, field 3 of a Record."""
-_LARGE_RECORD_BYTES = 16 * 1024
+LARGE_RECORD_BYTES = 16 * 1024
 
 
 def check_element_count(raw: bytes, count: int) -> None:
@@ -179,7 +179,7 @@ def check_element_count(raw: bytes, count: int) -> None:
         return
     # A tag may be encoded with more bytes than necessary. Its first byte then has _MORE set.
     tags = (raw.count(first | more) for first in (_RECORD, _HEADER) for more in (0, _MORE))
-    if count * _LARGE_RECORD_BYTES > len(raw) and sum(tags) <= ELEMENTS_MAX:
+    if count * LARGE_RECORD_BYTES > len(raw) and sum(tags) <= ELEMENTS_MAX:
         return
     try:
         _count_elements(raw, count)
@@ -221,6 +221,17 @@ def _count_elements(raw: bytes, count: int) -> None:
                 "headers in total",
                 field="batch.records",
             )
+
+
+def record_sizes(raw: bytes) -> list[int]:
+    """Return the sizes of the records in a valid ``RecordSet``, up to its first other field."""
+    sizes: list[int] = []
+    at = 0
+    while at < len(raw) and raw[at] == _RECORD:
+        size, at = _read_varint(raw, at + 1)
+        sizes.append(size)
+        at += size
+    return sizes
 
 
 # -- parsing requests ------------------------------------------------------------------------------------------------
