@@ -51,7 +51,7 @@ class SharedMap(Mapping[KeyT, ValueT]):
         self._change: _Change[KeyT] = _Change()
 
     def get(self, key: KeyT, default: Any = None, /) -> Any:
-        if self._newer and key in self._newer:
+        if key in self._newer:
             return self._newer[key]
         return default if self._gone and key in self._gone else self._bulk.get(key, default)
 

@@ -637,7 +637,7 @@ def _read_batch(entry: LogEntry) -> _Batch:
         header.first_sequence,
         count,
         crc32c,
-        message_id_of(header),
+        header.message_id and message_id_of(header),
         producer_id if flags & FLAG_TRANSACTIONAL else _NO_PRODUCER,
         flags,
         header.priority,

@@ -156,12 +156,13 @@ class Controller:
         replica = self._replica_of(CONTROLLER_GROUP)
         if replica is None:
             return _EMPTY
-        image: MetadataImage = replica.machine.image  # type: ignore[union-attr]  # this group has a MetadataMachine
-        if self._kept_image is not None:
-            is_rebuilding = replica.row.suspect or replica.machine.applied_index < replica.node.commit_index
-            if is_rebuilding and image.version < self._kept_image.version:
-                return self._kept_image
-            self._kept_image = None
+        if self._kept_image is None:
+            return replica.machine.image  # type: ignore[union-attr]  # this group has a MetadataMachine
+        image: MetadataImage = replica.machine.image  # type: ignore[union-attr]
+        is_rebuilding = replica.row.suspect or replica.machine.applied_index < replica.node.commit_index
+        if is_rebuilding and image.version < self._kept_image.version:
+            return self._kept_image
+        self._kept_image = None
         return image
 
     def keep_image(self) -> None:
