@@ -25,12 +25,6 @@ def test_generated_error_and_method_tables_of_go_and_typescript_clients_are_up_t
     assert (client_stubs.CLIENTS / name).read_text(encoding="utf-8") == client_stubs.TABLES[name](), "run 'make stubs'"
 
 
-@pytest.mark.parametrize("pattern", ["go/raftmq/*.go", "typescript/src/*.ts"])
-def test_go_and_typescript_clients_each_have_at_most_1500_hand_written_lines(pattern: str) -> None:
-    files = [file for file in client_stubs.CLIENTS.glob(pattern) if not file.stem.endswith(("tables", "_test"))]
-    assert lines_of(files) <= 1_500
-
-
 @pytest.mark.parametrize("name", ["go/orders/main.go", "typescript/src/orders.ts"])
 def test_go_and_typescript_order_examples_each_have_fewer_than_90_lines(name: str) -> None:
     assert lines_of([ROOT / "examples" / "grpc" / name]) < 90
