@@ -8,8 +8,9 @@ secret. Any node can check the mark, so none has to remember who got which id, a
 change. Two users have the same mark with a probability of 1 in 131,071. An attacker cannot choose a name with a given
 mark without knowing the secret.
 
-36 bits are enough for 100 new producers per second for 21 years. All 53 bits fit exactly into a floating-point number,
-which is how some languages read them. An id without a mark was issued before ACLs were enabled, and is accepted.
+A cluster starts counting in the lower half of the 36 bits, which leaves enough for 100 new producers per second for ten
+years. All 53 bits fit exactly into a floating-point number, which is how some languages read them. An id without a mark
+was issued before ACLs were enabled, and is accepted.
 """
 
 from __future__ import annotations

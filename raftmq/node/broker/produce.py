@@ -39,7 +39,7 @@ from raftmq.core.records.batch import (
 )
 from raftmq.core.records.column_decoder import check_keys
 from raftmq.core.records.deduplication_ids import check_record_ids, named_batch
-from raftmq.errors import InvalidArgument, NotReady, RaftmqError, UnknownTopic
+from raftmq.errors import InvalidArgument, NotReady, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.fan_out import Answers
@@ -47,6 +47,7 @@ from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
 from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders, SubRequest, Target
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
+from raftmq.node.controller.producer_id_ranges import is_foreign
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done, TopicLimits
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
@@ -178,9 +179,24 @@ class ProduceMethod:
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
                 cluster_version = self._view.controller.image.cluster_version
                 records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
+            elif request.batch.header.producer_id and not request.HasField("transaction"):
+                self._check_producer(request.batch.header.producer_id)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
         append = AppendRequest(records, acks_of(request), limits, expected)
         return _Prepared(topic, partition, append, context.within(self._timeout_ms(request)))
+
+    def _check_producer(self, producer_id: int) -> None:
+        """Reject a producer of another cluster, whose earlier batches are not here.
+
+        Kafka's producers are exempt, because they are meant to continue after a failover, and their ids cannot be
+        mistaken for local ones. So are transactions, whose coordinator checks the id and keeps it through a restore.
+        """
+        controller = self._view.controller
+        if is_foreign(producer_id, controller.cluster_id, controller.image.next_producer_id):
+            raise PreconditionFailed(
+                f"producer id {producer_id} belongs to another cluster: check the address, or create a new producer",
+                field="batch.header.producer_id",
+            )
 
     def _answer(self, prepared: _Prepared, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
         if isinstance(ack, RaftmqError):

@@ -9,6 +9,7 @@ from raftmq.core.metadata import events, nodes
 from raftmq.errors import NotReady
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.controller.metadata_access import MetadataAccess
+from raftmq.node.controller.producer_id_ranges import id_offset
 from raftmq.node.peer_rpc_registry import PeerMethod
 
 ALLOCATE_PRODUCER_IDS = PeerMethod(
@@ -40,7 +41,7 @@ class ProducerIds:
             # Keep the larger remainder, so that a few large requests do not use up the ids for many small requests.
             if len(left) > len(self._block) or block is self._block:
                 self._block = left
-            return block[0]
+            return id_offset(self._controller.cluster_id) + block[0]
 
     async def stock(self, timeout_ms: int) -> None:
         """Prefetch a block of producer ids when a tenth of the current one is left, so that producers can start while

@@ -22,6 +22,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.internal.v1 import storage_pb2
+from raftmq.node.controller.producer_id_ranges import id_offset
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.decisions_in_order import allocating
@@ -191,7 +192,8 @@ def test_producer_id_ranges_are_contiguous_and_disjoint(cluster: Nodes, monkeypa
         first = cluster.do(number, cluster.at(number).producer_ids.allocate(count, 10_000))
         given += range(first, first + count)
     assert len(set(given)) == len(given) == 24
-    assert max(given) <= 30, "what a block had left was given before the next one was asked for, where it was enough"
+    last = max(given) - id_offset(cluster.at(1).cluster_id)
+    assert last <= 30, "what a block had left was given before the next one was asked for, where it was enough"
 
 
 def test_producer_id_allocation_waits_for_a_controller_election(cluster: Nodes) -> None:
