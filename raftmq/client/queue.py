@@ -445,6 +445,9 @@ class QueueWorker:
             reserved.end()
         if surplus := self._add(messages):
             await asyncio.shield(self._release(surplus))
+            if surplus[0].delivery.lease.is_suspect:  # another poll would only get it again
+                self._has_none(partition)
+                await self._leases.has_no_suspect.wait()
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
@@ -456,6 +459,8 @@ class QueueWorker:
         self._capacity -= len(messages)
         lease = messages[0].delivery.lease
         self._leases.hold(map(_delivery_of, messages), lease)
+        if kept and lease.is_suspect and not self._leases.admit_suspect(kept[0].delivery):
+            return messages
         self._lease_s = max(self._lease_s, lease.length_ms / 1000)
         self._ready.extend(kept if self._settings.key_run_max == 1 else first_of_keys(self, kept))
         if kept:
@@ -620,7 +625,7 @@ class ReceiveCalls:
 
         response, leased = await self._router.policy.call(attempt, judge, timeout_ms=timeout_ms)
         self._is_in_line = response.single_active_worker
-        lease = Lease(response.lease.ToMilliseconds(), leased)
+        lease = Lease(response.lease.ToMilliseconds(), leased, is_suspect=response.is_suspect)
         return [QueueMessage(self._worker, wire, lease) for wire in response.messages[:]]
 
 

@@ -743,6 +743,7 @@ class ReceiveResponse(_message.Message):
     READY_FIELD_NUMBER: _builtins.int
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
     OFFERS_STREAM_FIELD_NUMBER: _builtins.int
+    IS_SUSPECT_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
     """Messages that are ready in the partition after these were leased, unseen ones included."""
     single_active_worker: _builtins.bool
@@ -750,6 +751,12 @@ class ReceiveResponse(_message.Message):
     offers_stream: _builtins.bool
     """The node that was called accepts further Receive requests on a Work stream: see
     `WorkRequest.receive_timeout_ms`. It does not offer this while the cluster has quotas.
+    """
+    is_suspect: _builtins.bool
+    """The response has one message, which may have crashed a worker: its last lease expired, and its
+    next failure makes it a dead letter. The partition gives this `worker` nothing else until it is
+    settled. Do not take a second suspect from another partition meanwhile, so that a crash makes
+    only one dead letter.
     """
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
@@ -785,10 +792,11 @@ class ReceiveResponse(_message.Message):
         ready: _builtins.int = ...,
         single_active_worker: _builtins.bool = ...,
         offers_stream: _builtins.bool = ...,
+        is_suspect: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "waited", b"waited"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "offers_stream", b"offers_stream", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "is_suspect", b"is_suspect", "lease", b"lease", "messages", b"messages", "offers_stream", b"offers_stream", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1319,7 +1319,12 @@ type ReceiveResponse struct {
 	SingleActiveWorker bool `protobuf:"varint,7,opt,name=single_active_worker,json=singleActiveWorker,proto3" json:"single_active_worker,omitempty"`
 	// The node that was called accepts further Receive requests on a Work stream: see
 	// `WorkRequest.receive_timeout_ms`. It does not offer this while the cluster has quotas.
-	OffersStream  bool `protobuf:"varint,8,opt,name=offers_stream,json=offersStream,proto3" json:"offers_stream,omitempty"`
+	OffersStream bool `protobuf:"varint,8,opt,name=offers_stream,json=offersStream,proto3" json:"offers_stream,omitempty"`
+	// The response has one message, which may have crashed a worker: its last lease expired, and its
+	// next failure makes it a dead letter. The partition gives this `worker` nothing else until it is
+	// settled. Do not take a second suspect from another partition meanwhile, so that a crash makes
+	// only one dead letter.
+	IsSuspect     bool `protobuf:"varint,9,opt,name=is_suspect,json=isSuspect,proto3" json:"is_suspect,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1406,6 +1411,13 @@ func (x *ReceiveResponse) GetSingleActiveWorker() bool {
 func (x *ReceiveResponse) GetOffersStream() bool {
 	if x != nil {
 		return x.OffersStream
+	}
+	return false
+}
+
+func (x *ReceiveResponse) GetIsSuspect() bool {
+	if x != nil {
+		return x.IsSuspect
 	}
 	return false
 }
@@ -5715,7 +5727,7 @@ const file_raftmq_v1_queue_proto_rawDesc = "" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x1a\n" +
 	"\bfailures\x18\x06 \x01(\rR\bfailures\x12$\n" +
 	"\x0eappend_time_ms\x18\a \x01(\x03R\fappendTimeMs\x123\n" +
-	"\x16first_delivery_time_ms\x18\b \x01(\x03R\x13firstDeliveryTimeMs\"\xf8\x02\n" +
+	"\x16first_delivery_time_ms\x18\b \x01(\x03R\x13firstDeliveryTimeMs\"\x97\x03\n" +
 	"\x0fReceiveResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x123\n" +
 	"\bmessages\x18\x02 \x03(\v2\x17.raftmq.v1.QueueMessageR\bmessages\x12/\n" +
@@ -5724,7 +5736,9 @@ const file_raftmq_v1_queue_proto_rawDesc = "" +
 	"\x05acked\x18\x05 \x01(\v2\x16.raftmq.v1.AckResponseR\x05acked\x12\x14\n" +
 	"\x05ready\x18\x06 \x01(\x04R\x05ready\x120\n" +
 	"\x14single_active_worker\x18\a \x01(\bR\x12singleActiveWorker\x12#\n" +
-	"\roffers_stream\x18\b \x01(\bR\foffersStream\"T\n" +
+	"\roffers_stream\x18\b \x01(\bR\foffersStream\x12\x1d\n" +
+	"\n" +
+	"is_suspect\x18\t \x01(\bR\tisSuspect\"T\n" +
 	"\x0eVerdictFailure\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12&\n" +
 	"\x05error\x18\x02 \x01(\v2\x10.raftmq.v1.ErrorR\x05error\"\xb1\x01\n" +

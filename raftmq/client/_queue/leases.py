@@ -41,6 +41,8 @@ class Lease:
     """The event loop of this clock. The program may read `left_ms` from a thread without an event loop."""
     is_fixed: bool = False
     """Whether this is a single message's lease, whose end the application has set."""
+    is_suspect: bool = False
+    """Whether its only message may have crashed a worker (``ReceiveResponse.is_suspect``)."""
 
     @property
     def left_ms(self) -> int:
@@ -101,8 +103,20 @@ class Leases:
         self._calls: dict[int, asyncio.Task[None]] = {}
         """The Extend requests in flight, by partition."""
         self._releases: set[asyncio.Future[SettleResult]] = set()
+        self._suspect: Delivery | None = None
+        self.has_no_suspect = asyncio.Event()
+        """Cleared from `admit_suspect` until that message is forgotten."""
+        self.has_no_suspect.set()
         self._has_warned = False
         self._is_closed = False
+
+    def admit_suspect(self, delivery: Delivery) -> bool:
+        """Return whether the worker may keep a suspect. It keeps one at a time, so a crash makes one dead letter."""
+        if self._suspect is not None:
+            return False
+        self._suspect = delivery
+        self.has_no_suspect.clear()
+        return True
 
     def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
         """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
@@ -136,6 +150,9 @@ class Leases:
         remove = self._held.pop
         for delivery in deliveries:
             remove(delivery, None)
+        if self._suspect is not None and self._suspect not in self._held:
+            self._suspect = None
+            self.has_no_suspect.set()
 
     def abandon(self, delivery: Delivery) -> bool:
         """Handle a message whose object the application discarded without acknowledging or rejecting it.

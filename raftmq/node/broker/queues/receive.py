@@ -165,7 +165,7 @@ class ReceiveMethod:
         if not request.HasField("partition"):
             context = context.narrowed(_limit_ms(request))
             response = await self._from_any(topic, request, context)
-            if request.fill and response.messages:
+            if request.fill and response.messages and not response.is_suspect:
                 await self._fill(topic, request, response, context)
             return response
         partition = self._view.partition(topic, request.partition)
@@ -241,7 +241,7 @@ class ReceiveMethod:
     def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
         # Setting fields in place is faster than passing them as arguments. An argument that is a message, such as a
         # record or a duration from `milliseconds`, would be copied once more.
-        response = queue_pb2.ReceiveResponse(header=header, ready=received.ready)
+        response = queue_pb2.ReceiveResponse(header=header, ready=received.ready, is_suspect=received.is_suspect)
         response.lease.FromMilliseconds(received.lease_ms)
         response.waited.FromMilliseconds(received.waited_ms)
         add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
@@ -317,7 +317,8 @@ class ReceiveMethod:
             if isinstance(answer, BaseException):
                 raise answer
             response.ready += answer.ready
-            if response.ByteSize() + answer.ByteSize() > BYTES_MAX:  # each has a first message, however large
+            is_too_large = response.ByteSize() + answer.ByteSize() > BYTES_MAX  # each has a first message of any size
+            if is_too_large or answer.is_suspect:
                 release_unused(self._dispatcher, request, answer)
             elif answer.messages:
                 response.messages.extend(answer.messages)

@@ -57,6 +57,7 @@ from raftmq.node.replica.queues.read_ahead import Lookahead
 from raftmq.node.replica.queues.request_types import ReceiveRequest
 from raftmq.node.replica.queues.settings import acks_are_awaited, age_of, settings_of
 from raftmq.node.replica.queues.single_active_worker import WorkerLine
+from raftmq.node.replica.queues.suspects import Suspects
 from raftmq.node.replica.queues.views import PartitionView
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS
 from raftmq.settings import LEASE_MS_MAX
@@ -97,6 +98,7 @@ class GroupLeader:
         self.sweeper = Sweeper(self, self.lookahead)
         self.lapsed_leases = LapsedLeases(self, self.scope)
         self.orphaned_leases = OrphanedLeases(self)
+        self.suspects = Suspects(self)
         self.watchers: dict[Callable[[], None], None] = {}
         """Callbacks that run once, as soon as the group is not idle. They are cheaper than waiting receive calls."""
         self._preloader = Preloader(self)
@@ -292,6 +294,8 @@ class GroupLeader:
         assert (self._granting > 0) == bool(self._granted)
         state, self._is_held = self.state, False
         self.sweeper.resume()
+        if self.suspects.holders:
+            self.suspects.forget_settled()
         if self.watchers and not self.is_idle:
             self._notify_watchers()
         if self._pending:
@@ -334,13 +338,18 @@ class GroupLeader:
         return self._line
 
     def _is_served(self, call: PendingReceive) -> bool:
-        return self._line is None or self._line.serves(call.request.worker)
+        worker = call.request.worker
+        return worker not in self.suspects.holders and (self._line is None or self._line.serves(worker))
+
+    @property
+    def _serves_all(self) -> bool:
+        return self._line is None and not self.suspects.holders
 
     def _served(self) -> PendingReceives:
-        """Return the waiting receive calls that are eligible for messages: all of them, or only the active worker's if
-        the queue group has a single active worker (like RabbitMQ's single active consumer).
+        """Return the waiting receive calls that are eligible for messages. Those of a worker that holds a suspect are
+        not, and a queue group with a single active worker (like RabbitMQ's single active consumer) serves only that.
         """
-        return self._pending if self._line is None else PendingReceives(filter(self._is_served, self._pending))
+        return self._pending if self._serves_all else PendingReceives(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: PendingReceives, wanted: int, urgent: int) -> None:
         """Divide the ready messages among the waiting receive calls, and propose a lease for each call.
@@ -367,6 +376,8 @@ class GroupLeader:
             fitting = max(1, pending.request.bytes // self.partition.mean_record_bytes)
             run_max = self._run_max(pending) or 1
             count = min(pending.request.messages, fitting, share(pending.request) * run_max, GRANT_MAX)
+            if self.suspects.is_next(state):
+                count = 1
             if self.partition.evicted_below:
                 count = self._preloader.allowed(state, self._granting, count, self.lookahead.arriving)
                 if not count:
@@ -387,7 +398,7 @@ class GroupLeader:
         if state is None or self._is_configuring:
             return self._is_configuring
         is_looking = self.lookahead.is_busy and state.frontier < call.horizon
-        is_open = is_looking or self._is_held or bool(self._granting and state.ready)
+        is_open = is_looking or self._is_held or bool(self.suspects.releasing or (self._granting and state.ready))
         return is_open and self._is_served(call) and self._is_patient(call)
 
     def _report_parked(self, state: QueueGroup) -> None:
@@ -423,13 +434,17 @@ class GroupLeader:
         del self._granted[call]
         if isinstance(answer, Granted) and answer.offsets:
             assert len(answer.offsets) <= grant.max
-            if call.outcome is None:
-                self._pending.note_grant(call.request, len(answer.offsets))
-                call.end(Leased(answer, grant.secret))
-            else:
+            if call.outcome is not None:
                 self.release(Leased(answer, grant.secret), answer.offsets)
-        elif call.outcome is not None:
+            elif (count := self.suspects.deliverable(grant.worker, answer)) < len(answer.offsets):
+                answer = self.suspects.trim(Leased(answer, grant.secret), count)
+        if call.outcome is not None:
             pass
+        elif isinstance(answer, Granted) and answer.offsets:
+            leased = Leased(answer, grant.secret)
+            self._pending.note_grant(call.request, len(answer.offsets))
+            self.suspects.note_delivery(grant.worker, leased)
+            call.end(leased)
         elif isinstance(answer, RaftmqError):
             call.end(answer)
         elif self._rejection is not None:
@@ -449,8 +464,10 @@ class GroupLeader:
         if self._pending:
             if self._is_held:
                 wait = min(wait, HELD_MS)
-            elif not self._granting and (self._line is None or any(map(self._is_served, self._pending))):
+            elif not self._granting and (self._serves_all or any(map(self._is_served, self._pending))):
                 wait = min(wait, _changes_in_ms(state, *self.partition.stamp()))
+            elif self.suspects.holders:
+                wait = min(wait, HELD_MS)  # the suspect's lease may expire
             if self._line is not None:
                 wait = min(wait, self._line.changes_at - self.partition.tick())
         if self.watchers:

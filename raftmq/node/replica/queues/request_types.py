@@ -93,6 +93,8 @@ class Received:
     """The number of remaining messages, including those that are not enqueued yet."""
     acked: list[Status] | None = None
     """The status of each message that the call acknowledged, if it brought any."""
+    is_suspect: bool = False
+    """Whether the only delivery is of a message that may have crashed a worker (``suspects``)."""
 
 
 # -- settle ------------------------------------------------------------------------------------------------------------
