@@ -19,6 +19,7 @@ PEER_METHODS = {
     "EnsureSecret ImageVersion InspectGroup MeasureNode RegisterNode RegisterProcess SetShareGroup UnusedFor "
     "WitnessEpoch",
     "coordinator": "EndTransactions ReadPositions",
+    "queues": "Watch",
     "repair": "AskToRebuild FetchCopies GiveUpLost OfferCopies VerifyReplica",
     "recovery": "GiveUp GivenUp LeadAlone StandBack Survey",
 }

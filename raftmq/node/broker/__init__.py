@@ -37,6 +37,7 @@ from raftmq.node.broker.poll import PollMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.queues.receive import ReceiveMethod
 from raftmq.node.broker.queues.redrive_to_source import MoveBackMethod
 from raftmq.node.broker.queues.settle import SettleMethods
@@ -70,6 +71,7 @@ def register_services(
     activity: Activity,
     routed: RoutingCounts,
     nodes: OtherNodes,
+    queue_watches: QueueWatches,
     facts: ServerFacts,
     health: NodeHealth,
     security: SecurityStatus,
@@ -94,7 +96,7 @@ def register_services(
         *PolicyMethods(view, rollout).entries(),
         *SettleMethods(view, queue_groups, ConsumerTimeout(consumer_timeout_ms, clock.wall_ms)).entries(),
         *QueueAdminMethods(view, queue_groups).entries(),
-        *ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),
+        *ReceiveMethod(view, queue_groups, dispatcher, queue_watches, rng).entries(),
         *MoveBackMethod(view, queue_groups, dispatcher).entries(),
         *TemporaryQueueMethod(view, dispatcher).entries(),
         StreamHandler(rpc_methods.WORK, serve_work),

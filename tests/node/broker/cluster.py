@@ -22,6 +22,7 @@ from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityS
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.rate_sampler import Activity
+from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.controller.policy_rollout import PolicyRollout
@@ -147,6 +148,7 @@ def services(
         activity=Activity(host, cluster, coordinator, clock),
         routed=RoutingCounts(),
         nodes=nodes,
+        queue_watches=QueueWatches(view, forwarder),
         facts=FACTS,
         health=NodeHealth(),
         security=security,

@@ -1,8 +1,9 @@
 """Receive: leases messages from one partition, or from any partition of a topic, and issues delivery tokens.
 
-If the request names no partition, the receiving node polls the partitions in turn, starting with a different one each
-time. If none has a message, it waits on all of them and returns the first result. Messages that another partition
-leased at the same moment are released. With ``fill``, the other partitions that the node leads add their ready messages
+If the request names no partition, the receiving node asks the partitions in turn, starting with a different one each
+time. A long poll skips those that are known to be idle (``waiting_receive``). A call whose place among the waiting
+workers matters waits at every partition instead, and returns the first result. Messages that another partition leased
+at the same moment are released. With ``fill``, the other partitions that the node leads add their ready messages
 concurrently. Each is asked only for its share, so nothing has to be released.
 
 A delivery token is opaque to clients, and useless without the secret of its lease:
@@ -40,7 +41,10 @@ from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubR
 from raftmq.node.broker.dispatch.request_validation import duration_ms, expect_at_most
 from raftmq.node.broker.dispatch.routing import may_route_again
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.partition_watches import WAIT_MIN_MS
 from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.queues.queue_watches import QueueWatches
+from raftmq.node.broker.queues.waiting_receive import WaitingReceive
 from raftmq.node.replica.queues.lease_grace import node_of
 from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
@@ -120,8 +124,16 @@ def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
 
 
 class ReceiveMethod:
-    def __init__(self, view: MetadataView, groups: QueueGroupMethods, dispatcher: CallDispatcher, rng: Random) -> None:
+    def __init__(
+        self,
+        view: MetadataView,
+        groups: QueueGroupMethods,
+        dispatcher: CallDispatcher,
+        watches: QueueWatches,
+        rng: Random,
+    ) -> None:
         self._view = view
+        self._watches = watches
         self._dispatcher = dispatcher
         self._rng = rng
         self._groups = groups
@@ -266,11 +278,20 @@ class ReceiveMethod:
         self._turns[request.topic, request.group] = turn + 1
         count = len(topic.partitions)
         order = [(turn + step) % count for step in range(count)]
+        group = self._view.controller.queue_groups.known(topic.name, request.group)
+        if wait_ms >= WAIT_MIN_MS and group is not None and not _waits_in_line(request, group):
+            waiting = WaitingReceive(self._view, self._watches, topic, group, partial(self._ask, request))
+            try:
+                connections = self._dispatcher.connections
+                return await waiting.run(order, wait_ms, context, connections, yields=request.worker_priority < 0)
+            finally:
+                for surplus in waiting.abandon():
+                    release_unused(self._dispatcher, request, surplus)
         errors: list[RaftmqError] = []
         at_once = replace(context, wait_for_leader=False)
         for number in order:
             try:
-                answer = await self._ask(request, number, at_once)
+                answer = await self._ask(request, number, 0, at_once)
             except RaftmqError as error:
                 errors.append(error)
                 continue
@@ -336,10 +357,10 @@ class ReceiveMethod:
         return shares
 
     async def _ask(
-        self, request: queue_pb2.ReceiveRequest, partition: int, context: CallContext
+        self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
-        """Receive the messages that one partition has ready, without waiting."""
-        dispatcher, asked = self._dispatcher, self._request_for(request, partition, 0)
+        """Receive messages from one partition. If this is cancelled, they are released."""
+        dispatcher, asked = self._dispatcher, self._request_for(request, partition, wait_ms)
         try:
             answer = await dispatcher.call(rpc_methods.RECEIVE, asked, context)
         except asyncio.CancelledError:
@@ -382,6 +403,11 @@ class ReceiveMethod:
         asked.max_wait.FromMilliseconds(wait_ms)
         asked.attempt_id = f"{self._rng.getrandbits(128):032x}"
         return asked
+
+
+def _waits_in_line(request: queue_pb2.ReceiveRequest, group: QueueGroupRecord) -> bool:
+    """Return whether the leaders must see the call wait, to prefer its worker or to keep its place in a line."""
+    return request.worker_priority > 0 or request.worker_weight > 1 or group.settings.single_active_worker
 
 
 def _has_messages(answer: queue_pb2.ReceiveResponse | RaftmqError) -> bool:

@@ -1,0 +1,82 @@
+"""Remembers which partitions have nothing to deliver, so that a long poll over many of them need not ask each one.
+
+A *watch* is a background call to a partition's leader that ends when the partition has something. It outlives the poll
+that started it, and all polls of this node share it. A partition without a watch is simply asked, so a watch may end at
+any time and for any reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from raftmq.common.ids import GroupId, NodeId, Term
+from raftmq.errors import RaftmqError
+from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+WATCH_MS = 50_000
+"""How long one call of a watch waits. It is repeated if a poll has relied on the watch meanwhile."""
+WAIT_MIN_MS = 500
+"""A shorter poll asks every partition, because news of an acknowledged record may not reach a watch in time."""
+CHECK_S = 1.0
+"""How often a waiting poll checks that its partitions still have the same leaders."""
+
+
+@dataclass(slots=True)
+class _Watch:
+    task: asyncio.Task[Any]
+    leader: tuple[NodeId, Term] | None
+    is_used: bool = False
+
+
+class PartitionWatches:
+    """The watches of one node. A key names what is awaited in the partition, such as a queue group or an offset."""
+
+    def __init__(self, local_partitions: LocalPartitions) -> None:
+        self._local_partitions = local_partitions
+        self._watches: dict[tuple[GroupId, Hashable], _Watch] = {}
+        self._tasks = BackgroundTasks("partition-watch", log_bug)
+
+    def find(self, partition: GroupId, key: Hashable) -> asyncio.Task[Any] | None:
+        """Return a task that ends when the partition is worth asking, or None if it is now."""
+        watch = self._watches.get((partition, key))
+        if watch is None or watch.task.done():
+            return None
+        if watch.leader != self._local_partitions.leader_of(partition):
+            del self._watches[partition, key]  # a hung leader would keep the call until it times out
+            return None
+        watch.is_used = True
+        return watch.task
+
+    def start(self, partition: GroupId, key: Hashable, has_news: Callable[[], Awaitable[bool]]) -> None:
+        """Watch a partition, unless that is being done. `has_news` waits for up to WATCH_MS."""
+
+        async def run() -> None:
+            with suppress(RaftmqError):  # the next poll asks the partition, and gets the error itself
+                while not await has_news() and self._renew(partition, key):
+                    pass
+
+        found = self.find(partition, key)
+        if found is None or found is asyncio.current_task():
+            self.claim(partition, key, self._tasks.spawn(run()))
+
+    def claim(self, partition: GroupId, key: Hashable, task: asyncio.Task[Any]) -> None:
+        """Make other polls wait for `task` before they ask the partition. The task may end by starting a watch."""
+        watch = self._watches[partition, key] = _Watch(task, self._local_partitions.leader_of(partition))
+
+        def forget(_: object) -> None:
+            if self._watches.get((partition, key)) is watch:
+                del self._watches[partition, key]
+
+        task.add_done_callback(forget)
+
+    def _renew(self, partition: GroupId, key: Hashable) -> bool:
+        watch = self._watches.get((partition, key))
+        if watch is None or watch.task is not asyncio.current_task():
+            return False
+        was_used, watch.is_used = watch.is_used, False
+        return was_used

@@ -1,0 +1,64 @@
+"""Watches the partitions of queue groups for messages, without leasing any. See ``partition_watches``."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from raftmq.common.ids import GroupId
+from raftmq.core.metadata.image import PartitionRecord, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.node.broker.dispatch.routing import Forwarder
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.partition_watches import WATCH_MS, PartitionWatches
+from raftmq.node.peer_rpc_registry import PeerMethod
+from raftmq.node.replica.partition_reader import complete_future
+from raftmq.v1 import queue_pb2
+
+WATCH_QUEUE = PeerMethod("raftmq.queues/Watch", queue_pb2.ReceiveRequest, queue_pb2.ReceiveResponse)
+"""The request names a partition and a group. The response's ``ready`` is 1 if a Receive may get messages, and 0 if the
+group stayed idle. A node of an earlier release fails the call, so its partitions are polled."""
+MARGIN_MS = 5_000
+
+
+class QueueWatches(PartitionWatches):
+    def __init__(self, view: MetadataView, forwarder: Forwarder) -> None:
+        super().__init__(view.local_partitions)
+        self._view = view
+        self._forwarder = forwarder
+        self.peer_methods = WATCH_QUEUE.handled_by(self._handle)
+
+    def watch(self, topic: TopicRecord, partition: PartitionRecord, group: QueueGroupRecord) -> None:
+        """Watch a partition under the key ``group.id``."""
+        request = queue_pb2.ReceiveRequest(
+            topic=topic.name, topic_id=topic.topic_id, group=group.name, partition=partition.partition
+        )
+        self.start(partition.group, group.id, partial(self._has_messages, partition.group, request))
+
+    async def _has_messages(self, partition: GroupId, request: queue_pb2.ReceiveRequest) -> bool:
+        leader = self._view.local_partitions.leader_of(partition)
+        if leader is None:
+            return True
+        node = leader[0]
+        if node == self._view.controller.node_id:
+            response = await self._handle(request, WATCH_MS)
+        else:
+            response = await WATCH_QUEUE.call(partial(self._forwarder.own, node), request, WATCH_MS + MARGIN_MS)
+        return response.ready > 0
+
+    async def _handle(self, request: queue_pb2.ReceiveRequest, timeout_ms: int) -> queue_pb2.ReceiveResponse:
+        """Wait, as the partition's leader, until the group is not idle."""
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        partition = self._view.partition(topic, request.partition)
+        record = self._view.controller.queue_groups.known(request.topic, request.group)
+        group = None if record is None else self._view.queues.idle(partition.group, record)
+        if group is None:
+            return queue_pb2.ReceiveResponse(ready=1)
+        changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        watcher = partial(complete_future, changed, None)
+        group.watch(watcher)
+        try:
+            await asyncio.wait([changed], timeout=min(timeout_ms, WATCH_MS) / 1000)
+        finally:
+            group.watchers.pop(watcher, None)
+        return queue_pb2.ReceiveResponse(ready=int(changed.done()))

@@ -1,0 +1,140 @@
+"""A Receive that waits for messages from any partition of a topic, and asks only those that may have some.
+
+    watched ──news──> asked ──drained──> watched
+                        └──keeps its messages back, or has no leader──> long-polled
+
+A partition keeps messages back for a rate limit, a circuit breaker or a suspect, and only its leader knows until when.
+Partitions are asked one at a time, so that nothing is leased in vain. One that is slow to answer is not waited for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from raftmq.core.metadata.image import PartitionRecord, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.errors import RaftmqError, Unavailable
+from raftmq.node.broker.dispatch.connection_table import ConnectionTable
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.routing import may_route_again
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.partition_watches import CHECK_S
+from raftmq.node.broker.queues.queue_watches import QueueWatches
+from raftmq.v1.queue_pb2 import ReceiveResponse
+
+ASKS_MAX = 2
+"""A partition that was asked in vain this often during one call is long-polled."""
+ASK_WAIT_MS = 1
+"""The wait of a call that only asks. Without any, an empty response would cost the leader a read barrier."""
+YIELD_S = 0.05
+"""How long a worker with a negative priority leaves new messages to the others."""
+
+Ask = Callable[[int, int, CallContext], Awaitable[ReceiveResponse]]
+"""Receives from a partition, with a wait in milliseconds. If it is cancelled, it releases what it has leased."""
+
+
+class WaitingReceive:
+    """The state of one call."""
+
+    def __init__(
+        self, view: MetadataView, watches: QueueWatches, topic: TopicRecord, group: QueueGroupRecord, ask: Ask
+    ) -> None:
+        self._view = view
+        self._watches = watches
+        self._topic = topic
+        self._group = group
+        self._ask = ask
+        self._loop = asyncio.get_running_loop()
+        self._began = self._loop.time()
+        self._calls: dict[int, asyncio.Task[ReceiveResponse | RaftmqError]] = {}
+        self._asked = Counter[int]()
+        self._watched: set[int] = set()
+        """The partitions that were seen to be idle. Their news wakes all calls of this node, and only one asks."""
+        self._ended: dict[int, ReceiveResponse | RaftmqError] = {}
+        """The results of the partitions that are not asked again."""
+
+    async def run(
+        self, order: Sequence[int], wait_ms: int, context: CallContext, connections: ConnectionTable, *, yields: bool
+    ) -> ReceiveResponse:
+        """Return the first response with messages. If all partitions fail, raise one of their errors."""
+        until = self._began + wait_ms / 1000
+        while not (found := self._take_results()):
+            if connections.rejection:  # the watches would stay silent
+                raise Unavailable(connections.rejection)
+            left_s = until - self._loop.time()
+            is_waiting = left_s > 0 and len(self._ended) < len(order) and not self._has_grown()
+            if not is_waiting and (left_s > 0 or not self._calls):
+                return self._without_messages()
+            awaited = self._advance(order, round(left_s * 1000), context) if is_waiting else [*self._calls.values()]
+            timeout_s = min(CHECK_S, left_s) if is_waiting else CHECK_S
+            await asyncio.wait(awaited, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if yields and not self._calls:
+                await asyncio.sleep(YIELD_S)
+        return found
+
+    def abandon(self) -> list[ReceiveResponse]:
+        """Cancel the remaining calls, and return the responses with messages that `run` has not returned."""
+        results = [call.result() for call in self._calls.values() if not call.cancel() and not call.cancelled()]
+        return [result for result in results if isinstance(result, ReceiveResponse) and result.messages]
+
+    def _advance(self, order: Sequence[int], left_ms: int, context: CallContext) -> list[asyncio.Task[Any]]:
+        """Ask the next partition that may have messages, and return the tasks whose end is worth another step."""
+        watches = []
+        for number in order:
+            if number in self._calls or number in self._ended:
+                continue
+            partition = self._topic.partitions[number]
+            if (watch := self._watches.find(partition.group, self._group.id)) is not None:
+                self._watched.add(number)
+                watches.append(watch)
+                continue
+            self._asked[number] += 1
+            if self._asked[number] > ASKS_MAX:
+                self._call(partition, left_ms, context)
+                continue
+            call = self._call(partition, ASK_WAIT_MS, replace(context, wait_for_leader=False))
+            if number in self._watched:
+                self._watches.claim(partition.group, self._group.id, call)
+            return [*self._calls.values()]
+        return [*watches, *self._calls.values()]
+
+    def _call(self, partition: PartitionRecord, wait_ms: int, context: CallContext) -> asyncio.Task[Any]:
+        async def receive() -> ReceiveResponse | RaftmqError:
+            waited_ms = int((self._loop.time() - self._began) * 1000)
+            try:
+                response = await self._ask(partition.partition, wait_ms, context)
+            except RaftmqError as error:
+                return error
+            response.waited.FromMilliseconds(waited_ms + response.waited.ToMilliseconds())
+            if not response.ready:
+                self._watches.watch(self._topic, partition, self._group)
+            return response
+
+        call = self._calls[partition.partition] = asyncio.create_task(receive(), name="queue-receive")
+        return call
+
+    def _take_results(self) -> ReceiveResponse | None:
+        """Note the results of the calls that have ended, up to the first with messages, and return that."""
+        for number in [number for number, call in self._calls.items() if call.done()]:
+            result = self._calls.pop(number).result()
+            if isinstance(result, ReceiveResponse) and result.messages:
+                return result
+            is_final = isinstance(result, RaftmqError) and not may_route_again(result, reads=False)
+            if is_final or self._asked[number] > ASKS_MAX:
+                self._ended[number] = result
+        return None
+
+    def _has_grown(self) -> bool:
+        """Return whether the topic has gained partitions, which the client's next call includes."""
+        topic = self._view.topic(self._topic.name, topic_id=self._topic.topic_id)
+        return len(topic.partitions) > len(self._topic.partitions)
+
+    def _without_messages(self) -> ReceiveResponse:
+        errors = [result for result in self._ended.values() if isinstance(result, RaftmqError)]
+        if len(errors) == len(self._topic.partitions):
+            raise errors[0]
+        return ReceiveResponse(header=self._view.header())
