@@ -238,6 +238,8 @@ class PollRequest(_message.Message):
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     MAX_WAIT_FIELD_NUMBER: _builtins.int
     POSITIONS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_BATCHES_FIELD_NUMBER: _builtins.int
+    ACCEPTS_EMPTY_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
     """The member's id and epoch, as in Heartbeat. Keep sending heartbeats: Poll does not keep the
@@ -246,6 +248,14 @@ class PollRequest(_message.Message):
     member_epoch: _builtins.int
     max_bytes: _builtins.int
     """Soft size limit, at most 8 MiB; at least one record is returned. 0 means 1 MiB."""
+    accepts_batches: _builtins.bool
+    """Allow `batches` in place of `records`, which is much cheaper for the node. Only uncompressed
+    batches are returned that way, and the first one is always whole.
+    """
+    accepts_empty: _builtins.bool
+    """Allow a response with `next` and no records, if a partition has only transaction markers and
+    aborted records to pass. Without committing it, the group keeps a lag.
+    """
     @_builtins.property
     def max_wait(self) -> _duration_pb2.Duration:
         """How long to wait for the first record; unset: not at all. At most 60 s."""
@@ -265,10 +275,12 @@ class PollRequest(_message.Message):
         max_bytes: _builtins.int = ...,
         max_wait: _duration_pb2.Duration | None = ...,
         positions: _abc.Iterable[Global___OffsetToCommit] | None = ...,
+        accepts_batches: _builtins.bool = ...,
+        accepts_empty: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["max_wait", b"max_wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "max_bytes", b"max_bytes", "max_wait", b"max_wait", "member_epoch", b"member_epoch", "member_id", b"member_id", "positions", b"positions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_batches", b"accepts_batches", "accepts_empty", b"accepts_empty", "group", b"group", "max_bytes", b"max_bytes", "max_wait", b"max_wait", "member_epoch", b"member_epoch", "member_id", b"member_id", "positions", b"positions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -282,10 +294,13 @@ class PollResponse(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    FIRST_OFFSET_FIELD_NUMBER: _builtins.int
     missed: _builtins.int
     """Number of records just before these that were removed, for example by retention, before the
     group read them.
     """
+    first_offset: _builtins.int
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -296,6 +311,10 @@ class PollResponse(_message.Message):
 
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.StoredRecord]: ...
+    @_builtins.property
+    def batches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.StoredBatch]:
+        """With `accepts_batches`, whole batches. Skip the records before `first_offset`."""
+
     def __init__(
         self,
         *,
@@ -303,10 +322,12 @@ class PollResponse(_message.Message):
         next: Global___OffsetToCommit | None = ...,
         records: _abc.Iterable[_types_pb2.StoredRecord] | None = ...,
         missed: _builtins.int = ...,
+        batches: _abc.Iterable[_types_pb2.StoredBatch] | None = ...,
+        first_offset: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "next", b"next"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "missed", b"missed", "next", b"next", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "first_offset", b"first_offset", "header", b"header", "missed", b"missed", "next", b"next", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

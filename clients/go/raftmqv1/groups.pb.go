@@ -403,7 +403,13 @@ type PollRequest struct {
 	MaxWait *durationpb.Duration `protobuf:"bytes,5,opt,name=max_wait,json=maxWait,proto3" json:"max_wait,omitempty"`
 	// Positions to read from instead of the committed offsets. Pass the `next` of earlier responses
 	// to read ahead of commits.
-	Positions     []*OffsetToCommit `protobuf:"bytes,6,rep,name=positions,proto3" json:"positions,omitempty"`
+	Positions []*OffsetToCommit `protobuf:"bytes,6,rep,name=positions,proto3" json:"positions,omitempty"`
+	// Allow `batches` in place of `records`, which is much cheaper for the node. Only uncompressed
+	// batches are returned that way, and the first one is always whole.
+	AcceptsBatches bool `protobuf:"varint,7,opt,name=accepts_batches,json=acceptsBatches,proto3" json:"accepts_batches,omitempty"`
+	// Allow a response with `next` and no records, if a partition has only transaction markers and
+	// aborted records to pass. Without committing it, the group keeps a lag.
+	AcceptsEmpty  bool `protobuf:"varint,8,opt,name=accepts_empty,json=acceptsEmpty,proto3" json:"accepts_empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,6 +486,20 @@ func (x *PollRequest) GetPositions() []*OffsetToCommit {
 	return nil
 }
 
+func (x *PollRequest) GetAcceptsBatches() bool {
+	if x != nil {
+		return x.AcceptsBatches
+	}
+	return false
+}
+
+func (x *PollRequest) GetAcceptsEmpty() bool {
+	if x != nil {
+		return x.AcceptsEmpty
+	}
+	return false
+}
+
 type PollResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *ResponseHeader        `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -489,7 +509,10 @@ type PollResponse struct {
 	Records []*StoredRecord `protobuf:"bytes,3,rep,name=records,proto3" json:"records,omitempty"`
 	// Number of records just before these that were removed, for example by retention, before the
 	// group read them.
-	Missed        uint64 `protobuf:"varint,4,opt,name=missed,proto3" json:"missed,omitempty"`
+	Missed uint64 `protobuf:"varint,4,opt,name=missed,proto3" json:"missed,omitempty"`
+	// With `accepts_batches`, whole batches. Skip the records before `first_offset`.
+	Batches       []*StoredBatch `protobuf:"bytes,5,rep,name=batches,proto3" json:"batches,omitempty"`
+	FirstOffset   uint64         `protobuf:"varint,6,opt,name=first_offset,json=firstOffset,proto3" json:"first_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -548,6 +571,20 @@ func (x *PollResponse) GetRecords() []*StoredRecord {
 func (x *PollResponse) GetMissed() uint64 {
 	if x != nil {
 		return x.Missed
+	}
+	return 0
+}
+
+func (x *PollResponse) GetBatches() []*StoredBatch {
+	if x != nil {
+		return x.Batches
+	}
+	return nil
+}
+
+func (x *PollResponse) GetFirstOffset() uint64 {
+	if x != nil {
+		return x.FirstOffset
 	}
 	return 0
 }
@@ -2127,19 +2164,23 @@ const file_raftmq_v1_groups_proto_rawDesc = "" +
 	"\fmember_epoch\x18\x02 \x01(\x04R\vmemberEpoch\x126\n" +
 	"\bassigned\x18\x03 \x03(\v2\x1a.raftmq.v1.TopicPartitionsR\bassigned\x12H\n" +
 	"\x12heartbeat_interval\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x11heartbeatInterval\x12B\n" +
-	"\x0fsession_timeout\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x0esessionTimeout\"\xef\x01\n" +
+	"\x0fsession_timeout\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x0esessionTimeout\"\xbd\x02\n" +
 	"\vPollRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12!\n" +
 	"\fmember_epoch\x18\x03 \x01(\x04R\vmemberEpoch\x12\x1b\n" +
 	"\tmax_bytes\x18\x04 \x01(\rR\bmaxBytes\x124\n" +
 	"\bmax_wait\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\amaxWait\x127\n" +
-	"\tpositions\x18\x06 \x03(\v2\x19.raftmq.v1.OffsetToCommitR\tpositions\"\xbb\x01\n" +
+	"\tpositions\x18\x06 \x03(\v2\x19.raftmq.v1.OffsetToCommitR\tpositions\x12'\n" +
+	"\x0faccepts_batches\x18\a \x01(\bR\x0eacceptsBatches\x12#\n" +
+	"\raccepts_empty\x18\b \x01(\bR\facceptsEmpty\"\x90\x02\n" +
 	"\fPollResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.raftmq.v1.ResponseHeaderR\x06header\x12-\n" +
 	"\x04next\x18\x02 \x01(\v2\x19.raftmq.v1.OffsetToCommitR\x04next\x121\n" +
 	"\arecords\x18\x03 \x03(\v2\x17.raftmq.v1.StoredRecordR\arecords\x12\x16\n" +
-	"\x06missed\x18\x04 \x01(\x04R\x06missed\"\xb6\x01\n" +
+	"\x06missed\x18\x04 \x01(\x04R\x06missed\x120\n" +
+	"\abatches\x18\x05 \x03(\v2\x16.raftmq.v1.StoredBatchR\abatches\x12!\n" +
+	"\ffirst_offset\x18\x06 \x01(\x04R\vfirstOffset\"\xb6\x01\n" +
 	"\x0eOffsetToCommit\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x16\n" +
@@ -2325,9 +2366,10 @@ var file_raftmq_v1_groups_proto_goTypes = []any{
 	(*durationpb.Duration)(nil),           // 27: google.protobuf.Duration
 	(*ResponseHeader)(nil),                // 28: raftmq.v1.ResponseHeader
 	(*StoredRecord)(nil),                  // 29: raftmq.v1.StoredRecord
-	(*Transaction)(nil),                   // 30: raftmq.v1.Transaction
-	(*Error)(nil),                         // 31: raftmq.v1.Error
-	(*timestamppb.Timestamp)(nil),         // 32: google.protobuf.Timestamp
+	(*StoredBatch)(nil),                   // 30: raftmq.v1.StoredBatch
+	(*Transaction)(nil),                   // 31: raftmq.v1.Transaction
+	(*Error)(nil),                         // 32: raftmq.v1.Error
+	(*timestamppb.Timestamp)(nil),         // 33: google.protobuf.Timestamp
 }
 var file_raftmq_v1_groups_proto_depIdxs = []int32{
 	0,  // 0: raftmq.v1.HeartbeatRequest.assignor:type_name -> raftmq.v1.Assignor
@@ -2344,59 +2386,60 @@ var file_raftmq_v1_groups_proto_depIdxs = []int32{
 	28, // 11: raftmq.v1.PollResponse.header:type_name -> raftmq.v1.ResponseHeader
 	6,  // 12: raftmq.v1.PollResponse.next:type_name -> raftmq.v1.OffsetToCommit
 	29, // 13: raftmq.v1.PollResponse.records:type_name -> raftmq.v1.StoredRecord
-	6,  // 14: raftmq.v1.CommitOffsetsRequest.offsets:type_name -> raftmq.v1.OffsetToCommit
-	30, // 15: raftmq.v1.CommitOffsetsRequest.transaction:type_name -> raftmq.v1.Transaction
-	31, // 16: raftmq.v1.RefusedOffset.error:type_name -> raftmq.v1.Error
-	28, // 17: raftmq.v1.CommitOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	8,  // 18: raftmq.v1.CommitOffsetsResponse.refused:type_name -> raftmq.v1.RefusedOffset
-	1,  // 19: raftmq.v1.FetchOffsetsRequest.topics:type_name -> raftmq.v1.TopicPartitions
-	32, // 20: raftmq.v1.CommittedOffset.committed_at:type_name -> google.protobuf.Timestamp
-	28, // 21: raftmq.v1.FetchOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	11, // 22: raftmq.v1.FetchOffsetsResponse.offsets:type_name -> raftmq.v1.CommittedOffset
-	1,  // 23: raftmq.v1.FetchOffsetsResponse.assigned:type_name -> raftmq.v1.TopicPartitions
-	1,  // 24: raftmq.v1.FetchOffsetsResponse.in_doubt:type_name -> raftmq.v1.TopicPartitions
-	28, // 25: raftmq.v1.ListConsumerGroupsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	14, // 26: raftmq.v1.ListConsumerGroupsResponse.groups:type_name -> raftmq.v1.GroupListing
-	1,  // 27: raftmq.v1.GroupMember.assigned:type_name -> raftmq.v1.TopicPartitions
-	1,  // 28: raftmq.v1.GroupMember.revoking:type_name -> raftmq.v1.TopicPartitions
-	27, // 29: raftmq.v1.GroupMember.session_timeout:type_name -> google.protobuf.Duration
-	27, // 30: raftmq.v1.GroupMember.last_heard:type_name -> google.protobuf.Duration
-	32, // 31: raftmq.v1.GroupPartition.committed_at:type_name -> google.protobuf.Timestamp
-	27, // 32: raftmq.v1.GroupPartition.lag_time:type_name -> google.protobuf.Duration
-	28, // 33: raftmq.v1.DescribeConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
-	0,  // 34: raftmq.v1.DescribeConsumerGroupResponse.assignor:type_name -> raftmq.v1.Assignor
-	17, // 35: raftmq.v1.DescribeConsumerGroupResponse.members:type_name -> raftmq.v1.GroupMember
-	18, // 36: raftmq.v1.DescribeConsumerGroupResponse.partitions:type_name -> raftmq.v1.GroupPartition
-	1,  // 37: raftmq.v1.ResetOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
-	32, // 38: raftmq.v1.ResetOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
-	28, // 39: raftmq.v1.ResetOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	21, // 40: raftmq.v1.ResetOffsetsResponse.offsets:type_name -> raftmq.v1.ResetOffset
-	1,  // 41: raftmq.v1.DeleteOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
-	28, // 42: raftmq.v1.DeleteOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
-	28, // 43: raftmq.v1.DeleteConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
-	2,  // 44: raftmq.v1.Groups.Heartbeat:input_type -> raftmq.v1.HeartbeatRequest
-	4,  // 45: raftmq.v1.Groups.Poll:input_type -> raftmq.v1.PollRequest
-	7,  // 46: raftmq.v1.Groups.CommitOffsets:input_type -> raftmq.v1.CommitOffsetsRequest
-	10, // 47: raftmq.v1.Groups.FetchOffsets:input_type -> raftmq.v1.FetchOffsetsRequest
-	13, // 48: raftmq.v1.Groups.ListConsumerGroups:input_type -> raftmq.v1.ListConsumerGroupsRequest
-	16, // 49: raftmq.v1.Groups.DescribeConsumerGroup:input_type -> raftmq.v1.DescribeConsumerGroupRequest
-	20, // 50: raftmq.v1.Groups.ResetOffsets:input_type -> raftmq.v1.ResetOffsetsRequest
-	23, // 51: raftmq.v1.Groups.DeleteOffsets:input_type -> raftmq.v1.DeleteOffsetsRequest
-	25, // 52: raftmq.v1.Groups.DeleteConsumerGroup:input_type -> raftmq.v1.DeleteConsumerGroupRequest
-	3,  // 53: raftmq.v1.Groups.Heartbeat:output_type -> raftmq.v1.HeartbeatResponse
-	5,  // 54: raftmq.v1.Groups.Poll:output_type -> raftmq.v1.PollResponse
-	9,  // 55: raftmq.v1.Groups.CommitOffsets:output_type -> raftmq.v1.CommitOffsetsResponse
-	12, // 56: raftmq.v1.Groups.FetchOffsets:output_type -> raftmq.v1.FetchOffsetsResponse
-	15, // 57: raftmq.v1.Groups.ListConsumerGroups:output_type -> raftmq.v1.ListConsumerGroupsResponse
-	19, // 58: raftmq.v1.Groups.DescribeConsumerGroup:output_type -> raftmq.v1.DescribeConsumerGroupResponse
-	22, // 59: raftmq.v1.Groups.ResetOffsets:output_type -> raftmq.v1.ResetOffsetsResponse
-	24, // 60: raftmq.v1.Groups.DeleteOffsets:output_type -> raftmq.v1.DeleteOffsetsResponse
-	26, // 61: raftmq.v1.Groups.DeleteConsumerGroup:output_type -> raftmq.v1.DeleteConsumerGroupResponse
-	53, // [53:62] is the sub-list for method output_type
-	44, // [44:53] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	30, // 14: raftmq.v1.PollResponse.batches:type_name -> raftmq.v1.StoredBatch
+	6,  // 15: raftmq.v1.CommitOffsetsRequest.offsets:type_name -> raftmq.v1.OffsetToCommit
+	31, // 16: raftmq.v1.CommitOffsetsRequest.transaction:type_name -> raftmq.v1.Transaction
+	32, // 17: raftmq.v1.RefusedOffset.error:type_name -> raftmq.v1.Error
+	28, // 18: raftmq.v1.CommitOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	8,  // 19: raftmq.v1.CommitOffsetsResponse.refused:type_name -> raftmq.v1.RefusedOffset
+	1,  // 20: raftmq.v1.FetchOffsetsRequest.topics:type_name -> raftmq.v1.TopicPartitions
+	33, // 21: raftmq.v1.CommittedOffset.committed_at:type_name -> google.protobuf.Timestamp
+	28, // 22: raftmq.v1.FetchOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	11, // 23: raftmq.v1.FetchOffsetsResponse.offsets:type_name -> raftmq.v1.CommittedOffset
+	1,  // 24: raftmq.v1.FetchOffsetsResponse.assigned:type_name -> raftmq.v1.TopicPartitions
+	1,  // 25: raftmq.v1.FetchOffsetsResponse.in_doubt:type_name -> raftmq.v1.TopicPartitions
+	28, // 26: raftmq.v1.ListConsumerGroupsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	14, // 27: raftmq.v1.ListConsumerGroupsResponse.groups:type_name -> raftmq.v1.GroupListing
+	1,  // 28: raftmq.v1.GroupMember.assigned:type_name -> raftmq.v1.TopicPartitions
+	1,  // 29: raftmq.v1.GroupMember.revoking:type_name -> raftmq.v1.TopicPartitions
+	27, // 30: raftmq.v1.GroupMember.session_timeout:type_name -> google.protobuf.Duration
+	27, // 31: raftmq.v1.GroupMember.last_heard:type_name -> google.protobuf.Duration
+	33, // 32: raftmq.v1.GroupPartition.committed_at:type_name -> google.protobuf.Timestamp
+	27, // 33: raftmq.v1.GroupPartition.lag_time:type_name -> google.protobuf.Duration
+	28, // 34: raftmq.v1.DescribeConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
+	0,  // 35: raftmq.v1.DescribeConsumerGroupResponse.assignor:type_name -> raftmq.v1.Assignor
+	17, // 36: raftmq.v1.DescribeConsumerGroupResponse.members:type_name -> raftmq.v1.GroupMember
+	18, // 37: raftmq.v1.DescribeConsumerGroupResponse.partitions:type_name -> raftmq.v1.GroupPartition
+	1,  // 38: raftmq.v1.ResetOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
+	33, // 39: raftmq.v1.ResetOffsetsRequest.appended_at:type_name -> google.protobuf.Timestamp
+	28, // 40: raftmq.v1.ResetOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	21, // 41: raftmq.v1.ResetOffsetsResponse.offsets:type_name -> raftmq.v1.ResetOffset
+	1,  // 42: raftmq.v1.DeleteOffsetsRequest.topic:type_name -> raftmq.v1.TopicPartitions
+	28, // 43: raftmq.v1.DeleteOffsetsResponse.header:type_name -> raftmq.v1.ResponseHeader
+	28, // 44: raftmq.v1.DeleteConsumerGroupResponse.header:type_name -> raftmq.v1.ResponseHeader
+	2,  // 45: raftmq.v1.Groups.Heartbeat:input_type -> raftmq.v1.HeartbeatRequest
+	4,  // 46: raftmq.v1.Groups.Poll:input_type -> raftmq.v1.PollRequest
+	7,  // 47: raftmq.v1.Groups.CommitOffsets:input_type -> raftmq.v1.CommitOffsetsRequest
+	10, // 48: raftmq.v1.Groups.FetchOffsets:input_type -> raftmq.v1.FetchOffsetsRequest
+	13, // 49: raftmq.v1.Groups.ListConsumerGroups:input_type -> raftmq.v1.ListConsumerGroupsRequest
+	16, // 50: raftmq.v1.Groups.DescribeConsumerGroup:input_type -> raftmq.v1.DescribeConsumerGroupRequest
+	20, // 51: raftmq.v1.Groups.ResetOffsets:input_type -> raftmq.v1.ResetOffsetsRequest
+	23, // 52: raftmq.v1.Groups.DeleteOffsets:input_type -> raftmq.v1.DeleteOffsetsRequest
+	25, // 53: raftmq.v1.Groups.DeleteConsumerGroup:input_type -> raftmq.v1.DeleteConsumerGroupRequest
+	3,  // 54: raftmq.v1.Groups.Heartbeat:output_type -> raftmq.v1.HeartbeatResponse
+	5,  // 55: raftmq.v1.Groups.Poll:output_type -> raftmq.v1.PollResponse
+	9,  // 56: raftmq.v1.Groups.CommitOffsets:output_type -> raftmq.v1.CommitOffsetsResponse
+	12, // 57: raftmq.v1.Groups.FetchOffsets:output_type -> raftmq.v1.FetchOffsetsResponse
+	15, // 58: raftmq.v1.Groups.ListConsumerGroups:output_type -> raftmq.v1.ListConsumerGroupsResponse
+	19, // 59: raftmq.v1.Groups.DescribeConsumerGroup:output_type -> raftmq.v1.DescribeConsumerGroupResponse
+	22, // 60: raftmq.v1.Groups.ResetOffsets:output_type -> raftmq.v1.ResetOffsetsResponse
+	24, // 61: raftmq.v1.Groups.DeleteOffsets:output_type -> raftmq.v1.DeleteOffsetsResponse
+	26, // 62: raftmq.v1.Groups.DeleteConsumerGroup:output_type -> raftmq.v1.DeleteConsumerGroupResponse
+	54, // [54:63] is the sub-list for method output_type
+	45, // [45:54] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_raftmq_v1_groups_proto_init() }

@@ -5,20 +5,23 @@
     CommitOffsets  the group's coordinator   the group's start offsets, if it has committed none yet
     Fetch          one of them               the records
 
-The node keeps no state between calls. The coordinator checks membership on every call, so an evicted member gets no
-records that another member now reads.
+Between calls, the node remembers only which partitions have no new records (``partition_watches``). The coordinator
+checks membership on every call, so an evicted member gets no records that another member now reads.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import GroupId
 from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.errors import (
     DataLoss,
@@ -37,12 +40,15 @@ from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubR
 from raftmq.node.broker.fetch import limits, max_wait_ms
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.partition_watches import CHECK_S, WAIT_MIN_MS, WATCH_MS, PartitionWatches
 from raftmq.v1 import broker_pb2, groups_pb2
 
 LIMIT_MS = 10_000
 """Time limit for everything except the wait for records."""
 LOOK_AGAIN_MS = 1_000
 """Interval for checking whether a leaderless partition has a leader again, while the others have no records."""
+POLLED_MAX = 3
+"""A member with more partitions waits through watches. For so few, a long poll of each is cheaper."""
 
 
 @frozen
@@ -63,25 +69,24 @@ class PollMethod:
         self._view = view
         self._dispatcher = dispatcher
         self._rng = rng
+        self._watches = PartitionWatches(view.local_partitions)
 
     def entries(self) -> list[MethodHandler]:
         return [unary(rpc_methods.POLL, self.poll)]
 
     async def poll(self, request: groups_pb2.PollRequest, context: CallContext) -> groups_pb2.PollResponse:
         check_poll(request)
-        fetch = broker_pb2.FetchRequest(max_bytes=request.max_bytes, max_wait=request.max_wait, plain_records=True)
+        fetch = broker_pb2.FetchRequest(max_bytes=request.max_bytes, max_wait=request.max_wait)
         limits(fetch)
         wait_ms = max_wait_ms(fetch)
         positions, are_all = await self._positions(request, context.narrowed(LIMIT_MS))
         waiting = context.narrowed(context.wait_ms(wait_ms))
         while not are_all and waiting.remaining_ms > LOOK_AGAIN_MS:
-            fetch.max_wait.FromMilliseconds(LOOK_AGAIN_MS)
-            answer = await self._fetch(positions, fetch, context)
-            if answer.records:
+            answer = await self._fetch(positions, request, context, LOOK_AGAIN_MS)
+            if answer.HasField("next"):
                 return answer
             positions, are_all = await self._positions(request, context.narrowed(LIMIT_MS))
-        fetch.max_wait.FromMilliseconds(waiting.remaining_ms)
-        return await self._fetch(positions, fetch, context)
+        return await self._fetch(positions, request, context, waiting.remaining_ms)
 
     # -- where to read -----------------------------------------------------------------------------------------------
 
@@ -105,13 +110,42 @@ class PollMethod:
         known = [position for position in request.positions if position.topic_id in (0, ids.get(position.topic))]
         starts = {(offset.topic, offset.partition): offset.offset for offset in group.offsets}
         starts |= {(position.topic, position.partition): position.offset for position in known}
-        assigned = _certain(group, known) if group.in_doubt else group.assigned
-        positions = await self._bounded(assigned, starts, context)
+        assigned: Iterable[groups_pb2.TopicPartitions] = _certain(group, known) if group.in_doubt else group.assigned
+        idle: list[ReadPosition] = []
+        if request.max_wait.ToMilliseconds() >= WAIT_MIN_MS:
+            idle, assigned = self._split_off_idle(assigned, starts, context)
+        positions = idle + await self._bounded(assigned, starts, context)
         new = [position for position in positions if (position.topic, position.partition) not in starts]
         if new:
             refused = await self._begin(request, new, context)
             positions = [position for position in positions if (position.topic, position.partition) not in refused]
         return positions, len(positions) == sum(len(topic.partitions) for topic in group.assigned)
+
+    def _split_off_idle(
+        self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
+    ) -> tuple[list[ReadPosition], list[groups_pb2.TopicPartitions]]:
+        """Return the positions that a watch knows to be at their partition's end, and the other partitions."""
+        idle: list[ReadPosition] = []
+        others: list[groups_pb2.TopicPartitions] = []
+        for topic in assigned:
+            name, numbers = topic.topic, []
+            for number in topic.partitions:
+                offset, group = starts.get((name, number)), self._raft_group(name, topic.topic_id, number)
+                if offset is not None and group is not None and self._watches.find(group, offset) is not None:
+                    idle.append(ReadPosition(name, topic.topic_id, number, offset, has_more=False))
+                else:
+                    numbers.append(number)
+            if numbers:
+                others.append(groups_pb2.TopicPartitions(topic=name, topic_id=topic.topic_id, partitions=numbers))
+            else:
+                self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=name), context.caller)
+        return idle, others
+
+    def _raft_group(self, name: str, topic_id: int, partition: int) -> GroupId | None:
+        topic = self._view.controller.image.topics.get(name)
+        if topic is None or topic.topic_id != topic_id or partition >= len(topic.partitions):
+            return None
+        return topic.partitions[partition].group
 
     async def _begin(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
@@ -181,38 +215,73 @@ class PollMethod:
     # -- reading -----------------------------------------------------------------------------------------------------
 
     async def _fetch(
-        self, positions: Sequence[ReadPosition], fetch: broker_pb2.FetchRequest, context: CallContext
+        self, positions: Sequence[ReadPosition], request: groups_pb2.PollRequest, context: CallContext, wait_ms: int
     ) -> groups_pb2.PollResponse:
         """Fetch records from one of `positions`, as soon as any are available."""
         # Use a random order, because a partition that always came first would starve the others.
         due = [position for position in positions if position.has_more]
         self._rng.shuffle(due)
         for position in due:
-            answer = await self._fetch_any([position], fetch, context, 0)
-            if answer.records:
+            answer = await self._fetch_any([position], request, context, 0)
+            if answer.HasField("next"):
                 return answer  # otherwise there were only transaction markers and aborted records
-        wait_ms = min(fetch.max_wait.ToMilliseconds(), context.wait_ms(CALL_MAX_MS))
+        wait_ms = min(wait_ms, context.wait_ms(CALL_MAX_MS))
         if not positions:
             await asyncio.sleep(wait_ms / 1000)
-            return self._merge([])
-        return await self._fetch_any(positions, fetch, context, wait_ms)
+            return self._merge(request, [])
+        if len(positions) > POLLED_MAX and wait_ms >= WAIT_MIN_MS:
+            waiting = context.narrowed(wait_ms)
+            if (woken := await self._wait_for_news(positions, waiting)) is None:
+                return self._merge(request, [])
+            with suppress(RaftmqError):  # it is reported below, unless other partitions can be read
+                answer = await self._fetch_any([woken], request, replace(context, wait_for_leader=False), 0)
+                if answer.HasField("next"):
+                    return answer
+            wait_ms = waiting.remaining_ms
+        return await self._fetch_any(positions, request, context, wait_ms)
+
+    async def _wait_for_news(self, positions: Sequence[ReadPosition], waiting: CallContext) -> ReadPosition | None:
+        """Return the first position that is worth fetching from, or None at the deadline of `waiting`."""
+        watched: dict[GroupId, ReadPosition] = {}
+        for position in positions:
+            if (group := self._raft_group(position.topic, position.topic_id, position.partition)) is None:
+                return position
+            watched[group] = position
+            self._watches.start(group, position.offset, partial(self._has_news, position))
+        while waiting.remaining_ms:
+            tasks = []
+            for group, position in watched.items():
+                if (task := self._watches.find(group, position.offset)) is None:
+                    return position
+                tasks.append(task)
+            timeout_s = min(CHECK_S, waiting.remaining_ms / 1000)
+            await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        return None
+
+    async def _has_news(self, position: ReadPosition) -> bool:
+        context = CallContext.starting(WATCH_MS + LIMIT_MS, NODE, wait_for_leader=False)
+        answer = await self._dispatcher.call(rpc_methods.FETCH, _fetch_request(position, 1, WATCH_MS), context)
+        return answer.next_offset != position.offset
 
     async def _fetch_any(
-        self, positions: Sequence[ReadPosition], fetch: broker_pb2.FetchRequest, context: CallContext, wait_ms: int
+        self, positions: Sequence[ReadPosition], request: groups_pb2.PollRequest, context: CallContext, wait_ms: int
     ) -> groups_pb2.PollResponse:
-        requests = []
-        for position in positions:
-            request = broker_pb2.FetchRequest(
-                topic=position.topic, topic_id=position.topic_id, partition=position.partition, offset=position.offset
-            )
-            request.MergeFrom(fetch)
-            request.max_wait.FromMilliseconds(wait_ms)
-            requests.append(SubRequest(request, position))
-        plan = FanOut(requests, self._merge, CALL_MAX_MS, until=_has_records)
+        """Fetch from all of `positions` at once, and return the first records."""
+        parts = [SubRequest(_fetch_request(position, request.max_bytes, wait_ms), position) for position in positions]
+        for part in parts:
+            part.request.plain_records = not request.accepts_batches
+        plan = FanOut(parts, partial(self._merge, request), CALL_MAX_MS, until=_has_records)
         response: groups_pb2.PollResponse = await self._dispatcher.fan_out(rpc_methods.FETCH, plan, context)
+        if any(batch.header.codec for batch in response.batches):  # only the node is sure to have the codec
+            found = response.next.topic, response.next.partition
+            positions = [position for position in positions if (position.topic, position.partition) == found]
+            plain = groups_pb2.PollRequest(max_bytes=request.max_bytes, accepts_empty=request.accepts_empty)
+            return await self._fetch_any(positions, plain, context, 0)
         return response
 
-    def _merge(self, answers: Answers[SubRequest, broker_pb2.FetchResponse]) -> groups_pb2.PollResponse:
+    def _merge(
+        self, request: groups_pb2.PollRequest, answers: Answers[SubRequest, broker_pb2.FetchResponse]
+    ) -> groups_pb2.PollResponse:
         """Build the Poll response from the first fetch that returned records. The response is empty if no partition had
         new records. Raises the first error if every fetch failed.
         """
@@ -226,10 +295,13 @@ class PollMethod:
                 if isinstance(answer, OffsetOutOfRange | DataLoss):
                     answer.metadata |= {"topic": position.topic, "partition": str(position.partition)}
                 errors.append(answer)
-            elif answer.records:
+            elif _has_records(answer) or (request.accepts_empty and answer.next_offset > position.offset):
                 response.next.topic, response.next.partition = position.topic, position.partition
                 response.next.offset, response.next.topic_id = answer.next_offset, position.topic_id
                 response.records.MergeFrom(answer.records)
+                if answer.batches:
+                    response.batches.MergeFrom(answer.batches)
+                    response.first_offset = position.offset
                 response.missed = position.missed
                 return response
         if errors and len(errors) == len(answers):
@@ -256,5 +328,17 @@ def _certain(
     return certain
 
 
+def _fetch_request(position: ReadPosition, max_bytes: int, wait_ms: int) -> broker_pb2.FetchRequest:
+    request = broker_pb2.FetchRequest(
+        topic=position.topic,
+        topic_id=position.topic_id,
+        partition=position.partition,
+        offset=position.offset,
+        max_bytes=max_bytes,
+    )
+    request.max_wait.FromMilliseconds(wait_ms)
+    return request
+
+
 def _has_records(answer: broker_pb2.FetchResponse | RaftmqError) -> bool:
-    return not isinstance(answer, RaftmqError) and bool(answer.records)
+    return not isinstance(answer, RaftmqError) and bool(answer.records or answer.batches)
