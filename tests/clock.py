@@ -66,3 +66,10 @@ class LoopClock:
 
     def _time(self) -> float:
         return self._real() + self._ahead_s
+
+
+async def pass_time(clock: LoopClock, seconds: float) -> None:
+    """Advance the clock, and let the timers that are due, and the tasks that they wake, run."""
+    clock.advance(seconds)
+    for _ in range(20):
+        await asyncio.sleep(0)

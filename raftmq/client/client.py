@@ -391,7 +391,8 @@ class Client(PublishingClient):
         - unavailable_timeout_ms: how long a partition may be unavailable before its last error is raised.
         - key_run_max: in a group ordered by key, how many messages with one key are leased at once, 1 to 1,000. The
           application still gets them one at a time, but `QueueWorker.run` processes them much faster.
-        - create_group: with False, a group that is missing or gets deleted raises UnknownQueueGroup.
+        - create_group: with False, a missing group raises UnknownQueueGroup. A group that is deleted after it has
+          delivered messages to this worker always does.
 
         Raises InvalidArgument, naming the parameter.
         """

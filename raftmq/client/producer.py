@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Any, Self
 
 from raftmq.client._net.event_loop import LoopAffinity
@@ -25,9 +27,14 @@ from raftmq.core.records.protobuf_wire import encode_headers, encode_with_header
 from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
 from raftmq.v1 import broker_pb2
 
+_log = logging.getLogger("raftmq.producer")
+
 YIELD_PASSES = 4
 """The number of event loop iterations that a busy `enqueue` loop gives up per batch. Sending a batch, and reading an
 acknowledgement, each take several. With fewer, batches pile up in the buffer while the nodes are idle."""
+TOPIC_AGE_MAX_S = 1.0
+"""How long an idle producer trusts the partition count, which a busy one gets with each response."""
+CONFIRM_MS = 2_000
 
 
 class Producer:
@@ -67,6 +74,12 @@ class Producer:
         """The partition for records without a key until its batch is full, or -1 if none is chosen yet."""
         self._bytes_since_yield = 0
         """The bytes of records enqueued since `enqueue` last yielded to other tasks."""
+        self._confirmed_at = 0.0
+        """The event loop time at which the last stored batch was begun, or the partition count was asked for."""
+        self._confirming = asyncio.Lock()
+        self._unconfirmed = 0
+        """The calls that hold or wait for `_confirming`. Later ones must queue behind them, to keep the order."""
+        self._logged_at = -inf
         self._open = False
         self._affinity = LoopAffinity("the producer")
 
@@ -125,7 +138,10 @@ class Producer:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
-        """Queue a record for sending, and return a future for its receipt. This waits only for buffer space.
+        """Queue a record for sending, and return a future for its receipt. This waits for buffer space.
+
+        The first record with a key after an idle second also waits for the topic's partition count, for up to two
+        seconds.
 
         Raises MessageTooLarge, InvalidArgument and UnknownPartition, all with outcome NOT_APPLIED, and any fatal error
         of the producer.
@@ -140,9 +156,12 @@ class Producer:
         data, size, timestamp = self._encode_one(
             value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
         )
-        if not self._budget.try_take(size):
-            await self._budget.take(size)
-        receipt = self._append(data, size, timestamp, priority, key, partition)
+        if self._unconfirmed or (key is not None and partition is None and self._is_outdated()):
+            receipt = await self._append_confirmed(data, size, timestamp, priority, key, partition)
+        else:
+            if not self._budget.try_take(size):
+                await self._budget.take(size)
+            receipt = self._append(data, size, timestamp, priority, key, partition)
         self._bytes_since_yield += size
         if self._bytes_since_yield + size > self._max_batch_bytes:
             # While the buffer has space, nothing here suspends. A loop that only calls `enqueue` would starve all other
@@ -165,7 +184,11 @@ class Producer:
         expires_at_ms: int = 0,
         priority: int = 0,
     ) -> asyncio.Future[RecordReceipt]:
-        """Queue a record like `enqueue`, but raise Overloaded instead of waiting if the buffer is full."""
+        """Queue a record like `enqueue`, but raise Overloaded instead of waiting if the buffer is full.
+
+        It does not wait for the partition count either, so the first record after partitions were added to an idle
+        producer's topic can go to its key's former partition.
+        """
         data, size, timestamp = self._encode_one(
             value, key, headers, timestamp_ms, deliver_at_ms, expires_at_ms, priority, deliver_after_ms
         )
@@ -209,6 +232,7 @@ class Producer:
         which appends the batch only at exactly that offset; otherwise the future raises UnexpectedOffset. Raises the
         errors of `enqueue`.
         """
+        await self._after_unconfirmed()
         self._check_open()
         self._refresh_topic()
         check_are_records(records)
@@ -252,6 +276,7 @@ class Producer:
 
         Errors of records are raised by their receipts, not by this method.
         """
+        await self._after_unconfirmed()
         waiting: list[asyncio.Future[None]] = []
         for _, sender in sorted(self._senders.items()):
             sender.seal()
@@ -265,9 +290,12 @@ class Producer:
 
         If the call is cancelled, all unacknowledged records fail.
         """
-        self._open = False
-        self._budget.close()
         try:
+            try:
+                await self._after_unconfirmed()
+            finally:
+                self._open = False
+                self._budget.close()
             await self.flush()
         finally:
             for _, sender in sorted(self._senders.items()):
@@ -281,6 +309,7 @@ class Producer:
         self._settings = replace(self._settings, max_batch_records=records)
         self._limit_to(topic)
         self._affinity.here()
+        self._confirmed_at = asyncio.get_running_loop().time()
         self._open = True
         return self
 
@@ -303,6 +332,33 @@ class Producer:
         """
         return self.enqueue(*record, **schedule)
 
+    def _is_outdated(self) -> bool:
+        return not self._budget.used and asyncio.get_running_loop().time() > self._confirmed_at + TOPIC_AGE_MAX_S
+
+    async def _append_confirmed(
+        self, data: bytes, size: int, timestamp_ms: int, priority: int, key: bytes | None, partition: int | None
+    ) -> asyncio.Future[RecordReceipt]:
+        """Append a record once the partition count is current, so that its key does not go to the partition that it
+        had before the topic changed. If no node answers soon, the old count stands.
+        """
+        self._unconfirmed += 1
+        try:
+            async with self._confirming:
+                if self._is_outdated():
+                    await self._router.confirm_topic(self.topic, CONFIRM_MS)
+                    self._confirmed_at = asyncio.get_running_loop().time()
+                if self._budget.try_take(size):
+                    return self._append(data, size, timestamp_ms, priority, key, partition)
+        finally:
+            self._unconfirmed -= 1
+        await self._budget.take(size)
+        return self._append(data, size, timestamp_ms, priority, key, partition)
+
+    async def _after_unconfirmed(self) -> None:
+        if self._unconfirmed:
+            async with self._confirming:
+                pass
+
     def _append_plain(
         self, value: bytes, key: bytes | None, partition: int | None
     ) -> asyncio.Future[RecordReceipt] | None:
@@ -312,6 +368,7 @@ class Producer:
         """
         if (
             not self._open
+            or self._unconfirmed
             or (key is not None and type(key) is not bytes)
             or self._image.topics is not self._topics
             or self._affinity.is_elsewhere()
@@ -477,6 +534,11 @@ class Producer:
 
     def _finished(self, batch: ProducerBatch) -> None:
         self._budget.give(batch.size)
+        if batch.error is None:
+            self._confirmed_at = batch.created
+        elif batch.is_unawaited and batch.created > self._logged_at + 1:
+            self._logged_at = batch.created
+            _log.warning("%d records for %s have failed: %r", batch.count, self.topic, batch.error)
 
     def _check_open(self) -> None:
         if not self._open:

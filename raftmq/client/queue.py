@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
@@ -26,6 +26,7 @@ from raftmq.client._queue.handler_loop import AsyncHandle, MessageHandler, OnAck
 from raftmq.client._queue.key_ordering import KeyRun, first_of_keys
 from raftmq.client._queue.leases import Delivery, Lease, Leases
 from raftmq.client._queue.prefetch import Demand
+from raftmq.client._queue.stop_limit import StopLimit
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryCheck, may_retry_receive, past_quotas
@@ -115,6 +116,7 @@ class QueueWorker:
         """Polls that wait for new messages."""
         self._releases: set[asyncio.Task[None]] = set()
         self._settlers: dict[int, Settler] = {}
+        self._stop_limit = StopLimit()
         self._unpolled: set[int] = set()
         """The partitions that have not yet reported whether they have a message ready."""
         self._error: RaftmqError | None = None
@@ -238,7 +240,8 @@ class QueueWorker:
         flight are redelivered.
 
         If `handle` raises, the error is logged, and the message is retried with the error text until it becomes a dead
-        letter. SystemExit instead releases the message and ends this call.
+        letter. SystemExit instead releases the message and ends this call. An ``async def`` is cancelled if the
+        message's lease is lost, or could not be extended for its whole length.
         """
         self._affinity.check()
         in_range(1, 2**31 - 1, concurrency=concurrency)
@@ -303,7 +306,10 @@ class QueueWorker:
         await self.close()
 
     async def close(self) -> None:
-        """Stop polling, release the prefetched messages, and wait for pending acknowledgements and releases."""
+        """Stop polling, release the prefetched messages, and wait for pending acknowledgements and releases.
+
+        During an outage, it gives up on those after eight seconds.
+        """
         self._is_closing = True
         self._router.metadata.watchers.discard(self._follow_topic)
         self._changed.set()
@@ -316,8 +322,9 @@ class QueueWorker:
         for run in list(self._runs):
             run.end()
         back, self._ready = list(self._ready), deque()
-        await asyncio.gather(_release_all(back), *self._releases)
-        await asyncio.gather(*(settler.drained() for settler in self._settlers.values()))
+        with self._stop_limit.running():
+            await asyncio.gather(_release_all(back), *self._releases)
+            await asyncio.gather(*(settler.drained() for settler in self._settlers.values()))
         if self._polls:
             await self._leases.close()
         await self._calls.leave(self._polls, ENDING_MS)
@@ -329,7 +336,7 @@ class QueueWorker:
         settler = self._settlers.get(partition)
         if settler is None:
             settler = self._settlers[partition] = Settler(
-                self._router, self.topic, self.group, partition, self._settings.unavailable_timeout_ms
+                self._router, self.topic, self.group, partition, self._settings.unavailable_timeout_ms, self._stop_limit
             )
         return settler
 
@@ -548,6 +555,8 @@ class ReceiveCalls:
         self._name = settings.worker or f"{gethostname()[:64]}-{getpid()}-{router.policy.rng.getrandbits(32):08x}"
         self._is_in_line = False
         """Whether the group has a single active worker, and may consider this one for that role."""
+        self._has_received = False
+        """Whether the group has delivered messages. Recreating it after a deletion would deliver them all again."""
 
     def request(self, partition: int, count: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
         """Build a Receive request for at most `count` messages, with a new attempt id."""
@@ -560,7 +569,7 @@ class ReceiveCalls:
             max_bytes=settings.max_bytes,
             worker=self._name,
             attempt_id=f"{self._router.policy.rng.getrandbits(128):032x}",
-            only_existing_group=not settings.create_group,
+            only_existing_group=self._has_received or not settings.create_group,
         )
         request.max_wait.FromMilliseconds(wait_ms)
         if settings.key_run_max > 1:
@@ -625,6 +634,7 @@ class ReceiveCalls:
 
         response, leased = await self._router.policy.call(attempt, judge, timeout_ms=timeout_ms)
         self._is_in_line = response.single_active_worker
+        self._has_received = self._has_received or bool(response.messages)
         lease = Lease(response.lease.ToMilliseconds(), leased, is_suspect=response.is_suspect)
         return [QueueMessage(self._worker, wire, lease) for wire in response.messages[:]]
 
@@ -700,6 +710,17 @@ class _WorkerSource:
         for message in messages:
             message.is_settled, message._settle_error = True, None
         self._worker._leases.forget(*map(_delivery_of, messages))
+
+    @contextlib.contextmanager
+    def reporting_losses(self, on_lost: Callable[[Lease], None]) -> Iterator[None]:
+        self._worker._leases.on_lost[on_lost] = None
+        try:
+            yield
+        finally:
+            del self._worker._leases.on_lost[on_lost]
+
+    def stopping(self) -> contextlib.AbstractContextManager[None]:
+        return self._worker._stop_limit.running()
 
 
 class _Acknowledgement:

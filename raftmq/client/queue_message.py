@@ -264,6 +264,7 @@ class QueueMessage:
         if refused:
             raise refused[0]
         self.delivery.lease.length_ms, self.delivery.lease.since = left_ms, began
+        self.delivery.lease.ends_by = self.delivery.lease.loop.time() + left_ms / 1000
         if alone and not self.is_settled:
             self._worker._leases.watch(self.delivery)
 

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from raftmq.client._net.connection_monitor import Link, Options, ThroughputEstimator
 from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
-from raftmq.client._net.login import LoginCall, Session
+from raftmq.client._net.login import LoginCall, Metadata, Session
 from raftmq.client._produce.produce_stream import Abandon, Done, ProduceStream
 from raftmq.common import grpc_status, rpc_methods
 from raftmq.common.rpc import Method, StreamMethod
@@ -234,13 +234,22 @@ class NodeChannel:
         session = self._session
         if not session.is_signed_in:
             await session.sign_in(self)
-        metadata = session.metadata
-        try:
-            return await self._call(method, request, timeout_ms, load)
-        except Unauthenticated:
-            if not await session.refused(metadata, self):
-                raise
+        for delay_s in session.retry_delays_s:
+            metadata = session.metadata
+            try:
+                response = await self._call(method, request, timeout_ms, load)
+            except Unauthenticated:
+                if not await self._sign_in_again(metadata, delay_s):
+                    raise
+            else:
+                session.was_accepted = True
+                return response
         return await self._call(method, request, timeout_ms, load)
+
+    async def _sign_in_again(self, rejected: Metadata | None, delay_s: float) -> bool:
+        if delay_s:
+            await asyncio.sleep(delay_s)
+        return await self._session.refused(rejected, self)
 
     async def _call(
         self, method: Method[Request, Response], request: Request, timeout_ms: int, load: Load | None
@@ -284,11 +293,12 @@ class NodeChannel:
         session = self._session
         if not session.is_signed_in:
             await session.sign_in(self)
-        try:
-            return await self._response(self._links[0], start, timeout_ms, load)
-        except Unauthenticated:
-            if not await session.refused(self._shown_by_stream, self):
-                raise
+        for delay_s in session.retry_delays_s:
+            try:
+                return await self._response(self._links[0], start, timeout_ms, load)
+            except Unauthenticated:
+                if not await self._sign_in_again(self._shown_by_stream, delay_s):
+                    raise
         return await self._response(self._links[0], start, timeout_ms, load)
 
     def submit(self, request: broker_pb2.ProduceRequest, timeout_ms: int, done: Done) -> Abandon | None:

@@ -12,7 +12,7 @@ import asyncio
 import inspect
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,8 @@ RENEW_AGAIN_S = 30.0
 """The delay after a failed renewal."""
 NEW_PASSWORD_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
 """The delays between checks for a new password."""
+NEW_TOKEN_S = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
+"""The delays before the retries of a call whose token has expired. Its source may not have a new one yet."""
 
 Metadata = tuple[tuple[str, str], ...]
 Secret = str | Callable[[], str | Awaitable[str]]
@@ -67,7 +69,14 @@ class Session:
     """Holds a client's credentials for all of its connections. Concurrent requests that need a token share one
     login."""
 
-    def __init__(self, client_id: str = "", get_token: GetToken | None = None, *, signs_in_first: bool = True) -> None:
+    def __init__(
+        self,
+        client_id: str = "",
+        get_token: GetToken | None = None,
+        *,
+        signs_in_first: bool = True,
+        has_token_source: bool = False,
+    ) -> None:
         """Create a session. Without `get_token`, the credentials never change. If `signs_in_first` is False, the client
         logs in only after a node has rejected it."""
         self._plain: Metadata = (("raftmq-client-id", client_id),) if client_id else ()
@@ -75,12 +84,19 @@ class Session:
         """The metadata to send with each request."""
         self.is_signed_in = get_token is None or not signs_in_first
         """If False, `sign_in` must run before the next request."""
+        self.was_accepted = False
+        self._has_token_source = has_token_source
         self._get_token = get_token
         self._signing_in = SingleFlight("raftmq-sign-in", self._sign_in)
         self._channel: LoginChannel | None = None
         """The channel that last needed a token, which is known to be connected."""
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None
+
+    @property
+    def retry_delays_s(self) -> Sequence[float]:
+        """The delay before each retry of an unauthenticated call. A token that never worked is simply wrong."""
+        return NEW_TOKEN_S if self._has_token_source and self.was_accepted else (0.0,)
 
     def show(self, token: str) -> None:
         check_token_size(token)  # gRPC would report a much larger one as a temporary failure
@@ -259,7 +275,7 @@ def session_of(
         if credentials is None:
             raise InvalidArgument("a token requires 'tls', because it is never sent in plain text", field="token")
         if not isinstance(token, str):
-            return Session(client_id, partial(_token, token))
+            return Session(client_id, partial(_token, token), has_token_source=True)
         session = Session(client_id)
         session.show(token)
         return session

@@ -437,6 +437,21 @@ class Router:
         with contextlib.suppress(RaftmqError, TimeoutError):
             await self.metadata.refresh(None if timeout_ms is None else max(0, timeout_ms))
 
+    async def confirm_topic(self, topic: str, timeout_ms: int) -> None:
+        """Refresh the metadata if a topic's id or partition count has changed, and ignore any failure.
+
+        Asking for one topic is much cheaper than a refresh, which fetches all.
+        """
+        image, request = self.metadata.image, broker_pb2.GetMetadataRequest(topics=[topic])
+        with contextlib.suppress(RaftmqError, TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1000):
+                response = await self.to_any(
+                    rpc_methods.GET_METADATA, request, timeout_ms=timeout_ms, judge=lambda error: error.retriable
+                )
+                for found in response.topics:
+                    if found.topic_id != image.topic_id(topic) or image.has_grown(topic, len(found.partitions)):
+                        await self.metadata.refresh()
+
     def _channel_in(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
         """Return the channel to an in-sync replica in `rack`, preferring the leader, or None if there is none.
 

@@ -20,6 +20,9 @@ from raftmq.v1 import types_pb2
 
 BATCH_HEADER_BYTES = 128
 """Upper bound of the header that is sent beside the records."""
+SPAN_MAX_MS = 1_000
+"""The longest time for which a batch takes records. Its delivery timeout runs from its end, so a record is retried for
+at most this much longer than its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,7 @@ class ProducerBatch:
         loop = asyncio.get_running_loop()
         self.created = loop.time()
         self.deadline = self.created + settings.delivery_timeout_ms / 1000
+        """The end of the delivery timeout, which starts again when the batch stops taking records."""
         self.size = 0
         """Upper bound of the serialised records before compression, in bytes."""
         self.count = 0
@@ -98,6 +102,8 @@ class ProducerBatch:
         """Why the last attempt was rejected. An attempt that the end of the delivery time cuts short does not count."""
         self.error: RaftmqError | None = None
         """The error with which the batch has failed permanently."""
+        self.is_unawaited = False
+        """Whether the batch has failed while nothing waited for one of its receipts."""
         # Equivalent to the loop's ``create_future``, but without a Python function call per future.
         self._create_future: Callable[[], asyncio.Future[Any]] = partial(asyncio.Future, loop=loop)
         self.finished: asyncio.Future[None] = self._create_future()
@@ -222,7 +228,7 @@ class ProducerBatch:
     ) -> ProducerBatch:
         part = ProducerBatch(self._settings, self._on_finished)
         part.created, part.deadline, part._futures = self.created, self.deadline, futures
-        part.attempts, part.last_error = self.attempts, self.last_error
+        part.attempts, part.last_error, part.last_rejection = self.attempts, self.last_error, self.last_rejection
         data, priority = types_pb2.RecordSet(records=records).SerializeToString(), max(one.priority for one in records)
         part.add(EncodedRecords(data, size, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority))
         part.seal()
@@ -246,6 +252,8 @@ class ProducerBatch:
 
     def fail(self, error: RaftmqError) -> None:
         self.error = error
+        receipts = self._futures if self.whole is None else [self.whole]
+        self.is_unawaited = not all(receipt.done() or getattr(receipt, "_callbacks", None) for receipt in receipts)
         if self.whole is not None and not self.whole.done():
             self.whole.set_exception(error)
         for future in self._futures:

@@ -39,7 +39,7 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.connection import Load
 from raftmq.client._net.event_loop import SingleFlight
 from raftmq.client._net.router import Router
-from raftmq.client._produce.accumulator import BufferBudget, Identity, ProducerBatch, ProducerSettings
+from raftmq.client._produce.accumulator import SPAN_MAX_MS, BufferBudget, Identity, ProducerBatch, ProducerSettings
 from raftmq.client._produce.produce_stream import Abandon
 from raftmq.client.retry import leader_epoch, may_retry_read, most_telling, too_late
 from raftmq.client.types import BatchReceipt, RecordReceipt
@@ -52,6 +52,7 @@ from raftmq.errors import (
     Outcome,
     OutOfOrderSequence,
     OverflowDropped,
+    QueueFull,
     RaftmqError,
     TlsFailed,
     Unavailable,
@@ -181,6 +182,8 @@ class PartitionSender:
         self._is_sealing = False
         """Whether the open batch is about to be closed and sent. Other batches must not overtake it."""
         self._linger: asyncio.TimerHandle | None = None
+        self._span: asyncio.TimerHandle | None = None
+        """Seals the open batch if it waits behind others for long."""
         self._loop = asyncio.get_running_loop()
         self._fatal: RaftmqError | None = None
         self._wake = asyncio.Event()
@@ -208,6 +211,9 @@ class PartitionSender:
             self.raise_if_dead()
             self.seal()
             batch = self._open = self.new_batch()
+            if self._sealed or self._window:
+                span_ms = min(SPAN_MAX_MS, self._settings.delivery_timeout_ms / 10)
+                self._span = self._loop.call_later(span_ms / 1000, self.seal)
             self._advance()
         future = batch.add_promised(data, size, timestamp_ms, priority)
         if batch.count >= self._settings.max_batch_records:
@@ -241,7 +247,8 @@ class PartitionSender:
         """Close the open batch, if there is one, so that it is sent without waiting for more records."""
         batch, self._open = self._open, None
         if batch is not None:
-            self._stop_lingering()
+            self._stop_timers()
+            batch.deadline = self._loop.time() + self._settings.delivery_timeout_ms / 1000
             batch.seal()
             self._queue(batch)
 
@@ -279,7 +286,7 @@ class PartitionSender:
 
     def _cancel(self) -> list[asyncio.Task[None]]:
         self._is_streaming = False
-        self._stop_lingering()
+        self._stop_timers()
         for abandon in list(self._submitted.values()):
             abandon()
         tasks = [task for task in (self._task, *self._flights) if task is not None]
@@ -332,7 +339,7 @@ class PartitionSender:
             await self._send(batch, on_stream=bool(self._settings.stream))
 
         def judge(error: RaftmqError) -> bool:
-            return self._may_retry(batch, error)
+            return self._may_retry(batch, error) and not (isinstance(error, QueueFull) and self._may_divide(batch))
 
         allowed_ms = self._left_ms(batch)
         try:
@@ -340,7 +347,7 @@ class PartitionSender:
         except RaftmqError as error:
             if isinstance(error, MessageTooLarge):
                 await self._router.refresh_quietly(self._left_ms(batch))  # the topic's limit was probably lowered
-            if not (isinstance(error, MessageTooLarge) and self._divide(batch)):
+            if not (isinstance(error, MessageTooLarge | QueueFull) and self._divide(batch)):
                 if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
                     error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
                 # The delivery timeout has expired.
@@ -422,12 +429,15 @@ class PartitionSender:
             batch = self._sealed.popleft()
             batch.fail(with_outcome(error, batch.outcome))
 
-    def _divide(self, batch: ProducerBatch) -> bool:
-        """Split the first batch, which is too large, and return whether that was possible.
+    def _may_divide(self, batch: ProducerBatch) -> bool:
+        """Splitting is not possible if a batch may have been applied, because it must keep its sequence number."""
+        return batch.is_divisible and all(b.outcome is Outcome.NOT_APPLIED for b in self._sealed)
 
-        Splitting is not possible if a batch may have been applied, because such a batch must keep its sequence number.
+    def _divide(self, batch: ProducerBatch) -> bool:
+        """Split the first batch, which is too large for the topic or for the free depth of a queue, and return whether
+        that was possible.
         """
-        if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
+        if not self._may_divide(batch):
             return False
         self._next_sequence = batch.sequence or 0
         self._sealed.popleft()
@@ -496,10 +506,11 @@ class PartitionSender:
         self._linger = None
         self._advance()
 
-    def _stop_lingering(self) -> None:
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+    def _stop_timers(self) -> None:
+        for timer in (self._linger, self._span):
+            if timer is not None:
+                timer.cancel()
+        self._linger = self._span = None
 
     def _launch(self, flight: Coroutine[Any, Any, None]) -> None:
         # Tasks start in the order of their creation, and so do their calls, so batches are sent in order.

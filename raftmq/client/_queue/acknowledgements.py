@@ -19,6 +19,7 @@ from raftmq.client._net import protobuf_conversion
 from raftmq.client._net.protobuf_conversion import checked, to_duration
 from raftmq.client._net.router import Reply, Request, Router
 from raftmq.client._produce.record_encoding import check_acks, to_record
+from raftmq.client._queue.stop_limit import StopLimit
 from raftmq.client.retry import OutcomeTracker
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.common import grpc_status, rpc_methods
@@ -153,8 +154,17 @@ class Settler:
     ``timeout_ms``.
     """
 
-    def __init__(self, router: Router, topic: str, group: str, partition: int, timeout_ms: int) -> None:
+    def __init__(
+        self,
+        router: Router,
+        topic: str,
+        group: str,
+        partition: int,
+        timeout_ms: int,
+        stop_limit: StopLimit | None = None,
+    ) -> None:
         self._router = router
+        self._stop_limit = stop_limit or StopLimit()
         self._topic = topic
         self._group = group
         self._partition = partition
@@ -405,12 +415,15 @@ class Settler:
                 doubt.note(error)
                 raise
 
-        try:
-            response = await self._router.policy.call(
-                attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms
-            )
-        except RaftmqError as error:
-            raise doubt.of(error) from None
+        async def retried() -> Reply:
+            try:
+                return await self._router.policy.call(
+                    attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms
+                )
+            except RaftmqError as error:
+                raise doubt.of(error) from None
+
+        response = await self._stop_limit.call(retried())
         return response, attempts, doubt.is_there
 
 

@@ -15,11 +15,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Protocol, cast
+from contextlib import AbstractContextManager
+from inspect import CORO_CREATED, getcoroutinestate
+from typing import Any, Protocol, cast
 
 from raftmq.client._net.callback_executor import ThreadedCallback, is_async
 from raftmq.client._net.event_loop import is_cancelled
 from raftmq.client._queue.acknowledgements import Results
+from raftmq.client._queue.leases import Lease
 from raftmq.client.queue_message import QueueMessage
 
 _log = logging.getLogger("raftmq.queue")
@@ -65,6 +68,12 @@ class MessageSource(Protocol):
     def settled(self, messages: Sequence[QueueMessage]) -> None:
         """Stop tracking messages whose acknowledgement has succeeded or failed."""
 
+    def reporting_losses(self, on_lost: Callable[[Lease], None]) -> AbstractContextManager[None]:
+        """Pass each lease that is lost during the block to `on_lost`."""
+
+    def stopping(self) -> AbstractContextManager[None]:
+        """Make the acknowledgements and releases that the block waits for fail if they take long."""
+
 
 class MessageHandler:
     """Passes the messages of `source` to `handle`, up to `concurrency` at a time."""
@@ -79,6 +88,8 @@ class MessageHandler:
         """The handler tasks in start order, so that simulated runs are repeatable."""
         self._working = 0
         """The number of tasks whose handler has not returned. The other tasks are settling their messages."""
+        self._failed: set[QueueMessage] = set()
+        """The messages of those other tasks."""
         self._finished: list[QueueMessage] = []
         """The messages whose handlers have returned since the last call of `_finish`."""
         self._loop = asyncio.get_running_loop()
@@ -95,6 +106,21 @@ class MessageHandler:
         """Process messages until `stop` is set or the worker closes, then wait for the running handlers. A SystemExit
         from the handler is re-raised.
         """
+        with self._source.reporting_losses(self._cancel_handlers):
+            await self._run(stop)
+
+    def _cancel_handlers(self, lease: Lease) -> None:
+        """Cancel the handlers of a lost lease, because other workers may have their messages."""
+        for message, task in self._tasks.items():
+            is_held = not (message.is_settled or message._is_in_transaction or message in self._failed)
+            if message.delivery.lease is lease and is_held:
+                _log.warning("%r has lost its lease, so its handler is cancelled", message)
+                if getcoroutinestate(cast("Any", task.get_coro())) == CORO_CREATED:
+                    self._loop.call_soon(task.cancel)  # it must begin, to free its slot
+                else:
+                    task.cancel()
+
+    async def _run(self, stop: asyncio.Event | None) -> None:
         stopping = asyncio.create_task((stop or asyncio.Event()).wait())
         stopping.add_done_callback(self._stop)
         start, tasks, work_on = self._loop.create_task, self._tasks, self._work_on
@@ -109,19 +135,23 @@ class MessageHandler:
                     await self._wait(free)
                 if self._exit is not None:
                     raise self._exit
-            while working := [task for task in self._tasks.values() if not task.done()]:
-                await asyncio.wait(working)
-            self._finish()
-            while self._acks_in_flight:
-                self._acks_done.clear()
-                await self._acks_done.wait()
+            while self._working > len(self._finished):
+                await self._wait(0)
+            with self._source.stopping():
+                while settling := [task for task in self._tasks.values() if not task.done()]:
+                    await asyncio.wait(settling)
+                self._finish()
+                while self._acks_in_flight:
+                    self._acks_done.clear()
+                    await self._acks_done.wait()
             if self._exit is not None:
                 raise self._exit
         finally:
             ending = [*self._tasks.values(), stopping]
             for task in ending:
                 task.cancel()
-            await asyncio.wait(ending)
+            with self._source.stopping():
+                await asyncio.wait(ending)
             self._finish()
             for message in reversed(self._tasks):  # their tasks were cancelled before they began
                 self._source.put_back(message)
@@ -148,7 +178,11 @@ class MessageHandler:
                 error = raised
             if error is not None:
                 self._free(1)
-                await self._hand_back(message, error)
+                self._failed.add(message)
+                try:
+                    await self._hand_back(message, error)
+                finally:
+                    self._failed.discard(message)
                 return
             self._finished.append(message)
             if len(self._finished) == self._working:

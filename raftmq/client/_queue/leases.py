@@ -24,6 +24,9 @@ ABANDONED_MAX = 10_000
 """The maximum number of abandoned messages that wait to be released. Beyond it, the oldest are released early."""
 RETRY_S = 0.1
 """Pause after an extension that failed."""
+LOST_AFTER_S = 0.5
+"""How long after a rejected extension its lease counts as lost. The application's own acknowledgement, which ends the
+lease too, is confirmed meanwhile."""
 BLOCKED_S = 1.0
 """The event loop counts as blocked if it is late by more than both this and a third of a lease."""
 LONG_LEASES = 10
@@ -43,6 +46,8 @@ class Lease:
     """Whether this is a single message's lease, whose end the application has set."""
     is_suspect: bool = False
     """Whether its only message may have crashed a worker (``ReceiveResponse.is_suspect``)."""
+    ends_by: float = math.inf
+    """When the lease must have ended unless it is extended, or the partition has had no leader."""
 
     @property
     def left_ms(self) -> int:
@@ -103,6 +108,8 @@ class Leases:
         self._calls: dict[int, asyncio.Task[None]] = {}
         """The Extend requests in flight, by partition."""
         self._releases: set[asyncio.Future[SettleResult]] = set()
+        self.on_lost: dict[Callable[[Lease], None], None] = {}
+        """Callbacks for each lease that the broker no longer extends, or that could not be extended in time."""
         self._suspect: Delivery | None = None
         self.has_no_suspect = asyncio.Event()
         """Cleared from `admit_suspect` until that message is forgotten."""
@@ -121,6 +128,7 @@ class Leases:
     def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
         """Start renewing the lease (visibility timeout) that these messages share, each time before it expires."""
         self._held.update(dict.fromkeys(deliveries))
+        lease.ends_by = self._loop.time() + lease.length_ms / 1000
         self._schedule(lease.due)
 
     def watch(self, delivery: Delivery) -> None:
@@ -255,6 +263,9 @@ class Leases:
 
     async def _extend(self, partition: int, tokens: Mapping[Lease, bytes]) -> None:
         retry_s = 0.0
+        expiries = [
+            self._loop.call_at(lease.ends_by, self._expire, lease) for lease in tokens if lease.ends_by < math.inf
+        ]
         try:
             for first in range(0, len(tokens), TOKENS_MAX):
                 part, began = [*tokens.items()][first : first + TOKENS_MAX], self._loop.time()
@@ -262,15 +273,30 @@ class Leases:
                 left_ms, refused = await settler.extend([token for _, token in part], self._lease_ms)
                 for position, (lease, _) in enumerate(part):
                     lease.length_ms, lease.since = 0 if position in refused else left_ms, began
+                    lease.ends_by = self._loop.time() + left_ms / 1000
+                    if position in refused:
+                        self._loop.call_later(LOST_AFTER_S, self._lose, lease)
         except RaftmqError as error:
             _log.info("leases of partition %d were not extended: %r", partition, error)
             retry_s = RETRY_S
             if not error.retriable:
                 for lease in tokens:
                     lease.length_ms = 0
+                    self._loop.call_later(LOST_AFTER_S, self._lose, lease)
         finally:
+            for expiry in expiries:
+                expiry.cancel()
             del self._calls[partition]
         self._schedule(self._loop.time() + retry_s)
+
+    def _expire(self, lease: Lease) -> None:
+        _log.warning("a lease could not be extended in time, so other workers may have its messages")
+        lease.ends_by = math.inf
+        self._lose(lease)
+
+    def _lose(self, lease: Lease) -> None:
+        for callback in list(self.on_lost):
+            callback(lease)
 
     def _warn_if_blocked(self, late_s: float, lease_s: float) -> None:
         if late_s > max(BLOCKED_S, lease_s / 3) and not self._has_warned:
