@@ -1,15 +1,21 @@
 import type { DescService } from "@bufbuild/protobuf";
 import { Connection, type Stub } from "./connection.js";
-import { type ConsumerOptions, consume } from "./consumer.js";
-import { RaftmqError } from "./errors.js";
+import { Consumer, type ConsumerOptions } from "./consumer.js";
+import { invalidArgument, RaftmqError } from "./errors.js";
 import { Broker } from "./gen/raftmq/v1/broker_pb.js";
 import { type ConnectOptions, checkOptions } from "./options.js";
-import { Producer, type ProducerOptions } from "./producer.js";
-import type { Handler } from "./record.js";
+import { type Cancellable, Producer, type ProducerOptions } from "./producer.js";
+import { type ReaderOptions, read } from "./reader.js";
+import { type BatchHandler, type Handler, type Message, type NewRecord, toWireRecord } from "./record.js";
+import type { Receipt } from "./sender.js";
 import { loadTls } from "./tls.js";
-import { type WorkerOptions, work } from "./worker.js";
+import { toBatchHandler, withTraceHeaders } from "./tracing.js";
+import { ackAndPublish, Worker, type WorkerOptions } from "./worker.js";
 
-/** Returns a client once a node has accepted its credentials. */
+/**
+ * Returns a client once a node has accepted its credentials. The client stays with that cluster. If an address later
+ * leads to another one, calls fail with PRECONDITION_FAILED.
+ */
 export async function connect(options: ConnectOptions): Promise<Client> {
   checkOptions(options);
   const connection = new Connection(options, await loadTls(options.tls));
@@ -17,10 +23,12 @@ export async function connect(options: ConnectOptions): Promise<Client> {
     await connection.stub(Broker).getServerInfo({}, { signal: options.signal });
   } catch (error) {
     connection.close();
-    if (error instanceof RaftmqError && error.metadata.last_reason === "UNAVAILABLE")
+    if (error instanceof RaftmqError && error.metadata.last_reason === "UNAVAILABLE") {
       error.message += "; if the nodes are up, check that the option tls has their CA and a client certificate";
+    }
     throw error;
   }
+  connection.discover();
   return new Client(connection);
 }
 
@@ -38,27 +46,90 @@ export class Client {
   }
 
   /**
+   * Appends a record unless the topic remembers its id, in which case it returns the first receipt. Unlike a producer,
+   * it also deduplicates what the application sends again, as after a restart. The id has 1 to 256 bytes, and the
+   * topic's message id window says how long it is remembered.
+   *
+   * A repeated record must be identical, so no trace headers are added.
+   */
+  async sendOnce(
+    topic: string,
+    id: string,
+    record: NewRecord,
+    { signal }: Cancellable = {},
+  ): Promise<Receipt & { isDuplicate: boolean }> {
+    if (!id) throw invalidArgument("id", "must not be empty");
+    const request = { topic, messageId: id, records: [toWireRecord(record)] };
+    const { receipt } = await this.#connection.stub(Broker).produce(request, { idempotent: true, signal });
+    const { partition = 0, baseOffset = 0n, duplicate = false } = receipt ?? {};
+    return { partition, offset: baseOffset, isDuplicate: duplicate };
+  }
+
+  /**
    * Passes the messages of a queue to `handler`, and extends their leases meanwhile. A message is acknowledged if the
-   * handler returns, and retried with the group's backoff if it throws.
+   * handler returns, and retried with the group's backoff if it throws; see also `DeadLetter` and `RetryAfter`.
    *
    * The worker outlasts any outage. It resolves once its signal is aborted and the running handlers have ended, or
    * rejects with an error that no retry can fix, such as PERMISSION_DENIED.
    */
-  work(options: WorkerOptions, handler: Handler): Promise<void> {
-    return work(this.#connection, options, handler);
+  async work(options: WorkerOptions, handler: Handler): Promise<void> {
+    await this.workBatches({ ...options, batchSize: 1 }, this.#toBatchHandler(handler));
+  }
+
+  /**
+   * Is like `work`, but passes the messages that arrive together in one call. It does not wait for a batch to fill.
+   * After a failure, each message of the batch is retried alone.
+   */
+  async workBatches(options: WorkerOptions, handler: BatchHandler): Promise<void> {
+    await new Worker(this.#connection, options, checked(handler)).run();
+  }
+
+  /**
+   * Acknowledges a worker's message and appends records to its partition, in one atomic step. Of all workers that get
+   * the message, only one appends its records. Await it in the handler.
+   */
+  async ackAndPublish(message: Message, records: readonly NewRecord[]): Promise<void> {
+    const traced = records.map((record) => withTraceHeaders(this.#connection.tracing, record));
+    await ackAndPublish(message, traced);
   }
 
   /**
    * Joins a consumer group, and passes the records of its partitions to `handler`, one at a time and in order. It
-   * commits the offsets of handled records, sends heartbeats meanwhile, and rejoins if it was evicted. A new group
-   * starts at the oldest record.
+   * commits the offsets of handled records every second, sends heartbeats meanwhile, and rejoins if it was evicted.
    *
    * The member outlasts any outage. It resolves once its signal is aborted and it has left the group. It also leaves
    * at an error that no retry can fix, or at the handler's first error, and rejects with that. The next member then
    * starts with the record that failed.
    */
-  consume(options: ConsumerOptions, handler: Handler): Promise<void> {
-    return consume(this.#connection, options, handler);
+  async consume(options: ConsumerOptions, handler: Handler): Promise<void> {
+    await this.consumeBatches({ ...options, batchSize: 1 }, this.#toBatchHandler(handler));
+  }
+
+  /**
+   * Is like `consume`, but passes consecutive records of a partition in one call. It does not wait for a batch to fill.
+   * After an error, the next member starts with the batch's first record.
+   */
+  async consumeBatches(options: ConsumerOptions, handler: BatchHandler): Promise<void> {
+    await new Consumer(this.#connection, options, checked(handler)).run();
+  }
+
+  /**
+   * Passes a topic's records to `handler`, one at a time and in the order of each partition. It needs no group and
+   * commits nothing, so it suits a replay.
+   *
+   * Once it has started, the reader outlasts any outage. It rejects with the handler's first error, or one that no
+   * retry can fix. That is OFFSET_OUT_OF_RANGE if retention removes records before they are read.
+   */
+  async read(options: ReaderOptions, handler: Handler): Promise<void> {
+    await read(this.#connection, options, this.#toBatchHandler(handler));
+  }
+
+  /**
+   * Is for health checks. It resolves once a node says that it is ready for clients, and otherwise rejects with the
+   * reasons after five seconds.
+   */
+  ping({ signal }: Cancellable = {}): Promise<void> {
+    return this.#connection.ping(signal);
   }
 
   /** Returns the methods of any service, as in `client.stub(Admin).listTopics({})`. */
@@ -70,4 +141,13 @@ export class Client {
   close(): void {
     this.#connection.close();
   }
+
+  #toBatchHandler(handler: Handler): BatchHandler {
+    return toBatchHandler(this.#connection.tracing, checked(handler));
+  }
+}
+
+function checked<Given>(handler: Given): Given {
+  if (typeof handler !== "function") throw invalidArgument("handler", "must be a function");
+  return handler;
 }

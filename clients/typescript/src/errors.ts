@@ -1,3 +1,4 @@
+import { inspect } from "node:util";
 import { durationMs } from "@bufbuild/protobuf/wkt";
 import { type ServiceError, status } from "@grpc/grpc-js";
 import { type Error as EmbeddedError, Outcome as WireOutcome } from "./gen/raftmq/v1/types_pb.js";
@@ -73,9 +74,14 @@ export function errorFromStatus({ code, details, metadata }: ServiceError): Raft
 }
 
 function transportError(code: status, message: string): RaftmqError {
+  // Only the text tells the HTTP status of a proxy, which has not passed the request on.
+  const httpStatus = /HTTP status code (\d+)/.exec(message)?.[1];
+  if (httpStatus === "404") return unavailable(message); // it has no route at the moment
+  if (httpStatus === "413") return new RaftmqError("MESSAGE_TOO_LARGE", status.RESOURCE_EXHAUSTED, message);
   const transient = { outcome: "UNKNOWN", retriable: true } as const;
-  if ([status.UNAVAILABLE, status.CANCELLED, status.INTERNAL, status.UNKNOWN].includes(code))
+  if ([status.UNAVAILABLE, status.CANCELLED, status.INTERNAL, status.UNKNOWN].includes(code)) {
     return new RaftmqError("UNAVAILABLE", status.UNAVAILABLE, message, transient);
+  }
   if (code === status.DEADLINE_EXCEEDED) return new RaftmqError("DEADLINE_EXCEEDED", code, message, transient);
   if (code !== status.RESOURCE_EXHAUSTED) return new RaftmqError(status[code], code, message, { outcome: "UNKNOWN" });
   return message.includes("larger than max") // only the text tells a large message from too many calls
@@ -103,6 +109,10 @@ export function deadlineExceeded(outcome: Outcome, earlier: readonly RaftmqError
   return new RaftmqError("DEADLINE_EXCEEDED", status.DEADLINE_EXCEEDED, message, details);
 }
 
+export function unavailable(message: string): RaftmqError {
+  return new RaftmqError("UNAVAILABLE", status.UNAVAILABLE, message, { retriable: true });
+}
+
 export function invalidArgument(field: string, problem: string): RaftmqError {
   return new RaftmqError("INVALID_ARGUMENT", status.INVALID_ARGUMENT, `${field}: ${problem}`, { field });
 }
@@ -110,8 +120,9 @@ export function invalidArgument(field: string, problem: string): RaftmqError {
 /** Throws unless each of the options is undefined, or a whole number that a timer can hold. */
 export function checkPositive(options: Record<string, number | undefined>, max = 2 ** 31 - 1): void {
   for (const [name, value] of Object.entries(options)) {
-    if (value !== undefined && !(Number.isInteger(value) && value >= 1 && value <= max))
+    if (value !== undefined && !(Number.isInteger(value) && value >= 1 && value <= max)) {
       throw invalidArgument(name, `must be a whole number from 1 to ${max}`);
+    }
   }
 }
 
@@ -123,6 +134,9 @@ export function isRetriable(error: unknown): boolean {
   return error instanceof RaftmqError && error.retriable;
 }
 
+/** Describes any thrown value in one line. */
 export function messageOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+  if (error instanceof AggregateError && !error.message) return error.errors.map(messageOf).join("; ");
+  if (error instanceof Error) return error.message || error.name;
+  return typeof error === "string" ? error : inspect(error, { breakLength: Number.POSITIVE_INFINITY });
 }

@@ -1,119 +1,93 @@
-import { isIP } from "node:net";
-import { checkServerIdentity, type PeerCertificate, type SecureContext } from "node:tls";
-import { create, type DescMethod, fromBinary, type Message, toBinary } from "@bufbuild/protobuf";
-import * as grpc from "@grpc/grpc-js";
-import { errorFromStatus, invalidArgument, messageOf, type RaftmqError } from "./errors.js";
+import type { SecureContext } from "node:tls";
+import type * as grpc from "@grpc/grpc-js";
+import { hasReason, RaftmqError, unavailable } from "./errors.js";
 import { Broker, type GetServerInfoResponse } from "./gen/raftmq/v1/broker_pb.js";
-import { toBuffer } from "./record.js";
-import { onAbort } from "./signals.js";
+import { Link } from "./link.js";
 
 const CONNECT_TIMEOUT_MS = 3_000;
-const CHANNEL_OPTIONS: grpc.ChannelOptions = {
-  "grpc.max_receive_message_length": -1,
-  "grpc.keepalive_time_ms": 10_000,
-  "grpc.keepalive_timeout_ms": 60_000, // on a slow link, the reply to a ping waits behind data
-  "grpc.enable_retries": 0,
-  "grpc.enable_channelz": 0,
-  "grpc.enable_http_proxy": 0,
-  "grpc.service_config_disable_resolution": 1,
-  "grpc.use_local_subchannel_pool": 1,
-};
+/** The age from which a failure replaces a connection. It spares overloaded nodes the handshakes. */
+const RECONNECT_AFTER_MS = 3_000;
 
-export function pathOf(method: DescMethod): string {
-  return `/${method.parent.typeName}/${method.name}`;
+/** What the nodes of a client share. */
+export interface NodeContext {
+  readonly closed: AbortSignal;
+  loadTls(): Promise<SecureContext | undefined>;
+  /** Throws if a response comes from another cluster than the first one did. */
+  checkCluster(response: object): void;
 }
 
-export function serialize(method: DescMethod, request: object): Buffer {
-  if (Buffer.isBuffer(request)) return request; // the producer's is encoded already
-  try {
-    return toBuffer(toBinary(method.input, create(method.input, request as Record<string, unknown>)));
-  } catch (error) {
-    throw invalidArgument("request", messageOf(error));
-  }
-}
-
-/** The channel to one address. */
+/** An address, and the connection to it. */
 export class Node {
-  readonly #address: string;
-  readonly #tls: () => Promise<SecureContext | undefined>;
-  readonly #closed: AbortSignal;
-  #client: grpc.Client | undefined;
-  #connecting: Promise<grpc.Client> | undefined;
-  /** The node's id, or 0 until it has answered. */
+  readonly address: string;
+  readonly isDiscovered: boolean;
+  /** The id of the node that has answered there, or 0. */
   id = 0;
   failedAt = Number.NEGATIVE_INFINITY;
+  readonly #context: NodeContext;
+  #link: Link | undefined;
+  #connecting: Promise<Link> | undefined;
 
-  constructor(address: string, tls: () => Promise<SecureContext | undefined>, closed: AbortSignal) {
-    this.#address = address;
-    this.#tls = tls;
-    this.#closed = closed;
-    onAbort(closed, () => this.#client?.close());
+  constructor(address: string, isDiscovered: boolean, context: NodeContext) {
+    this.address = address;
+    this.isDiscovered = isDiscovered;
+    this.#context = context;
+  }
+
+  /** A discovered address is not used until it has answered, because the client may have no route to it. */
+  get isUsable(): boolean {
+    return !this.isDiscovered || this.id !== 0;
   }
 
   /**
-   * Returns a connected client, or rejects with the outcome NOT_APPLIED. If a request itself had to open the
-   * connection, a refused connection could not be told apart from a lost response.
+   * Returns a link to a node of the right cluster, or rejects with the outcome NOT_APPLIED. If a request itself had to
+   * open the connection, a refused connection could not be told apart from a lost response.
    */
-  async connect(metadata: grpc.Metadata): Promise<grpc.Client> {
-    const isReady = this.#client?.getChannel().getConnectivityState(false) === grpc.connectivityState.READY;
-    if (this.#client && isReady && !this.#connecting) return this.#client;
+  async connect(metadata: grpc.Metadata): Promise<Link> {
+    if (this.#link?.isReady) return this.#link;
     this.#connecting ??= this.#reconnect(metadata).finally(() => {
       this.#connecting = undefined;
     });
     return this.#connecting;
   }
 
-  async #reconnect(metadata: grpc.Metadata): Promise<grpc.Client> {
-    const tls = await this.#tls();
-    this.#closed.throwIfAborted();
-    this.#client?.close(); // calls in flight go on
-    const client = dial(this.#address, tls);
-    this.#client = client;
-    try {
-      const method = Broker.method.getServerInfo;
-      const info = await unary(client, method, Buffer.alloc(0), metadata, CONNECT_TIMEOUT_MS, this.#closed);
-      this.id = (info as GetServerInfoResponse).header?.nodeId ?? 0;
-    } catch (error) {
-      if (client.getChannel().getConnectivityState(false) === grpc.connectivityState.READY) return client;
-      client.close();
-      throw Object.assign(error as RaftmqError, { outcome: "NOT_APPLIED" });
-    }
-    return client;
+  /**
+   * Sends the next calls to other nodes. It also replaces the connection, because an address with a load balancer or
+   * several DNS records may then lead to a healthy node.
+   */
+  avoid(): void {
+    this.failedAt = performance.now();
+    if (this.#link && this.failedAt - this.#link.openedAt > RECONNECT_AFTER_MS) this.disconnect();
   }
-}
 
-function dial(address: string, tls: SecureContext | undefined): grpc.Client {
-  if (!tls) return new grpc.Client(address, grpc.credentials.createInsecure(), CHANNEL_OPTIONS);
-  // gRPC would send an IP address as the TLS server name, which Node.js deprecates. The address is verified either way.
-  const host = address.replace(/^\[|\]?:\d+$/g, "");
-  const verify = { checkServerIdentity: (_: string, peer: PeerCertificate) => checkServerIdentity(host, peer) };
-  const options = isIP(host) ? { ...CHANNEL_OPTIONS, "grpc.ssl_target_name_override": "raftmq" } : CHANNEL_OPTIONS;
-  return new grpc.Client(address, grpc.credentials.createFromSecureContext(tls, verify), options);
-}
+  /** Closes the connection once its calls have ended. */
+  disconnect(): void {
+    this.#link?.client.close();
+    this.#link = undefined;
+  }
 
-/** Makes one attempt of a unary call. */
-export function unary(
-  client: grpc.Client,
-  method: DescMethod,
-  request: Buffer,
-  metadata: grpc.Metadata,
-  timeoutMs: number,
-  signal: AbortSignal,
-): Promise<Message> {
-  return new Promise((resolve, reject) => {
-    const call = client.makeUnaryRequest(
-      pathOf(method),
-      (bytes) => bytes,
-      (bytes) => fromBinary(method.output, bytes),
-      request,
-      metadata,
-      { deadline: Date.now() + timeoutMs },
-      (error, response) => {
-        forget();
-        if (error) reject(errorFromStatus(error));
-        else resolve(response as Message);
-      },
-    );
-    const forget = onAbort(signal, () => call.cancel());
-  });
+  async #reconnect(metadata: grpc.Metadata): Promise<Link> {
+    const { closed } = this.#context;
+    const tls = await this.#context.loadTls();
+    closed.throwIfAborted();
+    this.disconnect();
+    const link = new Link(this.address, tls);
+    try {
+      const request = { method: Broker.method.getServerInfo, bytes: Buffer.alloc(0), metadata };
+      const info = (await link.call(request, CONNECT_TIMEOUT_MS, closed)) as GetServerInfoResponse;
+      closed.throwIfAborted();
+      this.#context.checkCluster(info);
+      this.id = info.header?.nodeId ?? 0;
+    } catch (error) {
+      link.client.close();
+      if (!(error instanceof RaftmqError)) throw error;
+      if (hasReason(error, "PRECONDITION_FAILED")) {
+        this.id = 0;
+        this.avoid();
+        if (this.isDiscovered) throw unavailable(error.message);
+      }
+      throw error.withOutcome("NOT_APPLIED");
+    }
+    this.#link = link;
+    return link;
+  }
 }

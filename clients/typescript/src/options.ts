@@ -1,11 +1,15 @@
 import { checkPositive, invalidArgument } from "./errors.js";
+import type { Logger } from "./log.js";
 import { type Secret, secretFile } from "./login.js";
 import type { Tls } from "./tls.js";
+import type { Tracing } from "./tracing.js";
 
 /** Says how to reach a cluster. */
 export interface ConnectOptions {
-  /** Nodes as "host:port". The client dials no others, so name all nodes that it can reach. */
+  /** Nodes as "host:port". One is enough, and it may be that of a load balancer. */
   addresses: readonly string[];
+  /** Whether to also use the nodes that the cluster advertises, if they can be reached. The default is true. */
+  discovery?: boolean;
   /**
    * The path of a PEM file from `raftmq certs client`, which is read again for each new connection, or the parts of
    * such a file. A file without a key holds only certificate authorities. The default is plain text.
@@ -17,8 +21,10 @@ export interface ConnectOptions {
   token?: Secret;
   /** The default time limit of a call, with all its retries. It is 30 seconds unless set. */
   callTimeoutMs?: number;
-  /** Gets the errors that workers and consumers recover from. The default is `console`. */
-  logger?: { warn(message: string): void };
+  /** Gets the errors of handlers and records, and those that the client recovers from. The default is the console. */
+  logger?: Logger;
+  /** Passes trace contexts from producers to handlers. */
+  tracing?: Tracing;
   /** Cancels connecting. It has no effect afterwards. */
   signal?: AbortSignal;
 }
@@ -47,8 +53,9 @@ export function checkOptions({ addresses, tls, user, password, token, callTimeou
   if (!user !== (password === undefined)) {
     throw invalidArgument("password", "a user name and a password must be given together");
   }
-  if (token !== undefined && password !== undefined)
+  if (token !== undefined && password !== undefined) {
     throw invalidArgument("token", "cannot be combined with a password");
+  }
   if ((token ?? password) !== undefined && !tls) {
     throw invalidArgument("tls", "a password or token needs TLS, because it is never sent in plain text");
   }

@@ -1,67 +1,84 @@
 import { setImmediate } from "node:timers/promises";
 import { status } from "@grpc/grpc-js";
-import type { Connection } from "./connection.js";
-import { cancelled, checkPositive, RaftmqError } from "./errors.js";
+import type { Connection, RetryPolicy } from "./connection.js";
+import { cancelled, checkPositive, invalidArgument, RaftmqError } from "./errors.js";
+import { FailureLog } from "./failures.js";
 import { Admin } from "./gen/raftmq/v1/admin_pb.js";
 import { Broker } from "./gen/raftmq/v1/broker_pb.js";
-import { type Entry, encode, type NewRecord, partitionForKey, toBuffer } from "./record.js";
-import { type Delivery, RECORD_OVERHEAD_BYTES, type Receipt, Sender, type Shared } from "./sender.js";
-import { abortable, Scope } from "./signals.js";
+import { type Entry, encode, hashSlot, keyOf, type NewRecord, partitionForSlot } from "./record.js";
+import { type Compression, type Delivery, RECORD_OVERHEAD_BYTES, type Receipt, Sender, type Shared } from "./sender.js";
+import { abortable, onAbort, Scope, STOP_TIMEOUT_MS } from "./signals.js";
+import { withTraceHeaders } from "./tracing.js";
 
 const MAX_BATCH_BYTES = 1024 * 1024;
 /** An upper bound. A topic's size limit includes the header. */
 const BATCH_HEADER_BYTES = 64;
 /** A loop of `enqueue` calls lets the event loop run after this many bytes, so that batches leave meanwhile. */
 const YIELD_BYTES = 256 * 1024;
+/** How long an idle producer trusts the partition count, which a busy one gets with each response. */
+const MAX_TOPIC_AGE_MS = 1_000;
 
 export interface ProducerOptions {
   /** Limits the records that wait for their acknowledgement. The default is 32 MiB. */
   bufferBytes?: number;
-  /** How long a batch is retried, from the time of its first record. The default is two minutes. */
+  /** How long a record is retried. The default is two minutes. */
   deliveryTimeoutMs?: number;
+  /** Applies to each batch. The default is none. */
+  compression?: Compression;
 }
 
-type Cancellable = { signal?: AbortSignal };
+export type Cancellable = { signal?: AbortSignal };
 
 /**
  * Appends records to a topic. Records with the same key go to the same partition, and are stored in the order of the
  * calls. Retries never store a record twice.
  */
 export class Producer {
+  readonly #connection: Connection;
   readonly #shared: Shared;
   readonly #bufferBytes: number;
   /** Ends when no further records are accepted. */
   readonly #accepting = new Scope();
   /** One for each partition that the topic has ever had. */
   readonly #senders: Sender[] = [];
-  /** The calls that wait for buffer space, in order. Each adds its record and returns true if that fits now. */
+  /** The calls that wait for their turn, in order. Each goes ahead and returns true if it can. */
   readonly #waiting = new Set<() => boolean>();
   #buffered = 0;
   #bytesSinceYield = 0;
-  /** The first error of a record since the last flush. */
-  #failure: RaftmqError | undefined;
+  #topicId = 0n;
+  /** Whether records wait for the partition count. */
+  #isConfirming = false;
 
   private constructor(connection: Connection, topic: string, producerId: bigint, options: ProducerOptions) {
+    this.#connection = connection;
     this.#bufferBytes = options.bufferBytes ?? 32 * 1024 * 1024;
     this.#shared = {
       broker: connection.stub(Broker),
       topic,
       producerId,
       deliveryTimeoutMs: options.deliveryTimeoutMs ?? 120_000,
+      compression: options.compression,
       running: new Scope(),
+      failures: new FailureLog(),
+      warn: connection.warner({ topic }),
       partitions: 0,
+      describedAt: 0,
       batchBytes: 0,
       keyless: Math.floor(Math.random() * 2 ** 16),
-      describeTopic: () => this.#describeTopic(connection),
-      onFinished: (bytes, error) => this.#onFinished(bytes, error),
+      describeTopic: () => this.#describeTopic(),
+      onFinished: (bytes) => this.#onFinished(bytes),
     };
   }
 
   static async open(connection: Connection, topic: string, options: ProducerOptions): Promise<Producer> {
     checkPositive({ bufferBytes: options.bufferBytes, deliveryTimeoutMs: options.deliveryTimeoutMs });
+    const { compression } = options;
+    if (compression && !(["zstd", "lz4"].includes(compression.codec) && typeof compression.compress === "function")) {
+      throw invalidArgument("compression", 'needs the codec "zstd" or "lz4", and a function that compresses');
+    }
     const { producerId } = await connection.stub(Broker).initProducer({}, { idempotent: true });
     const producer = new Producer(connection, topic, producerId, options);
-    await producer.#describeTopic(connection);
+    await producer.#describeTopic();
     return producer;
   }
 
@@ -74,18 +91,23 @@ export class Producer {
     return abortable(delivery.receipt(), signal, throwUnknown);
   }
 
-  /** Copies a record into the buffer, and waits only while that is full. After an error, the record is not sent. */
+  /**
+   * Copies a record into the buffer, and waits while that is full. After an error, the record is not sent. The first
+   * record with a key after an idle second also waits for the topic's partition count, for up to two seconds.
+   */
   async enqueue(record: NewRecord, { signal }: Cancellable = {}): Promise<Delivery> {
     if (this.#accepting.signal.aborted) throw cancelled(this.#accepting.signal, "NOT_APPLIED");
     if (signal?.aborted) throw cancelled(signal, "NOT_APPLIED");
-    const key = record.key === undefined ? undefined : toBuffer(record.key);
-    const entry = encode(record, key);
+    const key = keyOf(record);
+    const slot = key && hashSlot(key);
+    const entry = encode(withTraceHeaders(this.#connection.tracing, record), key);
     const size = entry.data.length + RECORD_OVERHEAD_BYTES;
     if (size > this.#bufferBytes) {
       const message = `the record needs ${size} bytes, but bufferBytes is ${this.#bufferBytes}`;
       throw new RaftmqError("MESSAGE_TOO_LARGE", status.RESOURCE_EXHAUSTED, message);
     }
-    const add = () => this.#add(entry, size, key);
+    if (key) this.#confirmPartitions();
+    const add = () => this.#add(entry, size, slot);
     const delivery = (this.#waiting.size === 0 && add()) || (await this.#wait(add, signal));
     if (this.#bytesSinceYield > YIELD_BYTES) {
       this.#bytesSinceYield = 0;
@@ -95,57 +117,111 @@ export class Producer {
   }
 
   /**
-   * Waits until the buffered records are stored or have failed. It rejects with the first error of any record since
-   * the last flush, so that no failure goes unnoticed.
+   * Waits until the records of all earlier calls are stored or have failed. It rejects if one of them fails, also if
+   * several flushes run at once. It rejects with an earlier error until that has been reported and a later record has
+   * been stored. Only a receipt tells which record has failed.
    */
-  async flush({ signal }: Cancellable = {}): Promise<void> {
-    await abortable(Promise.all(this.#senders.map((sender) => sender.finished)), signal, throwUnknown);
-    const failure = this.#failure;
-    this.#failure = undefined;
+  flush({ signal }: Cancellable = {}): Promise<void> {
+    return this.#flush(signal, false);
+  }
+
+  /**
+   * Rejects further records and flushes the producer. If the signal is aborted first, the remaining records fail. If it
+   * is already aborted, as it may be at a shutdown, they get ten seconds.
+   */
+  async close({ signal }: Cancellable = {}): Promise<void> {
+    this.#accepting.abort(new Error("the producer is closed"));
+    try {
+      await this.#flush(signal?.aborted ? AbortSignal.timeout(2 * STOP_TIMEOUT_MS) : signal, true);
+    } finally {
+      this.#shared.running.abort(this.#accepting.signal.reason);
+    }
+  }
+
+  async #flush(signal: AbortSignal | undefined, onlyUnreported: boolean): Promise<void> {
+    const { failures } = this.#shared;
+    const mark = failures.mark(onlyUnreported);
+    const newest = () => this.#senders.map((sender) => sender.finished);
+    const batches = this.#waiting.size === 0 ? Promise.resolve(newest()) : this.#wait(newest, undefined);
+    const finished = batches.then((all) => Promise.all(all));
+    await abortable(finished, signal, throwUnknown);
+    const failure = failures.report(mark);
     if (failure) throw failure;
   }
 
-  /** Rejects further records and flushes the producer. If the signal is aborted first, the remaining records fail. */
-  async close(options: Cancellable = {}): Promise<void> {
-    this.#accepting.abort(new Error("the producer is closed"));
-    await this.flush(options).finally(() => this.#shared.running.abort(this.#accepting.signal.reason));
-  }
-
-  #add(entry: Entry, size: number, key: Buffer | undefined): Delivery | undefined {
-    if (this.#buffered + size > this.#bufferBytes) return;
+  #add(entry: Entry, size: number, slot: number | undefined): Delivery | undefined {
+    if (this.#isConfirming || this.#buffered + size > this.#bufferBytes) return;
     this.#buffered += size;
     this.#bytesSinceYield += size;
     const { partitions, keyless } = this.#shared;
-    return this.#senders[key ? partitionForKey(key, partitions) : keyless % partitions]?.add(entry);
+    return this.#senders[slot === undefined ? keyless % partitions : partitionForSlot(slot, partitions)]?.add(entry);
   }
 
-  #wait(add: () => Delivery | undefined, signal: AbortSignal | undefined): Promise<Delivery> {
-    const scope = new Scope(signal, this.#accepting.signal);
-    return new Promise<Delivery>((resolve, reject) => {
+  /** Calls `attempt` after the calls that already wait have gone ahead, until it returns a result. */
+  #wait<Result>(attempt: () => Result | undefined, signal: AbortSignal | undefined): Promise<Result> {
+    return new Promise<Result>((resolve, reject) => {
       const waiter = () => {
-        const delivery = add();
-        if (delivery) resolve(delivery);
-        return delivery !== undefined;
+        const result = attempt();
+        if (result === undefined) return false;
+        forget();
+        resolve(result);
+        return true;
+      };
+      const giveUp = (aborted: AbortSignal) => {
+        this.#waiting.delete(waiter);
+        forget();
+        reject(cancelled(aborted, "NOT_APPLIED"));
+        queueMicrotask(() => this.#admit());
+      };
+      let forgetters: (() => void)[] = [];
+      const forget = () => {
+        for (const forgetter of forgetters) forgetter();
       };
       this.#waiting.add(waiter);
-      scope.signal.onabort = () => this.#waiting.delete(waiter) && reject(cancelled(scope.signal, "NOT_APPLIED"));
-    }).finally(() => scope.abort(null));
+      const signals = signal ? [signal, this.#shared.running.signal] : [this.#shared.running.signal];
+      forgetters = signals.map((one) => onAbort(one, () => giveUp(one)));
+    });
   }
 
-  #onFinished(bytes: number, error: RaftmqError | undefined): void {
-    this.#buffered -= bytes;
-    this.#failure ??= error;
+  #admit(): void {
     for (const waiter of this.#waiting) {
       if (!waiter()) break;
       this.#waiting.delete(waiter);
     }
   }
 
-  async #describeTopic(connection: Connection): Promise<void> {
+  #onFinished(bytes: number): void {
+    this.#buffered -= bytes;
+    this.#admit();
+  }
+
+  /**
+   * Reads the partition count again if the producer has been idle, so that a key is not sent to the partition that it
+   * had before the topic changed. If no node answers soon, the old count stands.
+   */
+  #confirmPartitions(): void {
+    if (this.#buffered > 0 || this.#isConfirming) return;
+    if (performance.now() - this.#shared.describedAt < MAX_TOPIC_AGE_MS) return;
+    this.#isConfirming = true;
+    const resume = () => {
+      this.#isConfirming = false;
+      this.#admit();
+    };
+    this.#describeTopic({ timeoutMs: 2_000, attemptTimeoutMs: 1_000 }).then(resume, resume);
+  }
+
+  async #describeTopic(policy: RetryPolicy = {}): Promise<void> {
     const shared = this.#shared;
-    const { signal } = shared.running;
-    const { topic } = await connection.stub(Admin).describeTopic({ name: shared.topic }, { signal });
-    shared.partitions = topic?.partitions.length ?? 0;
+    const admin = this.#connection.stub(Admin);
+    const described = admin.describeTopic({ name: shared.topic }, { ...policy, signal: shared.running.signal });
+    const { topic } = await described.finally(() => {
+      shared.describedAt = performance.now();
+    });
+    // A topic never loses partitions, so a lower count comes from a node that lags.
+    if (topic && (topic.partitions.length > shared.partitions || topic.topicId !== this.#topicId)) {
+      shared.partitions = topic.partitions.length;
+      this.#topicId = topic.topicId;
+    }
     shared.batchBytes = Math.min(topic?.maxBatchBytes ?? 0, MAX_BATCH_BYTES) - BATCH_HEADER_BYTES;
     while (this.#senders.length < shared.partitions) this.#senders.push(new Sender(shared, this.#senders.length));
   }

@@ -1,17 +1,22 @@
+import { isUint8Array } from "node:util/types";
 import { create, toBinary } from "@bufbuild/protobuf";
-import { invalidArgument, messageOf } from "./errors.js";
+import { invalidArgument, messageOf, RaftmqError } from "./errors.js";
 import { ProduceRequestSchema } from "./gen/raftmq/v1/broker_pb.js";
 import { RecordBatchSchema, RecordSchema, type Record as WireRecord } from "./gen/raftmq/v1/types_pb.js";
 
 /** Strings are encoded as UTF-8. */
 type Data = string | Uint8Array;
 
+type Header = { name: string; value: Data };
+/** Only a list can repeat a name. */
+type Headers = readonly Header[] | Readonly<Record<string, Data>>;
+
 /** A record to send. Times are in milliseconds since the Unix epoch. */
 export interface NewRecord {
-  key?: Data;
-  /** A value of null makes a tombstone. */
-  value: Data | null;
-  headers?: readonly { name: string; value: Data }[];
+  key?: Data | null;
+  /** A value of null makes a tombstone. So does undefined, which is the value of a received tombstone. */
+  value: Data | null | undefined;
+  headers?: Headers;
   timestampMs?: number;
   /** Queues do not deliver the record before this time. */
   deliverAtMs?: number;
@@ -38,10 +43,13 @@ export interface Message {
 
 /**
  * Processes one message. Delivery is at least once, so it must tolerate duplicates. `signal` is aborted when the
- * message's lease or the member's session is lost, but not at a shutdown, which waits for the handler. A handler that
- * blocks the event loop also blocks the renewal of its lease or session.
+ * message's lease or the member's session is lost, or could not be renewed for its whole length. It is not aborted at a
+ * shutdown, which waits for the handler. A handler that blocks the event loop also blocks those renewals.
  */
 export type Handler = (message: Message, signal: AbortSignal) => unknown;
+
+/** A handler for several messages of one partition. Its result applies to all of them. */
+export type BatchHandler = (messages: Message[], signal: AbortSignal) => unknown;
 
 type Stored = { offset: bigint; appendTimeMs: bigint; record?: WireRecord; attempt?: number };
 
@@ -62,9 +70,31 @@ export function toMessage(topic: string, partition: number, stored: Stored): Mes
 
 export function toBuffer(data: Data): Buffer {
   if (typeof data === "string") return Buffer.from(data);
-  if (!(data instanceof Uint8Array))
+  if (!isUint8Array(data)) {
     throw invalidArgument("record", "its key and value must be strings or Uint8Arrays");
+  }
   return Buffer.isBuffer(data) ? data : Buffer.from(data.buffer, data.byteOffset, data.length);
+}
+
+export function headerList(headers: Headers): readonly Header[] {
+  if (Array.isArray(headers)) return headers;
+  if (Symbol.iterator in headers) throw invalidArgument("record", "its headers must be a list or a plain object");
+  return Object.entries(headers).map(([name, value]) => ({ name, value }));
+}
+
+export function keyOf({ key }: NewRecord): Buffer | undefined {
+  return key === undefined || key === null ? undefined : toBuffer(key);
+}
+
+function bodyOf(record: NewRecord): Buffer | undefined {
+  if (record.value !== undefined && record.value !== null) return toBuffer(record.value);
+  // A misspelled property must not delete a key.
+  if (!("value" in Object(record))) throw invalidArgument("record", "it needs a value, which is null for a tombstone");
+  return undefined;
+}
+
+export function toWireRecord(record: NewRecord): WireRecord {
+  return { ...otherFieldsOf(record), key: keyOf(record), value: bodyOf(record) };
 }
 
 const HASH_SLOTS = 16_384;
@@ -78,7 +108,7 @@ export type Entry = { data: Buffer; priority: number; needsCheck: boolean };
  * The key and the value are written directly, which is ten times faster than the general encoder.
  */
 export function encode(record: NewRecord, key: Buffer | undefined): Entry {
-  const value = record.value === null ? undefined : toBuffer(record.value);
+  const value = bodyOf(record);
   const rest = encodeOtherFields(record);
   const size = fieldSize(key?.length) + fieldSize(value?.length) + (rest?.length ?? 0);
   const data = Buffer.allocUnsafe(fieldSize(size));
@@ -92,17 +122,25 @@ export function encode(record: NewRecord, key: Buffer | undefined): Entry {
 function encodeOtherFields(record: NewRecord): Uint8Array | undefined {
   const { headers, timestampMs, deliverAtMs, expiresAtMs, priority } = record;
   if ((headers ?? timestampMs ?? deliverAtMs ?? expiresAtMs ?? priority) === undefined) return;
+  const fields = otherFieldsOf(record);
   try {
-    const fields = create(RecordSchema, {
-      headers: headers?.map(({ name, value }) => ({ name, value: toBuffer(value) })),
+    return toBinary(RecordSchema, fields);
+  } catch (error) {
+    throw invalidArgument("record", messageOf(error));
+  }
+}
+
+function otherFieldsOf({ headers, timestampMs, deliverAtMs, expiresAtMs, priority }: NewRecord): WireRecord {
+  try {
+    return create(RecordSchema, {
+      headers: headerList(headers ?? []).map(({ name, value }) => ({ name, value: toBuffer(value) })),
       timestampMs: BigInt(timestampMs ?? 0),
       deliverAtMs: BigInt(deliverAtMs ?? 0),
       expiresAtMs: BigInt(expiresAtMs ?? 0),
       priority,
     });
-    return toBinary(RecordSchema, fields);
   } catch (error) {
-    throw invalidArgument("record", messageOf(error));
+    throw error instanceof RaftmqError ? error : invalidArgument("record", messageOf(error));
   }
 }
 
@@ -136,13 +174,18 @@ function writeField(data: Buffer, start: number, field: number, content: Buffer)
   return position + content.length;
 }
 
-/** Maps a key as the broker does: CRC-16/XMODEM gives its hash slot, and each partition owns a range of slots. */
-export function partitionForKey(key: Uint8Array, partitions: number): number {
+/** Hashes a key as the broker does, with CRC-16/XMODEM. */
+export function hashSlot(key: Uint8Array): number {
   let crc = 0;
   for (const byte of key) {
     let x = (crc >> 8) ^ byte;
     x ^= x >> 4;
     crc = ((crc << 8) ^ (x << 12) ^ (x << 5) ^ x) & 0xffff;
   }
-  return Math.floor((((crc % HASH_SLOTS) + 1) * partitions - 1) / HASH_SLOTS);
+  return crc % HASH_SLOTS;
+}
+
+/** Each partition owns a range of hash slots. */
+export function partitionForSlot(slot: number, partitions: number): number {
+  return Math.floor(((slot + 1) * partitions - 1) / HASH_SLOTS);
 }

@@ -1,29 +1,37 @@
-import { hostname } from "node:os";
-import { setTimeout } from "node:timers/promises";
-import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
-import { type Connection, keepAlivePolicy } from "./connection.js";
-import { checkPositive, errorFromProto, invalidArgument, isRetriable, messageOf } from "./errors.js";
-import { Queue, type QueueMessage, type VerdictFailure } from "./gen/raftmq/v1/queue_pb.js";
-import { type Handler, toMessage } from "./record.js";
-import { Scope, sleep } from "./signals.js";
+import { setImmediate } from "node:timers/promises";
+import type { Connection } from "./connection.js";
+import { checkPositive, hasReason, invalidArgument, isRetriable, messageOf } from "./errors.js";
+import { Queue, type QueueMessage } from "./gen/raftmq/v1/queue_pb.js";
+import { LeaseKeeper, type WorkerContext } from "./leases.js";
+import { type Leased, MAX_PREFETCH_AGE_MS, MAX_RECEIVED, PrefetchBuffer } from "./prefetch.js";
+import { type Received, Receiver } from "./receiver.js";
+import { type BatchHandler, type Message, type NewRecord, toMessage, toWireRecord } from "./record.js";
+import { LINGER_MS, type Settlement, Settler } from "./settler.js";
+import { Scope, STOP_TIMEOUT_MS, sleep, withGrace } from "./signals.js";
 
-// These are short, because a worker that stops waits for its last poll. Cancelling the poll could lose a response,
-// whose messages would stay leased.
-export const POLL_WAIT = durationFromMs(2_000);
-const POLL_TIMEOUT_MS = 8_000;
-/** Names this process to operators, as a worker or a member. */
-export const PROCESS_NAME = `${hostname().slice(0, 100)}-${process.pid}`;
-/** A connection carries 1,024 calls at a time. */
 const MAX_CONCURRENCY = 1_000;
+const DEFAULT_PREFETCH = 2_000;
+export const DEFAULT_BATCH_SIZE = 100;
+const MAX_RETRY_DELAY_MS = 30 * 24 * 3_600_000;
+/** Handlers that never wait let the event loop run after this time, so that leases and sessions are renewed. */
+export const YIELD_MS = 10;
+const UNDELIVERED: Settlement = { kind: "release", undelivered: true };
 
 export interface WorkerOptions {
   topic: string;
   /** The queue group, which is created if it does not exist. */
   group: string;
-  /** The number of messages that are handled at a time, up to 1,000. The default is 1. */
+  /** The number of handlers that run at a time, up to 1,000. The default is 1. */
   concurrency?: number;
   /** How long the messages of a crashed worker stay hidden from others. The default is the group's setting. */
   leaseMs?: number;
+  /**
+   * Limits the messages that wait for a handler. Within it, a worker keeps a tenth of a second of work ready. The
+   * default is 2,000, and 0 turns prefetching off.
+   */
+  prefetch?: number;
+  /** Limits the batches of `workBatches`. The default is 100. */
+  batchSize?: number;
   /** Stops the worker. */
   signal?: AbortSignal;
 }
@@ -33,94 +41,194 @@ export class DeadLetter extends Error {
   override readonly name = "DeadLetter";
 }
 
-export async function work(connection: Connection, options: WorkerOptions, handler: Handler): Promise<void> {
-  const { topic, group, concurrency = 1, leaseMs, signal } = options;
-  checkPositive({ concurrency }, MAX_CONCURRENCY);
-  checkPositive({ leaseMs });
-  if (typeof handler !== "function") throw invalidArgument("handler", "must be a function");
-  const queue = connection.stub(Queue);
-  const lease = leaseMs === undefined ? undefined : durationFromMs(leaseMs);
-  const warn = (text: string, error: unknown) => connection.warn(`queue ${topic}/${group}: ${text}`, error);
-  const tasks = new Set<Promise<void>>();
-  /** One for each partition, so that a call succeeds or is retried as a whole. */
-  const acks = new Map<number, { tokens: Uint8Array[]; sent: Promise<Verdict> }>();
-  let onFinished = () => {};
-  try {
-    while (!signal?.aborted) {
-      const maxMessages = concurrency - tasks.size;
-      if (maxMessages === 0) {
-        await new Promise<void>((resolve) => (onFinished = resolve));
-        continue;
-      }
-      const request = { topic, group, maxMessages, maxWait: POLL_WAIT, lease, worker: PROCESS_NAME, fill: true };
-      // The messages of a lost response return when their lease ends.
-      const received = await queue.receive(request, { idempotent: true, timeoutMs: POLL_TIMEOUT_MS }).catch((error) => {
-        if (!isRetriable(error)) throw error;
-        warn("no messages could be received", error);
-      });
-      for (const message of received?.messages ?? []) {
-        const task = run(message, received?.lease ? durationMs(received.lease) : 0).finally(() => {
-          tasks.delete(task);
-          onFinished();
-        });
-        tasks.add(task);
-      }
-    }
-  } finally {
-    await Promise.all(tasks);
-  }
+/**
+ * A worker's handler throws this to have the message retried after a delay of up to 30 days, instead of the group's
+ * backoff. The attempt counts as failed.
+ */
+export class RetryAfter extends Error {
+  override readonly name = "RetryAfter";
+  readonly delayMs: number;
 
-  async function run(message: QueueMessage, grantedMs: number): Promise<void> {
-    const leased = new Scope();
-    extend(message, grantedMs, leased.signal).catch((error) => leased.abort(error));
-    await handleAndSettle(message, leased.signal)
-      .then(throwFailure)
-      .catch((error) => warn("a message may be delivered again", error));
-    leased.abort(null); // only after the settlement, which a failover can delay
-  }
-
-  async function handleAndSettle(message: QueueMessage, leased: AbortSignal): Promise<Verdict> {
-    const [request, policy] = [{ topic, group, tokens: [message.token] }, { idempotent: true }];
-    if (signal?.aborted) return queue.release({ ...request, undelivered: true }, policy);
-    try {
-      await handler(toMessage(topic, message.partition, message), leased);
-    } catch (thrown) {
-      const error = messageOf(thrown).slice(0, 256); // at most the 1,024 bytes that a node accepts
-      if (thrown instanceof DeadLetter) return queue.park({ ...request, error }, policy);
-      if (signal?.aborted) return queue.release(request, policy); // the shutdown is not the message's fault
-      warn("the handler failed", thrown);
-      return queue.retry({ ...request, error }, policy);
-    }
-    const batch = acks.get(message.partition) ?? { tokens: [], sent: sendAcks(message.partition) };
-    acks.set(message.partition, batch);
-    batch.tokens.push(message.token);
-    return batch.sent;
-  }
-
-  async function sendAcks(partition: number): Promise<Verdict> {
-    await setTimeout(1); // lets handlers that end together share the call
-    const tokens = acks.get(partition)?.tokens;
-    acks.delete(partition);
-    return queue.ack({ topic, group, tokens }, { idempotent: true });
-  }
-
-  /**
-   * Renews a lease until `leased` is aborted, or rejects with the error with which the lease was lost. An outage does
-   * not count as a loss, because leases do not run down while a partition has no leader.
-   */
-  async function extend({ token }: QueueMessage, grantedMs: number, leased: AbortSignal): Promise<void> {
-    for (await sleep(grantedMs / 3, leased); !leased.aborted; await sleep(grantedMs / 3, leased)) {
-      try {
-        throwFailure(await queue.extend({ topic, group, tokens: [token], lease }, keepAlivePolicy(grantedMs, leased)));
-      } catch (error) {
-        if (!isRetriable(error)) throw error;
-      }
-    }
+  constructor(delayMs: number, message = `retry after ${delayMs} ms`, options?: { cause?: unknown }) {
+    super(message, options);
+    this.delayMs = Math.min(Math.max(Math.ceil(delayMs) || 0, 0), MAX_RETRY_DELAY_MS);
   }
 }
 
-type Verdict = { failures: VerdictFailure[] };
+const holders = new WeakMap<Message, { leased: Leased; context: WorkerContext }>();
 
-function throwFailure({ failures: [failure] }: Verdict): void {
-  if (failure?.error) throw errorFromProto(failure.error);
+export async function ackAndPublish(message: Message, records: readonly NewRecord[]): Promise<void> {
+  const holder = holders.get(message);
+  if (!holder) throw invalidArgument("message", "only the message of a queue worker can be acknowledged");
+  const { queue, topic, group } = holder.context;
+  const request = { topic, group, tokens: [holder.leased.token], records: records.map(toWireRecord) };
+  await queue.ackAndPublish(request, { idempotent: true });
+  if (!holder.leased.isSettled) holder.leased.lease.unfinished--;
+  holder.leased.isSettled = true;
+}
+
+/** Passes messages from its receiver through its buffer and its handlers to its settler. */
+export class Worker {
+  readonly #context: WorkerContext;
+  readonly #handler: BatchHandler;
+  readonly #running: Scope;
+  readonly #background = new Scope();
+  readonly #buffer: PrefetchBuffer;
+  readonly #leases: LeaseKeeper;
+  readonly #settler: Settler;
+  readonly #handlers = new Set<Promise<void>>();
+
+  constructor(connection: Connection, options: WorkerOptions, handler: BatchHandler) {
+    const { topic, group, leaseMs, concurrency = 1, batchSize = DEFAULT_BATCH_SIZE } = options;
+    const { prefetch = DEFAULT_PREFETCH } = options;
+    checkPositive({ concurrency }, MAX_CONCURRENCY);
+    checkPositive({ batchSize }, MAX_RECEIVED);
+    checkPositive({ leaseMs, prefetch: prefetch === 0 ? undefined : prefetch });
+    const warn = connection.warner({ topic, group });
+    this.#context = { queue: connection.stub(Queue), topic, group, leaseMs, ended: this.#background.signal, warn };
+    this.#handler = handler;
+    this.#running = new Scope(options.signal);
+    this.#buffer = new PrefetchBuffer({ concurrency, batchSize, prefetch });
+    this.#leases = new LeaseKeeper(this.#context);
+    this.#settler = new Settler(this.#context, (leased, error) => this.#onSettled(leased, error));
+  }
+
+  async run(): Promise<void> {
+    const polling = withGrace(this.#running.signal);
+    try {
+      await this.#receiveAll(polling.signal);
+    } finally {
+      polling.abort();
+      this.#settleAll(this.#buffer.takeAll(), UNDELIVERED);
+      await Promise.all(this.#handlers);
+      const giveUp = setTimeout(() => this.#background.abort(), 2 * STOP_TIMEOUT_MS); // enough to leave a silent node
+      await this.#settler.drained();
+      clearTimeout(giveUp);
+      this.#running.abort();
+      this.#background.abort();
+    }
+  }
+
+  /** Runs until the worker is stopped, or rejects with an error that no retry can fix. */
+  async #receiveAll(polling: AbortSignal): Promise<void> {
+    const { signal } = this.#running;
+    const receiver = new Receiver(this.#context);
+    while (!signal.aborted) {
+      this.#settleAll(this.#buffer.takeStale(), UNDELIVERED);
+      const { wanted } = this.#buffer;
+      if (wanted === 0) {
+        await this.#buffer.changed.wait(MAX_PREFETCH_AGE_MS, signal);
+        await sleep(LINGER_MS, signal);
+        continue;
+      }
+      try {
+        this.#start(this.#hold(await receiver.receive(wanted, polling)));
+      } catch (error) {
+        if (polling.aborted) return;
+        if (!isRetriable(error)) throw error;
+        this.#context.warn("no messages could be received", { error });
+      }
+    }
+  }
+
+  /** Converts the messages of a response, and starts to extend their leases. */
+  #hold({ response, grantedAt, leaseMs }: Received): Leased[] {
+    const byPartition = new Map<number, QueueMessage[]>();
+    for (const wire of response.messages) {
+      const wires = byPartition.get(wire.partition);
+      if (wires) wires.push(wire);
+      else byPartition.set(wire.partition, [wire]);
+    }
+    const receivedAt = performance.now();
+    return [...byPartition].flatMap(([partition, wires]) => {
+      const lease = this.#leases.hold(partition, wires, grantedAt, leaseMs);
+      return wires.map((wire) => {
+        const message = toMessage(this.#context.topic, partition, wire);
+        const leased = {
+          message,
+          offset: wire.offset,
+          lease,
+          token: wire.token,
+          bytes: (message.key?.length ?? 0) + (message.value?.length ?? 0),
+          receivedAt,
+          hasFailed: wire.failures > 0,
+          isSuspect: response.isSuspect,
+          isSettled: false,
+        };
+        holders.set(message, { leased, context: this.#context });
+        return leased;
+      });
+    });
+  }
+
+  #start(messages: Leased[]): void {
+    for (let count = this.#buffer.add(messages); count > 0; count--) {
+      const loop = this.#handleAll().finally(() => this.#handlers.delete(loop));
+      this.#handlers.add(loop);
+    }
+  }
+
+  /** Handles batches until the buffer is empty. */
+  async #handleAll(): Promise<void> {
+    let elapsedMs = 0;
+    let yieldedAt = performance.now();
+    for (let batch = this.#buffer.take(0); batch[0]; batch = this.#buffer.take(elapsedMs)) {
+      const { signal } = batch[0].lease.scope;
+      const isInterrupted = () => this.#running.signal.aborted || signal.aborted;
+      if (isInterrupted()) {
+        this.#settleAll(batch, UNDELIVERED);
+        continue;
+      }
+      const began = performance.now();
+      try {
+        const messages = batch.map(({ message }) => message);
+        await this.#handler(messages, signal);
+        this.#settleAll(batch, { kind: "ack" });
+      } catch (error) {
+        const { lease, offset, message } = batch[0];
+        const fields = { partition: lease.partition, offset: `${offset}`, attempt: message.attempt, error };
+        this.#settleAll(batch, settlementFor(error, isInterrupted()));
+        this.#context.warn("the handler failed", batch.length > 1 ? { ...fields, count: batch.length } : fields);
+      }
+      const ended = performance.now();
+      elapsedMs = Math.max(ended - began, 0.001);
+      if (ended - yieldedAt > YIELD_MS) {
+        await setImmediate();
+        yieldedAt = performance.now();
+      }
+    }
+  }
+
+  #settleAll(batch: readonly Leased[], how: Settlement): void {
+    for (const leased of batch) {
+      if (leased.isSettled) {
+        this.#onSettled(leased, undefined);
+      } else {
+        leased.lease.unfinished--;
+        this.#settler.settle(leased, how);
+      }
+    }
+  }
+
+  #onSettled({ lease, offset, isSuspect }: Leased, error: unknown): void {
+    const wasLogged = error && hasReason(lease.scope.signal.reason, "LEASE_EXPIRED");
+    if (error && !wasLogged) {
+      const fields = { partition: lease.partition, offset: `${offset}`, error };
+      this.#context.warn("a message may be delivered again", fields);
+    }
+    this.#leases.forget(lease, offset);
+    if (isSuspect) this.#buffer.noteSuspectSettled();
+  }
+}
+
+function settlementFor(thrown: unknown, wasInterrupted: boolean): Settlement {
+  const error = messageOf(thrown).slice(0, 256); // at most the 1,024 bytes that a node accepts
+  // By name, because a program may have loaded both the ES module and the CommonJS build.
+  const name = (thrown as Error | undefined)?.name;
+  if (thrown instanceof DeadLetter || name === "DeadLetter") return { kind: "park", error };
+  if (thrown instanceof RetryAfter || name === "RetryAfter") {
+    return { kind: "retry", error, delayMs: (thrown as RetryAfter).delayMs };
+  }
+  // A shutdown or an outage is not the message's fault.
+  return wasInterrupted ? { kind: "release", undelivered: false } : { kind: "retry", error };
 }

@@ -41,19 +41,39 @@ export async function stored(client: Client, topic: string, { partition = 0, cou
   return records.map(({ record }) => Buffer.from(record?.value ?? []).toString());
 }
 
+/** Returns options with which a client logs to `lines`. */
+export function logRecorder() {
+  const lines: string[] = [];
+  return { lines, logger: { warn: (message: string) => void lines.push(message) } };
+}
+
 /** Returns a proxy to one node. While `discards` is set, it forwards requests and discards the responses. */
 export async function proxy(t: TestContext, host = "127.0.0.1") {
-  const { hostname, port } = new URL(`tcp://${optionsFromEnv().addresses[0]}`);
   const sockets: Socket[] = [];
+  const silenced = new WeakSet<Socket>();
   const server = createServer((client) => {
+    const { hostname, port } = new URL(`tcp://${link.upstream}`);
     const node = createConnection(Number(port), hostname);
     for (const socket of [client, node]) sockets.push(socket.on("error", () => {}));
-    client.pipe(node).on("data", (data) => link.discards || client.write(data));
+    client.pipe(node).on("data", (data: Buffer) => {
+      if (!link.discards && !silenced.has(client)) client.write(data);
+      if (link.bytesPerSecond) {
+        node.pause();
+        setTimeout(() => node.resume(), (1_000 * data.length) / link.bytesPerSecond);
+      }
+    });
   });
   await once(server.listen(0, host), "listening");
   const link = {
     addresses: [`${host}:${(server.address() as AddressInfo).port}`],
+    discovery: false,
+    upstream: optionsFromEnv().addresses[0],
     discards: false,
+    /** Slows the responses down, unless it is 0. */
+    bytesPerSecond: 0,
+    silenceOpenConnections() {
+      for (const socket of sockets) silenced.add(socket);
+    },
     /** Breaks the open connections, and lets new ones work. */
     reset() {
       for (const socket of sockets.splice(0)) socket.destroy();

@@ -133,13 +133,14 @@ test("a producer with a full buffer waits until the signal is aborted", needsClu
   const [record, signal] = [{ value: "x".repeat(1_000) }, AbortSignal.timeout(50)];
   const first = await producer.enqueue(record);
   await assert.rejects(producer.enqueue(record, { signal }), { reason: "DEADLINE_EXCEEDED", outcome: "NOT_APPLIED" });
-  await assert.rejects(producer.close({ signal }), { outcome: "UNKNOWN" });
+  await assert.rejects(producer.close({ signal: AbortSignal.timeout(50) }), { outcome: "UNKNOWN" });
   await assert.rejects(first.receipt(), { reason: "CANCELLED" });
   await assert.rejects(producer.enqueue(record), { reason: "CANCELLED", outcome: "NOT_APPLIED" });
 });
 
 test("a producer continues in a recreated topic", needsCluster, async (t) => {
-  const client = await open(t, { addresses: optionsFromEnv().addresses.slice(0, 1) }); // it knows its own topic at once
+  // The node that has created a topic knows it at once.
+  const client = await open(t, { addresses: optionsFromEnv().addresses.slice(0, 1), discovery: false });
   const name = await fill(client, "a");
   const producer = await client.producer(name);
   await producer.send({ value: "b" });

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import os
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from raftmq.cli.local_cluster import LocalCluster
 from raftmq.client._net.login import by_password
 from raftmq.common.tls.client import open_channel
+from raftmq.testing.cluster_launcher import configuration
 from raftmq.v1 import access_pb2_grpc
 from tests.integration.secured import PASSWORD, Secured
 from tests.integration.toolchains import tool
@@ -32,18 +35,36 @@ async def output_of(*command: str | Path, env: Mapping[str, str], cwd: Path | No
 
 
 @pytest.fixture
-async def environment(secured: Secured) -> dict[str, str]:
+async def other_clusters(tmp_path: Path) -> AsyncIterator[dict[str, str]]:
+    """Variables with the addresses of two clusters of one node, in plain text."""
+    clusters = {}
+    try:
+        for name in ("east", "west"):
+            (tmp_path / name).mkdir()
+            cluster = clusters[name] = LocalCluster(configuration(name, tmp_path / name, 1))
+            await cluster.start_all()
+            await cluster.wait_ready()
+        yield {f"RAFTMQ_TEST_{name.upper()}": cluster.bootstrap for name, cluster in clusters.items()}
+    finally:
+        for cluster in clusters.values():
+            await cluster.kill(1)
+
+
+@pytest.fixture
+async def environment(secured: Secured, other_clusters: dict[str, str]) -> dict[str, str]:
     """The variables for a library's own tests, which also get a session token of alice and one of bob."""
     await secured.admin.users.add("bob", PASSWORD)
     async with open_channel(secured.cluster.bootstrap.split(",")[0], secured.files / "admin.pem", ()) as channel:
         login = access_pb2_grpc.AccessStub(channel).Login
         tokens = [(await by_password(user, PASSWORD, login())).token for user in ("alice", "bob")]
     (secured.files / "sessions.txt").write_text("\n".join(tokens))
-    return secured.admin_environment | {"RAFTMQ_TEST_FILES": str(secured.files)}
+    return secured.admin_environment | other_clusters | {"RAFTMQ_TEST_FILES": str(secured.files)}
 
 
 async def test_the_go_library_passes_its_tests(go_library: Path, environment: dict[str, str]) -> None:
-    output = await output_of(tool("go"), "test", "-v", "-count=1", "./raftmq", cwd=go_library, env=environment)
+    output = await output_of(
+        tool("go"), "test", "-v", "-count=1", "-parallel=6", "-timeout=5m", "./raftmq", cwd=go_library, env=environment
+    )
     assert "--- PASS" in output
     assert "--- SKIP" not in output
 
@@ -54,6 +75,23 @@ async def test_the_typescript_library_passes_its_tests(typescript_library: Path,
     output = await output_of(*command, cwd=typescript_library, env=environment)
     assert "\nok 1 " in output
     assert "# skipped 0\n" in output
+
+
+@pytest.mark.parametrize("module", ["commonjs", "node16"])
+async def test_typescript_library_compiles_and_loads_in_a_commonjs_project(
+    node_examples: Path, typescript_library: Path, module: str
+) -> None:
+    """Jest's default mode cannot ``require`` an ES module, so Node.js is not allowed to either."""
+    source = node_examples / f"{module}.cts"
+    source.write_text(
+        'import { connect } from "raftmq-client";\nimport { Admin } from "raftmq-client/v1/admin";\n'
+        "console.log(typeof connect, Admin.name);\n"
+    )
+    installed = typescript_library / "node_modules"
+    options = ["--strict", "--module", module, "--types", "node", "--typeRoots", str(installed / "@types")]
+    await output_of(installed / ".bin/tsc", *options, source, env=os.environ, cwd=node_examples)
+    command = [tool("node"), "--no-experimental-require-module", source.with_suffix(".cjs")]
+    assert await output_of(*command, env=os.environ) == "function Admin\n"
 
 
 async def check_examples(secured: Secured, producer: list[str], worker: list[str], member: list[str]) -> None:
