@@ -3,6 +3,7 @@ module raftmq.invalid/raftmq.git/clients/go
 go 1.26.0
 
 require (
+	github.com/klauspost/compress v1.20.4
 	golang.org/x/sync v0.23.0
 	golang.org/x/text v0.42.0
 	google.golang.org/genproto/googleapis/rpc v0.0.0-20260921155816-b14227669459

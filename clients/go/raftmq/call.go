@@ -3,7 +3,6 @@ package raftmq
 import (
 	"cmp"
 	"context"
-	"io"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -11,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
@@ -31,6 +31,9 @@ type retryPolicy struct {
 	attemptTimeout time.Duration     // 0 selects the default
 	leader         uint32            // the node to prefer, or 0
 	alsoRetry      func(*Error) bool // accepts errors that the node does not call retriable
+	neverRetry     func(*Error) bool // rejects errors that the caller can handle better
+	isDownload     bool              // an attempt outlasts every timeout while its response is arriving
+	sentAt         *time.Time        // receives the time of the last attempt
 }
 
 // Idempotent is a call option for the generated stubs. It declares that the request is safe to repeat, as a Produce
@@ -54,6 +57,7 @@ func (c *Client) Invoke(ctx context.Context, method string, request, response an
 	if poll, ok := request.(interface{ GetMaxWait() *durationpb.Duration }); ok {
 		wait = poll.GetMaxWait().AsDuration()
 	}
+	callers := ctx
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, wait+c.callTimeout)
@@ -66,9 +70,21 @@ func (c *Client) Invoke(ctx context.Context, method string, request, response an
 	}
 	timeouts := 0
 	return c.retry(ctx, policy, func(n *node) *Error {
-		failure := c.attempt(ctx, n, wait+timeout, method, request, response, options)
+		failure := c.attempt(ctx, n, func(ctx context.Context, l *link) *Error {
+			var cancel context.CancelFunc
+			if policy.isDownload {
+				ctx, cancel = l.whileReceiving(callers, wait+timeout)
+			} else {
+				ctx, cancel = context.WithTimeout(ctx, wait+timeout)
+			}
+			defer cancel()
+			if policy.sentAt != nil {
+				*policy.sentAt = time.Now()
+			}
+			return c.send(ctx, l, method, request, response, options)
+		})
 		if failure != nil && failure.Code == codes.DeadlineExceeded {
-			if timeouts++; timeouts%len(c.nodes) == 0 {
+			if timeouts++; timeouts%c.nodes.usableCount() == 0 {
 				timeout *= 2 // every node has had its turn, so the link or the request is slow
 			}
 		}
@@ -88,8 +104,7 @@ func (c *Client) retry(ctx context.Context, policy retryPolicy, attempt func(*no
 		if hasEnded(ctx) {
 			return contextError(ctx, outcome, recent...)
 		}
-		n := c.pick(policy.leader)
-		failure := attempt(n)
+		failure := attempt(c.nodes.pick(policy.leader))
 		if failure == nil {
 			return nil
 		}
@@ -97,9 +112,6 @@ func (c *Client) retry(ctx context.Context, policy retryPolicy, attempt func(*no
 			outcome = failure.Outcome
 		}
 		failure.Outcome = outcome
-		if (failure.Code == codes.Unavailable || failure.Code == codes.DeadlineExceeded) && ctx.Err() != context.Canceled {
-			c.avoid(n)
-		}
 		if hasEnded(ctx) || c.open.Err() != nil {
 			continue // the attempt was cut short, so its error says nothing new
 		}
@@ -111,31 +123,47 @@ func (c *Client) retry(ctx context.Context, policy retryPolicy, attempt func(*no
 		} else {
 			firstRejected = time.Time{}
 		}
-		if !mayRetry || outcome != NotApplied && !policy.idempotent {
+		if !mayRetry || outcome != NotApplied && !policy.idempotent || policy.neverRetry != nil && policy.neverRetry(failure) {
 			return failure
 		}
-		recent = append(recent[max(0, len(recent)+1-len(c.nodes)):], failure)
+		recent = append(recent[max(0, len(recent)+1-c.nodes.usableCount()):], failure)
 		sleep(ctx, max(failure.RetryAfter, rand.N(backoff)))
 	}
 }
 
-func hasEnded(ctx context.Context) bool {
-	deadline, ok := ctx.Deadline()
-	return ctx.Err() != nil || ok && !time.Now().Before(deadline)
+// attempt makes a call on the node's link, once that is verified. If the node is at fault, it is avoided.
+func (c *Client) attempt(ctx context.Context, n *node, call func(context.Context, *link) *Error) *Error {
+	l, failure := c.nodes.acquire(n)
+	if failure != nil {
+		return failure
+	}
+	defer l.calls.Done()
+	if !l.isVerified() {
+		failure = c.verify(ctx, n, l)
+	}
+	if failure == nil {
+		failure = call(ctx, l)
+	}
+	if failure != nil && ctx.Err() != context.Canceled && (failure.Code == codes.Unavailable || failure.Code == codes.DeadlineExceeded) {
+		c.nodes.avoid(n, l)
+	}
+	return failure
 }
 
-func (c *Client) attempt(ctx context.Context, n *node, timeout time.Duration, method string, request, response any, options []grpc.CallOption) *Error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	ctx, reject, failure := c.login.authorize(ctx)
+// send sends a request once.
+func (c *Client) send(ctx context.Context, l *link, method string, request, response any, options []grpc.CallOption) *Error {
+	authorized, reject, failure := c.login.authorize(ctx)
 	if failure != nil {
 		return failure
 	}
 	var reached peer.Peer
-	err := n.conn.Invoke(ctx, method, request, response, append(slices.Clip(options), grpc.Peer(&reached))...)
+	err := l.conn.Invoke(authorized, method, request, response, append(slices.Clip(options), grpc.Peer(&reached))...)
 	if err == nil {
 		c.login.wasAccepted.Store(true)
-		return nil
+		return c.checkCluster(response)
+	}
+	if context.Cause(ctx) == errSilent {
+		err = status.Error(codes.DeadlineExceeded, errSilent.Error())
 	}
 	failure = errorFromStatus(err)
 	if reached.Addr == nil {
@@ -143,55 +171,6 @@ func (c *Client) attempt(ctx context.Context, n *node, timeout time.Duration, me
 	}
 	if failure.Reason == ErrUnauthenticated {
 		reject()
-	}
-	return failure
-}
-
-// NewStream opens a stream for the generated stubs, on a node that is up. A stream that fails is not resumed, because
-// only the caller knows where to continue. Open a new one, which goes to another node.
-func (c *Client) NewStream(ctx context.Context, description *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
-	opening, cancel := context.WithTimeout(ctx, c.callTimeout)
-	defer cancel()
-	var opened grpc.ClientStream
-	err := c.retry(opening, retryPolicy{}, func(n *node) *Error {
-		authorized, reject, failure := c.login.authorize(ctx)
-		if failure != nil {
-			return failure
-		}
-		inner, err := n.conn.NewStream(authorized, description, method, options...)
-		if err != nil {
-			failure = errorFromStatus(err)
-			failure.Outcome = NotApplied
-			return failure
-		}
-		opened = &stream{ClientStream: inner, ctx: ctx, client: c, node: n, reject: reject}
-		return nil
-	})
-	return opened, err
-}
-
-type stream struct {
-	grpc.ClientStream
-	ctx    context.Context
-	client *Client
-	node   *node
-	reject func()
-}
-
-func (s *stream) RecvMsg(message any) error {
-	err := s.ClientStream.RecvMsg(message)
-	if err == nil || err == io.EOF {
-		return err
-	}
-	if hasEnded(s.ctx) {
-		return contextError(s.ctx, Unknown)
-	}
-	failure := errorFromStatus(err)
-	switch failure.Code {
-	case codes.Unauthenticated:
-		s.reject()
-	case codes.Unavailable:
-		s.client.avoid(s.node)
 	}
 	return failure
 }

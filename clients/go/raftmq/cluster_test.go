@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"raftmq.invalid/raftmq.git/clients/go/raftmq"
 	pb "raftmq.invalid/raftmq.git/clients/go/raftmqv1"
@@ -39,7 +40,7 @@ func createTopic(t *testing.T, client *raftmq.Client, request *pb.CreateTopicReq
 
 func newProducer(t *testing.T, client *raftmq.Client, config raftmq.ProducerConfig) *raftmq.Producer {
 	producer := must(client.NewProducer(t.Context(), config))
-	t.Cleanup(func() { producer.Close(t.Context()) })
+	t.Cleanup(func() { producer.Close(context.Background()) })
 	return producer
 }
 
@@ -82,24 +83,30 @@ func expectError(t *testing.T, err error, reason raftmq.Reason, outcome raftmq.O
 // proxy stands between a client and one node.
 type proxy struct {
 	listener net.Listener
+	upstream atomic.Pointer[string]
 	// discards makes it forward requests, and discard the responses.
 	discards atomic.Bool
-	conns    chan net.Conn
+	// bytesPerSecond slows the responses down, unless it is 0.
+	bytesPerSecond atomic.Int64
+	// generation counts the calls of silenceOpenConnections.
+	generation atomic.Int64
+	conns      chan net.Conn
 }
 
 func newProxy(t *testing.T, config raftmq.Config) (*proxy, raftmq.Config) {
 	p := &proxy{listener: must(net.Listen("tcp", "127.0.0.1:0")), conns: make(chan net.Conn, 1000)}
+	p.upstream.Store(&config.Addresses[0])
 	t.Cleanup(func() { p.listener.Close() })
-	go func(upstream string) {
+	go func() {
 		for client, err := p.listener.Accept(); err == nil; client, err = p.listener.Accept() {
-			node := must(net.Dial("tcp", upstream))
+			node := must(net.Dial("tcp", *p.upstream.Load()))
 			p.conns <- client
 			p.conns <- node
 			go io.Copy(node, client)
-			go io.Copy(gate{client, &p.discards}, node)
+			go io.Copy(gate{client, p, p.generation.Load()}, node)
 		}
-	}(config.Addresses[0])
-	config.Addresses = []string{p.listener.Addr().String()}
+	}()
+	config.Addresses, config.DisableDiscovery = []string{p.listener.Addr().String()}, true
 	return p, config
 }
 
@@ -111,14 +118,20 @@ func (p *proxy) reset() {
 	p.discards.Store(false)
 }
 
+func (p *proxy) silenceOpenConnections() { p.generation.Add(1) }
+
 type gate struct {
 	io.Writer
-	discards *atomic.Bool
+	proxy      *proxy
+	generation int64
 }
 
 func (g gate) Write(data []byte) (int, error) {
-	if g.discards.Load() {
+	if g.proxy.discards.Load() || g.generation != g.proxy.generation.Load() {
 		return len(data), nil
+	}
+	if rate := g.proxy.bytesPerSecond.Load(); rate > 0 {
+		time.Sleep(time.Duration(len(data)) * time.Second / time.Duration(rate))
 	}
 	return g.Writer.Write(data)
 }

@@ -11,8 +11,11 @@ import (
 
 // Config says how to reach a cluster. Only Addresses is required.
 type Config struct {
-	// Addresses lists nodes as "host:port". The client dials no others, so name all nodes that it can reach.
+	// Addresses lists nodes as "host:port". One is enough, and it may be that of a load balancer.
 	Addresses []string
+	// DisableDiscovery keeps the client to Addresses. Otherwise it also uses the nodes that the cluster advertises, if
+	// it can reach them.
+	DisableDiscovery bool
 
 	// TLSFile is a PEM file from "raftmq certs client": a key, its certificate, and the certificate authorities. A
 	// file without a key holds only authorities. It is read again for each new connection.
@@ -28,8 +31,11 @@ type Config struct {
 
 	// CallTimeout limits a call, with all its retries, if its context has no deadline. The default is 30 seconds.
 	CallTimeout time.Duration
-	// Logger gets the errors that workers and consumers recover from. The default is [slog.Default].
+	// Logger gets the errors of handlers and records, and those that the client recovers from. The default is
+	// [slog.Default].
 	Logger *slog.Logger
+	// Tracing passes trace contexts from producers to handlers.
+	Tracing Tracing
 }
 
 // ConfigFromEnv reads the variables that the raftmq command reads: RAFTMQ_BOOTSTRAP, RAFTMQ_TLS and, if that is set,

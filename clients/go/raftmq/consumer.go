@@ -3,29 +3,15 @@ package raftmq
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
-	"errors"
-	"log/slog"
-	"slices"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "raftmq.invalid/raftmq.git/clients/go/raftmqv1"
 )
 
-const (
-	// heartbeatWait is how long the coordinator holds a heartbeat back while nothing changes.
-	heartbeatWait = time.Second
-	// commitInterval bounds the work that is repeated after a crash, or that an evicted member does unawares.
-	commitInterval = time.Second
-	// rebalanceTimeout is how long a handler may hold a partition that is due to another member.
-	rebalanceTimeout = time.Hour
-	leaveTimeout     = 5 * time.Second
-)
+// partitionTurn is how long the records of one partition are handled before the others get their turn.
+const partitionTurn = time.Second
 
 // ConsumerConfig configures [Client.Consume]. Topics and Group are required.
 type ConsumerConfig struct {
@@ -33,181 +19,140 @@ type ConsumerConfig struct {
 	Group  string
 	// SessionTimeout is how long the partitions of a crashed member stay unread. The default is 30 seconds.
 	SessionTimeout time.Duration
+	// Start applies to the partitions in which the group has no committed offset. The default is the oldest record.
+	Start Position
+	// BatchSize limits the batches of [Client.ConsumeBatches]. The default is 100.
+	BatchSize int
 }
 
 // Consume joins a consumer group, and passes the records of its partitions to handle, one at a time and in order. It
-// commits the offsets of handled records, sends heartbeats meanwhile, and rejoins if it was evicted. A new group starts
-// at the oldest record.
+// commits the offsets of handled records every second, sends heartbeats meanwhile, and rejoins if it was evicted.
 //
 // Consume outlasts any outage. It returns nil once ctx has ended and the member has left the group. It also leaves at
 // an error that no retry can fix, or at the handler's first error, and returns that. The next member then starts with
-// the record that failed.
-func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Handler) (err error) {
+// the record that failed. The handler runs on the caller's goroutine, which also gets its panic.
+func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handle Handler) error {
+	config.BatchSize = 1
+	return c.ConsumeBatches(ctx, config, c.tracing.batchHandler(handle))
+}
+
+// ConsumeBatches is like [Client.Consume], but passes consecutive records of a partition in one call. It does not wait
+// for a batch to fill. After an error, the next member starts with the batch's first record.
+func (c *Client) ConsumeBatches(ctx context.Context, config ConsumerConfig, handle BatchHandler) (err error) {
+	if config.BatchSize < 0 {
+		return invalidArgument("BatchSize", "must not be negative")
+	}
+	config.BatchSize = cmp.Or(config.BatchSize, defaultBatchSize)
 	config.SessionTimeout = cmp.Or(config.SessionTimeout, 30*time.Second)
 	heartbeats, ctx := errgroup.WithContext(ctx)
 	m := &member{config: config, groups: pb.NewGroupsClient(c), logger: c.logger.With("group", config.Group), running: ctx}
 	m.join()
 	defer m.leave()
 	beating, stopBeating := context.WithCancel(context.WithoutCancel(ctx))
-	heartbeats.Go(func() error {
-		defer stopBeating()
-		return m.sendHeartbeats(beating)
-	})
+	heartbeats.Go(func() error { return m.sendHeartbeats(beating) })
 	// The heartbeats end before the leave even if the handler panics, or they would join the group again.
-	defer func() { stopBeating(); err = cmp.Or(err, heartbeats.Wait()) }()
+	defer func() {
+		stopBeating()
+		err = cmp.Or(err, heartbeats.Wait())
+	}()
+	consumer := &consumer{client: c, member: m, handle: handle, budget: responseBudget{limit: maxPollBytes}}
 	for err == nil && ctx.Err() == nil {
-		err = m.poll(handle)
-	}
-	if m.polled.epoch == 0 {
-		sleep(beating, time.Second) // or the leave could overtake the join
+		err = consumer.read(m.takeAssignment())
 	}
 	return err
 }
 
-// assignment is an immutable view of a membership.
-type assignment struct {
-	memberID   string
-	epoch      uint64 // 0 until the member has joined
-	partitions []*pb.TopicPartitions
-	ctx        context.Context // ends when the assignment is replaced, or the consumer stops
-	end        context.CancelFunc
-	session    context.Context // ends when the member is evicted, or its heartbeats fail for good
-	endSession context.CancelFunc
+// consumer passes the records of a member's assignments to its handler.
+type consumer struct {
+	client *Client
+	member *member
+	handle BatchHandler
+	budget responseBudget
 }
 
-// member sends heartbeats on one goroutine, and polls on another. Heartbeats report a revoked partition as owned
-// until the polling has moved on to the new assignment, so that its next owner starts after the last commit.
-type member struct {
-	config  ConsumerConfig
-	groups  pb.GroupsClient
-	logger  *slog.Logger
-	running context.Context
-
-	mu      sync.Mutex
-	current *assignment // only the heartbeats replace it
-	polled  assignment  // only the polling replaces it
-}
-
-func (m *member) join() {
-	next := assignment{memberID: rand.Text()}
-	next.session, next.endSession = context.WithCancel(context.WithoutCancel(m.running))
-	m.assign(next)
-}
-
-func (m *member) assign(next assignment) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.current != nil {
-		m.current.end()
-	}
-	next.ctx, next.end = context.WithCancel(m.running)
-	m.current = &next
-}
-
-// sendHeartbeats runs until ctx ends, or returns an error that no retry can fix.
-func (m *member) sendHeartbeats(ctx context.Context) error {
-	for {
-		m.mu.Lock()
-		a := *m.current
-		request := &pb.HeartbeatRequest{
-			Group: m.config.Group, MemberId: a.memberID, MemberEpoch: a.epoch, Topics: m.config.Topics, ClientId: processName(),
-			Owned: slices.Concat(a.partitions, m.polled.partitions), MaxWait: durationpb.New(heartbeatWait),
-			SessionTimeout: durationpb.New(m.config.SessionTimeout), RebalanceTimeout: durationpb.New(rebalanceTimeout),
-		}
-		m.mu.Unlock()
-		response, err := m.groups.Heartbeat(ctx, request, keepAlivePolicy(m.config.SessionTimeout))
-		switch {
-		case ctx.Err() != nil:
-			return nil
-		case isEviction(err):
-			m.logger.Warn("raftmq: the member was evicted, and joins again", "error", err)
-			a.endSession()
-			m.join()
-		case isRetriable(err):
-			m.logger.Warn("raftmq: no heartbeat was answered", "error", err)
-		case err != nil:
-			a.endSession()
-			return err
-		case response.MemberEpoch != a.epoch || !proto.Equal(
-			&pb.HeartbeatResponse{Assigned: response.Assigned}, &pb.HeartbeatResponse{Assigned: a.partitions}):
-			a.epoch, a.partitions = response.MemberEpoch, response.Assigned
-			m.assign(a)
-		}
-	}
-}
-
-func (m *member) leave() {
-	ctx, cancel := context.WithTimeout(context.Background(), leaveTimeout)
-	defer cancel()
-	request := &pb.HeartbeatRequest{Group: m.config.Group, MemberId: m.current.memberID, MemberEpoch: m.current.epoch, Leave: true}
-	if _, err := m.groups.Heartbeat(ctx, request, keepAlivePolicy(leaveTimeout)); isRetriable(err) {
-		m.logger.Warn("raftmq: the member could not leave, so it stays until its session ends", "error", err)
-	}
-}
-
-// poll fetches and handles one batch of records, if the member has any partitions.
-func (m *member) poll(handle Handler) error {
-	m.mu.Lock()
-	a := m.current
-	m.polled = *a
-	m.mu.Unlock()
-	if len(a.partitions) == 0 {
+// read handles records until the assignment ends, and commits them.
+func (c *consumer) read(a *assignment) (err error) {
+	if len(a.partitions) == 0 || a.session.Err() != nil {
 		<-a.ctx.Done()
 		return nil
 	}
-	request := &pb.PollRequest{Group: m.config.Group, MemberId: a.memberID, MemberEpoch: a.epoch, MaxWait: durationpb.New(pollWait)}
-	polled, err := m.groups.Poll(a.ctx, request)
-	if hasEnded(a.ctx) {
+	reading, stop := context.WithCancel(a.ctx)
+	defer context.AfterFunc(a.session, stop)()
+	commits, ctx := errgroup.WithContext(reading)
+	offsets := &committer{member: c.member, assignment: a, changed: newSignal(), uncommitted: map[topicPartition]handledOffset{}}
+	commits.Go(func() error { return offsets.run(ctx) })
+	records := &poller{member: c.member, assignment: a, budget: &c.budget, positions: map[topicPartition]*pb.OffsetToCommit{}}
+	defer func() {
+		stop()
+		records.stop()
+		err = cmp.Or(err, commits.Wait(), c.commitLast(offsets))
+	}()
+
+	if err := offsets.commitStart(ctx, c.client); err != nil {
+		return c.tolerate(ctx, "the start of the group could not be set", err)
+	}
+	for err == nil && ctx.Err() == nil {
+		err = c.handleNext(ctx, records, offsets)
+	}
+	return err
+}
+
+// handleNext handles one chunk, or as much of it as fits into its partition's turn.
+func (c *consumer) handleNext(ctx context.Context, records *poller, offsets *committer) error {
+	began, a := time.Now(), records.assignment
+	found := records.next(ctx)
+	if found.next == nil {
+		return c.tolerate(ctx, "no records could be fetched", found.err)
+	}
+	logger := c.member.logger
+	if found.missed > 0 {
+		logger.Warn("raftmq: records were removed unread", "topic", found.next.Topic, "partition", found.next.Partition, "count", found.missed)
+	}
+	defer func() { c.budget.observe(found.bytes, time.Since(began)) }()
+	hasOthers := len(a.partitions) > 1 || len(a.partitions[0].Partitions) > 1
+	turnBegan := time.Now()
+	for rest := found.messages; len(rest) > 0; {
+		if ctx.Err() != nil || a.session.Err() != nil || hasOthers && time.Since(turnBegan) > partitionTurn {
+			records.rewind(found.next, rest[0].Offset)
+			return nil
+		}
+		count := min(len(rest), c.member.config.BatchSize)
+		first, last := rest[0].Offset, rest[count-1].Offset
+		if err := c.handle(a.session, rest[:count:count]); err != nil {
+			logger.Warn("raftmq: the handler failed", "topic", found.next.Topic, "partition", found.next.Partition, "offset", first, "error", err)
+			if a.session.Err() == nil {
+				return err
+			}
+			records.rewind(found.next, first) // the handler gave up because the session was lost
+			return nil
+		}
+		offsets.advance(found.next, last+1)
+		rest = rest[count:]
+	}
+	offsets.advance(found.next, found.next.Offset)
+	return nil
+}
+
+func (c *consumer) commitLast(offsets *committer) error {
+	ctx, cancel := withGrace(c.member.running)
+	defer cancel()
+	err := offsets.commit(ctx)
+	if err != nil && (isTransient(err) || ctx.Err() != nil) {
+		c.member.logger.Warn("raftmq: records may be delivered again", "error", err)
 		return nil
 	}
-	if err != nil {
-		return m.tolerate(a, "no records could be fetched", err)
-	}
-	if polled.Missed > 0 {
-		m.logger.Warn("raftmq: records were removed unread", "topic", polled.Next.GetTopic(), "count", polled.Missed)
-	}
-	for records := polled.Records; len(records) > 0 && a.ctx.Err() == nil; {
-		count, handlerErr := handleSome(a, polled.Next, records, handle)
-		records = records[count:]
-		offset := proto.CloneOf(polled.Next)
-		if len(records) > 0 {
-			offset.Offset = records[0].Offset
-		}
-		commit := &pb.CommitOffsetsRequest{Group: m.config.Group, MemberId: a.memberID, MemberEpoch: a.epoch, Offsets: []*pb.OffsetToCommit{offset}}
-		if _, err := m.groups.CommitOffsets(context.Background(), commit, Idempotent()); err != nil || handlerErr != nil {
-			return cmp.Or(handlerErr, m.tolerate(a, "records may be delivered again", err))
-		}
-	}
-	return nil
+	return err
 }
 
-// handleSome handles records until a commit is due, and returns how many have succeeded.
-func handleSome(a *assignment, at *pb.OffsetToCommit, records []*pb.StoredRecord, handle Handler) (int, error) {
-	due := time.Now().Add(commitInterval)
-	for i, stored := range records {
-		if a.ctx.Err() != nil || i > 0 && time.Now().After(due) {
-			return i, nil
-		}
-		message := &Message{Record: stored.Record, Topic: at.Topic, Partition: at.Partition, Offset: stored.Offset, AppendTime: time.UnixMilli(stored.AppendTimeMs)}
-		if err := handle(a.session, message); err != nil && a.session.Err() != nil {
-			return i, nil // the handler gave up because of the eviction
-		} else if err != nil {
-			return i, err
-		}
+// tolerate logs a transient error and pauses, and returns any other.
+func (c *consumer) tolerate(ctx context.Context, consequence string, err error) error {
+	if err == nil || hasEnded(ctx) {
+		return nil
 	}
-	return len(records), nil
-}
-
-// tolerate logs an error that time or the next heartbeat will fix, and returns any other.
-func (m *member) tolerate(a *assignment, consequence string, err error) error {
-	if !isRetriable(err) && !isEviction(err) && !errors.Is(err, ErrUnknownTopic) {
+	if !isTransient(err) {
 		return err
 	}
-	m.logger.Warn("raftmq: "+consequence, "error", err)
-	sleep(a.ctx, heartbeatWait)
+	c.member.logger.Warn("raftmq: "+consequence, "error", err)
+	sleep(ctx, heartbeatWait)
 	return nil
-}
-
-func isEviction(err error) bool {
-	return errors.Is(err, ErrUnknownMember) || errors.Is(err, ErrStaleMember)
 }

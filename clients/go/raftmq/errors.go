@@ -106,6 +106,13 @@ func errorFromStatus(err error) *Error {
 	if failure.Reason != "" {
 		return failure
 	}
+	// Only the text tells the HTTP status of a proxy, which has not passed the request on.
+	switch _, httpStatus, _ := strings.Cut(failure.Message, "HTTP status code received from server: "); {
+	case strings.HasPrefix(httpStatus, "404"): // it has no route at the moment
+		return unavailable("%s", failure.Message)
+	case strings.HasPrefix(httpStatus, "413"):
+		return &Error{Reason: ErrMessageTooLarge, Code: codes.ResourceExhausted, Outcome: NotApplied, Message: failure.Message}
+	}
 	switch failure.Code {
 	case codes.Unavailable, codes.Canceled, codes.Internal, codes.Unknown:
 		failure.Reason, failure.Code, failure.Retriable = ErrUnavailable, codes.Unavailable, true
@@ -139,6 +146,11 @@ func contextError(ctx context.Context, outcome Outcome, earlier ...*Error) *Erro
 
 func closedError(what string, outcome Outcome) *Error {
 	return &Error{Reason: ErrCancelled, Code: codes.Canceled, Outcome: outcome, Message: "the " + what + " is closed"}
+}
+
+func unavailable(format string, values ...any) *Error {
+	message := fmt.Sprintf(format, values...)
+	return &Error{Reason: ErrUnavailable, Code: codes.Unavailable, Outcome: NotApplied, Retriable: true, Message: message}
 }
 
 func invalidArgument(field, format string, values ...any) *Error {

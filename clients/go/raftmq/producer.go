@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
@@ -20,6 +21,8 @@ const (
 	maxBatchRecords  = 10_000
 	batchHeaderBytes = 64 // an upper bound; a topic's size limit includes the header
 	recordOverhead   = 80 // the memory that a buffered record takes besides its encoding
+	// maxTopicAge is how long an idle producer trusts the partition count, which a busy one gets with each response.
+	maxTopicAge = time.Second
 )
 
 // ProducerConfig configures a [Producer]. Only Topic is required.
@@ -27,8 +30,10 @@ type ProducerConfig struct {
 	Topic string
 	// BufferBytes limits the records that wait for their acknowledgement. The default is 32 MiB.
 	BufferBytes int
-	// DeliveryTimeout is how long a batch is retried, from the time of its first record. The default is two minutes.
+	// DeliveryTimeout is how long a record is retried. The default is two minutes.
 	DeliveryTimeout time.Duration
+	// Compression applies to each batch. The default is none.
+	Compression Compression
 }
 
 // Receipt says where a record is stored.
@@ -64,20 +69,27 @@ type Producer struct {
 	running    context.Context // ends when the buffered records are given up
 	abort      context.CancelFunc
 	goroutines sync.WaitGroup
+	describing sync.Mutex // lets concurrent callers share one call
 
-	mu         sync.Mutex
-	senders    []*sender // one for each partition that the topic has ever had
-	partitions int
-	batchBytes int
-	keyless    int   // selects the partition for records without a key, and moves on with each batch
-	failure    error // the first error of a record since the last Flush
-	closed     bool
+	mu          sync.Mutex
+	senders     []*sender // one for each partition that the topic has ever had
+	topicID     uint64
+	partitions  int
+	describedAt time.Time // when the partition count was last confirmed, or could not be
+	batchBytes  int
+	batches     int // that are not finished
+	keyless     int // selects the partition for records without a key, and moves on with each batch
+	failures    failureLog
+	closed      bool
 }
 
 // NewProducer returns a producer for an existing topic. Call [Producer.Close] to deliver its last records.
 func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Producer, error) {
 	if config.BufferBytes < 0 || config.DeliveryTimeout < 0 {
 		return nil, invalidArgument("ProducerConfig", "BufferBytes and DeliveryTimeout must not be negative")
+	}
+	if config.Compression != NoCompression && config.Compression != Zstd {
+		return nil, invalidArgument("Compression", "must be NoCompression or Zstd")
 	}
 	config.BufferBytes = cmp.Or(config.BufferBytes, 32<<20)
 	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, 2*time.Minute)
@@ -95,19 +107,38 @@ func (c *Client) NewProducer(ctx context.Context, config ProducerConfig) (*Produ
 }
 
 // describeTopic reads the topic's partition count and size limit.
-func (p *Producer) describeTopic(ctx context.Context) error {
-	described, err := pb.NewAdminClient(p.client).DescribeTopic(ctx, &pb.DescribeTopicRequest{Name: p.config.Topic})
+func (p *Producer) describeTopic(ctx context.Context, options ...grpc.CallOption) error {
+	described, err := pb.NewAdminClient(p.client).DescribeTopic(ctx, &pb.DescribeTopicRequest{Name: p.config.Topic}, options...)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.describedAt = time.Now()
 	if err != nil {
 		return err
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.partitions = len(described.Topic.Partitions)
+	// A topic never loses partitions, so a lower count comes from a node that lags.
+	if count := len(described.Topic.Partitions); count > p.partitions || described.Topic.TopicId != p.topicID {
+		p.topicID, p.partitions = described.Topic.TopicId, count
+	}
 	p.batchBytes = min(int(described.Topic.MaxBatchBytes), maxBatchBytes) - batchHeaderBytes
 	for len(p.senders) < p.partitions {
-		p.senders = append(p.senders, &sender{producer: p, partition: uint32(len(p.senders))})
+		p.senders = append(p.senders, &sender{producer: p, partition: uint32(len(p.senders)), limit: maxBatchRecords})
 	}
 	return nil
+}
+
+// confirmPartitions reads the partition count again if the producer has been idle, so that a key is not sent to the
+// partition that it had before the topic changed. If no node answers soon, the old count stands.
+func (p *Producer) confirmPartitions(ctx context.Context) {
+	p.describing.Lock()
+	defer p.describing.Unlock()
+	p.mu.Lock()
+	isStale := p.batches == 0 && time.Since(p.describedAt) > maxTopicAge
+	p.mu.Unlock()
+	if isStale {
+		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		defer cancel()
+		_ = p.describeTopic(ctx, retryPolicy{idempotent: true, attemptTimeout: time.Second})
+	}
 }
 
 // Send appends a record and waits for its acknowledgement. Concurrent calls share batches.
@@ -119,11 +150,13 @@ func (p *Producer) Send(ctx context.Context, record *Record) (Receipt, error) {
 	return delivery.Wait(ctx)
 }
 
-// Enqueue copies a record into the buffer, and waits only while that is full. After an error, the record is not sent.
+// Enqueue copies a record into the buffer, and waits while that is full. After an error, the record is not sent.
+// The first record with a key after an idle second also waits for the topic's partition count, for up to two seconds.
 func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, error) {
 	if record == nil {
 		return nil, invalidArgument("record", "must not be nil")
 	}
+	record = p.client.tracing.inject(ctx, record)
 	data, err := proto.Marshal(&pb.RecordSet{Records: []*Record{record}}) // a batch is a concatenation of such sets
 	if err != nil {
 		return nil, invalidArgument("record", "%v", err)
@@ -132,6 +165,9 @@ func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, erro
 	if size > p.config.BufferBytes {
 		message := fmt.Sprintf("the record needs %d bytes, but BufferBytes is %d", size, p.config.BufferBytes)
 		return nil, &Error{Reason: ErrMessageTooLarge, Code: codes.ResourceExhausted, Outcome: NotApplied, Message: message}
+	}
+	if record.Key != nil {
+		p.confirmPartitions(ctx)
 	}
 	if p.buffer.Acquire(ctx, int64(size)) != nil {
 		return nil, contextError(ctx, NotApplied)
@@ -149,16 +185,20 @@ func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, erro
 	return p.senders[partition].add(record, data), nil
 }
 
-// Flush waits until the records enqueued so far are stored or have failed. It returns the first error of any record
-// since the last Flush, so that no failure goes unnoticed.
-func (p *Producer) Flush(ctx context.Context) error {
+// Flush waits until the records enqueued so far are stored or have failed. It returns an error if one of them fails,
+// also if several goroutines flush at once. It returns an earlier error until that has been reported and a later record
+// has been stored. Only a [Delivery] tells which record has failed.
+func (p *Producer) Flush(ctx context.Context) error { return p.flush(ctx, false) }
+
+func (p *Producer) flush(ctx context.Context, onlyUnreported bool) error {
 	var awaited []*batch
 	p.mu.Lock()
 	for _, s := range p.senders {
-		if s.newest != nil {
+		if s.newest != nil && !s.newest.isFinished {
 			awaited = append(awaited, s.newest)
 		}
 	}
+	mark := p.failures.mark(onlyUnreported)
 	p.mu.Unlock()
 	for _, b := range awaited {
 		select {
@@ -169,17 +209,21 @@ func (p *Producer) Flush(ctx context.Context) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	failure := p.failure
-	p.failure = nil
-	return failure
+	return p.failures.report(mark)
 }
 
-// Close rejects further records and flushes the producer. If the context ends first, the remaining records fail.
+// Close rejects further records and flushes the producer. If the context ends first, the remaining records fail. If it
+// has already ended, as it has when a deferred Close runs at a shutdown, they get ten seconds.
 func (p *Producer) Close(ctx context.Context) error {
+	if hasEnded(ctx) {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), 2*stopTimeout)
+		defer cancel()
+	}
 	p.mu.Lock()
 	p.closed = true
 	p.mu.Unlock()
 	defer p.goroutines.Wait()
 	defer p.abort()
-	return p.Flush(ctx)
+	return p.flush(ctx, true)
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -85,6 +86,7 @@ func TestProducerStoresTheNextRecordAfterAnUnknownOutcome(t *testing.T) {
 }
 
 func TestProducerWithAFullBufferWaitsUntilTheContextEnds(t *testing.T) {
+	t.Parallel()
 	link, config := newProxy(t, clusterConfig(t))
 	client := connect(t, config)
 	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: fill(t, client, "a"), BufferBytes: 1500})
@@ -94,6 +96,8 @@ func TestProducerWithAFullBufferWaitsUntilTheContextEnds(t *testing.T) {
 	defer cancel()
 	_, err := producer.Enqueue(ctx, record(strings.Repeat("x", 1000)))
 	expectError(t, err, raftmq.ErrDeadlineExceeded, raftmq.NotApplied)
+	ctx, cancel = context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
 	expectError(t, producer.Close(ctx), raftmq.ErrDeadlineExceeded, raftmq.Unknown)
 	if _, err = first.Wait(t.Context()); err == nil {
 		t.Error("the record that Close gave up has a receipt")
@@ -104,7 +108,7 @@ func TestProducerWithAFullBufferWaitsUntilTheContextEnds(t *testing.T) {
 
 func TestProducerContinuesInARecreatedTopic(t *testing.T) {
 	config := clusterConfig(t)
-	config.Addresses = config.Addresses[:1] // the node that created the topic knows it at once
+	config.Addresses, config.DisableDiscovery = config.Addresses[:1], true // the node that created the topic knows it at once
 	client := connect(t, config)
 	topic, admin := fill(t, client, "a"), pb.NewAdminClient(client)
 	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: topic})
@@ -117,5 +121,115 @@ func TestProducerContinuesInARecreatedTopic(t *testing.T) {
 	}
 	if got := append(stored(t, client, topic, 0), stored(t, client, topic, 1)...); len(got) != 4 || len(partitions) != 2 {
 		t.Errorf("got %q in the partitions %v", got, partitions)
+	}
+}
+
+func TestEveryFlushThatWaitedForAFailedRecordFails(t *testing.T) {
+	t.Parallel()
+	client, log := connectLogging(t, clusterConfig(t))
+	topic := fill(t, client, "full")
+	setGroup(t, client, topic, &pb.QueueGroupSettings{Depth: &pb.DepthLimit{MaxRecords: new(uint64(1))}})
+	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: topic, DeliveryTimeout: 2 * time.Second})
+	for err := error(nil); err == nil; { // until the leader knows the limit
+		_, err = producer.Send(t.Context(), record("probe"))
+	}
+	var flushes sync.WaitGroup
+	for range 8 {
+		flushes.Go(func() {
+			must(producer.Enqueue(t.Context(), record("bill")))
+			if producer.Flush(t.Context()) == nil {
+				t.Error("a flush succeeded")
+			}
+		})
+	}
+	flushes.Wait()
+	if producer.Flush(t.Context()) == nil {
+		t.Error("a late flush succeeded")
+	}
+	log.expect(t, "records have failed")
+	must(pb.NewQueueClient(client).DeleteGroup(t.Context(), &pb.DeleteGroupRequest{Topic: topic, Group: "g"}))
+	for {
+		delivery := must(producer.Enqueue(t.Context(), record("bill")))
+		flushErr := producer.Flush(t.Context())
+		if _, err := delivery.Wait(t.Context()); err == nil {
+			must(0, flushErr)
+			return
+		}
+	}
+}
+
+func TestProducerSplitsABatchThatExceedsTheFreeDepthOfAQueue(t *testing.T) {
+	t.Parallel()
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "long")
+	setGroup(t, client, topic, &pb.QueueGroupSettings{Depth: &pb.DepthLimit{MaxRecords: new(uint64(20))}})
+	ctx, stop := context.WithCancel(t.Context())
+	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: topic, DeliveryTimeout: 30 * time.Second})
+	must(0, client.Work(ctx, raftmq.WorkerConfig{Topic: topic, Group: "g", Concurrency: 20}, func(_ context.Context, message *raftmq.Message) error {
+		if string(message.Value) == "long" {
+			defer stop()
+			for range 200 {
+				must(producer.Enqueue(ctx, record("short")))
+			}
+			if err := producer.Flush(ctx); err != nil {
+				t.Error(err)
+			}
+		}
+		return nil
+	}))
+}
+
+func TestIdleProducerSendsAKeyToItsNewPartition(t *testing.T) {
+	t.Parallel()
+	config := clusterConfig(t)
+	config.Addresses, config.DisableDiscovery = config.Addresses[:1], true
+	client := connect(t, config)
+	topic := fill(t, client, "a")
+	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: topic})
+	must(pb.NewAdminClient(client).AlterTopic(t.Context(), &pb.AlterTopicRequest{Name: topic, Partitions: new(uint32(2))}))
+	<-time.After(time.Second) // the time for which the partition count is trusted
+	if got := must(producer.Send(t.Context(), &raftmq.Record{Key: []byte("a")})).Partition; got != 1 {
+		t.Errorf("got the partition %d", got)
+	}
+}
+
+func TestRecordIsRetriedForItsOwnDeliveryTimeout(t *testing.T) {
+	t.Parallel()
+	link, config := newProxy(t, clusterConfig(t))
+	client := connect(t, config)
+	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: fill(t, client, "a"), DeliveryTimeout: 8 * time.Second})
+	link.discards.Store(true)
+	must(producer.Enqueue(t.Context(), record("in flight")))
+	<-time.After(100 * time.Millisecond)
+	old := must(producer.Enqueue(t.Context(), record("old")))
+	<-time.After(7 * time.Second) // the outage goes on
+	young := must(producer.Enqueue(t.Context(), record("young")))
+	if _, err := old.Wait(t.Context()); err == nil {
+		t.Fatal("a record was stored during the outage")
+	}
+	link.reset()
+	must(young.Wait(t.Context()))
+}
+
+func TestCloseWithAnEndedContextStillDeliversTheRecords(t *testing.T) {
+	t.Parallel()
+	client := connect(t, clusterConfig(t))
+	producer := newProducer(t, client, raftmq.ProducerConfig{Topic: fill(t, client, "a")})
+	ctx, cancel := context.WithCancel(t.Context())
+	delivery := must(producer.Enqueue(ctx, record("b")))
+	cancel()
+	must(0, producer.Close(ctx))
+	must(delivery.Wait(t.Context()))
+}
+
+func TestSendOnceReturnsTheFirstReceiptForAKnownID(t *testing.T) {
+	t.Parallel()
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a")
+	for _, want := range []bool{false, true} {
+		receipt, isDuplicate, err := client.SendOnce(t.Context(), topic, "invoice-42", record("b"))
+		if err != nil || receipt.Offset != 1 || isDuplicate != want {
+			t.Errorf("got %v, %t and %v", receipt, isDuplicate, err)
+		}
 	}
 }

@@ -1,7 +1,6 @@
 package raftmq
 
 import (
-	"context"
 	"time"
 
 	pb "raftmq.invalid/raftmq.git/clients/go/raftmqv1"
@@ -18,11 +17,14 @@ type Message struct {
 	Offset     uint64
 	AppendTime time.Time
 	Attempt    int // Attempt counts the deliveries of a queue's message from 1. It is 0 in a consumer group.
+
+	leased *leasedMessage // nil unless a worker has received it
 }
 
-// Handler processes one message. Delivery is at least once, so it must tolerate duplicates. Its context ends when the
-// message's lease or the member's session is lost, but not at a shutdown, which waits for the handler.
-type Handler func(ctx context.Context, message *Message) error
+func newMessage(topic string, partition uint32, stored *pb.StoredRecord) *Message {
+	appended := time.UnixMilli(stored.AppendTimeMs)
+	return &Message{Record: stored.Record, Topic: topic, Partition: partition, Offset: stored.Offset, AppendTime: appended}
+}
 
 // partitionForKey maps a key as the broker does: CRC-16/XMODEM gives its hash slot, and each partition owns a range.
 func partitionForKey(key []byte, partitions int) int {

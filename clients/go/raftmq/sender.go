@@ -12,11 +12,19 @@ import (
 	pb "raftmq.invalid/raftmq.git/clients/go/raftmqv1"
 )
 
+// maxBatchSpan limits the time between a batch's first and last record. The batch is retried until the delivery timeout
+// of the last, so the others are retried for at most this much longer than their own.
+const maxBatchSpan = time.Second
+
 type batch struct {
-	entries  []entry
-	size     int
-	isSealed bool
-	done     chan struct{} // closed once every entry has its receipt or error
+	entries    []entry
+	size       int
+	firstAt    time.Time
+	lastAt     time.Time
+	reports    int // of the producer's failureLog, when the batch was begun
+	isSealed   bool
+	isFinished bool
+	done       chan struct{} // closed once every entry has its receipt or error
 }
 
 type entry struct {
@@ -37,6 +45,7 @@ type sender struct {
 	partition uint32
 	newest    *batch // guarded by the producer's mutex
 
+	limit       int // of the records in a request; it is lower while the queue is nearly full
 	epoch       uint32
 	sequence    uint64
 	leader      uint32
@@ -45,18 +54,26 @@ type sender struct {
 
 // add puts a record into the open batch, or begins the next. The caller holds the producer's mutex.
 func (s *sender) add(record *Record, data []byte) *Delivery {
-	p, b := s.producer, s.newest
-	if b == nil || b.isSealed || b.size+len(data) > p.batchBytes || len(b.entries) == maxBatchRecords {
-		previous, deadline := b, time.Now().Add(p.config.DeliveryTimeout)
+	p, b, now := s.producer, s.newest, time.Now()
+	if b == nil || !s.fits(b, len(data), now) {
+		previous := b
 		s.seal(previous)
-		b = &batch{done: make(chan struct{})}
+		b = &batch{firstAt: now, reports: p.failures.reports, done: make(chan struct{})}
 		s.newest = b
-		p.goroutines.Go(func() { s.send(b, previous, deadline) })
+		p.batches++
+		p.goroutines.Go(func() { s.send(b, previous) })
 	}
+	b.lastAt = now
 	needsCheck := len(record.Headers) > 0 || record.OffsetDelta != nil || record.TimestampMs|record.DeliverAtMs|record.ExpiresAtMs != 0
 	b.entries = append(b.entries, entry{data: data, priority: record.Priority, needsCheck: needsCheck})
 	b.size += len(data)
 	return &Delivery{b, len(b.entries) - 1}
+}
+
+func (s *sender) fits(b *batch, size int, now time.Time) bool {
+	p := s.producer
+	isRecent := now.Sub(b.firstAt) < min(maxBatchSpan, p.config.DeliveryTimeout/10)
+	return !b.isSealed && isRecent && b.size+size <= p.batchBytes && len(b.entries) < maxBatchRecords
 }
 
 func (s *sender) seal(b *batch) {
@@ -68,7 +85,7 @@ func (s *sender) seal(b *batch) {
 	}
 }
 
-func (s *sender) send(b, previous *batch, deadline time.Time) {
+func (s *sender) send(b, previous *batch) {
 	p := s.producer
 	if previous != nil {
 		<-previous.done
@@ -76,53 +93,127 @@ func (s *sender) send(b, previous *batch, deadline time.Time) {
 	p.mu.Lock()
 	s.seal(b)
 	p.mu.Unlock()
-	ctx, cancel := context.WithDeadline(p.running, deadline)
+	ctx, cancel := context.WithDeadline(p.running, b.lastAt.Add(p.config.DeliveryTimeout))
 	defer cancel()
 	s.deliver(ctx, b.entries)
+	s.finish(b)
+}
+
+func (s *sender) finish(b *batch) {
+	p := s.producer
+	var firstErr error
+	failed := 0
+	for i := range b.entries {
+		b.entries[i].data = nil
+		if err := b.entries[i].err; err != nil {
+			firstErr, failed = cmp.Or(firstErr, err), failed+1
+		}
+	}
+	if firstErr != nil {
+		p.client.logger.Warn("raftmq: records have failed", "topic", p.config.Topic, "partition", s.partition, "count", failed, "error", firstErr)
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for i := range b.entries {
-		b.entries[i].data, p.failure = nil, cmp.Or(p.failure, b.entries[i].err)
+	if firstErr != nil {
+		p.failures.noteFailure(firstErr)
+	} else {
+		p.failures.noteSuccess(b.reports)
 	}
+	p.batches--
 	p.buffer.Release(int64(b.size + len(b.entries)*recordOverhead))
+	b.isFinished = true
 	close(b.done)
 }
 
-// deliver gives each entry its receipt or error.
+// deliver gives each entry its receipt or error. It splits what the topic does not accept as a whole, because the
+// application did not choose the batch.
 func (s *sender) deliver(ctx context.Context, entries []entry) {
-	p := s.producer
-	policy := retryPolicy{idempotent: true, leader: s.leader, alsoRetry: s.isFromDeposedLeader}
-	response, err := pb.NewBrokerClient(p.client).Produce(ctx, s.request(entries), policy)
-	p.mu.Lock()
-	hasGrown := int(response.GetHeader().GetTopicPartitions()) > p.partitions
-	p.mu.Unlock()
-	if hasGrown || errors.Is(err, ErrUnknownPartition) {
-		_ = p.describeTopic(ctx) // the next batch tries again
+	for len(entries) > 0 {
+		part := entries[:min(len(entries), s.limit)]
+		failure := s.produce(ctx, part)
+		isAbsent := failure != nil && failure.Outcome == NotApplied
+		switch {
+		case failure == nil:
+			s.limit = min(2*s.limit, maxBatchRecords)
+		case isAbsent && len(part) > 1 && failure.Reason == ErrQueueFull:
+			s.limit = smallerLimit(len(part), failure)
+			continue
+		case isAbsent && len(part) > 1 && (failure.Code == codes.InvalidArgument || failure.Reason == ErrMessageTooLarge):
+			s.deliver(ctx, part[:len(part)/2]) // only the records that are rejected on their own may fail
+			s.deliver(ctx, part[len(part)/2:])
+		case hasEnded(ctx):
+			unsent := *failure
+			unsent.Outcome = NotApplied
+			fail(entries, &unsent)
+			fail(part, failure)
+			return
+		default:
+			fail(part, failure)
+		}
+		entries = entries[len(part):]
 	}
+}
+
+func fail(entries []entry, failure *Error) {
+	for i := range entries {
+		entries[i].err = failure
+	}
+}
+
+// smallerLimit returns how many records to try after a queue has rejected count of them.
+func smallerLimit(count int, full *Error) int {
+	depth, depthErr := strconv.Atoi(full.Metadata["depth"]) // it includes the rejected records
+	limit, limitErr := strconv.Atoi(full.Metadata["limit"])
+	if full.Metadata["measure"] != "records" || depthErr != nil || limitErr != nil {
+		return count / 2
+	}
+	return max(1, min(count-1, limit-(depth-count)))
+}
+
+// produce sends entries as one batch, and gives them their receipts or returns the error.
+func (s *sender) produce(ctx context.Context, entries []entry) *Error {
+	policy := retryPolicy{idempotent: true, leader: s.leader, alsoRetry: s.isFromDeposedLeader}
+	policy.neverRetry = func(failure *Error) bool {
+		return failure.Reason == ErrQueueFull && failure.Outcome == NotApplied && len(entries) > 1
+	}
+	response, err := pb.NewBrokerClient(s.producer.client).Produce(ctx, s.request(entries), policy)
+	s.followTopic(ctx, response, err)
 	failure, failed := errors.AsType[*Error](err)
+	if !failed && (response.Receipt == nil || response.Receipt.BaseOffset == nil) {
+		// With one batch in flight, a retry is never so old that its offset is forgotten.
+		message := "the partition took the batch for an old retry of another producer with the same id"
+		failure, failed = &Error{Reason: ErrOutOfOrderSequence, Code: codes.FailedPrecondition, Outcome: Unknown, Message: message}, true
+	}
 	if !failed {
 		s.sequence += uint64(len(entries))
-		s.leader, s.leaderEpoch = response.Header.GetLeaderNodeId(), response.Receipt.GetLeaderEpoch()
+		s.leader, s.leaderEpoch = response.Header.GetLeaderNodeId(), response.Receipt.LeaderEpoch
 		for i := range entries {
-			entries[i].receipt = Receipt{s.partition, response.Receipt.GetBaseOffset() + uint64(i)}
+			entries[i].receipt = Receipt{s.partition, *response.Receipt.BaseOffset + uint64(i)}
 		}
-		return
+		return nil
 	}
 	isAbsent := failure.Outcome == NotApplied
 	wasForgotten := failure.Reason == ErrUnknownProducer && s.sequence > 0 // it was idle, or the topic is new
 	if !isAbsent || wasForgotten || failure.Reason == ErrOutOfOrderSequence {
 		s.epoch, s.sequence, s.leaderEpoch = s.epoch+1, 0, 0
 	}
-	switch {
-	case isAbsent && wasForgotten:
-		s.deliver(ctx, entries)
-	case isAbsent && len(entries) > 1 && (failure.Code == codes.InvalidArgument || failure.Reason == ErrMessageTooLarge):
-		s.deliver(ctx, entries[:len(entries)/2]) // only the records that are rejected on their own may fail
-		s.deliver(ctx, entries[len(entries)/2:])
-	default:
-		for i := range entries {
-			entries[i].err = err
-		}
+	if isAbsent && wasForgotten {
+		return s.produce(ctx, entries)
+	}
+	return failure
+}
+
+// followTopic describes the topic again if a response shows that its partitions have changed.
+func (s *sender) followTopic(ctx context.Context, response *pb.ProduceResponse, err error) {
+	p := s.producer
+	p.mu.Lock()
+	hasChanged := err == nil && int(response.Header.GetTopicPartitions()) != p.partitions
+	if err == nil && !hasChanged {
+		p.describedAt = time.Now()
+	}
+	p.mu.Unlock()
+	if hasChanged || errors.Is(err, ErrUnknownPartition) {
+		_ = p.describeTopic(ctx) // the next batch tries again
 	}
 }
 
@@ -146,5 +237,6 @@ func (s *sender) request(entries []entry) *pb.ProduceRequest {
 	for _, e := range entries {
 		request.Batch.Records = append(request.Batch.Records, e.data...)
 	}
+	s.producer.config.Compression.apply(request.Batch)
 	return request
 }

@@ -6,176 +6,260 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"strings"
 	"sync"
 	"time"
-
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "raftmq.invalid/raftmq.git/clients/go/raftmqv1"
 )
 
 const (
-	// pollWait and pollTimeout are short, because a worker that stops waits for its last poll. Cancelling the poll
-	// could lose a response, whose messages would stay leased.
-	pollWait    = 2 * time.Second
-	pollTimeout = 8 * time.Second
-	// linger lets handlers that end together share one acknowledgement and one poll.
-	linger         = time.Millisecond
-	maxConcurrency = 1000 // a connection carries 1,024 calls at a time
+	maxConcurrency   = 1000
+	defaultBatchSize = 100
 )
-
-// ErrDeadLetter, or an error that wraps it, tells a worker to make the message a dead letter without further attempts.
-var ErrDeadLetter = errors.New("dead letter")
 
 // WorkerConfig configures [Client.Work]. Topic and Group are required.
 type WorkerConfig struct {
 	Topic string
 	// Group names the queue group, which is created if it does not exist.
 	Group string
-	// Concurrency is the number of messages that are handled at a time, up to 1,000. The default is 1.
+	// Concurrency is the number of handlers that run at a time, up to 1,000. The default is 1.
 	Concurrency int
 	// Lease is how long the messages of a crashed worker stay hidden from others. The default is the group's setting.
 	Lease time.Duration
+	// Prefetch limits the messages that wait for a handler. Within it, a worker keeps a tenth of a second of work
+	// ready. The default is 2,000, and a negative value turns prefetching off.
+	Prefetch int
+	// BatchSize limits the batches of [Client.WorkBatches]. The default is 100.
+	BatchSize int
 }
 
 // Work passes the messages of a queue to handle, and extends their leases meanwhile. A message is acknowledged if the
-// handler returns nil, and otherwise retried with the group's backoff.
+// handler returns nil. After an error or a panic, it is retried with the group's backoff; see also [ErrDeadLetter] and
+// [RetryAfter].
 //
 // Work outlasts any outage. It returns nil once ctx has ended and the running handlers have returned, or else the
 // error that no retry can fix, such as [ErrPermissionDenied].
 func (c *Client) Work(ctx context.Context, config WorkerConfig, handle Handler) error {
+	config.BatchSize = 1
+	return c.WorkBatches(ctx, config, c.tracing.batchHandler(handle))
+}
+
+// WorkBatches is like [Client.Work], but passes the messages that arrive together in one call. It does not wait for a
+// batch to fill. After a failure, each message of the batch is retried alone.
+func (c *Client) WorkBatches(ctx context.Context, config WorkerConfig, handle BatchHandler) error {
 	if config.Concurrency < 0 || config.Concurrency > maxConcurrency {
 		return invalidArgument("Concurrency", "must be from 1 to %d", maxConcurrency)
 	}
-	w := &worker{config: config, queue: pb.NewQueueClient(c), logger: c.logger.With("topic", config.Topic, "group", config.Group)}
-	w.acks = map[uint32]*ackBatch{}
-	if config.Lease != 0 {
-		w.lease = durationpb.New(config.Lease)
+	if config.BatchSize < 0 || config.BatchSize > maxReceived {
+		return invalidArgument("BatchSize", "must be from 1 to %d", maxReceived)
 	}
-	var handlers sync.WaitGroup
-	defer handlers.Wait()
-	slots := make(chan struct{}, cmp.Or(config.Concurrency, 1))
-	for {
-		slots <- struct{}{} // waits until there is capacity for a message
-		<-slots
-		if sleep(ctx, linger); ctx.Err() != nil {
-			return nil
-		}
-		received, err := w.receive(cap(slots) - len(slots))
-		if isRetriable(err) {
-			w.logger.Warn("raftmq: no messages could be received", "error", err)
-		} else if err != nil {
-			return err
-		}
-		for _, message := range received.GetMessages() {
-			slots <- struct{}{}
-			handlers.Go(func() {
-				defer func() { <-slots }()
-				w.process(ctx, message, received.Lease.AsDuration(), handle)
-			})
-		}
+	if config.Lease < 0 {
+		return invalidArgument("Lease", "must not be negative")
 	}
+	background, abort := context.WithCancel(context.WithoutCancel(ctx))
+	w := newWorker(background, c, config, handle)
+	defer w.leases.goroutines.Wait()
+	defer abort()
+
+	err := w.receiveAll(ctx)
+	w.settleAll(w.buffer.takeAll(), settlement{kind: releaseUndelivered})
+	w.handlers.Wait()
+	giveUp := time.AfterFunc(2*stopTimeout, abort) // enough to leave a silent node
+	defer giveUp.Stop()
+	w.settler.goroutines.Wait()
+	return err
 }
 
+// worker passes messages from its receiver through its buffer and its handlers to its settler.
 type worker struct {
-	config WorkerConfig
-	queue  pb.QueueClient
-	logger *slog.Logger
-	lease  *durationpb.Duration
-
-	mu   sync.Mutex
-	acks map[uint32]*ackBatch // one for each partition, so that a call succeeds or is retried as a whole
+	client   *Client
+	config   WorkerConfig
+	logger   *slog.Logger
+	handle   BatchHandler
+	receiver *receiver
+	buffer   *prefetchBuffer
+	leases   *leaseKeeper
+	settler  *settler
+	handlers sync.WaitGroup
 }
 
-type ackBatch struct {
-	tokens [][]byte
-	send   func() error
+// leasedMessage is the part of a [Message] that only a worker has.
+type leasedMessage struct {
+	worker     *worker
+	lease      *lease
+	offset     uint64 // a copy, because the handler may change the message
+	token      []byte
+	bytes      int
+	receivedAt time.Time
+	hasFailed  bool
+	isSuspect  bool
+	isSettled  bool // by the handler
 }
 
-func (w *worker) receive(count int) (*pb.ReceiveResponse, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), pollTimeout)
+func newWorker(background context.Context, c *Client, config WorkerConfig, handle BatchHandler) *worker {
+	queue, logger := pb.NewQueueClient(c), c.logger.With("topic", config.Topic, "group", config.Group)
+	w := &worker{client: c, config: config, logger: logger, handle: handle}
+	w.receiver = &receiver{queue: queue, config: config, budget: responseBudget{limit: fullResponseBytes}}
+	w.buffer = &prefetchBuffer{
+		concurrency: cmp.Or(config.Concurrency, 1),
+		batchSize:   cmp.Or(config.BatchSize, defaultBatchSize),
+		limit:       max(0, cmp.Or(config.Prefetch, defaultPrefetch)),
+		changed:     newSignal(),
+	}
+	w.leases = &leaseKeeper{ctx: background, queue: queue, config: config, logger: logger, partitions: map[uint32]*partitionLeases{}}
+	w.settler = &settler{ctx: background, queue: queue, config: config, onSettled: w.onSettled, pending: map[settlementKey][]*Message{}}
+	return w
+}
+
+// receiveAll runs until ctx ends, or returns an error that no retry can fix.
+func (w *worker) receiveAll(ctx context.Context) error {
+	polling, cancel := withGrace(ctx)
 	defer cancel()
-	request := &pb.ReceiveRequest{
-		Topic: w.config.Topic, Group: w.config.Group, Worker: processName(),
-		MaxMessages: uint32(count), MaxWait: durationpb.New(pollWait), Lease: w.lease, Fill: true,
-	}
-	return w.queue.Receive(ctx, request, Idempotent()) // the messages of a lost response return when their lease ends
-}
-
-func (w *worker) process(running context.Context, message *pb.QueueMessage, lease time.Duration, handle Handler) {
-	topic, group, tokens := w.config.Topic, w.config.Group, [][]byte{message.Token}
-	settling := context.WithoutCancel(running)
-	leased, cancel := context.WithCancelCause(settling)
-	defer cancel(nil) // only after the settlement, which a failover can delay
-	go func() { cancel(w.extend(leased, tokens, lease)) }()
-
-	err, isDelivered := running.Err(), running.Err() == nil
-	if isDelivered {
-		err = handle(leased, &Message{
-			Record: message.Record, Topic: topic, Partition: message.Partition, Offset: message.Offset,
-			AppendTime: time.UnixMilli(message.AppendTimeMs), Attempt: int(message.Attempt),
-		})
-	}
-	description := strings.ToValidUTF8(fmt.Sprintf("%.256v", err), "") // at most the 1,024 bytes that a node accepts
-	switch {
-	case err == nil:
-		err = w.ack(settling, message)
-	case errors.Is(err, ErrDeadLetter):
-		err = verdict(w.queue.Park(settling, &pb.ParkRequest{Topic: topic, Group: group, Tokens: tokens, Error: description}, Idempotent()))
-	case running.Err() != nil: // the shutdown is not the message's fault
-		err = verdict(w.queue.Release(settling, &pb.ReleaseRequest{Topic: topic, Group: group, Tokens: tokens, Undelivered: !isDelivered}, Idempotent()))
-	default:
-		w.logger.Warn("raftmq: the handler failed", "error", err)
-		err = verdict(w.queue.Retry(settling, &pb.RetryRequest{Topic: topic, Group: group, Tokens: tokens, Error: description}, Idempotent()))
-	}
-	if err != nil {
-		w.logger.Warn("raftmq: a message may be delivered again", "error", err)
-	}
-}
-
-func (w *worker) ack(ctx context.Context, message *pb.QueueMessage) error {
-	w.mu.Lock()
-	b := w.acks[message.Partition]
-	if b == nil {
-		b = &ackBatch{}
-		b.send = sync.OnceValue(func() error {
-			time.Sleep(linger)
-			w.mu.Lock()
-			delete(w.acks, message.Partition)
-			w.mu.Unlock()
-			return verdict(w.queue.Ack(ctx, &pb.AckRequest{Topic: w.config.Topic, Group: w.config.Group, Tokens: b.tokens}, Idempotent()))
-		})
-		w.acks[message.Partition] = b
-	}
-	b.tokens = append(b.tokens, message.Token)
-	w.mu.Unlock()
-	return b.send()
-}
-
-// extend renews a lease until ctx ends, or returns the error with which the lease was lost. An outage does not count
-// as a loss, because leases do not run down while a partition has no leader.
-func (w *worker) extend(ctx context.Context, tokens [][]byte, lease time.Duration) error {
-	request := &pb.ExtendRequest{Topic: w.config.Topic, Group: w.config.Group, Tokens: tokens, Lease: w.lease}
-	for sleep(ctx, lease/3); ctx.Err() == nil; sleep(ctx, lease/3) {
-		if err := verdict(w.queue.Extend(ctx, request, keepAlivePolicy(lease))); err != nil && !isRetriable(err) {
+	for ctx.Err() == nil {
+		w.settleAll(w.buffer.takeStale(), settlement{kind: releaseUndelivered})
+		if w.buffer.wanted() == 0 {
+			w.buffer.changed.wait(ctx, maxPrefetchAge)
+			sleep(ctx, linger)
+			continue
+		}
+		response, granted, err := w.receiver.receive(polling, max(1, w.buffer.wanted()))
+		switch {
+		case err == nil:
+			for range w.buffer.add(w.hold(response, granted)) {
+				w.handlers.Go(func() { w.handleAll(ctx) })
+			}
+		case polling.Err() != nil:
+			return nil
+		case isRetriable(err):
+			w.logger.Warn("raftmq: no messages could be received", "error", err)
+		default:
 			return err
 		}
 	}
 	return nil
 }
 
-// verdict returns the error of a call, or else of its first token that failed.
-func verdict(response interface{ GetFailures() []*pb.VerdictFailure }, err error) error {
-	if failures := response.GetFailures(); len(failures) > 0 {
-		return ErrorFromProto(failures[0].Error)
+// hold converts the messages of a response, and starts to extend their leases.
+func (w *worker) hold(response *pb.ReceiveResponse, granted time.Time) []*Message {
+	byPartition := map[uint32][]*pb.QueueMessage{}
+	for _, wire := range response.Messages {
+		byPartition[wire.Partition] = append(byPartition[wire.Partition], wire)
 	}
-	return err
+	messages, now := make([]*Message, 0, len(response.Messages)), time.Now()
+	for partition, wires := range byPartition {
+		lease := w.leases.hold(wires, granted, response.Lease.AsDuration())
+		for _, wire := range wires {
+			messages = append(messages, &Message{
+				Record:     wire.Record,
+				Topic:      w.config.Topic,
+				Partition:  partition,
+				Offset:     wire.Offset,
+				AppendTime: time.UnixMilli(wire.AppendTimeMs),
+				Attempt:    int(wire.Attempt),
+				leased: &leasedMessage{
+					worker:     w,
+					lease:      lease,
+					offset:     wire.Offset,
+					token:      wire.Token,
+					bytes:      len(wire.Record.GetKey()) + len(wire.Record.GetValue()),
+					receivedAt: now,
+					hasFailed:  wire.Failures > 0,
+					isSuspect:  response.IsSuspect,
+				},
+			})
+		}
+	}
+	return messages
 }
 
-// processName names this process to operators, as a worker or a member.
-var processName = sync.OnceValue(func() string {
-	host, _ := os.Hostname()
-	return fmt.Sprintf("%.100s-%d", host, os.Getpid())
-})
+// handleAll handles batches until the buffer is empty.
+func (w *worker) handleAll(running context.Context) {
+	var elapsed time.Duration
+	for batch := w.buffer.take(0); len(batch) > 0; batch = w.buffer.take(elapsed) {
+		leased := batch[0].leased.lease.ctx
+		if running.Err() != nil || leased.Err() != nil {
+			w.settleAll(batch, settlement{kind: releaseUndelivered})
+			continue
+		}
+		began := time.Now()
+		err := callRecovering(leased, w.handle, append([]*Message(nil), batch...)) // the handler may change its slice
+		elapsed = max(time.Since(began), time.Microsecond)
+		if err != nil {
+			w.logFailure(batch, err)
+		}
+		w.settleAll(batch, settlementFor(err, running.Err() != nil || leased.Err() != nil))
+	}
+}
+
+func settlementFor(err error, wasInterrupted bool) settlement {
+	if err == nil {
+		return settlement{kind: ack}
+	}
+	description := strings.ToValidUTF8(fmt.Sprintf("%.256v", err), "") // at most the 1,024 bytes that a node accepts
+	if errors.Is(err, ErrDeadLetter) {
+		return settlement{kind: park, description: description}
+	}
+	if later, ok := errors.AsType[*retryAfterError](err); ok {
+		return settlement{kind: retry, description: description, delay: later.delay, hasDelay: true}
+	}
+	if wasInterrupted { // a shutdown or an outage is not the message's fault
+		return settlement{kind: release}
+	}
+	return settlement{kind: retry, description: description}
+}
+
+func (w *worker) logFailure(batch []*Message, err error) {
+	first := batch[0]
+	attributes := []any{"partition", first.Partition, "offset", first.Offset, "attempt", first.Attempt, "error", err}
+	if len(batch) > 1 {
+		attributes = append(attributes, "count", len(batch))
+	}
+	if panicked, ok := errors.AsType[*panicError](err); ok {
+		attributes = append(attributes, "stack", string(panicked.stack))
+	}
+	w.logger.Warn("raftmq: the handler failed", attributes...)
+}
+
+func (w *worker) settleAll(messages []*Message, how settlement) {
+	for _, message := range messages {
+		if message.leased.isSettled {
+			w.onSettled(message, nil)
+		} else {
+			message.leased.lease.unfinished.Add(-1)
+			w.settler.settle(message, how)
+		}
+	}
+}
+
+func (w *worker) onSettled(message *Message, err error) {
+	lease := message.leased.lease
+	if err != nil && !errors.Is(context.Cause(lease.ctx), ErrLeaseExpired) { // a lost lease was logged
+		w.logger.Warn("raftmq: a message may be delivered again", "partition", message.Partition, "offset", message.Offset, "error", err)
+	}
+	w.leases.forget(lease, message.leased.offset)
+	if message.leased.isSuspect {
+		w.buffer.noteSuspectSettled()
+	}
+}
+
+// AckAndPublish acknowledges a worker's message and appends records to its partition, in one atomic step. Of all
+// workers that get the message, only one appends its records. Call it from the handler, and return its error.
+func (m *Message) AckAndPublish(ctx context.Context, records ...*Record) error {
+	if m.leased == nil {
+		return invalidArgument("message", "only the message of a queue worker can be acknowledged")
+	}
+	w := m.leased.worker
+	request := &pb.AckAndPublishRequest{Topic: w.config.Topic, Group: w.config.Group, Tokens: [][]byte{m.leased.token}}
+	for _, record := range records {
+		request.Records = append(request.Records, w.client.tracing.inject(ctx, record))
+	}
+	if _, err := pb.NewQueueClient(w.client).AckAndPublish(ctx, request, Idempotent()); err != nil {
+		return err
+	}
+	if !m.leased.isSettled {
+		m.leased.isSettled = true
+		m.leased.lease.unfinished.Add(-1)
+	}
+	return nil
+}

@@ -5,6 +5,7 @@ go 1.26.0
 require raftmq.invalid/raftmq.git/clients/go v0.0.0
 
 require (
+	github.com/klauspost/compress v1.20.4 // indirect
 	golang.org/x/net v0.60.0 // indirect
 	golang.org/x/sync v0.23.0 // indirect
 	golang.org/x/sys v0.48.0 // indirect

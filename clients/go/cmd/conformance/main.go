@@ -71,7 +71,7 @@ func produce(ctx context.Context, client *raftmq.Client) (count int, err error) 
 func handle(_ context.Context, message *raftmq.Message) error {
 	switch value := string(message.Value); {
 	case value == "fails-once" && message.Attempt == 1:
-		return errors.New("the first attempt fails")
+		panic("the first attempt fails")
 	case value == "slow":
 		time.Sleep(8 * time.Second)
 	}
