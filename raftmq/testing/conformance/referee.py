@@ -1,6 +1,7 @@
 """Prepares the topic of a conformance experiment, and afterwards compares the program's output with the stored records.
 
 The suite runs it as the application's ``setup`` and ``check``: ``python -m ...referee setup|check EXPERIMENT``.
+The step ``send-slow`` runs beside the program.
 """
 
 from __future__ import annotations
@@ -10,19 +11,23 @@ import os
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 from raftmq.client import Client, connect
 from raftmq.core.records.batch import partition_for_key
+from raftmq.errors import NotFound
 from raftmq.settings import QueueSettings
 
 TOPIC, QUEUE_GROUP, CONSUMER_GROUP = "orders", "workers", "readers"
 PARTITIONS, KEYS = 3, 16
 SLOW, FAILS_ONCE = "slow", "fails-once"
 """The values of the records that the referee sends."""
+KILLED_PROGRAM = "killed-program"
 SHOWN_MAX = 4
+POLL_S = 0.1
 
 Output = Sequence[Sequence[str]]
 """The words of each line that a process has printed."""
@@ -47,6 +52,17 @@ async def setup(client: Client, experiment: str) -> None:
         await client.admin.set_quota("application", requests_per_s=150)
 
 
+async def send_slow(client: Client) -> None:
+    """Send the slow record once the members read, which is about when the experiment's faults begin to count."""
+    while True:
+        with suppress(NotFound):
+            if any(partition.committed for partition in (await client.groups.describe(CONSUMER_GROUP)).partitions):
+                break
+        await asyncio.sleep(POLL_S)
+    async with client.producer(TOPIC) as producer:
+        await producer.send(SLOW.encode())
+
+
 def read_outputs(directory: Path) -> dict[str, Output]:
     texts = {file.name: file.read_text(errors="replace") for file in sorted(directory.iterdir())}
     return {name: [line.split() for line in text.splitlines()] for name, text in texts.items()}
@@ -56,7 +72,11 @@ async def check(client: Client, outputs: Mapping[str, Output]) -> list[str]:
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
         log = [Stored((record.value or b"").decode(), record.partition, record.offset) async for record in consumer]
     members = (await client.groups.describe(CONSUMER_GROUP)).members
-    return [*violations(log, outputs), *(f"member {member.member_id} did not leave its group" for member in members)]
+    found = [*violations(log, outputs), *(f"member {member.member_id} did not leave its group" for member in members)]
+    _, counts = await client.queues.describe_group(TOPIC, QUEUE_GROUP)
+    if not any(partition.retried or partition.expired_leases for partition in counts):
+        found.append(f"'work' never retried record {FAILS_ONCE}, whose first attempt must fail")
+    return found
 
 
 def violations(log: Sequence[Stored], outputs: Mapping[str, Output]) -> Iterator[str]:
@@ -122,8 +142,12 @@ async def main(step: str, experiment: str) -> int:
         if step == "setup":
             await setup(client, experiment)
             return 0
+        if step == "send-slow":
+            await send_slow(client)
+            return 0
         found = await check(client, read_outputs(Path(os.environ["RAFTMQ_CHAOS_DIR"])))
-    print(*found[:SHOWN_MAX], f"{len(found)} violations", sep="\n")
+    # The verdict quotes the last lines.
+    print(*found[SHOWN_MAX:], *found[:SHOWN_MAX], f"{len(found)} violations", sep="\n")
     return 1 if found else 0
 
 

@@ -24,22 +24,27 @@ EXPERIMENTS = {file.stem: file for file in sorted(Path(__file__).with_name("expe
 FAILOVER_S = 10
 """The time within which a client must work again although a fault continues. An election takes up to three seconds,
 and a silent node holds a long poll for up to seven."""
-_WITH_OUTPUT_FILE = ["sh", "-c", 'exec "$@" > "$RAFTMQ_CHAOS_DIR/$RAFTMQ_CHAOS_PROCESS"', "sh"]
+_WITH_OUTPUT_FILE = ["sh", "-c", 'exec "$@" >> "$RAFTMQ_CHAOS_DIR/$RAFTMQ_CHAOS_PROCESS"', "sh"]
+_WITH_ONE_ADDRESS = ["sh", "-c", 'RAFTMQ_BOOTSTRAP=$(echo "$RAFTMQ_BOOTSTRAP" | cut -d, -f1) exec "$@"', "sh"]
 
 
 def load(name: str, program: Sequence[str], directory: Path) -> Experiment:
     """Return one of EXPERIMENTS with `program` as its application, which runs in `directory`."""
     document: Any = parse_yaml(EXPERIMENTS[name].read_text(encoding="utf-8"))
     run_referee = ["${RAFTMQ_CHAOS_PYTHON}", "-m", referee.__name__]
+    command = [*_WITH_OUTPUT_FILE, *(_WITH_ONE_ADDRESS if name == "one-address" else ()), *program]
+    processes = [
+        {"name": "produce", "command": [*command, "produce"], "role": "producer"},
+        {"name": "work", "command": [*command, "work"], "instances": 2},
+        {"name": "consume", "command": [*command, "consume"], "instances": 2},
+    ]
+    if name == referee.KILLED_PROGRAM:
+        processes.append({"name": "referee", "command": [*run_referee, "send-slow", name], "role": "producer"})
     document["application"] |= {
         "directory": str(directory),
         "setup": [*run_referee, "setup", name],
         "check": [*run_referee, "check", name],
-        "processes": [
-            {"name": "produce", "command": [*_WITH_OUTPUT_FILE, *program, "produce"], "role": "producer"},
-            {"name": "work", "command": [*_WITH_OUTPUT_FILE, *program, "work"], "instances": 2},
-            {"name": "consume", "command": [*_WITH_OUTPUT_FILE, *program, "consume"], "instances": 2},
-        ],
+        "processes": processes,
         "queues": [{"topic": referee.TOPIC, "group": referee.QUEUE_GROUP}],
         "groups": [referee.CONSUMER_GROUP],
     }

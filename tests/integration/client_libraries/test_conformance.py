@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,13 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_8
 ATTEMPTS = 3
 
 
-def verdict_of(command: list[str], arguments: list[str], directory: Path, **variables: str) -> Any:
+def verdict_of(
+    command: list[str],
+    arguments: list[str],
+    directory: Path,
+    is_enough: Callable[[Any], bool] = lambda _: False,
+    **variables: str,
+) -> Any:
     """Run a command that prints a verdict. Like ``make chaos``, repeat a run that a busy machine made INVALID."""
     for attempt in range(ATTEMPTS):
         options = ["--json", "--directory", str(directory / f"run-{attempt}")]
@@ -28,7 +36,7 @@ def verdict_of(command: list[str], arguments: list[str], directory: Path, **vari
             cwd=ROOT, env=os.environ | variables, stdout=subprocess.PIPE, check=False,
         )  # fmt: skip
         verdict = json.loads(ended.stdout)
-        if verdict["level"] != "INVALID":
+        if verdict["level"] != "INVALID" or is_enough(verdict):
             break
     return verdict
 
@@ -57,6 +65,44 @@ def test_each_client_library_passes_each_conformance_scenario(
     if verdict["level"] == "UNAVAILABLE":
         pytest.skip(verdict["reasons"][0])
     assert (verdict["level"], verdict["reasons"]) == ("PASS", [])
+
+
+BROKEN = {
+    "killed-program": {
+        "acknowledges-first": r"'work' never handled record slow",
+        "commits-first": r"'consume' never handled record slow",
+        "stores-twice": r"record 1 was stored 2 times",
+        "wrong-partition": r"record 2 is in partition",
+        "wrong-receipt": r"the receipt '3 ",
+    },
+    "slow-handlers": {
+        "loses-lease": r"'work' handled the slow record 2 times",
+        "stays-in-group": r"consume.1 did not print 'done'",
+        "gives-up": r"record 4 .* gave up",
+        "drops-silently": r"record 5 got neither",
+        "reorders": r"record 22 was stored before record",
+    },
+    "rolling-restart": {"ignores-failures": r"never retried"},
+    "one-address": {"keeps-to-one-node": r"failover: .* made no progress"},
+}
+"""The flaws of ``broken_client`` by the experiment that finds them, each with what the suite must report."""
+
+
+def has_missed_failover(result: Any) -> bool:
+    """A missed time limit makes the verdict INVALID instead of FAIL if the machine has stalled meanwhile."""
+    return any(reason.startswith("failover:") for reason in result["experiments"][0]["reasons"])
+
+
+@pytest.mark.parametrize("experiment", BROKEN)
+def test_suite_reports_each_flaw_of_a_broken_client(experiment: str, tmp_path: Path) -> None:
+    flaws = BROKEN[experiment]
+    program = [sys.executable, "-m", "tests.integration.client_libraries.broken_client", ",".join(flaws)]
+    result = verdict_of(["conformance", "--experiment", experiment], ["--", *program], tmp_path, has_missed_failover)
+    [verdict] = result["experiments"]
+    log = Path(result["folder"], experiment, "application", "check.log").read_text()
+    reported = "\n".join([log, *verdict["reasons"]])
+    assert [flaw for flaw, pattern in flaws.items() if not re.search(pattern, reported)] == [], reported
+    assert verdict["level"] == "FAIL" or has_missed_failover(result)
 
 
 @pytest.mark.parametrize(("examples", "file"), [("go_examples", "orders"), ("typescript_examples", "orders.js")])

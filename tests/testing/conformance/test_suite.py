@@ -27,7 +27,7 @@ def test_conformance_experiments_run_the_client_as_producer_worker_and_consumer_
     application = suite.load(name, ["node", "a b.js"], tmp_path).application
     assert application is not None
     assert application.login is not None
-    assert [process.command[-2:] for process in application.processes] == [
+    assert [process.command[-2:] for process in application.processes[:3]] == [
         ["a b.js", role] for role in ("produce", "work", "consume")
     ]
 
