@@ -99,6 +99,12 @@ compare-producers: $(STAMP) $(TYPESCRIPT_STAMP) ## Measure the Python, Go and Ty
 	@cd clients/typescript && npm run --silent build
 	@$(BIN)/python -m tools.compare_producers
 
+.PHONY: compare-readers
+compare-readers: $(STAMP) $(TYPESCRIPT_STAMP) ## Measure the three clients' workers and group members side by side
+	@cd clients/go && go build -o build/ ./cmd/benchmark
+	@cd clients/typescript && npm run --silent build
+	@$(BIN)/python -m tools.compare_readers
+
 MINUTES ?= 10
 
 soak: $(STAMP) ## Run at full load for MINUTES (default 10), and check elections, memory use and stored records
