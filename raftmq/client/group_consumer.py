@@ -57,6 +57,9 @@ from raftmq.v1 import types_pb2
 
 _log = logging.getLogger(__name__)
 
+TURN_S = 1.0
+"""How long the records of one batch are returned before the other partitions get their turn."""
+
 RETRY_S = 0.2
 
 
@@ -116,6 +119,7 @@ class GroupConsumer:
         """The records that an open transaction has consumed, or None if there is no transaction."""
         self._hand_free = asyncio.Event()
         self._hand_free.set()
+        self._turn_timer: asyncio.TimerHandle | None = None
         self._turn: list[Owned] = []
         self._changed = asyncio.Event()
         self._lost: list[Partition] = []
@@ -260,14 +264,22 @@ class GroupConsumer:
     def _give(self, owned: Owned, after: int) -> None:
         """Record that the application has received a partition's records up to the offset `after`, exclusive.
 
-        Once a batch is used up, the other partitions are served first.
+        Once a batch is used up, or has taken TURN_S, the other partitions are served first.
         """
         self._hand, self._after_hand = owned, after
         self._hand_free.clear()
         if self._transaction_reads is not None:
             self._transaction_reads.add(owned, after)
         if after == owned.pending_end:
-            self._turn = [other for other in self._turn if other is not owned] + [owned]
+            self._end_turn(owned)
+        elif self._turn_timer is None:
+            self._turn_timer = asyncio.get_running_loop().call_later(TURN_S, self._end_turn, owned)
+
+    def _end_turn(self, owned: Owned) -> None:
+        if self._turn_timer is not None:
+            self._turn_timer.cancel()
+            self._turn_timer = None
+        self._turn = sorted(self._turn, key=lambda other: other is owned)
 
     def _mark_processed(self) -> None:
         """Mark the records returned so far as processed, because the application is asking for the next one."""
