@@ -367,7 +367,8 @@ class Producer:
         Returns None if the record must take the slow path, which validates everything and opens batches.
         """
         if (
-            not self._open
+            not self._budget.used  # no batch is open
+            or not self._open
             or self._unconfirmed
             or (key is not None and type(key) is not bytes)
             or self._image.topics is not self._topics

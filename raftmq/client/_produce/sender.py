@@ -507,10 +507,12 @@ class PartitionSender:
         self._advance()
 
     def _stop_timers(self) -> None:
-        for timer in (self._linger, self._span):
-            if timer is not None:
-                timer.cancel()
-        self._linger = self._span = None
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+        if self._span is not None:
+            self._span.cancel()
+            self._span = None
 
     def _launch(self, flight: Coroutine[Any, Any, None]) -> None:
         # Tasks start in the order of their creation, and so do their calls, so batches are sent in order.

@@ -52,6 +52,7 @@ from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done, To
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 TIMEOUT_MAX_MS = 300_000
+CHECKED_PRODUCERS_MAX = 10_000
 PLAIN_RECORDS_MAX = 10_000
 """Maximum number of plain records in a request. Each blocks the event loop for microseconds."""
 
@@ -81,6 +82,7 @@ class ProduceMethod:
         self._timeout_ms = partial(duration_ms, field="timeout", default=default_timeout_ms, low=1, high=TIMEOUT_MAX_MS)
         self._turns = RoundRobin(view.local_partitions)
         """Chooses partitions for requests that have neither a key nor a partition."""
+        self._checked_producers: set[int] = set()
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
         """Validate a produce request, and return the partition leader or leaders to which it must be routed.
@@ -179,8 +181,8 @@ class ProduceMethod:
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
                 cluster_version = self._view.controller.image.cluster_version
                 records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
-            elif request.batch.header.producer_id and not request.HasField("transaction"):
-                self._check_producer(request.batch.header.producer_id)
+            elif records.producer_id not in self._checked_producers and not records.transaction:
+                self._check_producer(records.producer_id)
         expected = Offset(request.expected_offset) if request.HasField("expected_offset") else None
         append = AppendRequest(records, acks_of(request), limits, expected)
         return _Prepared(topic, partition, append, context.within(self._timeout_ms(request)))
@@ -197,6 +199,9 @@ class ProduceMethod:
                 f"producer id {producer_id} belongs to another cluster: check the address, or create a new producer",
                 field="batch.header.producer_id",
             )
+        if len(self._checked_producers) >= CHECKED_PRODUCERS_MAX:
+            self._checked_producers.clear()
+        self._checked_producers.add(producer_id)
 
     def _answer(self, prepared: _Prepared, ack: Ack | RaftmqError) -> broker_pb2.ProduceResponse:
         if isinstance(ack, RaftmqError):

@@ -142,7 +142,9 @@ class GroupCalls:
                 timer.cancel()
         waited_ms = call.proposed - arrived  # below 0: the lease is older than this attempt
         lease_ms = max(0, call.request.lease_ms + min(0, waited_ms))
-        is_suspect = len(deliveries) == 1 and leader.suspects.includes(deliveries[0].offset)
+        is_suspect = (
+            len(deliveries) == 1 and deliveries[0].failures > 0 and leader.suspects.includes(deliveries[0].offset)
+        )
         return Received(leased.secret, lease_ms, max(0, waited_ms), deliveries, leader.ready, acked or None, is_suspect)
 
     async def _deliveries(self, leased: Leased, call: PendingReceive) -> list[Delivery]:
