@@ -2,8 +2,8 @@ package raftmq
 
 import "cmp"
 
-// failureLog decides which error a flush returns. A producer cannot tell whose record has failed, so every flush that
-// may be its sender's gets the error. The producer's mutex guards it.
+// failureLog decides which error a flush returns. A producer cannot tell whose record has failed, so every flush gets
+// the error until it has been reported and a later record has been stored. The producer's mutex guards it.
 type failureLog struct {
 	count      int   // of the batches that have failed
 	latest     error // of the last of them

@@ -21,6 +21,8 @@ const (
 	// A response counts as arriving while its connection receives progressBytes per progressWindow.
 	progressWindow = 2 * time.Second
 	progressBytes  = 2048
+	// maxDownload ends the wait in any case, because behind a proxy the data may belong to other calls.
+	maxDownload = 3 * time.Minute
 )
 
 var errSilent = errors.New("the node did not answer in time")
@@ -69,10 +71,11 @@ func (l *link) whileReceiving(ctx context.Context, timeout time.Duration) (conte
 	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
 		sleep(ctx, timeout-progressWindow)
+		limit := time.Now().Add(maxDownload)
 		for ctx.Err() == nil {
 			before := l.received.Load()
 			sleep(ctx, progressWindow)
-			if l.received.Load()-before < progressBytes {
+			if l.received.Load()-before < progressBytes || time.Now().After(limit) {
 				cancel(errSilent)
 			}
 		}

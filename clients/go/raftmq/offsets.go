@@ -120,8 +120,8 @@ func (c *committer) commitStart(ctx context.Context, client *Client) error {
 	return nil
 }
 
-// unreadPartitions returns the assigned partitions without an offset. It leaves out those that were added to a topic
-// which the group already reads, because none of their records may be skipped.
+// unreadPartitions returns the assigned partitions without an offset. A partition that is added to a topic which
+// the group already reads gets offset 0 from the coordinator, so none of its records is skipped.
 func unreadPartitions(ctx context.Context, client *Client, config ConsumerConfig, assigned *pb.TopicPartitions) ([]uint32, error) {
 	request := &pb.FetchOffsetsRequest{Group: config.Group, Topics: []*pb.TopicPartitions{{Topic: assigned.Topic}}}
 	committed, err := pb.NewGroupsClient(client).FetchOffsets(ctx, request)
@@ -131,13 +131,5 @@ func unreadPartitions(ctx context.Context, client *Client, config ConsumerConfig
 	unread := slices.DeleteFunc(slices.Clone(assigned.Partitions), func(partition uint32) bool {
 		return slices.ContainsFunc(committed.Offsets, func(offset *pb.CommittedOffset) bool { return offset.Partition == partition })
 	})
-	if len(unread) == 0 || len(committed.Offsets) == 0 {
-		return unread, nil
-	}
-	described, err := pb.NewAdminClient(client).DescribeTopic(ctx, &pb.DescribeTopicRequest{Name: assigned.Topic})
-	if err != nil {
-		return nil, err
-	}
-	known := described.Topic.Partitions
-	return slices.DeleteFunc(unread, func(partition uint32) bool { return int(partition) >= len(known) || known[partition].IsAdded }), nil
+	return unread, nil
 }

@@ -128,14 +128,14 @@ func (p *Producer) describeTopic(ctx context.Context, options ...grpc.CallOption
 
 // confirmPartitions reads the partition count again if the producer has been idle, so that a key is not sent to the
 // partition that it had before the topic changed. If no node answers soon, the old count stands.
-func (p *Producer) confirmPartitions(ctx context.Context) {
+func (p *Producer) confirmPartitions() {
 	p.describing.Lock()
 	defer p.describing.Unlock()
 	p.mu.Lock()
 	isStale := p.batches == 0 && time.Since(p.describedAt) > maxTopicAge
 	p.mu.Unlock()
 	if isStale {
-		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		ctx, cancel := context.WithTimeout(p.running, 2*time.Second)
 		defer cancel()
 		_ = p.describeTopic(ctx, retryPolicy{idempotent: true, attemptTimeout: time.Second})
 	}
@@ -151,7 +151,7 @@ func (p *Producer) Send(ctx context.Context, record *Record) (Receipt, error) {
 }
 
 // Enqueue copies a record into the buffer, and waits while that is full. After an error, the record is not sent.
-// The first record with a key after an idle second also waits for the topic's partition count, for up to two seconds.
+// The first record after an idle second also waits for the topic's partition count, for up to two seconds.
 func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, error) {
 	if record == nil {
 		return nil, invalidArgument("record", "must not be nil")
@@ -166,9 +166,7 @@ func (p *Producer) Enqueue(ctx context.Context, record *Record) (*Delivery, erro
 		message := fmt.Sprintf("the record needs %d bytes, but BufferBytes is %d", size, p.config.BufferBytes)
 		return nil, &Error{Reason: ErrMessageTooLarge, Code: codes.ResourceExhausted, Outcome: NotApplied, Message: message}
 	}
-	if record.Key != nil {
-		p.confirmPartitions(ctx)
-	}
+	p.confirmPartitions()
 	if p.buffer.Acquire(ctx, int64(size)) != nil {
 		return nil, contextError(ctx, NotApplied)
 	}

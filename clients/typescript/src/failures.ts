@@ -4,8 +4,8 @@ import type { RaftmqError } from "./errors.js";
 type Mark = { count: number; standing: RaftmqError | undefined; wasReported: boolean };
 
 /**
- * Decides which error a flush rejects with. A producer cannot tell whose record has failed, so every flush that may be
- * its sender's gets the error.
+ * Decides which error a flush rejects with. A producer cannot tell whose record has failed, so every flush gets the
+ * error until it has been reported and a later record has been stored.
  */
 export class FailureLog {
   /** The number of errors that flushes have reported. */

@@ -9,6 +9,8 @@ import { onAbort, Scope, sleep } from "./signals.js";
 /** A response counts as arriving while its connection receives PROGRESS_BYTES in each such window. */
 const PROGRESS_WINDOW_MS = 2_000;
 const PROGRESS_BYTES = 2_048;
+/** Ends the wait in any case, because behind a proxy the data may belong to other calls. */
+const MAX_DOWNLOAD_MS = 180_000;
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.max_receive_message_length": -1,
   "grpc.keepalive_time_ms": 10_000,
@@ -94,10 +96,11 @@ export class Link {
   async #abortWhenSilent(scope: Scope, timeoutMs: number): Promise<void> {
     const received = () => this.#socket?.bytesRead ?? 0;
     await sleep(timeoutMs - PROGRESS_WINDOW_MS, scope.signal);
+    const limit = performance.now() + MAX_DOWNLOAD_MS;
     while (!scope.signal.aborted) {
       const before = received();
       await sleep(PROGRESS_WINDOW_MS, scope.signal);
-      if (!scope.signal.aborted && received() - before < PROGRESS_BYTES) {
+      if (!scope.signal.aborted && (received() - before < PROGRESS_BYTES || performance.now() > limit)) {
         const details = { outcome: "UNKNOWN", retriable: true } as const;
         const message = "the node did not answer in time";
         scope.abort(new RaftmqError("DEADLINE_EXCEEDED", grpc.status.DEADLINE_EXCEEDED, message, details));

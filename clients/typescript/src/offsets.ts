@@ -1,6 +1,5 @@
 import { type Connection, keepAlivePolicy } from "./connection.js";
 import { errorFromProto } from "./errors.js";
-import { Admin } from "./gen/raftmq/v1/admin_pb.js";
 import type { TopicPartitions } from "./gen/raftmq/v1/groups_pb.js";
 import { type Assignment, isTransient, type Member } from "./member.js";
 import { type Position, resolvePosition } from "./position.js";
@@ -64,7 +63,7 @@ export class Committer {
     if (start === "earliest") return; // Poll starts there by itself
     for (const assigned of this.#assignment.partitions) {
       const { topic, topicId } = assigned;
-      const partitions = await this.#unreadPartitions(connection, assigned, signal);
+      const partitions = await this.#unreadPartitions(assigned, signal);
       if (partitions.length === 0) continue;
       const starts = await resolvePosition(connection, { topic, partitions, start }, signal);
       const offsets = starts.map(({ partition, offset }) => ({ topic, topicId, partition, offset }));
@@ -73,17 +72,14 @@ export class Committer {
   }
 
   /**
-   * Returns the assigned partitions without an offset. It leaves out those that were added to a topic which the group
-   * already reads, because none of their records may be skipped.
+   * Returns the assigned partitions without an offset. A partition that is added to a topic which the group already
+   * reads gets offset 0 from the coordinator, so none of its records is skipped.
    */
-  async #unreadPartitions(connection: Connection, assigned: TopicPartitions, signal: AbortSignal): Promise<number[]> {
+  async #unreadPartitions(assigned: TopicPartitions, signal: AbortSignal): Promise<number[]> {
     const request = { group: this.#assignment.identity.group, topics: [{ topic: assigned.topic }] };
     const { offsets } = await this.#member.groups.fetchOffsets(request, { signal });
     const committed = new Set(offsets.map(({ partition }) => partition));
-    const unread = assigned.partitions.filter((partition) => !committed.has(partition));
-    if (unread.length === 0 || committed.size === 0) return unread;
-    const { topic } = await connection.stub(Admin).describeTopic({ name: assigned.topic }, { signal });
-    return unread.filter((partition) => topic?.partitions[partition]?.isAdded === false);
+    return assigned.partitions.filter((partition) => !committed.has(partition));
   }
 
   async #send(offsets: Offset[], signal: AbortSignal): Promise<void> {

@@ -93,7 +93,7 @@ export class Producer {
 
   /**
    * Copies a record into the buffer, and waits while that is full. After an error, the record is not sent. The first
-   * record with a key after an idle second also waits for the topic's partition count, for up to two seconds.
+   * record after an idle second also waits for the topic's partition count, for up to two seconds.
    */
   async enqueue(record: NewRecord, { signal }: Cancellable = {}): Promise<Delivery> {
     if (this.#accepting.signal.aborted) throw cancelled(this.#accepting.signal, "NOT_APPLIED");
@@ -106,7 +106,7 @@ export class Producer {
       const message = `the record needs ${size} bytes, but bufferBytes is ${this.#bufferBytes}`;
       throw new RaftmqError("MESSAGE_TOO_LARGE", status.RESOURCE_EXHAUSTED, message);
     }
-    if (key) this.#confirmPartitions();
+    this.#confirmPartitions();
     const add = () => this.#add(entry, size, slot);
     const delivery = (this.#waiting.size === 0 && add()) || (await this.#wait(add, signal));
     if (this.#bytesSinceYield > YIELD_BYTES) {

@@ -14,7 +14,7 @@ type Headers = readonly Header[] | Readonly<Record<string, Data>>;
 /** A record to send. Times are in milliseconds since the Unix epoch. */
 export interface NewRecord {
   key?: Data | null;
-  /** A value of null makes a tombstone. So does undefined, which is the value of a received tombstone. */
+  /** A value of null makes a tombstone. Undefined is accepted only in a received message that is sent on. */
   value: Data | null | undefined;
   headers?: Headers;
   timestampMs?: number;
@@ -89,8 +89,9 @@ export function keyOf({ key }: NewRecord): Buffer | undefined {
 function bodyOf(record: NewRecord): Buffer | undefined {
   if (record.value !== undefined && record.value !== null) return toBuffer(record.value);
   // A misspelled property must not delete a key.
-  if (!("value" in Object(record))) throw invalidArgument("record", "it needs a value, which is null for a tombstone");
-  return undefined;
+  const isReceived = typeof (record as Partial<Message>).offset === "bigint";
+  if (record.value === null || isReceived) return undefined;
+  throw invalidArgument("record", "it needs a value, which is null for a tombstone");
 }
 
 export function toWireRecord(record: NewRecord): WireRecord {

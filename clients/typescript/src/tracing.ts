@@ -23,6 +23,21 @@ export function toBatchHandler(tracing: Tracing | undefined, handler: Handler): 
     const message = messages[0] as Message;
     if (!tracing?.around) return handler(message, signal);
     const headers = Object.fromEntries(message.headers.map(({ name, value }) => [name, value.toString()]));
-    return tracing.around(headers, () => handler(message, signal));
+    return runAround(tracing, headers, () => handler(message, signal));
   };
+}
+
+/** Ends with the handler, even if the hook drops its result. The message is acknowledged when this resolves. */
+async function runAround(tracing: Tracing, headers: Record<string, string>, handle: () => unknown): Promise<void> {
+  let handled: Promise<unknown> | undefined;
+  try {
+    await tracing.around?.(headers, () => {
+      handled = (async () => handle())();
+      handled.catch(() => {}); // It is awaited below, which may be later than its rejection.
+      return handled;
+    });
+  } finally {
+    await handled;
+  }
+  if (!handled) throw new Error("tracing.around has returned without calling handle");
 }

@@ -96,6 +96,7 @@ describe("a producer", { ...needsCluster, concurrency: true }, () => {
     const topic = await createTopic(client, { partitions: 1 });
     const producer = await client.producer(topic);
     await producer.send({ key: null, value: null, headers: { origin: "shop" } });
+    await assert.rejects(producer.send({ key: "order", value: undefined }), { reason: "INVALID_ARGUMENT" });
     await client.read({ topic, stopAtEnd: true }, (message) => producer.send(message));
     const messages: Message[] = [];
     await client.read({ topic, stopAtEnd: true }, (message) => messages.push(message));

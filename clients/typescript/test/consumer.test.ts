@@ -39,7 +39,7 @@ describe("a member", { ...needsCluster, concurrency: true }, () => {
     const [topic, stop, count] = [await createTopic(client, { partitions: 1 }), new AbortController(), 30_000];
     const recordOf = (n: number) => ({
       key: n % 2 ? `${n}` : undefined,
-      value: n % 7 ? `${n}`.padEnd(200) : undefined,
+      value: n % 7 ? `${n}`.padEnd(200) : null,
       headers: n % 100 ? undefined : [{ name: "n", value: `${n}` }],
     });
     const producer = await client.producer(topic);

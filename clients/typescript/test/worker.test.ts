@@ -79,6 +79,17 @@ describe("a worker", { ...needsCluster, concurrency: true }, () => {
     await assert.rejects(working, { reason: "UNKNOWN_QUEUE_GROUP" });
   });
 
+  test("retries a failed message although the tracing hook drops the handler's result", async (t) => {
+    const client = await open(t, { tracing: { around: (_, handle) => void handle() } });
+    const [topic, stop] = [await createTopic(client, { partitions: 1 }), new AbortController()];
+    await (await client.producer(topic)).send({ value: "ordered" });
+    await client.work({ topic, group: "g", signal: stop.signal }, async (message) => {
+      if (message.attempt === 1) throw new Error("not yet");
+      stop.abort(message.attempt);
+    });
+    assert.equal(stop.signal.reason, 2);
+  });
+
   test("passes the trace context on when it acknowledges and publishes", async (t) => {
     const trace = new AsyncLocalStorage<string | undefined>();
     const client = await open(t, {
