@@ -94,7 +94,7 @@ func (c *committer) send(ctx context.Context, offsets []*pb.OffsetToCommit) erro
 func (c *committer) commitStart(ctx context.Context, client *Client) error {
 	config := c.member.config
 	if config.Start == (Position{}) {
-		return nil // Poll starts there by itself
+		return nil // Poll starts there automatically
 	}
 	for _, assigned := range c.assignment.partitions {
 		unread, err := unreadPartitions(ctx, client, config, assigned)

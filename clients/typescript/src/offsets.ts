@@ -60,7 +60,7 @@ export class Committer {
 
   /** Commits `start` for the assigned partitions that the group has never read. */
   async commitStart(connection: Connection, start: Position, signal: AbortSignal): Promise<void> {
-    if (start === "earliest") return; // Poll starts there by itself
+    if (start === "earliest") return; // Poll starts there automatically
     for (const assigned of this.#assignment.partitions) {
       const { topic, topicId } = assigned;
       const partitions = await this.#unreadPartitions(assigned, signal);
