@@ -182,7 +182,7 @@ def claims_of(
     import jwt
 
     _teach_new_names()
-    if (algorithm := jwt.get_unverified_header(token).get("alg")) not in algorithms:
+    if (algorithm := jwt.get_unverified_header(token).get("alg", "")) not in algorithms:
         raise jwt.InvalidAlgorithmError("The specified alg value is not allowed")
     # `nbf` says when a token becomes valid, whereas `iat` only says when it was issued (RFC 7519, section 4.1).
     found: dict[str, Any] = jwt.decode(

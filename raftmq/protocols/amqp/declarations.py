@@ -155,8 +155,9 @@ class Declaration:
 def from_label(label: str) -> Declaration | None:
     """Parse a queue or exchange declaration from its stored JSON text. Return None if the text is empty or invalid."""
     try:
-        declared = Declaration(**json.loads(label))
-        if isinstance(adoption := declared.is_adopted, dict):
+        stored = json.loads(label)
+        declared = Declaration(**stored)
+        if isinstance(adoption := stored.get("is_adopted"), dict):
             declared = replace(declared, is_adopted=False, first_offset=adoption["first_offset"])
         rules = _OF_HASH_EXCHANGES if declared.type else _OF_STREAMS if declared.is_stream else _OF_QUEUES
         is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
