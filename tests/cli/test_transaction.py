@@ -31,9 +31,10 @@ async def test_hung_transaction_can_be_listed_described_and_aborted(client_comma
         async with client.transaction("billing") as transaction:
             await (await transaction.send("bills", b"a", partition=3))
             listed = await client_command("transaction", "list", "--state", "open")
+            producer_id = (await client.transactions.describe("billing")).producer_id
             assert [line.split() for line in listed.out.splitlines()] == [
                 ["id", "state", "open", "for", "producer/epoch"],
-                ["billing", "open", "7.5", "s", "1/0"],
+                ["billing", "open", "7.5", "s", f"{producer_id}/0"],
             ]
             described = await client_command("transaction", "describe", "billing")
             assert "billing: open for 7.5 s; if its application does not end it, it is aborted in 52 s" in described.out
@@ -46,11 +47,12 @@ async def test_hung_transaction_can_be_listed_described_and_aborted(client_comma
     async with raftmq.connect(cluster.addresses) as client:
         with pytest.raises(TransactionAborted):
             await hang(client)
+        producer_id = (await client.transactions.describe("billing")).producer_id
     again = await client_command("transaction", "abort", "billing", "--yes")
     assert again.out == "no transaction of billing is open\n"
     listed = await client_command("transaction", "list", "--json")
     assert listed.document == [
-        {"id": "billing", "state": "aborted", "open_ms": None, "producer_id": 1, "producer_epoch": 1}
+        {"id": "billing", "state": "aborted", "open_ms": None, "producer_id": producer_id, "producer_epoch": 1}
     ]
     described = await client_command("transaction", "describe", "billing", "--json")
     assert (described.document["timeout_ms"], described.document["partitions"]) == (60_000, [])

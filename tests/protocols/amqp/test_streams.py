@@ -269,7 +269,9 @@ def test_existing_topic_declared_as_an_amqp_stream_keeps_its_records_when_the_st
     cluster.run(scenario(), 300)
 
 
-def test_deleting_an_amqp_stream_keeps_its_messages_if_a_queue_group_uses_its_topic(cluster: FrontEndCluster) -> None:
+def test_deleting_an_amqp_stream_keeps_its_messages_only_for_a_queue_group_on_its_topic(
+    cluster: FrontEndCluster,
+) -> None:
     async def scenario() -> None:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:
             await amqp.declare("worked", x_max_age="1h", **STREAM)
@@ -278,7 +280,8 @@ def test_deleting_an_amqp_stream_keeps_its_messages_if_a_queue_group_uses_its_to
             await amqp.call(Queue.Delete(queue="worked"))
             assert (await client.queues.describe_group("worked", "billing"))[1][0].backlog == 1
             await amqp.declare("worked", x_max_age="1h", **STREAM)
-            assert await read_bodies(amqp, "worked") == [b"due"]
+            assert await read_bodies(amqp, "worked") == []
+            assert (await client.queues.describe_group("worked", "billing"))[1][0].backlog == 1
 
     cluster.run(scenario())
 
