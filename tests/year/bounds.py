@@ -25,6 +25,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
     """Lower the caps of the broker's caches, so that a run reaches them and shows that they hold."""
     for name in (
         "raftmq.core.partition.queues.leases.SETTLED_MAX",
+        "raftmq.node.broker.produce.CHECKED_PRODUCERS_MAX",
         "raftmq.node.broker.queues.receive.TURNS_MAX",
         "raftmq.node.replica.leader.append.PERSISTED_NOTES",
         "raftmq.node.replica.liveness.pauses.PAUSES_KEPT",
@@ -49,6 +50,7 @@ CACHES = {
     "MemberHandlers._patterns": CAP,
     "ObservedCore._remote_flow": 3 * CAP + 2,
     "PendingAcks._persisted": GROUPS * CAP,
+    "ProduceMethod._checked_producers": CAP,
     "QueueSet._queues": 4 * (CAP + 2),  # two connections and their channels
     "Queues._leased": 2 * (CAP + 2),  # weak references to the queues in those sets
     "ReceiveMethod._turns": CAP,

@@ -27,6 +27,9 @@ ROUNDS = 24
 YEAR_DAYS = 365
 EXPIRY_DAYS = (1, 8, 8, 8)
 """The skips after which every timer has expired. Some timers start only when another one ends."""
+SESSIONS_S = 50
+"""The time in which the sessions of vanished members expire. It cannot be skipped, because a node sees a skip as a
+pause, and extends its clients' timeouts by it."""
 SECOND = 1_000_000
 SEGMENTS = SegmentPlan(
     SegmentSizes(
@@ -94,6 +97,7 @@ class _Lifetime:
             else:
                 self._move_leaders()
             self._skip(self._rng.uniform(1, 1.2) * YEAR_DAYS / rounds, then_s=1)
+        self._sim.run(SESSIONS_S * SECOND)
         self._outcome.leaks = leaks(new, self._census_at_rest())
         self._cluster.run(self._churn.close())
         return self._outcome
