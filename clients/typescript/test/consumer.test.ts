@@ -50,7 +50,7 @@ describe("a member", { ...needsCluster, concurrency: true }, () => {
       assert.ok(batch.length <= 100);
       for (const { offset, key, value, headers } of batch) {
         const sent = recordOf(next);
-        const expected = [BigInt(next++), sent.key, sent.value, sent.headers?.length ?? 0];
+        const expected = [BigInt(next++), sent.key, sent.value ?? undefined, sent.headers?.length ?? 0];
         assert.deepEqual([offset, key?.toString(), value?.toString(), headers.length], expected);
       }
       if (next === count) stop.abort();
