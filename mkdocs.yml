@@ -9,46 +9,46 @@ site_dir: site
 nav:
   - Learn:
       - Overview: README.md
-      - docs/tutorial.md
-      - docs/concepts.md
-      - docs/guarantees.md
+      - docs/learn/tutorial.md
+      - docs/learn/concepts.md
+      - docs/learn/guarantees.md
   - Build:
-      - docs/consumer-groups.md
-      - docs/queues.md
-      - docs/dead-letters.md
-      - docs/exchanges.md
-      - docs/compaction.md
-      - docs/back-pressure.md
-      - docs/clients.md
-      - Python guide: raftmq/client/README.md
-      - docs/grpc.md
-      - docs/kafka.md
-      - docs/rabbitmq.md
-      - docs/from-rabbitmq.md
-      - docs/from-kafka.md
-      - docs/sqs.md
-      - docs/sns.md
-      - docs/webhooks.md
-      - docs/protocols.md
-      - docs/chaos.md
+      - docs/build/consumer-groups.md
+      - docs/build/queues.md
+      - docs/build/dead-letters.md
+      - docs/build/exchanges.md
+      - docs/build/compaction.md
+      - docs/operate/back-pressure.md
+      - docs/build/clients.md
+      - Python guide: docs/build/python.md
+      - docs/build/grpc.md
+      - docs/build/kafka.md
+      - docs/build/rabbitmq.md
+      - docs/build/from-rabbitmq.md
+      - docs/build/from-kafka.md
+      - docs/build/sqs.md
+      - docs/build/sns.md
+      - docs/build/webhooks.md
+      - docs/build/protocols.md
+      - docs/build/chaos.md
       - Examples: examples/README.md
   - Operate:
-      - docs/deploying.md
-      - docs/kubernetes.md
-      - docs/processes.md
-      - docs/configuration.md
-      - docs/network.md
-      - docs/security.md
-      - docs/single-sign-on.md
-      - docs/command-line.md
-      - docs/console.md
-      - docs/monitoring.md
-      - docs/operating.md
-      - docs/upgrading.md
-      - docs/backup.md
-      - docs/tiered-storage.md
-      - docs/disaster-recovery.md
-      - docs/troubleshooting.md
+      - docs/operate/deploying.md
+      - docs/operate/kubernetes.md
+      - docs/operate/processes.md
+      - docs/operate/configuration.md
+      - docs/operate/network.md
+      - docs/operate/security.md
+      - docs/operate/single-sign-on.md
+      - docs/operate/command-line.md
+      - docs/operate/console.md
+      - docs/operate/monitoring.md
+      - docs/operate/operating.md
+      - docs/operate/upgrading.md
+      - docs/operate/backup.md
+      - docs/operate/tiered-storage.md
+      - docs/operate/disaster-recovery.md
+      - docs/operate/troubleshooting.md
   - Reference:
       - reference/commands.md
       - reference/exit-codes.md
@@ -81,15 +81,15 @@ nav:
           - Types: reference/python/types.md
           - Blocking client: reference/python/blocking.md
           - reference/python/simulator.md
-      - docs/message-format.md
-      - docs/speed.md
-      - docs/glossary.md
+      - docs/reference/message-format.md
+      - docs/reference/speed.md
+      - docs/reference/glossary.md
       - CHANGELOG.md
-  - Internals:
-      - docs/architecture.md
+  - Design:
+      - docs/design/architecture.md
       - chaos/README.md
       - Simulation: raftmq/testing/sim/README.md
-      - docs/extending.md
+      - docs/design/extending.md
       - CONTRIBUTING.md
 
 # The site makes no requests to other hosts. Web fonts, `repo_url`, analytics and Mermaid diagrams would all make some.

@@ -5,8 +5,8 @@
             receipt = await producer.send(b"hello", key=b"customer-7")
 
 The client and the errors (``except raftmq.Overloaded``) are imported from here; the broker lives in the packages below
-(see docs/architecture.md for the layers). The client is loaded on first use, so that the subpackages can be imported
-without gRPC.
+(see docs/design/architecture.md for the layers). The client is loaded on first use, so that the subpackages can be
+imported without gRPC.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""The version of raftmq. docs/upgrading.md describes its forms."""
+"""The version of raftmq. docs/operate/upgrading.md describes its forms."""
 
 from importlib import import_module
 

@@ -12,7 +12,7 @@ from raftmq.errors import RaftmqError
 from tools import client_stubs
 
 ROOT = Path(__file__).parent.parent
-GUIDE = (ROOT / "docs" / "grpc.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs" / "build/grpc.md").read_text(encoding="utf-8")
 
 
 def lines_of(files: list[Path]) -> int:

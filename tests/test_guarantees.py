@@ -1,4 +1,4 @@
-"""Every guarantee in docs/guarantees.md states its exceptions, and links to experiments or tests that exist."""
+"""Every guarantee in docs/learn/guarantees.md states its exceptions, and links to experiments or tests that exist."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-DOCS = ROOT / "docs"
+DOCS = ROOT / "docs" / "learn"
 
 
 def guarantees() -> dict[str, str]:
@@ -58,11 +58,11 @@ def test_every_guarantee_states_its_exceptions_and_links_to_existing_tests() -> 
     [
         ("", ["Tests"]),
         ("- **Tests:** `power-cut`", ["Tests"]),
-        ("- **Tests:** [`power-cut`](../chaos/power-cut.yml),\n  [`gone`](../chaos/gone.yml)", ["`gone`"]),
-        ("- **Tests:** [`kill-all`](../chaos/power-cut.yml)", ["`kill-all`"]),
-        ("- **Tests:** [`test_gone`](../tests/test_guarantees.py)", ["`test_gone`"]),
-        ("- **Tests:** [`defects`](../tests/test_guarantees.py)", ["`defects`"]),
-        ("- **Tests:** [the manual](../README.md)", ["the manual"]),
+        ("- **Tests:** [`power-cut`](../../chaos/power-cut.yml),\n  [`gone`](../../chaos/gone.yml)", ["`gone`"]),
+        ("- **Tests:** [`kill-all`](../../chaos/power-cut.yml)", ["`kill-all`"]),
+        ("- **Tests:** [`test_gone`](../../tests/test_guarantees.py)", ["`test_gone`"]),
+        ("- **Tests:** [`defects`](../../tests/test_guarantees.py)", ["`defects`"]),
+        ("- **Tests:** [the manual](../../README.md)", ["the manual"]),
     ],
 )
 def test_guarantees_doc_check_reports_a_missing_or_dead_link_to_a_test(tests: str, expected: list[str]) -> None:
@@ -70,4 +70,4 @@ def test_guarantees_doc_check_reports_a_missing_or_dead_link_to_a_test(tests: st
 
 
 def test_guarantees_doc_check_reports_a_guarantee_with_an_empty_exceptions_entry() -> None:
-    assert defects("- **Exceptions:**\n- **Tests:** [`power-cut`](../chaos/power-cut.yml)\n") == ["Exceptions"]
+    assert defects("- **Exceptions:**\n- **Tests:** [`power-cut`](../../chaos/power-cut.yml)\n") == ["Exceptions"]

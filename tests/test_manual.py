@@ -35,7 +35,7 @@ def test_manual_site_has_every_reference_and_no_broken_link() -> None:
     navigation = set(pages_in(configuration()["nav"]))
     assert set(generated) <= navigation
     site = collect(navigation, generated, references.BY_SOURCE)
-    assert b"(../reference/errors.md)" in site["docs/troubleshooting.md"]
+    assert b"(../../reference/errors.md)" in site["docs/operate/troubleshooting.md"]
 
     codes = {int(code) for code in re.findall(r"^\| (\d+) \|", generated["reference/exit-codes.md"], re.MULTILINE)}
     assert codes >= {*ExitCode, server.EXIT_STORAGE_FAILED, server.EXIT_NOT_YET, server.EXIT_REFUSED}
@@ -59,7 +59,7 @@ def code_blocks(language: str) -> list[tuple[str, str]]:
     """Return the page and text of the manual's code blocks in one language."""
     return [
         (page.name, textwrap.dedent(block))
-        for page in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+        for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
         for block in re.findall(rf"```{language}\n(.*?)^ *```", page.read_text("utf-8"), re.DOTALL | re.MULTILINE)
     ]
 

@@ -1,7 +1,7 @@
 """Derives the version of both distributions from Git. Hatchling runs this file during a build.
 
 The version needs neither tags nor history, so a full clone, a shallow clone and a ``git archive`` of one commit agree.
-docs/upgrading.md describes its forms.
+docs/operate/upgrading.md describes its forms.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Three raftmq nodes on one machine, with logins and all protocols. docs/deploying.md explains how to use this file.
+# Three raftmq nodes on one machine, with logins and all protocols. docs/operate/deploying.md explains how to use this file.
 #
 # The nodes use TLS among themselves. Clients log in without TLS, so ports are published on loopback only.
 name: raftmq

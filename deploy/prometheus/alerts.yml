@@ -1,5 +1,5 @@
 # Prometheus alert rules for raftmq. They expect the scrape job to be named "raftmq".
-# docs/monitoring.md suggests further alerts.
+# docs/operate/monitoring.md suggests further alerts.
 groups:
   - name: raftmq
     rules:

@@ -9,7 +9,7 @@
                   │                                                                         v
                   └────> MetadataCache (nodes, topics, leaders) <── learns ──────────── Router ──> NodeChannel
 
-Each module documents its own guarantees, and README.md in this directory has an example for every use. The client
+Each module documents its own guarantees, and docs/build/python.md has an example for every use. The client
 depends on the protocol, the record format and the errors, but not on broker code.
 """
 

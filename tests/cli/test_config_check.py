@@ -68,7 +68,7 @@ def test_config_check_passes_generated_and_repository_files(tmp_path: Path) -> N
 
 
 def test_cluster_yml_in_the_deployment_guide_passes_config_check(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "deploying.md").read_text()
+    page = (ROOT / "docs" / "operate/deploying.md").read_text()
     (hosts,) = (dedent(block) for block in re.findall(r"^ *cluster: .*?(?=\n *```|\n---)", page, re.DOTALL | re.M))
     assert found(tmp_path, hosts) == []
     layout = Layout("production", ["10.0.1.11", "10.0.2.12", "10.0.3.13"], data="/var/lib/raftmq", tls=True)

@@ -28,7 +28,7 @@ def test_every_error_class_is_exported_from_the_top_level_package() -> None:
 
 
 def test_every_name_in_the_documentation_is_exported() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("raftmq/client/*")]
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("raftmq/client/*")]
     text = "".join(page.read_text() for page in pages if page.is_file())
     text = re.sub(r"```go\n.*?```", "", text, flags=re.DOTALL)  # The Go package has the same name.
     names = set(re.findall(r"\braftmq\.([A-Z]\w+|connect|blocking|errors)\b", text))

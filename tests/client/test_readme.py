@@ -1,4 +1,4 @@
-"""Every example in the client's README runs."""
+"""Every example in the Python guide runs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def known() -> dict[str, Any]:
 async def test_client_readme_examples_run(
     cluster: Cluster, client: Client, known: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    blocks = iter(examples("raftmq/client/README.md", cluster))
+    blocks = iter(examples("docs/build/python.md", cluster))
     for topic in ("orders", "lines", "invoices"):
         cluster.create(topic, 1)
     await run(next(blocks), known)()

@@ -2,7 +2,7 @@
 
 The driver behaves like a client: it retries the errors that clients retry, and keeps its own producer ids, sequences
 and member id. Results contain nothing that two correct brokers would choose differently, such as ids or clock times.
-Each place that hides a real difference says so, and docs/kafka.md lists them.
+Each place that hides a real difference says so, and docs/build/kafka.md lists them.
 """
 
 from __future__ import annotations
@@ -350,7 +350,7 @@ class Driver:
     async def delete_offsets(self, partition: int) -> Any:
         topics = [{"name": self._data, "partitions": [{"partition_index": partition}]}]
         error = _unless_absent(error_of(await self._call(ApiKey.OFFSET_DELETE, group_id=self._name, topics=topics)))
-        return error if self._protocol_type != "connect" else bool(error)  # see docs/kafka.md on error codes
+        return error if self._protocol_type != "connect" else bool(error)  # see docs/build/kafka.md on error codes
 
     # -- groups ------------------------------------------------------------------------------------------------------
 

@@ -4,8 +4,8 @@
                                                └─> queue "b"
 
 The generator avoids two kinds of operations. One has results that depend on timing in RabbitMQ itself, such as two
-sources that fill one queue at the same moment. The other meets a difference that docs/rabbitmq.md names. A comment that
-begins with "Documented" marks each of those.
+sources that fill one queue at the same moment. The other meets a difference that docs/build/rabbitmq.md names. A
+comment that begins with "Documented" marks each of those.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class Site:
             self.write(number, "/etc/hosts", "".join(f"{address} {name}\n" for name, address in own.items()))
             self.write(number, "/etc/resolv.conf", "nameserver 127.0.0.1\n")  # so that other lookups fail at once
             host.run(f"ln -s {sys.prefix} /opt/raftmq")  # in place of pip install
-            host.run(manual("deploying.md", "useradd"))
+            host.run(manual("operate/deploying.md", "useradd"))
 
     def run(self, command: str) -> str:
         environment = f"export PATH=/opt/raftmq/bin:$PATH RAFTMQ_CONFIG={CONFIG}"
@@ -97,7 +97,7 @@ class Site:
         if number != 1:
             for name in ("ca.pem", "access.seed", f"node-{number}.key", f"node-{number}.pem"):
                 self.write(number, f"{CERTS}/{name}", self.run(f"cat {CERTS}/{name}"))
-        self.hosts[number].run(manual("deploying.md", "chown raftmq").replace("node-1", f"node-{number}"))
+        self.hosts[number].run(manual("operate/deploying.md", "chown raftmq").replace("node-1", f"node-{number}"))
 
     def give_application_its_files(self) -> None:
         for name in ("ca.pem", "billing.pem"):
@@ -130,12 +130,12 @@ class Site:
 
 
 def start_with_one_node(site: Site) -> None:
-    site.run(manual("deploying.md", "/opt/raftmq/bin/raftmq init").replace(",".join(ADDRESSES.values()), "mq1"))
+    site.run(manual("operate/deploying.md", "/opt/raftmq/bin/raftmq init").replace(",".join(ADDRESSES.values()), "mq1"))
     site.copy_certificates(1)
     site.serve(1)
     site.until(lambda: site.status().startswith("healthy"))
-    site.run(manual("deploying.md", "/opt/raftmq/bin/raftmq certs client"))
-    site.run(f"echo {PASSWORD} | {manual('security.md', 'raftmq user add billing')}")
+    site.run(manual("operate/deploying.md", "/opt/raftmq/bin/raftmq certs client"))
+    site.run(f"echo {PASSWORD} | {manual('operate/security.md', 'raftmq user add billing')}")
     site.run("raftmq acl allow billing all --topic 'shop-*' --group '*' --exchange '*'")
     site.run("raftmq topic create shop-grpc && raftmq topic create shop-kafka && raftmq queue create shop-grpc billing")
     site.give_application_its_files()
@@ -151,16 +151,20 @@ def grow_to_three_nodes(site: Site) -> None:
     config = yaml.safe_load(site.run(f"cat {CONFIG}"))
     config["nodes"] += [config["nodes"][0] | {"id": number, "host": f"mq{number}"} for number in (2, 3)]
     site.write(1, "/etc/raftmq/that.yml", yaml.safe_dump(config))
-    site.run(f"cd /etc/raftmq && {manual('operating.md', 'raftmq certs create')}")
-    add = manual("operating.md", "raftmq cluster add-node 4")
+    site.run(f"cd /etc/raftmq && {manual('operate/operating.md', 'raftmq certs create')}")
+    add = manual("operate/operating.md", "raftmq cluster add-node 4")
     for number in (2, 3):
         site.set_up(number)
         site.run(add.replace("4", str(number)).replace("HOST:PEER_PORT", f"mq{number}:9501"))
     site.until(lambda: "replication_factor=3" in site.status())
     for protocol in PROTOCOLS:
-        site.run(manual("operating.md", "raftmq topic alter orders replication").replace("orders", f"shop-{protocol}"))
+        site.run(
+            manual("operate/operating.md", "raftmq topic alter orders replication").replace(
+                "orders", f"shop-{protocol}"
+            )
+        )
     site.until(lambda: "one failure" not in site.status())
-    site.run(manual("operating.md", "raftmq cluster balance"))
+    site.run(manual("operate/operating.md", "raftmq cluster balance"))
     site.run("raftmq topic create shop-later")
     assert json.loads(site.run("raftmq topic describe shop-later --json"))["replication_factor"] == 3
 
@@ -187,7 +191,7 @@ def renew_certificates(site: Site) -> None:
     site.until(lambda: "node-3.key" in site.status())
     files = f"{CERTS}/billing.pem {CERTS}/node-3.pem"
     before = site.run(f"cksum {files}").splitlines()
-    change_certificates(site, manual("security.md", "raftmq certs renew"))
+    change_certificates(site, manual("operate/security.md", "raftmq certs renew"))
     assert not set(before) & set(site.run(f"cksum {files}").splitlines())
     site.run(use_expiring)
     site.until(lambda: "'expiring'" not in site.status())
@@ -196,7 +200,7 @@ def renew_certificates(site: Site) -> None:
 def rotate_the_ca(site: Site) -> None:
     site.run(f"cp {CERTS}/billing.pem /opt/old.pem")
     for beginning in ("raftmq certs authority ", "raftmq certs renew ", "raftmq certs authority --drop-old"):
-        change_certificates(site, manual("security.md", beginning))
+        change_certificates(site, manual("operate/security.md", beginning))
     assert "TLS_FAILED" in site.run("RAFTMQ_TLS=/opt/old.pem raftmq whoami --bootstrap mq2:9401 || true")
 
 
@@ -204,7 +208,7 @@ def replace_a_host(site: Site) -> None:
     site.stop(2, "KILL")
     site.hosts[2].run("rm -rf /var/lib/raftmq /etc/raftmq")
     site.set_up(2)
-    repair = manual("operating.md", "raftmq cluster repair-node").replace("3", "2")
+    repair = manual("operate/operating.md", "raftmq cluster repair-node").replace("3", "2")
     site.until(lambda: "done" in site.run(f"{repair} || true"))  # it is rejected while leaders are being elected
 
 
@@ -217,7 +221,7 @@ def upgrade(site: Site) -> None:
         host.run(f"sed -i 's/^CLUSTER_VERSION = .*/CLUSTER_VERSION = {CLUSTER_VERSION + 1}/' {gates}")
         site.serve(number, "PYTHONPATH=/opt/next")
         site.settle()
-    site.run(f"{manual('upgrading.md', 'raftmq cluster upgrade')} --yes")
+    site.run(f"{manual('operate/upgrading.md', 'raftmq cluster upgrade')} --yes")
     site.until(
         lambda: json.loads(site.run("raftmq cluster status --json || true"))["version"]["version"] > CLUSTER_VERSION
     )

@@ -22,7 +22,7 @@ from tests.integration.workload import until_logged
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")]
 
-MANUAL = (Path(__file__).parents[2] / "docs" / "configuration.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs" / "operate/configuration.md").read_text()
 (EXAMPLE,) = re.findall(r"```yaml\n(topics:.*?)```", MANUAL, re.DOTALL)
 CONFIG = """
 cluster: defined

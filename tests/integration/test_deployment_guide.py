@@ -1,4 +1,4 @@
-"""Three nodes on three hosts, set up with the exact commands of docs/deploying.md. Each host has only its own files."""
+"""Three nodes on three hosts, set up with the commands of docs/operate/deploying.md. Each has only its own files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.integration.hosts import Host, hosts, why_missing
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "deploying.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs" / "operate/deploying.md").read_text()
 UNIT = (Path(__file__).parents[2] / "deploy" / "systemd" / "raftmq.service").read_text()
 PASSWORD = "correct horse battery"
 ADDRESSES = ("10.0.1.11", "10.0.2.12", "10.0.3.13")
@@ -25,7 +25,7 @@ ADDRESSES = ("10.0.1.11", "10.0.2.12", "10.0.3.13")
 def _command(beginning: str) -> str:
     """The command of the guide that begins like this."""
     found = re.search(rf"{re.escape(beginning)}[^`\n]*", GUIDE)
-    assert found, f"docs/deploying.md has no command that begins with {beginning}"
+    assert found, f"docs/operate/deploying.md has no command that begins with {beginning}"
     return found[0]
 
 

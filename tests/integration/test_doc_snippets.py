@@ -100,14 +100,14 @@ async def test_readme_snippets_run_and_print_the_expected_output(cluster: LocalC
 async def test_python_snippets_of_the_kafka_rabbitmq_and_sqs_docs_produce_records(
     cluster: LocalCluster, tmp_path: Path, page: str, counts: list[int]
 ) -> None:
-    programs = [code for language, code in snippets(f"docs/{page}.md", opening_only=True) if language == "python"]
+    programs = [code for language, code in snippets(f"docs/build/{page}.md", opening_only=True) if language == "python"]
     await run_on(cluster, "python", "\n".join(programs), tmp_path)
     assert await record_counts(cluster) == counts
 
 
 async def test_kcat_commands_of_the_kafka_docs_print_the_produced_record(cluster: LocalCluster, tmp_path: Path) -> None:
     tool("kcat")
-    [commands] = [code for language, code in snippets("docs/kafka.md", opening_only=True) if language == "sh"]
+    [commands] = [code for language, code in snippets("docs/build/kafka.md", opening_only=True) if language == "sh"]
     assert await run_on(cluster, "sh", commands, tmp_path) == "one pair of socks\n" * 2
 
 
@@ -119,7 +119,7 @@ async def test_tutorial_commands_print_the_documented_output(tmp_path: Path) -> 
     separator = "--- end of block\n"
     commands: list[str] = []
     expected: dict[int, str] = {}
-    for language, code in snippets("docs/tutorial.md"):
+    for language, code in snippets("docs/learn/tutorial.md"):
         if language == "text":
             expected[len(commands) - 1] = code
         else:

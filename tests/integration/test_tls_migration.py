@@ -1,4 +1,4 @@
-"""An unsecured cluster of real nodes is secured under load, following the steps in docs/security.md."""
+"""An unsecured cluster of real nodes is secured under load, following the steps in docs/operate/security.md."""
 
 from __future__ import annotations
 

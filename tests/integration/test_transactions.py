@@ -23,7 +23,7 @@ from tests.support.messages import message
 
 pytestmark = pytest.mark.integration
 
-MANUAL = Path(__file__).parents[2] / "docs" / "clients.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "build/clients.md"
 ORDERS = 400
 GROUP = "billing"
 

@@ -1,4 +1,4 @@
-"""One queue through several protocols, on simulated nodes. docs/protocols.md has the rules."""
+"""One queue through several protocols, on simulated nodes. docs/build/protocols.md has the rules."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ DEFAULT_SECTION = "Reference"
 def configuration() -> dict[str, Any]:
     """Load ``mkdocs.yml``. Pages in ``docs/`` that its navigation omits are appended to `DEFAULT_SECTION`."""
     config: dict[str, Any] = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
-    unlisted = {f"docs/{page.name}" for page in ROOT.glob("docs/*.md")} - set(pages_in(config["nav"]))
+    unlisted = {page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md")} - set(pages_in(config["nav"]))
     [section] = [entry[DEFAULT_SECTION] for entry in config["nav"] if DEFAULT_SECTION in entry]
     section.extend(sorted(unlisted))
     return config

@@ -233,7 +233,11 @@ def _fetch(address: str) -> bytes:
             return data
     except urllib.error.HTTPError as error:
         error.close()
-        hint = " (the node sends no credentials there: see docs/single-sign-on.md)" if error.code in (401, 403) else ""
+        hint = (
+            " (the node sends no credentials there: see docs/operate/single-sign-on.md)"
+            if error.code in (401, 403)
+            else ""
+        )
         raise OSError(f"{address} answers with status {error.code}{hint}") from None
 
 

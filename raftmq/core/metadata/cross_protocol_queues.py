@@ -1,4 +1,4 @@
-"""The rules for a queue that several protocols use. docs/protocols.md describes them for users.
+"""The rules for a queue that several protocols use. docs/build/protocols.md describes them for users.
 
 A durable queue is a topic. AMQP and SQS clients each consume it through a queue group that is named after the protocol,
 and keep their own attributes in a *label*, a JSON text among the topic's settings. A protocol changes only its own

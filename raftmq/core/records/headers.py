@@ -1,4 +1,4 @@
-"""Conventions for record headers that all protocols share. docs/message-format.md describes them for users."""
+"""Conventions for record headers that all protocols share. docs/reference/message-format.md describes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mapping between AMQP messages and the records of a topic, as docs/message-format.md describes it. It does no IO.
+"""The mapping between AMQP messages and records, as docs/reference/message-format.md describes it. It does no IO.
 
     value                       the body
     key                         the message header "raftmq-key"

@@ -6,7 +6,7 @@
     other headers       the message attributes, as plain names and values for readers of other protocols
 
 Any producer can write any header, so every record must convert to a valid message, and headers that only the broker
-should write are trusted only with a valid seal. docs/message-format.md describes the mapping for users.
+should write are trusted only with a valid seal. docs/reference/message-format.md describes the mapping for users.
 """
 
 from __future__ import annotations

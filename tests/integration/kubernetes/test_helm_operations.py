@@ -1,4 +1,4 @@
-"""The tasks of docs/kubernetes.md, with Helm and a real control plane."""
+"""The tasks of docs/operate/kubernetes.md, with Helm and a real control plane."""
 
 from __future__ import annotations
 

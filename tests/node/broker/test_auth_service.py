@@ -229,7 +229,7 @@ async def test_basic_auth_is_ignored_on_a_plaintext_cluster_without_acls(node: N
 
 
 async def test_scram_login_works_with_plain_grpc_stubs(node: Node) -> None:
-    """This performs SCRAM-SHA-256 step by step, as docs/grpc.md describes it."""
+    """This performs SCRAM-SHA-256 step by step, as docs/build/grpc.md describes it."""
     async with client(node) as anybody:
         await anybody.users.add("billing", PASSWORD)
 

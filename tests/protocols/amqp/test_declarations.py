@@ -133,7 +133,7 @@ def test_dead_lettering_updates_x_death_and_removes_the_expiration() -> None:
 
 
 def test_rabbitmq_docs_list_every_supported_argument() -> None:
-    manual = (Path(__file__).parents[3] / "docs" / "rabbitmq.md").read_text(encoding="utf-8")
+    manual = (Path(__file__).parents[3] / "docs" / "build/rabbitmq.md").read_text(encoding="utf-8")
     known = {*declarations._OF_QUEUES, *declarations._OF_HASH_EXCHANGES, *declarations._OF_CONSUMERS}
     known.update(declarations._OF_STREAMS)
     assert [name for name in sorted(known | declarations.WITHOUT_EFFECT) if f"`{name}`" not in manual] == []

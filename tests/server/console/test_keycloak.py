@@ -88,7 +88,7 @@ def home(chromium: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ho
     (copy / "data" / "import").mkdir(parents=True)
     (copy / "data" / "import" / "corp-realm.json").write_text(json.dumps(realm(url)))
     (folder / "console.secret").write_text(SECRET)
-    manual = (ROOT / "docs" / "single-sign-on.md").read_text("utf-8")
+    manual = (ROOT / "docs" / "operate/single-sign-on.md").read_text("utf-8")
     [example] = re.findall(r"```yaml\n(permissions:.*?)```", manual, re.DOTALL)
     example = example.replace("login.example.com", f"localhost:{port}").replace("https://mq.example.com/", url)
     with trusted_certificate(folder) as pem:

@@ -33,7 +33,8 @@ def reference_page() -> str:
     blocks = [
         "# Chaos experiment files",
         "A duration can have a unit, as in `500ms`, `5s`, `15m` or `2h`. A plain number is in seconds, or in "
-        "milliseconds if its key ends in `_ms`. [The guide](../docs/chaos.md) explains how to write an experiment.",
+        "milliseconds if its key ends in `_ms`. [The guide](../docs/build/chaos.md) explains how to "
+        "write an experiment.",
     ]
     for title, model in SECTIONS.items():
         blocks += [f"## {title}", _prose(model.__doc__), _keys(model)]

@@ -21,7 +21,7 @@ _LINK = re.compile(r"\[([^]]+)\]\([^)]+\)")  # The help of some settings links t
 def commands_page() -> str:
     blocks = [
         "# Commands",
-        "This page has the help of every command. [The command line](../docs/command-line.md) has examples.",
+        "This page has the help of every command. [The command line](../docs/operate/command-line.md) has examples.",
     ]
     for name, command in all_commands().items():
         parameters = [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]

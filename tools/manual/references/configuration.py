@@ -36,7 +36,8 @@ SECTIONS: dict[str, type[models.Model]] = {
 def keys_page() -> str:
     blocks = [
         "# Keys of cluster.yml",
-        "Times are in milliseconds, and sizes in bytes. [Configuration](../docs/configuration.md) explains how to "
+        "Times are in milliseconds, and sizes in bytes. "
+        "[Configuration](../docs/operate/configuration.md) explains how to "
         "check and change the file.",
     ]
     for title, model in SECTIONS.items():
@@ -59,7 +60,7 @@ def settings_page() -> str:
         "Set these with `raftmq queue set`, as in `raftmq queue set orders packing attempts_max=3`.",
         QUEUE_GROUP_SETTINGS.table(),
     ]
-    return replace_links(page(blocks), lambda link: f"../docs/{link}")  # Help texts link to pages by their bare names.
+    return replace_links(page(blocks), lambda link: f"../docs/build/{link}")  # Help texts link to bare page names.
 
 
 def attribute_docstrings(model: type) -> Iterator[tuple[str, str]]:

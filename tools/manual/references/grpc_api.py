@@ -48,7 +48,8 @@ def pages() -> dict[str, str]:
     services = [row for path, writer in writers.items() for row in writer.services(posixpath.basename(path))]
     index = [
         "# gRPC API",
-        f"The package `{PACKAGE}` has these services. The [gRPC guide](../../docs/grpc.md) shows how to use them.",
+        f"The package `{PACKAGE}` has these services. The [gRPC guide](../../docs/build/grpc.md) shows "
+        "how to use them.",
         table(("Service", "Purpose"), services),
     ]
     return {INDEX: page(index), **{path: page(writer.blocks()) for path, writer in writers.items()}}

@@ -31,7 +31,7 @@ def pages() -> dict[str, str]:
     return {
         CLIENT_PAGE: _page(
             "Python client",
-            "Start with `raftmq.connect`. The [Python guide](../../raftmq/client/README.md) has an example of each "
+            "Start with `raftmq.connect`. The [Python guide](../../docs/build/python.md) has an example of each "
             "class, and [Errors](../errors.md) lists the exceptions.",
             main,
         ),
@@ -51,7 +51,8 @@ def pages() -> dict[str, str]:
         ),
         "reference/python/simulator.md": _page(
             "Simulated cluster",
-            "Use `raftmq.sim.Cluster` to [test your application](../../docs/clients.md#testing-your-application).",
+            "Use `raftmq.sim.Cluster` to [test your "
+            "application](../../docs/build/clients.md#testing-your-application).",
             [Cluster],
         ),
     }

@@ -1,4 +1,4 @@
-// Decodes the AMQP properties that a record keeps in its headers. See docs/message-format.md.
+// Decodes the AMQP properties that a record keeps in its headers. See docs/reference/message-format.md.
 
 import type { Header } from "../api/schema";
 import { decode } from "./bytes";
