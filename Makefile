@@ -237,6 +237,10 @@ $(TYPESCRIPT_STAMP): clients/typescript/package-lock.json
 stubs: $(STAMP) $(TYPESCRIPT_STAMP) ## Generate the stubs of the Go and TypeScript clients; needs Go and Node.js
 	@$(BIN)/python -m tools.client_stubs
 
+.PHONY: references
+references: $(STAMP) ## Generate the pages of docs/reference that come from help texts, docstrings and .proto files
+	@$(BIN)/python -m tools.manual.references
+
 DOCS_STAMP := $(VENV)/.docs-installed
 
 $(DOCS_STAMP): $(STAMP)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
 import textwrap
 from dataclasses import fields
+from pathlib import Path
 
 import pytest
 
@@ -13,13 +15,18 @@ from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import loader, models
 from raftmq.server import main as server
 from raftmq.settings import QueueSettings, TopicSettings
-from tools.manual import ROOT, markdown, references
+from tools.manual import ROOT, markdown, references, sources
 from tools.manual.navigation import configuration, pages_in
 from tools.manual.references import grpc_api
 from tools.manual.references.configuration import SECTIONS, attribute_docstrings
 from tools.manual.sources import BrokenLinks, collect
 
 pytestmark = pytest.mark.extended
+
+
+@pytest.fixture(scope="module")
+def generated() -> dict[str, str]:
+    return references.generate()
 
 
 def test_every_cluster_yml_key_is_documented() -> None:
@@ -30,27 +37,40 @@ def test_every_cluster_yml_key_is_documented() -> None:
         assert set(dict(attribute_docstrings(model))) == set(model.model_fields), model
 
 
-def test_manual_site_has_every_reference_and_no_broken_link() -> None:
-    generated = references.generate()
+def test_committed_references_are_current(generated: dict[str, str]) -> None:
+    committed = references.committed()
+    outdated = [path for path in sorted({*committed, *generated}) if committed.get(path) != generated.get(path)]
+    assert outdated == [], "run `make references`"
+
+
+def test_manual_site_has_every_page_and_no_broken_link(generated: dict[str, str]) -> None:
     navigation = set(pages_in(configuration()["nav"]))
     assert set(generated) <= navigation
-    site = collect(navigation, generated, references.BY_SOURCE)
-    assert b"(../../reference/errors.md)" in site["docs/operate/troubleshooting.md"]
+    assert b"(../reference/errors.md)" in collect(navigation)["docs/operate/troubleshooting.md"]
 
-    codes = {int(code) for code in re.findall(r"^\| (\d+) \|", generated["reference/exit-codes.md"], re.MULTILINE)}
+
+def test_references_have_every_exit_code_command_and_method(generated: dict[str, str]) -> None:
+    codes = {int(code) for code in re.findall(r"^\| (\d+) \|", generated["docs/reference/exit-codes.md"], re.MULTILINE)}
     assert codes >= {*ExitCode, server.EXIT_STORAGE_FAILED, server.EXIT_NOT_YET, server.EXIT_REFUSED}
-    assert "### raftmq topic create\n" in generated["reference/commands.md"]
+    assert "### raftmq topic create\n" in generated["docs/reference/commands.md"]
     for file in grpc_api.files():
-        methods = [f"#{service.name}.{method.name} " for service in file.service for method in service.method]
+        methods = [f" {service.name}.{method.name}\n" for service in file.service for method in service.method]
         assert [method for method in methods if method not in generated[grpc_api.page_of(file.name)]] == []
+
+
+def test_python_reference_has_signatures_inherited_methods_and_fields(generated: dict[str, str]) -> None:
+    client = generated["docs/reference/python/client.md"]
+    assert "### Producer.send\n\n```python\nasync def send(" in client
+    assert "### GroupConsumer.batches\n" in client
+    assert "| `offset: int` |" in generated["docs/reference/python/types.md"]
 
 
 def test_the_readme_links_to_no_python_source() -> None:
     assert re.findall(r"\]\((\S+\.py)\)", (ROOT / "README.md").read_text("utf-8")) == []
 
 
-def test_the_settings_reference_has_every_setting() -> None:
-    page = references.generate()["reference/settings.md"]
+def test_the_settings_reference_has_every_setting(generated: dict[str, str]) -> None:
+    page = generated["docs/reference/settings.md"]
     names = [field.name for settings in (TopicSettings, QueueSettings) for field in fields(settings)]
     assert [name for name in names if f"| `{name}` |" not in page] == []
 
@@ -78,10 +98,13 @@ def test_every_permissions_example_in_the_manual_is_valid_config() -> None:
         assert loader.parse(f"{(ROOT / 'cluster.yml').read_text('utf-8')}\ntls:\n{block}").permissions
 
 
-def test_manual_build_reports_broken_links_outside_code() -> None:
-    page = "[a](gone.py) `[b](span.md)` [c](https://example.com/c.md) [d](LICENSE)\n```\n[e](block.md)\n```\n"
+def test_manual_build_reports_broken_links_outside_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page = "[a](gone.py) `[b](span.md)` [c](https://example.com/c.md) [d](page.md)\n```\n[e](block.md)\n```\n"
+    (tmp_path / "page.md").write_text(page)
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    monkeypatch.setattr(sources, "ROOT", tmp_path)
     with pytest.raises(BrokenLinks, match=r"^page\.md: gone\.py does not exist$"):
-        collect(["page.md"], {"page.md": page}, {})
+        collect(["page.md"])
 
 
 def test_manual_build_reindents_code_blocks_in_list_items() -> None:

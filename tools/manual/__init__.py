@@ -1,7 +1,7 @@
 """Builds the manual as a searchable site: ``make docs``.
 
-The pages are written for GitHub. ``sources`` collects them and whatever they link to, ``references`` generates the
-reference pages from the code, and Zensical turns both into HTML. ``mkdocs.yml`` has the navigation and the theme.
+The pages are written for GitHub, and ``references`` generates some of them from the code. ``sources`` collects them and
+whatever they link to, and Zensical turns them into HTML. ``mkdocs.yml`` has the navigation and the theme.
 """
 
 from pathlib import Path

@@ -8,7 +8,7 @@ import sys
 
 import yaml
 
-from tools.manual import ROOT, references
+from tools.manual import ROOT
 from tools.manual.navigation import configuration, pages_in
 from tools.manual.sources import BrokenLinks, collect
 
@@ -18,7 +18,7 @@ OUTPUT = ROOT / "build" / "manual"
 def main() -> int:
     config = configuration()
     try:
-        files = collect([*pages_in(config["nav"]), *config["extra_css"]], references.generate(), references.BY_SOURCE)
+        files = collect([*pages_in(config["nav"]), *config["extra_css"]])
     except BrokenLinks as error:
         print(error, file=sys.stderr)
         return 1

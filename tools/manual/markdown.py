@@ -26,9 +26,12 @@ def paragraphs(text: str) -> str:
     """Format a comment or a help text. Paragraphs that are laid out by indentation keep their layout."""
     blocks = [block.strip("\n") for block in re.split(r"\n\s*\n", text) if block.strip()]
     return "\n\n".join(
-        code_block(block.replace("\b\n", "")) if re.search(r"^(\x08| {2})", block, re.MULTILINE) else escape(block)
-        for block in blocks
+        code_block(block.replace("\b\n", "")) if _is_laid_out(block) else escape(block) for block in blocks
     )
+
+
+def _is_laid_out(block: str) -> bool:
+    return not block.startswith("- ") and re.search(r"^(\x08| {2})", block, re.MULTILINE) is not None
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -1,14 +1,14 @@
 """Collects the files of the site by following links.
 
 The site has the layout of the repository, so relative links work in both. A link to a source file leads to a page that
-shows the file, or to the reference that is generated from it. A link to a directory leads to its README or a listing.
+shows the file. A link to a directory leads to its README or a listing.
 """
 
 from __future__ import annotations
 
 import posixpath
 import subprocess
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -25,12 +25,9 @@ class BrokenLinks(Exception):
     """Some links lead to files that are not in the repository. The message has a line for each."""
 
 
-def collect(start: Iterable[str], generated: Mapping[str, str], by_source: Mapping[str, str]) -> dict[str, bytes]:
-    """Return the contents, by path, of the files in `start` and of all that they link to.
-
-    `generated` has the pages that are not in the repository, and `by_source` the page that replaces a source file.
-    """
-    collector = _Collector(generated, by_source)
+def collect(start: Iterable[str]) -> dict[str, bytes]:
+    """Return the contents, by path, of the files in `start` and of all that they link to."""
+    collector = _Collector()
     for path in start:
         collector.add(path, linked_from="mkdocs.yml")
     if collector.broken:
@@ -39,20 +36,15 @@ def collect(start: Iterable[str], generated: Mapping[str, str], by_source: Mappi
 
 
 class _Collector:
-    def __init__(self, generated: Mapping[str, str], by_source: Mapping[str, str]) -> None:
+    def __init__(self) -> None:
         self.files: dict[str, bytes] = {}
         self.broken: list[str] = []
-        self._generated = generated
-        self._by_source = by_source
         self._tracked = _tracked_files()
 
     def add(self, path: str, linked_from: str) -> str:
         """Add the file or directory at `path`, and return its path in the site."""
-        path = self._by_source.get(path, path)
         if (readme := posixpath.normpath(f"{path}/README.md")) in self._tracked:
             path = readme
-        if path in self._generated:
-            return self._add_page(path, self._generated[path])
         if path not in self._tracked:
             if listing := self._listing(path):
                 return self._add_page(readme, listing)

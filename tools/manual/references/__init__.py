@@ -1,35 +1,30 @@
-"""Generates the reference pages from the code that they describe."""
+"""Generates the reference pages from the code that they describe. They are committed, so that GitHub shows them."""
 
 from __future__ import annotations
 
+from tools.manual import ROOT
 from tools.manual.references import catalogues, chaos, commands, configuration, grpc_api, python_api
 
-BY_SOURCE = {
-    "proto/raftmq/v1": grpc_api.INDEX,
-    **{f"proto/{file.name}": grpc_api.page_of(file.name) for file in grpc_api.files()},
-    "raftmq/client/__init__.py": python_api.CLIENT_PAGE,
-    "raftmq/cli/main.py": "reference/commands.md",
-    "raftmq/cli/exit_codes.py": "reference/exit-codes.md",
-    "raftmq/config/models.py": "reference/cluster-yml.md",
-    "raftmq/settings.py": "reference/settings.md",
-    "raftmq/errors.py": "reference/errors.md",
-    "raftmq/server/observe/metrics.py": "reference/metrics.md",
-    "raftmq/testing/chaos/experiment.py": chaos.PAGE,
-}
-"""The page that is generated from each source. The manual links to the source, which a reader on GitHub can open, and
-the site redirects the link."""
+NOTICE = "<!-- `make references` generates this page from the code. Do not edit it. -->\n\n"
 
 
 def generate() -> dict[str, str]:
-    """Return the Markdown of all reference pages, by path."""
-    return {
+    """Return the Markdown of all generated pages, by path."""
+    pages = {
         **grpc_api.pages(),
         **python_api.pages(),
-        "reference/commands.md": commands.commands_page(),
-        "reference/exit-codes.md": commands.exit_codes_page(),
-        "reference/cluster-yml.md": configuration.keys_page(),
-        "reference/settings.md": configuration.settings_page(),
-        "reference/errors.md": catalogues.errors_page(),
-        "reference/metrics.md": catalogues.metrics_page(),
+        "docs/reference/commands.md": commands.commands_page(),
+        "docs/reference/exit-codes.md": commands.exit_codes_page(),
+        "docs/reference/cluster-yml.md": configuration.keys_page(),
+        "docs/reference/settings.md": configuration.settings_page(),
+        "docs/reference/errors.md": catalogues.errors_page(),
+        "docs/reference/metrics.md": catalogues.metrics_page(),
         chaos.PAGE: chaos.reference_page(),
     }
+    return {path: text.replace("\n\n", f"\n\n{NOTICE}", 1) for path, text in pages.items()}  # It follows the title.
+
+
+def committed() -> dict[str, str]:
+    """Return the generated pages that are in the working tree, by path."""
+    pages = {page.relative_to(ROOT).as_posix(): page.read_text("utf-8") for page in ROOT.glob("docs/**/*.md")}
+    return {path: text for path, text in pages.items() if NOTICE in text}

@@ -14,7 +14,7 @@ def errors_page() -> str:
     blocks = [
         "# Errors",
         "Every error has a stable reason, such as `UNKNOWN_TOPIC`. Python raises the class of that reason, and gRPC "
-        "clients read it from the [trailers](../docs/build/grpc.md#errors). The *outcome* says whether "
+        "clients read it from the [trailers](../build/grpc.md#errors). The *outcome* says whether "
         "the request took "
         "effect. This page shows the usual outcome, but an individual error can have another, so always read it from "
         "the error. A *retriable* request may succeed later. The errors are grouped by gRPC status.",
@@ -40,7 +40,7 @@ def metrics_page() -> str:
         [
             "# Metrics",
             "Each node serves these metrics at `/metrics` on its `http_port`. Counters start with the process. Only a "
-            "partition's leader reports its metrics. [Monitoring](../docs/operate/monitoring.md#alerts) "
+            "partition's leader reports its metrics. [Monitoring](../operate/monitoring.md#alerts) "
             "recommends alerts.",
             table(("Metric, type and labels", "Meaning"), rows),
         ]

@@ -17,7 +17,7 @@ from raftmq.testing.history import properties
 from raftmq.testing.history.properties.recovery_limits import Bounds
 from tools.manual.markdown import escape, page, table
 
-PAGE = "reference/chaos.md"
+PAGE = "docs/reference/chaos-experiments.md"
 SECTIONS: dict[str, type[BaseModel]] = {
     "Top level": experiment.Experiment,
     "`cluster`": experiment.ClusterPlan,
@@ -33,7 +33,7 @@ def reference_page() -> str:
     blocks = [
         "# Chaos experiment files",
         "A duration can have a unit, as in `500ms`, `5s`, `15m` or `2h`. A plain number is in seconds, or in "
-        "milliseconds if its key ends in `_ms`. [The guide](../docs/build/chaos.md) explains how to "
+        "milliseconds if its key ends in `_ms`. [The guide](../build/chaos.md) explains how to "
         "write an experiment.",
     ]
     for title, model in SECTIONS.items():

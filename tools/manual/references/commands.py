@@ -21,7 +21,7 @@ _LINK = re.compile(r"\[([^]]+)\]\([^)]+\)")  # The help of some settings links t
 def commands_page() -> str:
     blocks = [
         "# Commands",
-        "This page has the help of every command. [The command line](../docs/operate/command-line.md) has examples.",
+        "This page has the help of every command. [The command line](../operate/command-line.md) has examples.",
     ]
     for name, command in all_commands().items():
         parameters = [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]
@@ -79,7 +79,7 @@ def _parameter_row(parameter: Any) -> tuple[str, str]:
         notes.append(f"Default: `{_text(parameter.default)}`.")
     if parameter.envvar:
         notes.append(f"Environment variable: `{parameter.envvar}`.")
-    return "<br>".join(f"`{name}`" for name in names), " ".join(notes)
+    return "<br>".join(f"`{name}`" for name in names).replace("|", "\\|"), " ".join(notes)
 
 
 def _text(value: object) -> str:

@@ -37,7 +37,7 @@ def keys_page() -> str:
     blocks = [
         "# Keys of cluster.yml",
         "Times are in milliseconds, and sizes in bytes. "
-        "[Configuration](../docs/operate/configuration.md) explains how to "
+        "[Configuration](../operate/configuration.md) explains how to "
         "check and change the file.",
     ]
     for title, model in SECTIONS.items():
@@ -60,7 +60,7 @@ def settings_page() -> str:
         "Set these with `raftmq queue set`, as in `raftmq queue set orders packing attempts_max=3`.",
         QUEUE_GROUP_SETTINGS.table(),
     ]
-    return replace_links(page(blocks), lambda link: f"../docs/build/{link}")  # Help texts link to bare page names.
+    return replace_links(page(blocks), lambda link: f"../build/{link}")  # Help texts link to bare page names.
 
 
 def attribute_docstrings(model: type) -> Iterator[tuple[str, str]]:

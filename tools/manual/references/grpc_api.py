@@ -19,7 +19,7 @@ from google.protobuf.descriptor_pb2 import (
 from tools.manual import ROOT
 from tools.manual.markdown import escape, page, paragraphs, table
 
-INDEX = "reference/grpc/index.md"
+INDEX = "docs/reference/grpc/index.md"
 PACKAGE = "raftmq.v1"
 
 SourcePath = tuple[int, ...]
@@ -35,12 +35,12 @@ def files() -> list[FileDescriptorProto]:
 
 
 def page_of(file_name: str) -> str:
-    return f"reference/grpc/{posixpath.basename(file_name).removesuffix('.proto')}.md"
+    return f"docs/reference/grpc/{posixpath.basename(file_name).removesuffix('.proto')}.md"
 
 
 def pages() -> dict[str, str]:
     links = {
-        f".{PACKAGE}.{name}": f"[{name}]({posixpath.basename(page_of(file.name))}#{name})"
+        f".{PACKAGE}.{name}": f"[{name}]({posixpath.basename(page_of(file.name))}#{_anchor(name)})"
         for file in files()
         for name, _, _ in _declarations(file)
     }
@@ -48,11 +48,14 @@ def pages() -> dict[str, str]:
     services = [row for path, writer in writers.items() for row in writer.services(posixpath.basename(path))]
     index = [
         "# gRPC API",
-        f"The package `{PACKAGE}` has these services. The [gRPC guide](../../docs/build/grpc.md) shows "
-        "how to use them.",
+        f"The package `{PACKAGE}` has these services. The [gRPC guide](../../build/grpc.md) shows how to use them.",
         table(("Service", "Purpose"), services),
     ]
     return {INDEX: page(index), **{path: page(writer.blocks()) for path, writer in writers.items()}}
+
+
+def _anchor(name: str) -> str:
+    return name.replace(".", "").lower()
 
 
 def _declarations(file: FileDescriptorProto) -> Iterator[Declaration]:
@@ -87,7 +90,10 @@ class _FileWriter:
         """Yield a link to each service, and the first sentence of its comment."""
         for index, service in enumerate(self._file.service):
             comment = " ".join(self._comments[self._file.SERVICE_FIELD_NUMBER, index].split())
-            yield f"[{service.name}]({link}#{service.name})", escape(comment.partition(". ")[0].rstrip(".") + ".")
+            yield (
+                f"[{service.name}]({link}#service-{_anchor(service.name)})",
+                escape(comment.partition(". ")[0].rstrip(".") + "."),
+            )
 
     def blocks(self) -> Iterator[str]:
         yield f"# {posixpath.basename(self._file.name)}"
@@ -95,7 +101,7 @@ class _FileWriter:
             yield from self._service(service, (self._file.SERVICE_FIELD_NUMBER, index))
         yield "## Messages and enums"
         for name, path, declaration in _declarations(self._file):
-            yield f"### {name} {{ #{name} }}"
+            yield f"### {name}"
             yield paragraphs(self._comments.get(path, ""))
             if isinstance(declaration, DescriptorProto):
                 for index, field in enumerate(declaration.field):
@@ -107,12 +113,12 @@ class _FileWriter:
                     yield self._definition(term, (*path, declaration.VALUE_FIELD_NUMBER, index))
 
     def _service(self, service: ServiceDescriptorProto, path: SourcePath) -> Iterator[str]:
-        yield f"## Service {service.name} {{ #{service.name} }}"
+        yield f"## Service  {service.name}"
         yield paragraphs(self._comments[path])
         for index, method in enumerate(service.method):
             request = "stream " * method.client_streaming + self._links[method.input_type]
             response = "stream " * method.server_streaming + self._links[method.output_type]
-            yield f"### {method.name} {{ #{service.name}.{method.name} }}"
+            yield f"### Method {service.name}.{method.name}"
             yield f"{request} → {response}"
             yield paragraphs(self._comments.get((*path, service.METHOD_FIELD_NUMBER, index), ""))
 

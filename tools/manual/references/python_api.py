@@ -1,4 +1,4 @@
-"""Lists the objects of the Python reference. mkdocstrings renders their signatures and docstrings."""
+"""Chooses the objects of the Python reference, and divides them into pages."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from raftmq.client import blocking
 from raftmq.client._net.router import ClientPart
 from raftmq.sim import Cluster
 from tools.manual.markdown import page
+from tools.manual.references.python_objects import describe
 
-CLIENT_PAGE = "reference/python/client.md"
+CLIENT_PAGE = "docs/reference/python/client.md"
 
 _MAIN = (
     "connect", "Client", "Producer", "Consumer", "GroupConsumer", "QueueWorker", "QueueMessage", "Transaction", "Table",
@@ -31,35 +32,34 @@ def pages() -> dict[str, str]:
     return {
         CLIENT_PAGE: _page(
             "Python client",
-            "Start with `raftmq.connect`. The [Python guide](../../docs/build/python.md) has an example of each "
+            "Start with `raftmq.connect`. The [Python guide](../../build/python.md) has an example of each "
             "class, and [Errors](../errors.md) lists the exceptions.",
             main,
         ),
-        "reference/python/administration.md": _page(
+        "docs/reference/python/administration.md": _page(
             "Python administration",
             "A client has these objects as attributes, such as `client.admin` and `client.queues`.",
             _by_name(parts),
         ),
-        "reference/python/types.md": _page(
+        "docs/reference/python/types.md": _page(
             "Python types", "The client's methods accept and return these types.", _by_name(types)
         ),
-        "reference/python/blocking.md": _page(
+        "docs/reference/python/blocking.md": _page(
             "Blocking Python client",
             "`raftmq.blocking.connect` takes the arguments of [`raftmq.connect`](client.md), and returns a client "
             "whose methods block. Methods without a description here behave as in the asyncio client.",
             _by_name(value for value in facades if inspect.isclass(value)),
         ),
-        "reference/python/simulator.md": _page(
+        "docs/reference/python/simulator.md": _page(
             "Simulated cluster",
-            "Use `raftmq.sim.Cluster` to [test your "
-            "application](../../docs/build/clients.md#testing-your-application).",
+            "Use `raftmq.sim.Cluster` to [test your application](../../build/clients.md#testing-your-application).",
             [Cluster],
         ),
     }
 
 
 def _page(title: str, introduction: str, objects: Iterable[Any]) -> str:
-    return page([f"# {title}", introduction, *(f"::: {value.__module__}.{value.__name__}" for value in objects)])
+    return page([f"# {title}", introduction, *(block for value in objects for block in describe(value))])
 
 
 def _by_name(objects: Iterable[type]) -> list[type]:
