@@ -6,12 +6,12 @@ ARG PYTHON_IMAGE=python:3.14-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS build
 WORKDIR /src
-COPY .git_archival.json pyproject.toml README.md LICENSE ./
+COPY .git_archival.json constraints.txt pyproject.toml README.md LICENSE ./
 COPY tools/build_version.py tools/
 COPY chaos chaos
 COPY proto proto
 COPY raftmq raftmq
-RUN python3 -m venv /opt/raftmq && /opt/raftmq/bin/pip install --no-cache-dir '.[s3,kafka]'
+RUN python3 -m venv /opt/raftmq && /opt/raftmq/bin/pip install --no-cache-dir --constraint constraints.txt '.[s3,kafka]'
 
 FROM ${PYTHON_IMAGE}
 # A new volume takes its owner from these directories.

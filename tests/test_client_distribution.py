@@ -93,7 +93,8 @@ def test_client_and_full_distributions_require_the_same_versions() -> None:
         by_name(one["dependencies"], *one["optional-dependencies"].values()) for one in (FULL, CLIENT["project"])
     )
     assert [name for name in client if client[name] != full.get(name, client[name])] == []
-    assert CLIENT["project"]["requires-python"] == FULL["requires-python"]
+    # The upper bound is due to rocksdict, which the client does not use.
+    assert CLIENT["project"]["requires-python"] == FULL["requires-python"].partition(",<")[0]
 
 
 def test_list_of_server_only_packages_matches_what_the_client_distribution_omits(graph: grimp.ImportGraph) -> None:
