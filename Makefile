@@ -58,6 +58,13 @@ PYTEST = $(BIN)/python -m pytest --dist worksteal --numprocesses $(or $(JOBS),lo
 test: $(STAMP) ## Run the quick tests, which cover every package, and each protocol on real nodes
 	@$(PYTEST) -m 'not slow' --suite quick
 
+# Tracing slows the tests down, so only this target does it. They run in one process, which is traced from its start.
+.PHONY: coverage
+coverage: $(STAMP) ## Report the lines and branches that the quick tests cover, in the terminal and in htmlcov/
+	@$(BIN)/python -m coverage run -m pytest -m 'not slow' --suite quick --timeout 1800
+	@$(BIN)/python -m coverage report --skip-covered
+	@$(BIN)/python -m coverage html
+
 # Tests on real nodes spend half of their time waiting, such as for elections, so four jobs keep two cores busy.
 test-all: JOBS ?= 4
 test-all: $(STAMP) ## Run all tests except the slow ones; SUITE=extended leaves out those of 'make test'
