@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tools.manual import ROOT
-from tools.manual.references import catalogues, chaos, commands, configuration, grpc_api, python_api
+from tools.manual.references import catalogues, chaos, commands, configuration, grpc_api, limits, python_api
 
 NOTICE = "<!-- `make references` generates this page from the code. Do not edit it. -->\n\n"
 
@@ -20,6 +20,7 @@ def generate() -> dict[str, str]:
         "docs/reference/errors.md": catalogues.errors_page(),
         "docs/reference/metrics.md": catalogues.metrics_page(),
         chaos.PAGE: chaos.reference_page(),
+        limits.PAGE: limits.limits_page(),
     }
     return {path: text.replace("\n\n", f"\n\n{NOTICE}", 1) for path, text in pages.items()}  # It follows the title.
 

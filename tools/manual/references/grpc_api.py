@@ -113,7 +113,7 @@ class _FileWriter:
                     yield self._definition(term, (*path, declaration.VALUE_FIELD_NUMBER, index))
 
     def _service(self, service: ServiceDescriptorProto, path: SourcePath) -> Iterator[str]:
-        yield f"## Service  {service.name}"
+        yield f"## Service {service.name}"
         yield paragraphs(self._comments[path])
         for index, method in enumerate(service.method):
             request = "stream " * method.client_streaming + self._links[method.input_type]
