@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import ast
 import re
+import shlex
 import subprocess
 import textwrap
+from collections.abc import Iterator
 from dataclasses import fields
+from itertools import groupby, takewhile
 from pathlib import Path
 
 import pytest
@@ -14,10 +17,11 @@ import pytest
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.config import loader, models
 from raftmq.server import main as server
-from raftmq.settings import QueueSettings, TopicSettings
+from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings, TopicSettings
 from tools.manual import ROOT, markdown, references, sources
 from tools.manual.navigation import configuration, pages_in
 from tools.manual.references import grpc_api
+from tools.manual.references.commands import all_commands
 from tools.manual.references.configuration import SECTIONS, attribute_docstrings
 from tools.manual.sources import BrokenLinks, collect
 
@@ -89,6 +93,57 @@ def test_every_python_block_in_the_manual_compiles() -> None:
     assert blocks
     for page, block in blocks:
         compile(block, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+
+def commands_in(line: str) -> Iterator[list[str]]:
+    """Yield the arguments of each `raftmq` command in a line of shell code."""
+    lexer = shlex.shlex(line, posix=True, punctuation_chars="|&;()<>")
+    lexer.whitespace_split = True
+    for is_separator, words in groupby(lexer, lambda word: word in ("|", "||", "&&", ";", "do")):
+        program, *arguments = words
+        if not is_separator and program.rpartition("/")[2] == "raftmq":
+            yield arguments
+
+
+def mistakes_in(arguments: list[str]) -> list[str]:
+    """Return the subcommand, options and settings in a `raftmq` command that do not exist or are invalid."""
+    name, rest = "raftmq", list(takewhile(lambda word: word != "--", arguments))
+    while rest and f"{name} {rest[0]}" in all_commands():
+        name = f"{name} {rest.pop(0)}"
+    command = all_commands()[name]
+    if getattr(command, "commands", None):
+        return rest[:1]
+    options = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)}
+    mistakes = [word for word in rest if word.startswith("--") and word.partition("=")[0] not in options]
+    if name in ("raftmq queue create", "raftmq queue set"):
+        try:
+            QUEUE_GROUP_SETTINGS.parse(word for word in rest if "=" in word)
+        except ValueError as error:
+            mistakes.append(str(error))
+    return mistakes
+
+
+def test_every_command_in_the_manual_exists_with_its_options_and_queue_settings() -> None:
+    lines = [line for _, block in code_blocks("sh") for line in block.splitlines() if "raftmq " in line]
+    commands = [arguments for line in lines for arguments in commands_in(line)]
+    assert len(commands) > 100
+    assert [(arguments, mistakes) for arguments in commands if (mistakes := mistakes_in(arguments))] == []
+
+
+@pytest.mark.parametrize("command", ["queue stop a b", "queue peek a b --dead", "queue set a b lease=soon"])
+def test_command_check_reports_a_wrong_subcommand_option_or_setting(command: str) -> None:
+    [arguments] = commands_in(f"echo 'a|b' | raftmq {command}  # raftmq help")
+    assert len(mistakes_in(arguments)) == 1
+
+
+def test_no_page_for_users_links_to_a_readme_in_the_package() -> None:
+    pages = [page for folder in ("learn", "build", "operate", "reference") for page in ROOT.glob(f"docs/{folder}/*.md")]
+    links = [
+        f"{page.name}: {link}"
+        for page in (ROOT / "README.md", ROOT / "chaos/README.md", *pages)
+        for link in re.findall(r"\]\((?:\.\./)*(raftmq/\S*\.md)", page.read_text("utf-8"))
+    ]
+    assert links == []
 
 
 def test_every_permissions_example_in_the_manual_is_valid_config() -> None:
