@@ -79,3 +79,8 @@ def test_changelog_sections_match_the_release_list_and_the_next_version_is_highe
     assert sections == ["Unreleased", *(release.version for release in reversed(RELEASES))]
     assert Version(RELEASES[-1].version) < Version(NEXT_RELEASE)
     assert RELEASES[-1].cluster_version <= CLUSTER_VERSION
+
+
+def test_changelog_begins_every_release_after_the_first_with_its_upgrade_notes() -> None:
+    sections = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1:-1]
+    assert {section.partition("\n### ")[2].partition("\n")[0] for section in sections} == {"Before you upgrade"}
