@@ -11,6 +11,7 @@ nav:
       - Overview: README.md
       - docs/learn/tutorial.md
       - docs/learn/concepts.md
+      - docs/learn/replication.md
       - docs/learn/guarantees.md
   - Build:
       - docs/build/consumer-groups.md
@@ -18,10 +19,12 @@ nav:
       - docs/build/dead-letters.md
       - docs/build/exchanges.md
       - docs/build/compaction.md
-      - docs/operate/back-pressure.md
       - docs/build/clients.md
       - Python guide: docs/build/python.md
+      - Go client: clients/go/README.md
+      - TypeScript client: clients/typescript/README.md
       - docs/build/grpc.md
+      - docs/build/conformance.md
       - docs/build/kafka.md
       - docs/build/rabbitmq.md
       - docs/build/from-rabbitmq.md
@@ -33,6 +36,8 @@ nav:
       - docs/build/chaos.md
       - Examples: examples/README.md
   - Operate:
+      - docs/operate/checklist.md
+      - docs/operate/sizing.md
       - docs/operate/deploying.md
       - docs/operate/kubernetes.md
       - docs/operate/processes.md
@@ -43,6 +48,7 @@ nav:
       - docs/operate/command-line.md
       - docs/operate/console.md
       - docs/operate/monitoring.md
+      - docs/operate/back-pressure.md
       - docs/operate/operating.md
       - docs/operate/upgrading.md
       - docs/operate/backup.md
@@ -54,6 +60,7 @@ nav:
       - docs/reference/exit-codes.md
       - docs/reference/cluster-yml.md
       - docs/reference/settings.md
+      - docs/reference/limits.md
       - docs/reference/errors.md
       - docs/reference/metrics.md
       - docs/reference/chaos-experiments.md
@@ -84,18 +91,23 @@ nav:
       - docs/reference/message-format.md
       - docs/reference/speed.md
       - docs/reference/versions.md
+      - API levels: proto/README.md
       - docs/reference/public-api.md
       - docs/reference/glossary.md
       - CHANGELOG.md
   - Design:
       - docs/design/architecture.md
+      - docs/design/cpu-time.md
+      - docs/design/rejected.md
       - chaos/README.md
-      - Simulation: raftmq/testing/sim/README.md
+      - docs/design/simulation.md
+      - Tests of the deployment files: deploy/README.md
       - docs/design/extending.md
       - CONTRIBUTING.md
       - SECURITY.md
 
-# The site makes no requests to other hosts. Web fonts, `repo_url`, analytics and Mermaid diagrams would all make some.
+# The site makes no requests to other hosts. Web fonts, `repo_url`, analytics and Mermaid diagrams would all make some,
+# so the diagrams are SVG files.
 theme:
   font: false
   features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 PARTITIONS = 24
 RECORD_BYTES = 100
 COST_MAX = 3
-"""This bound only detects regressions. The aim is 1.3, and docs/operate/processes.md has the measured figures."""
+"""This bound only detects regressions. The aim is 1.3, and docs/reference/speed.md has the measured figures."""
 WARM_UP_BATCHES, MEASURED_BATCHES = 60, 60
 
 

@@ -1,1 +1,1 @@
-"""The conformance suite for client libraries: chaos experiments that run one small program. See README.md."""
+"""The conformance suite for client libraries: chaos experiments that run one program. See docs/build/conformance.md."""

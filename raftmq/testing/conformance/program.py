@@ -1,4 +1,4 @@
-"""The conformance program of the Python client, and the model for other languages. README.md specifies it.
+"""The Python client's conformance program, and the model for other languages. docs/build/conformance.md specifies it.
 
 Run the suite on it with ``raftmq conformance -- python -m raftmq.testing.conformance.program``.
 """
