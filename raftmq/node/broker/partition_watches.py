@@ -52,17 +52,15 @@ class PartitionWatches:
         watch.is_used = True
         return watch.task
 
-    def start(self, partition: GroupId, key: Hashable, has_news: Callable[[], Awaitable[bool]]) -> None:
-        """Watch a partition, unless that is being done. `has_news` waits for up to WATCH_MS."""
-
-        async def run() -> None:
-            with suppress(RaftmqError):  # the next poll asks the partition, and gets the error itself
-                while not await has_news() and self._renew(partition, key):
-                    pass
-
-        found = self.find(partition, key)
-        if found is None or found is asyncio.current_task():
-            self.claim(partition, key, self._tasks.spawn(run()))
+    def start(self, partition: GroupId, key: Hashable, news: Callable[[], Awaitable[object]]) -> asyncio.Task[Any]:
+        """Watch a partition, unless that is being done, and return the watch. `news` waits for up to WATCH_MS, and its
+        first true result is that of the watch.
+        """
+        task = self.find(partition, key)
+        if task is None or task is asyncio.current_task():
+            task = self._tasks.spawn(self._run(partition, key, news))
+            self.claim(partition, key, task)
+        return task
 
     def claim(self, partition: GroupId, key: Hashable, task: asyncio.Task[Any]) -> None:
         """Make other polls wait for `task` before they ask the partition. The task may end by starting a watch."""
@@ -73,6 +71,13 @@ class PartitionWatches:
                 del self._watches[partition, key]
 
         task.add_done_callback(forget)
+
+    async def _run(self, partition: GroupId, key: Hashable, news: Callable[[], Awaitable[object]]) -> object:
+        found = None
+        with suppress(RaftmqError):  # the next poll asks the partition, and gets the error itself
+            while not (found := await news()) and self._renew(partition, key):
+                pass
+        return found
 
     def _renew(self, partition: GroupId, key: Hashable) -> bool:
         watch = self._watches.get((partition, key))

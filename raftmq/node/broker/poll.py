@@ -3,10 +3,11 @@
     FetchOffsets   the group's coordinator   the member's partitions and the group's committed offsets
     ListOffsets    the partitions' leaders   which partitions have unread records
     CommitOffsets  the group's coordinator   the group's start offsets, if it has committed none yet
-    Fetch          one of them               the records
+    Fetch          one of the partitions     the records, from this node's replica if that has them
 
-Between calls, the node remembers only which partitions have no new records (``partition_watches``). The coordinator
-checks membership on every call, so an evicted member gets no records that another member now reads.
+A long poll leaves out of ListOffsets the partitions that this node knows about, from its own replica or from a watch
+(``poll_watches``). A replica may lag, so the wait itself always relies on the leaders. The coordinator checks
+membership at the start of every call, so an evicted member gets no records that another member now reads.
 """
 
 from __future__ import annotations
@@ -15,13 +16,10 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from random import Random
 
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
-from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import GroupId
 from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.errors import (
     DataLoss,
@@ -37,10 +35,12 @@ from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, unary
-from raftmq.node.broker.fetch import limits, max_wait_ms
+from raftmq.node.broker.fetch import MAX_BYTES_DEFAULT, limits, max_wait_ms
 from raftmq.node.broker.groups import check_poll
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.partition_watches import CHECK_S, WAIT_MIN_MS, WATCH_MS, PartitionWatches
+from raftmq.node.broker.partition_watches import WAIT_MIN_MS
+from raftmq.node.broker.poll_batches import readable
+from raftmq.node.broker.poll_watches import PollWatches, ReadPosition
 from raftmq.v1 import broker_pb2, groups_pb2
 
 LIMIT_MS = 10_000
@@ -51,25 +51,12 @@ POLLED_MAX = 3
 """A member with more partitions waits through watches. For so few, a long poll of each is cheaper."""
 
 
-@frozen
-class ReadPosition:
-    """The position from which to read a partition."""
-
-    topic: str
-    topic_id: int
-    partition: int
-    offset: int
-    has_more: bool
-    missed: int = 0
-    """Records that were removed before the group had read them."""
-
-
 class PollMethod:
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher, rng: Random) -> None:
         self._view = view
         self._dispatcher = dispatcher
         self._rng = rng
-        self._watches = PartitionWatches(view.local_partitions)
+        self._watches = PollWatches(view, dispatcher)
 
     def entries(self) -> list[MethodHandler]:
         return [unary(rpc_methods.POLL, self.poll)]
@@ -111,41 +98,60 @@ class PollMethod:
         starts = {(offset.topic, offset.partition): offset.offset for offset in group.offsets}
         starts |= {(position.topic, position.partition): position.offset for position in known}
         assigned: Iterable[groups_pb2.TopicPartitions] = _certain(group, known) if group.in_doubt else group.assigned
-        idle: list[ReadPosition] = []
-        if request.max_wait.ToMilliseconds() >= WAIT_MIN_MS:
-            idle, assigned = self._split_off_idle(assigned, starts, context)
-        positions = idle + await self._bounded(assigned, starts, context)
+        positions: list[ReadPosition] = []
+        waits = request.max_wait.ToMilliseconds() >= WAIT_MIN_MS
+        if waits:
+            positions, assigned = self._split_off_known(assigned, starts, context)
+        asked = await self._bounded(assigned, starts, context)
+        positions += asked
+        if waits and len(positions) > POLLED_MAX:
+            for position in asked:
+                if not position.has_more:  # a member that never has to wait would otherwise ask again in every call
+                    self._watches.watch(position)
         new = [position for position in positions if (position.topic, position.partition) not in starts]
         if new:
             refused = await self._begin(request, new, context)
             positions = [position for position in positions if (position.topic, position.partition) not in refused]
         return positions, len(positions) == sum(len(topic.partitions) for topic in group.assigned)
 
-    def _split_off_idle(
+    def _split_off_known(
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> tuple[list[ReadPosition], list[groups_pb2.TopicPartitions]]:
-        """Return the positions that a watch knows to be at their partition's end, and the other partitions."""
-        idle: list[ReadPosition] = []
+        """Return the positions about which this node need not ask a leader, and the other partitions."""
+        known: list[ReadPosition] = []
         others: list[groups_pb2.TopicPartitions] = []
         for topic in assigned:
-            name, numbers = topic.topic, []
+            name = topic.topic
+            numbers = []
             for number in topic.partitions:
-                offset, group = starts.get((name, number)), self._raft_group(name, topic.topic_id, number)
-                if offset is not None and group is not None and self._watches.find(group, offset) is not None:
-                    idle.append(ReadPosition(name, topic.topic_id, number, offset, has_more=False))
+                offset = starts.get((name, number))
+                if offset is not None and (position := self._known(ReadPosition(name, topic.topic_id, number, offset))):
+                    known.append(position)
                 else:
                     numbers.append(number)
             if numbers:
                 others.append(groups_pb2.TopicPartitions(topic=name, topic_id=topic.topic_id, partitions=numbers))
             else:
                 self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=name), context.caller)
-        return idle, others
+        return known, others
 
-    def _raft_group(self, name: str, topic_id: int, partition: int) -> GroupId | None:
-        topic = self._view.controller.image.topics.get(name)
-        if topic is None or topic.topic_id != topic_id or partition >= len(topic.partitions):
+    def _known(self, position: ReadPosition) -> ReadPosition | None:
+        """Return `position` with its ``has_more``, if a watch or this node's replica can tell."""
+        if self._watches.is_at_end(position):
+            return position
+        held = self._held_offsets(position)
+        if held is None or not held.start <= position.offset <= held.stop:
             return None
-        return topic.partitions[partition].group
+        return replace(position, has_more=position.offset in held)
+
+    def _held_offsets(self, position: ReadPosition) -> range | None:
+        """Return the offsets that a member can read from this node's replica, or None if it has none in sync."""
+        partitions = self._view.local_partitions
+        group = position.raft_group(self._view)
+        if group is None or not (partitions.leads(group) or partitions.follows(group)):
+            return None
+        replica = partitions.replicas.group(group)
+        return None if replica is None else range(replica.machine.log_start_offset, replica.machine.last_stable_offset)
 
     async def _begin(
         self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
@@ -222,90 +228,104 @@ class PollMethod:
         due = [position for position in positions if position.has_more]
         self._rng.shuffle(due)
         for position in due:
-            answer = await self._fetch_any([position], request, context, 0)
+            answer = await self._fetch_backlog(position, request, context)
             if answer.HasField("next"):
                 return answer  # otherwise there were only transaction markers and aborted records
         wait_ms = min(wait_ms, context.wait_ms(CALL_MAX_MS))
         if not positions:
             await asyncio.sleep(wait_ms / 1000)
-            return self._merge(request, [])
+            return groups_pb2.PollResponse(header=self._view.header())
         if len(positions) > POLLED_MAX and wait_ms >= WAIT_MIN_MS:
             waiting = context.narrowed(wait_ms)
-            if (woken := await self._wait_for_news(positions, waiting)) is None:
-                return self._merge(request, [])
+            if (news := await self._watches.wait(positions, waiting)) is None:
+                return groups_pb2.PollResponse(header=self._view.header())
             with suppress(RaftmqError):  # it is reported below, unless other partitions can be read
-                answer = await self._fetch_any([woken], request, replace(context, wait_for_leader=False), 0)
+                answer = await self._take_news(*news, request, context)
                 if answer.HasField("next"):
                     return answer
             wait_ms = waiting.remaining_ms
         return await self._fetch_any(positions, request, context, wait_ms)
 
-    async def _wait_for_news(self, positions: Sequence[ReadPosition], waiting: CallContext) -> ReadPosition | None:
-        """Return the first position that is worth fetching from, or None at the deadline of `waiting`."""
-        watched: dict[GroupId, ReadPosition] = {}
-        for position in positions:
-            if (group := self._raft_group(position.topic, position.topic_id, position.partition)) is None:
-                return position
-            watched[group] = position
-            self._watches.start(group, position.offset, partial(self._has_news, position))
-        while waiting.remaining_ms:
-            tasks = []
-            for group, position in watched.items():
-                if (task := self._watches.find(group, position.offset)) is None:
-                    return position
-                tasks.append(task)
-            timeout_s = min(CHECK_S, waiting.remaining_ms / 1000)
-            await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        return None
-
-    async def _has_news(self, position: ReadPosition) -> bool:
-        context = CallContext.starting(WATCH_MS + LIMIT_MS, NODE, wait_for_leader=False)
-        answer = await self._dispatcher.call(rpc_methods.FETCH, _fetch_request(position, 1, WATCH_MS), context)
-        return answer.next_offset != position.offset
-
-    async def _fetch_any(
-        self, positions: Sequence[ReadPosition], request: groups_pb2.PollRequest, context: CallContext, wait_ms: int
+    async def _fetch_backlog(
+        self, position: ReadPosition, request: groups_pb2.PollRequest, context: CallContext
     ) -> groups_pb2.PollResponse:
-        """Fetch from all of `positions` at once, and return the first records."""
-        parts = [SubRequest(_fetch_request(position, request.max_bytes, wait_ms), position) for position in positions]
-        for part in parts:
-            part.request.plain_records = not request.accepts_batches
-        plan = FanOut(parts, partial(self._merge, request), CALL_MAX_MS, until=_has_records)
-        response: groups_pb2.PollResponse = await self._dispatcher.fan_out(rpc_methods.FETCH, plan, context)
-        if any(batch.header.codec for batch in response.batches):  # only the node is sure to have the codec
-            found = response.next.topic, response.next.partition
-            positions = [position for position in positions if (position.topic, position.partition) == found]
-            plain = groups_pb2.PollRequest(max_bytes=request.max_bytes, accepts_empty=request.accepts_empty)
-            return await self._fetch_any(positions, plain, context, 0)
+        """Fetch from this node's replica if that has the records, so that they need not pass through two nodes."""
+        if position.offset in (self._held_offsets(position) or ()):
+            with suppress(RaftmqError):  # the leader decides what is an error
+                return await self._fetch_any([position], request, context, 0, any_replica=True)
+        return await self._fetch_any([position], request, context, 0)
+
+    async def _take_news(
+        self,
+        position: ReadPosition,
+        fetched: broker_pb2.FetchResponse | None,
+        request: groups_pb2.PollRequest,
+        context: CallContext,
+    ) -> groups_pb2.PollResponse:
+        """Return what a watch has fetched, and watch on from there, so that the next poll need ask no leader."""
+        if fetched is None:
+            return await self._fetch_any([position], request, replace(context, wait_for_leader=False), 0)
+        self._dispatcher.check(rpc_methods.FETCH, broker_pb2.FetchRequest(topic=position.topic), context.caller)
+        response = await self._respond(request, [(position, fetched)])
+        if response.next.offset >= fetched.last_stable_offset:
+            self._watches.watch(replace(position, offset=response.next.offset))
         return response
 
-    def _merge(
-        self, request: groups_pb2.PollRequest, answers: Answers[SubRequest, broker_pb2.FetchResponse]
+    async def _fetch_any(
+        self,
+        positions: Sequence[ReadPosition],
+        request: groups_pb2.PollRequest,
+        context: CallContext,
+        wait_ms: int,
+        *,
+        any_replica: bool = False,
+    ) -> groups_pb2.PollResponse:
+        """Fetch from all of `positions` at once, and return the first records."""
+        parts = [SubRequest(position.fetch_request(request.max_bytes, wait_ms), position) for position in positions]
+        for part in parts:
+            part.request.plain_records = not request.accepts_batches
+            part.request.any_replica = any_replica
+        plan = FanOut(parts, list, CALL_MAX_MS, until=_has_records)
+        answers = await self._dispatcher.fan_out(rpc_methods.FETCH, plan, context)
+        return await self._respond(request, [(part.about, answer) for part, answer in answers])
+
+    async def _respond(
+        self, request: groups_pb2.PollRequest, answers: Answers[ReadPosition, broker_pb2.FetchResponse]
     ) -> groups_pb2.PollResponse:
         """Build the Poll response from the first fetch that returned records. The response is empty if no partition had
         new records. Raises the first error if every fetch failed.
         """
-        response = groups_pb2.PollResponse(header=self._view.header())
         errors: list[RaftmqError] = []
-        for part, answer in answers:
-            position: ReadPosition = part.about
+        for position, answer in answers:
             if isinstance(answer, UnknownTopic):
                 continue  # deleted just now
             if isinstance(answer, RaftmqError):
-                if isinstance(answer, OffsetOutOfRange | DataLoss):
-                    answer.metadata |= {"topic": position.topic, "partition": str(position.partition)}
-                errors.append(answer)
+                errors.append(_located(answer, position))
             elif _has_records(answer) or (request.accepts_empty and answer.next_offset > position.offset):
-                response.next.topic, response.next.partition = position.topic, position.partition
-                response.next.offset, response.next.topic_id = answer.next_offset, position.topic_id
-                response.records.MergeFrom(answer.records)
-                if answer.batches:
-                    response.batches.MergeFrom(answer.batches)
-                    response.first_offset = position.offset
-                response.missed = position.missed
-                return response
+                return await self._with_records(request, position, answer)
         if errors and len(errors) == len(answers):
             raise errors[0]
+        return groups_pb2.PollResponse(header=self._view.header())
+
+    async def _with_records(
+        self, request: groups_pb2.PollRequest, position: ReadPosition, fetched: broker_pb2.FetchResponse
+    ) -> groups_pb2.PollResponse:
+        max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
+        try:
+            found = await readable(
+                fetched, position.offset, max_bytes, self._dispatcher.budget, accepts_batches=request.accepts_batches
+            )
+        except DataLoss as error:
+            raise _located(error, position) from None
+        response = groups_pb2.PollResponse(header=self._view.header(), missed=position.missed)
+        response.next.topic = position.topic
+        response.next.topic_id = position.topic_id
+        response.next.partition = position.partition
+        response.next.offset = found.next_offset
+        response.records.MergeFrom(found.records)
+        if found.batches:
+            response.batches.MergeFrom(found.batches)
+            response.first_offset = position.offset
         return response
 
 
@@ -328,16 +348,10 @@ def _certain(
     return certain
 
 
-def _fetch_request(position: ReadPosition, max_bytes: int, wait_ms: int) -> broker_pb2.FetchRequest:
-    request = broker_pb2.FetchRequest(
-        topic=position.topic,
-        topic_id=position.topic_id,
-        partition=position.partition,
-        offset=position.offset,
-        max_bytes=max_bytes,
-    )
-    request.max_wait.FromMilliseconds(wait_ms)
-    return request
+def _located(error: RaftmqError, position: ReadPosition) -> RaftmqError:
+    if isinstance(error, OffsetOutOfRange | DataLoss):
+        error.metadata |= {"topic": position.topic, "partition": str(position.partition)}
+    return error
 
 
 def _has_records(answer: broker_pb2.FetchResponse | RaftmqError) -> bool:

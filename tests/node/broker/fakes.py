@@ -89,6 +89,10 @@ class FakeMachine:
     next_offset: Offset = Offset(0)
     log_start_offset: Offset = Offset(0)
 
+    @property
+    def last_stable_offset(self) -> Offset:
+        return self.next_offset
+
 
 @dataclass
 class FakeGroup:

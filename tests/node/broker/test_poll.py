@@ -86,6 +86,20 @@ async def test_poll_reports_a_corrupt_batch_and_can_continue_after_it(node: Node
     assert [record.record.value for record in (await poll(node, positions=[first.next])).records] == [b"c"]
 
 
+async def test_poll_for_batches_reports_a_corrupt_one_after_those_before_it(node: Node) -> None:
+    lead(node)
+    await join(node)
+    await produce(node, 0, b"a", b"b")
+    broken = make_batch([types_pb2.Record(value=bytes(1000))] * 3, codec=types_pb2.CODEC_ZSTD)
+    broken.records = broken.records[:-4] + bytes(4)
+    broken.header.ClearField("crc32c")
+    await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=0, batch=broken))
+    first = await poll(node, accepts_batches=True)
+    assert (len(first.batches), first.next.offset) == (1, 2)
+    lost = await rejection(poll(node, accepts_batches=True, positions=[first.next]))
+    assert (type(lost), lost.metadata) == (DataLoss, {"next_offset": "5", "topic": "orders", "partition": "0"})
+
+
 async def test_poll_reads_assigned_partitions_from_the_committed_offsets() -> None:
     async with running(1, 2) as (node, other):
         node.host.leaders |= dict.fromkeys((GroupId(101), GroupId(102)), NodeId(1))

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from raftmq.core.records.batch import make_batch
+from raftmq.core.records.batch import decode_records, make_batch
 from raftmq.node.broker.fetch import FetchMethod
+from raftmq.node.broker.poll import PollMethod
+from raftmq.node.replica.partition_reader import PartitionReader
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running
 
@@ -32,8 +35,14 @@ class Member:
     def poll(self, seconds: int = 0, **fields: Any) -> Any:
         return self.cluster.call("Groups/Poll", self.request(seconds, **fields))
 
-    def produce(self, **fields: Any) -> None:
-        self.cluster.call("Broker/Produce", broker_pb2.ProduceRequest(topic="events", partition=4, **fields))
+    def wait(self, **fields: Any) -> asyncio.Task[Any]:
+        call = self.cluster.calling("Groups/Poll", self.request(60, **fields))
+        waiting = self.cluster.process(self.cluster.lead).start_task(call)
+        self.cluster.pass_time(1)
+        return waiting
+
+    def produce(self, partition: int = 4, **fields: Any) -> None:
+        self.cluster.call("Broker/Produce", broker_pb2.ProduceRequest(topic="events", partition=partition, **fields))
 
 
 @pytest.fixture
@@ -44,34 +53,104 @@ def member() -> Iterator[Member]:
         yield Member(cluster)
 
 
-def test_idle_member_asks_no_partition_and_gets_the_next_record(
-    member: Member, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster, fetched, fetch = member.cluster, [], FetchMethod._fetch
+@pytest.fixture
+def fetched(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The nodes that have read records for a Fetch."""
+    nodes = []
+    fetch = FetchMethod._fetch
 
-    def counted(self: FetchMethod, request: broker_pb2.FetchRequest, *more: Any) -> Any:
-        fetched.append(request.partition)
-        return fetch(self, request, *more)
+    async def counted(self: FetchMethod, *arguments: Any) -> Any:
+        response = await fetch(self, *arguments)
+        if response.batches or response.records:
+            nodes.append(response.header.node_id)
+        return response
 
-    member.poll(2)
     monkeypatch.setattr(FetchMethod, "_fetch", counted)
+    return nodes
+
+
+@pytest.fixture
+def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The name of a method for each partition whose offsets a poll has asked for, and for each Fetch that has begun."""
+    names: list[str] = []
+    bounded = PollMethod._bounded
+    fetch = FetchMethod._fetch
+
+    def counted_offsets(self: PollMethod, assigned: Any, *more: Any) -> Any:
+        names.extend("ListOffsets" for topic in assigned for _ in topic.partitions)
+        return bounded(self, assigned, *more)
+
+    def counted_fetch(*arguments: Any) -> Any:
+        names.append("Fetch")
+        return fetch(*arguments)
+
+    monkeypatch.setattr(PollMethod, "_bounded", counted_offsets)
+    monkeypatch.setattr(FetchMethod, "_fetch", counted_fetch)
+    return names
+
+
+def at(offset: int, partition: int = 4) -> list[groups_pb2.OffsetToCommit]:
+    return [groups_pb2.OffsetToCommit(topic="events", partition=partition, offset=offset)]
+
+
+def test_idle_member_asks_no_partition_and_a_record_costs_one_fetch(member: Member, asked: list[str]) -> None:
+    member.poll(2)
+    asked.clear()
     for _ in range(10):
         assert not member.poll(2).HasField("next")
-    waiting = cluster.process(cluster.lead).start_task(cluster.calling("Groups/Poll", member.request(60)))
-    cluster.pass_time(1)
-    member.produce(records=RECORDS)
-    cluster.pass_time(0.2)
-    assert (len(waiting.result().records), fetched) == (3, [4])
+    assert not asked
+    for offset in (0, 3, 6):
+        waiting = member.wait(positions=at(offset))
+        member.produce(records=RECORDS)
+        member.cluster.pass_time(0.2)
+        assert [record.offset for record in waiting.result().records] == [offset, offset + 1, offset + 2]
+    assert asked == ["Fetch"] * 3
 
 
-def test_only_uncompressed_batches_are_returned_whole(member: Member) -> None:
+def test_backlog_is_read_from_the_called_node_without_asking_for_offsets(
+    member: Member, asked: list[str], fetched: list[int]
+) -> None:
+    member.poll()
+    for partition in range(5):
+        member.produce(partition, records=RECORDS)
+    member.cluster.pass_time(1)
+    asked.clear()
+    positions: list[groups_pb2.OffsetToCommit] = []
+    for _ in range(5):
+        positions.append(member.poll(2, positions=positions).next)
+    assert sorted((position.partition, position.offset) for position in positions) == [(n, 3) for n in range(5)]
+    assert fetched == [member.cluster.lead] * 5
+    assert "ListOffsets" not in asked
+
+
+def test_member_that_never_waits_asks_once_about_idle_partitions_of_other_nodes(
+    member: Member, asked: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PartitionReader, "follows", lambda *_: False)
     member.produce(records=RECORDS)
-    position = groups_pb2.OffsetToCommit(topic="events", partition=4, offset=1)
-    whole = member.poll(accepts_batches=True, positions=[position])
-    assert (len(whole.batches), whole.first_offset, whole.next.offset, len(whole.records)) == (1, 1, 3, 0)
+    assert member.poll(2).records
+    asked.clear()
+    assert member.poll(2).records
+    assert asked.count("ListOffsets") <= 1
+
+
+def test_compressed_batches_are_fetched_once_and_returned_uncompressed(member: Member, fetched: list[int]) -> None:
+    member.produce(records=RECORDS)
     member.produce(batch=make_batch(RECORDS, codec=types_pb2.CODEC_ZSTD))
-    plain = member.poll(accepts_batches=True, positions=[position])
-    assert ([record.offset for record in plain.records], len(plain.batches)) == ([1, 2, 3, 4, 5], 0)
+    member.cluster.pass_time(1)
+    whole = member.poll(accepts_batches=True, positions=at(1))
+    assert (whole.first_offset, whole.next.offset, len(whole.records), len(fetched)) == (1, 6, 0, 1)
+    assert [(batch.base_offset, batch.header.codec) for batch in whole.batches] == [(0, 0), (3, 0)]
+    assert [decode_records(batch.header, batch.records) for batch in whole.batches] == [RECORDS, RECORDS]
+
+
+def test_size_limit_applies_to_decompressed_batches(member: Member) -> None:
+    for _ in range(2):
+        member.produce(batch=make_batch(RECORDS, codec=types_pb2.CODEC_ZSTD))
+    first = member.poll(accepts_batches=True, max_bytes=400)
+    assert (len(first.batches), first.next.offset) == (1, 3)
+    part = member.poll(accepts_batches=True, max_bytes=150, positions=at(1))
+    assert ([record.offset for record in part.records], len(part.batches), part.next.offset) == ([1], 0, 2)
 
 
 def test_offset_after_aborted_records_is_returned_on_request(member: Member) -> None:

@@ -170,8 +170,8 @@ class ClientActivity:
             self.delivered += len(response.messages)
         elif kind is queue_pb2.WorkResponse:
             self.delivered += len(response.messages.messages)
-        elif kind is groups_pb2.PollResponse and response.records:
-            self.delivered += len(response.records)
+        elif kind is groups_pb2.PollResponse and (response.records or response.batches):
+            self.delivered += len(response.records) + sum(batch.header.count for batch in response.batches)
             if source is not None and len(self._sources) < SOURCES_MAX:
                 read = source._replace(topic=response.next.topic, partition=response.next.partition)
                 self._sources.setdefault(read, _Use(0.0)).last_s = self.now()

@@ -1,0 +1,73 @@
+"""Converts fetched batches to a form that the caller of Poll can read, which need not have any codec."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import LogIndex, Offset, Term
+from raftmq.core.records.batch import FLAG_SPARSE, open_record_set, seal_batch
+from raftmq.errors import CorruptBatch
+from raftmq.node.broker.fetch import unpack
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling.scheduler import must_pause, pause
+from raftmq.v1 import broker_pb2
+
+
+async def readable(
+    fetched: broker_pb2.FetchResponse, offset: int, max_bytes: int, budget: MemoryBudget, *, accepts_batches: bool
+) -> broker_pb2.FetchResponse:
+    """Return the response to a Fetch from `offset` with uncompressed batches if those are accepted, and otherwise with
+    plain records. `fetched` is not changed. Raises DataLoss if its first batch is corrupt.
+    """
+    if not fetched.batches or (accepts_batches and not any(batch.header.codec for batch in fetched.batches)):
+        return fetched
+    response = broker_pb2.FetchResponse()
+    with Reservation(budget, Purpose.RESPONSES) as memory:
+        if accepts_batches:
+            await _decompress(response, fetched, max_bytes, memory)
+        if not response.batches:  # plain records can begin and end within a batch
+            response.next_offset = fetched.next_offset
+            await unpack(response, _rows(fetched), offset, max_bytes, memory)
+    return response
+
+
+async def _decompress(
+    response: broker_pb2.FetchResponse, fetched: broker_pb2.FetchResponse, max_bytes: int, memory: Reservation
+) -> None:
+    """Add the batches of `fetched` to `response`, up to the first that is corrupt or does not fit."""
+    size = 0
+    for batch in fetched.batches:
+        size += batch.header.raw_size
+        response.next_offset = batch.base_offset
+        if size > max_bytes or not memory.try_resize(size):
+            return
+        try:
+            raw = open_record_set(batch.header, batch.records)[1] if batch.header.codec else batch.records
+        except CorruptBatch:
+            return
+        added = response.batches.add(
+            base_offset=batch.base_offset,
+            leader_epoch=batch.leader_epoch,
+            append_time_ms=batch.append_time_ms,
+            header=batch.header,
+        )
+        added.records = seal_batch(added.header, raw).records
+        if must_pause():
+            await pause()
+    response.next_offset = fetched.next_offset
+
+
+def _rows(fetched: broker_pb2.FetchResponse) -> list[BatchRow]:
+    ends = [*(batch.base_offset for batch in fetched.batches[1:]), fetched.next_offset]
+    return [
+        BatchRow(
+            Offset(batch.base_offset),
+            batch.header.count,
+            LogIndex(0),
+            Term(batch.leader_epoch),
+            batch.append_time_ms,
+            batch.header.SerializeToString(),
+            batch.records,
+            span=end - batch.base_offset if batch.header.flags & FLAG_SPARSE else 0,
+        )
+        for batch, end in zip(fetched.batches, ends, strict=True)
+    ]
