@@ -10,7 +10,9 @@ export type Reason = KnownReason | "CANCELLED" | (string & {});
 /** Whether a failed request took effect, in any of its attempts. With UNKNOWN, it may have, or may still do so. */
 export type Outcome = "NOT_APPLIED" | "UNKNOWN" | "APPLIED";
 
-type Details = Partial<Pick<RaftmqError, "outcome" | "field" | "retriable" | "retryAfterMs" | "metadata" | "cause">>;
+type Details = Partial<Pick<RaftmqError, "outcome" | "field" | "retriable" | "retryAfterMs" | "metadata">> & {
+  cause?: unknown; // an Error has none in a project whose target is older than ES2022
+};
 
 /** Describes a failed request. */
 export class RaftmqError extends Error {

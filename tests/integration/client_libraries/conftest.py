@@ -39,6 +39,16 @@ def typescript_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def typescript_5(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The compiler that most projects have, which is older than the library's own."""
+    place = tmp_path_factory.mktemp("compiler")
+    fetch_or_skip(
+        [tool("npm"), "install", "--ignore-scripts", *NPM_OPTIONS, "--prefix", ".", "typescript@5.9.3"], place
+    )
+    return place / "node_modules/.bin/tsc"
+
+
+@pytest.fixture(scope="session")
 def go_examples(go_library: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Go examples' executables, built in a new module that gets the library from a Git URL with ``go get``."""
     go, git, directory = tool("go"), tool("git"), tmp_path_factory.mktemp("go")

@@ -79,7 +79,7 @@ async def test_the_typescript_library_passes_its_tests(typescript_library: Path,
 
 @pytest.mark.parametrize("module", ["commonjs", "node16"])
 async def test_typescript_library_compiles_and_loads_in_a_commonjs_project(
-    node_examples: Path, typescript_library: Path, module: str
+    node_examples: Path, typescript_library: Path, typescript_5: Path, module: str
 ) -> None:
     """Jest's default mode cannot ``require`` an ES module, so Node.js is not allowed to either."""
     source = node_examples / f"{module}.cts"
@@ -87,9 +87,9 @@ async def test_typescript_library_compiles_and_loads_in_a_commonjs_project(
         'import { connect } from "raftmq-client";\nimport { Admin } from "raftmq-client/v1/admin";\n'
         "console.log(typeof connect, Admin.name);\n"
     )
-    installed = typescript_library / "node_modules"
-    options = ["--strict", "--module", module, "--types", "node", "--typeRoots", str(installed / "@types")]
-    await output_of(installed / ".bin/tsc", *options, source, env=os.environ, cwd=node_examples)
+    types = ["--types", "node", "--typeRoots", str(typescript_library / "node_modules/@types")]
+    options = ["--strict", "--target", "es2020", "--module", module, *types]
+    await output_of(typescript_5, *options, source, env=os.environ, cwd=node_examples)
     command = [tool("node"), "--no-experimental-require-module", source.with_suffix(".cjs")]
     assert await output_of(*command, env=os.environ) == "function Admin\n"
 
