@@ -4,15 +4,15 @@ import "time"
 
 const (
 	minResponseBytes = 64 << 10
-	// fullResponseBytes is a worker's limit, because its leases run down while a response arrives.
+	// fullResponseBytes is the size from which a member takes whole batches, which may be that large.
 	fullResponseBytes = 1 << 20
-	maxPollBytes      = 4 << 20
+	maxResponseBytes  = 4 << 20
 	// A response that takes longer than slowResponse shrinks the budget, and one within a quarter of it may grow it.
 	slowResponse = time.Second
 )
 
 // responseBudget is the size of the responses to ask for. It starts small, because the link may be slow.
-type responseBudget struct{ bytes, limit int }
+type responseBudget struct{ bytes int }
 
 func (b *responseBudget) size() uint32 { return uint32(max(b.bytes, minResponseBytes)) }
 
@@ -23,6 +23,6 @@ func (b *responseBudget) observe(bytes int, elapsed time.Duration) {
 	case elapsed > slowResponse:
 		b.bytes = min(size/2, int(float64(bytes)/elapsed.Seconds()))
 	case elapsed < slowResponse/4 && bytes >= size/2:
-		b.bytes = min(4*size, b.limit)
+		b.bytes = min(4*size, maxResponseBytes)
 	}
 }

@@ -55,7 +55,7 @@ func (c *Client) ConsumeBatches(ctx context.Context, config ConsumerConfig, hand
 		stopBeating()
 		err = cmp.Or(err, heartbeats.Wait())
 	}()
-	consumer := &consumer{client: c, member: m, handle: handle, budget: responseBudget{limit: maxPollBytes}}
+	consumer := &consumer{client: c, member: m, handle: handle}
 	for err == nil && ctx.Err() == nil {
 		err = consumer.read(m.takeAssignment())
 	}

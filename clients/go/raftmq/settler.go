@@ -67,7 +67,7 @@ func (s *settler) drain(key settlementKey) {
 		for i, message := range messages {
 			tokens[i] = message.leased.token
 		}
-		response, err := s.call(key.settlement, tokens)
+		response, err := s.call(key.settlement, tokens, messages[len(messages)-1].leased.leader)
 		for i, err := range tokenErrors(len(tokens), response, err) {
 			s.onSettled(messages[i], err)
 		}
@@ -89,23 +89,24 @@ func (s *settler) take(key settlementKey) []*Message {
 
 type tokenResponse interface{ GetFailures() []*pb.VerdictFailure }
 
-func (s *settler) call(how settlement, tokens [][]byte) (tokenResponse, error) {
+func (s *settler) call(how settlement, tokens [][]byte, leader uint32) (tokenResponse, error) {
 	topic, group := s.config.Topic, s.config.Group
+	policy := retryPolicy{idempotent: true, leader: leader}
 	switch how.kind {
 	case ack:
-		return s.queue.Ack(s.ctx, &pb.AckRequest{Topic: topic, Group: group, Tokens: tokens}, Idempotent())
+		return s.queue.Ack(s.ctx, &pb.AckRequest{Topic: topic, Group: group, Tokens: tokens}, policy)
 	case retry:
 		request := &pb.RetryRequest{Topic: topic, Group: group, Tokens: tokens, Error: how.description}
 		if how.hasDelay {
 			request.Delay = durationpb.New(how.delay)
 		}
-		return s.queue.Retry(s.ctx, request, Idempotent())
+		return s.queue.Retry(s.ctx, request, policy)
 	case park:
 		request := &pb.ParkRequest{Topic: topic, Group: group, Tokens: tokens, Error: how.description}
-		return s.queue.Park(s.ctx, request, Idempotent())
+		return s.queue.Park(s.ctx, request, policy)
 	default:
 		request := &pb.ReleaseRequest{Topic: topic, Group: group, Tokens: tokens, Undelivered: how.kind == releaseUndelivered}
-		return s.queue.Release(s.ctx, request, Idempotent())
+		return s.queue.Release(s.ctx, request, policy)
 	}
 }
 

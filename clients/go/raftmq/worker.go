@@ -88,6 +88,7 @@ type worker struct {
 type leasedMessage struct {
 	worker     *worker
 	lease      *lease
+	leader     uint32 // of the partition, or 0 if it is unknown
 	offset     uint64 // a copy, because the handler may change the message
 	token      []byte
 	bytes      int
@@ -100,7 +101,7 @@ type leasedMessage struct {
 func newWorker(background context.Context, c *Client, config WorkerConfig, handle BatchHandler) *worker {
 	queue, logger := pb.NewQueueClient(c), c.logger.With("topic", config.Topic, "group", config.Group)
 	w := &worker{client: c, config: config, logger: logger, handle: handle}
-	w.receiver = &receiver{queue: queue, config: config, budget: responseBudget{limit: fullResponseBytes}}
+	w.receiver = &receiver{queue: queue, config: config}
 	w.buffer = &prefetchBuffer{
 		concurrency: cmp.Or(config.Concurrency, 1),
 		batchSize:   cmp.Or(config.BatchSize, defaultBatchSize),
@@ -149,6 +150,10 @@ func (w *worker) hold(response *pb.ReceiveResponse, granted time.Time) []*Messag
 	messages, now := make([]*Message, 0, len(response.Messages)), time.Now()
 	for partition, wires := range byPartition {
 		lease := w.leases.hold(wires, granted, response.Lease.AsDuration())
+		var leader uint32
+		if partition == response.Messages[0].Partition { // the header describes only that one
+			leader = response.Header.GetLeaderNodeId()
+		}
 		for _, wire := range wires {
 			messages = append(messages, &Message{
 				Record:     wire.Record,
@@ -160,6 +165,7 @@ func (w *worker) hold(response *pb.ReceiveResponse, granted time.Time) []*Messag
 				leased: &leasedMessage{
 					worker:     w,
 					lease:      lease,
+					leader:     leader,
 					offset:     wire.Offset,
 					token:      wire.Token,
 					bytes:      len(wire.Record.GetKey()) + len(wire.Record.GetValue()),

@@ -1,18 +1,13 @@
 export const MIN_RESPONSE_BYTES = 64 * 1024;
-/** A worker's limit, because its leases run down while a response arrives. */
-export const FULL_RESPONSE_BYTES = 1024 * 1024;
-export const MAX_POLL_BYTES = 4 * 1024 * 1024;
+/** The size from which a member takes whole batches, which may be that large. */
+const FULL_RESPONSE_BYTES = 1024 * 1024;
+const MAX_RESPONSE_BYTES = 4 * 1024 * 1024;
 /** A response that takes longer shrinks the budget, and one within a quarter of this time may grow it. */
 export const SLOW_RESPONSE_MS = 1_000;
 
 /** The size of the responses to ask for. It starts small, because the link may be slow. */
 export class ResponseBudget {
   bytes = MIN_RESPONSE_BYTES;
-  readonly #limit: number;
-
-  constructor(limit: number) {
-    this.#limit = limit;
-  }
 
   get isFull(): boolean {
     return this.bytes >= FULL_RESPONSE_BYTES;
@@ -22,7 +17,7 @@ export class ResponseBudget {
     if (elapsedMs > SLOW_RESPONSE_MS) {
       this.bytes = Math.max(MIN_RESPONSE_BYTES, Math.floor(Math.min(this.bytes / 2, (bytes * 1_000) / elapsedMs)));
     } else if (elapsedMs < SLOW_RESPONSE_MS / 4 && bytes >= this.bytes / 2) {
-      this.bytes = Math.min(4 * this.bytes, this.#limit);
+      this.bytes = Math.min(4 * this.bytes, MAX_RESPONSE_BYTES);
     }
   }
 }

@@ -1,5 +1,5 @@
 import { setImmediate } from "node:timers/promises";
-import { MAX_POLL_BYTES, ResponseBudget } from "./budget.js";
+import { ResponseBudget } from "./budget.js";
 import type { Connection } from "./connection.js";
 import { checkPositive, invalidArgument } from "./errors.js";
 import { type Assignment, HEARTBEAT_WAIT_MS, isTransient, Member } from "./member.js";
@@ -37,7 +37,7 @@ export class Consumer {
   readonly #batchSize: number;
   readonly #running: Scope;
   readonly #member: Member;
-  readonly #budget = new ResponseBudget(MAX_POLL_BYTES);
+  readonly #budget = new ResponseBudget();
 
   constructor(connection: Connection, options: ConsumerOptions, handler: BatchHandler) {
     const { group, topics, sessionTimeoutMs = 30_000, start = "earliest", batchSize = DEFAULT_BATCH_SIZE } = options;

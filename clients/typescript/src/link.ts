@@ -13,6 +13,7 @@ const PROGRESS_BYTES = 2_048;
 const MAX_DOWNLOAD_MS = 180_000;
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   "grpc.max_receive_message_length": -1,
+  "grpc-node.flow_control_window": 8 * 1024 * 1024, // by default, a response waits for a round trip every 64 KiB
   "grpc.keepalive_time_ms": 10_000,
   "grpc.keepalive_timeout_ms": 60_000, // on a slow link, the reply to a ping waits behind data
   "grpc.enable_retries": 0,

@@ -16,6 +16,8 @@ export interface Leased {
   /** A copy, because the handler may change the message. */
   readonly offset: bigint;
   readonly lease: Lease;
+  /** The node that leads the partition, if that is known. */
+  readonly leader: number | undefined;
   readonly token: Uint8Array;
   readonly bytes: number;
   readonly receivedAt: number;

@@ -1,6 +1,6 @@
 import { hostname } from "node:os";
 import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
-import { FULL_RESPONSE_BYTES, MIN_RESPONSE_BYTES, ResponseBudget, SLOW_RESPONSE_MS } from "./budget.js";
+import { MIN_RESPONSE_BYTES, ResponseBudget, SLOW_RESPONSE_MS } from "./budget.js";
 import type { ReceiveResponse } from "./gen/raftmq/v1/queue_pb.js";
 import type { WorkerContext } from "./leases.js";
 
@@ -18,7 +18,7 @@ export type Received = { response: ReceiveResponse; grantedAt: number; leaseMs: 
 /** Makes a worker's Receive calls, one at a time, and fits them to the speed of the link. */
 export class Receiver {
   readonly #context: WorkerContext;
-  readonly #budget = new ResponseBudget(FULL_RESPONSE_BYTES);
+  readonly #budget = new ResponseBudget();
   /** Nonzero while responses take a large part of the usual lease to arrive. */
   #longerLeaseMs = 0;
   #groupExists = false;

@@ -65,16 +65,16 @@ export class Settler {
     while (waiting.length > 0) {
       const batch = waiting.splice(0, MAX_TOKENS);
       const tokens = batch.map(({ token }) => token);
-      const errors = await tokenErrors(tokens.length, this.#call(how, tokens));
+      const errors = await tokenErrors(tokens.length, this.#call(how, tokens, batch.at(-1)?.leader));
       for (const [position, leased] of batch.entries()) this.#onSettled(leased, errors[position]);
     }
     this.#pending.delete(key);
   }
 
-  #call(how: Settlement, tokens: Uint8Array[]): Promise<TokenResponse> {
+  #call(how: Settlement, tokens: Uint8Array[], leader: number | undefined): Promise<TokenResponse> {
     const { queue, topic, group, ended } = this.#context;
     const request = { topic, group, tokens };
-    const policy = { idempotent: true, signal: ended };
+    const policy = { idempotent: true, leader, signal: ended };
     switch (how.kind) {
       case "ack":
         return queue.ack(request, policy);

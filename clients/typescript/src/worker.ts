@@ -142,12 +142,15 @@ export class Worker {
     const receivedAt = performance.now();
     return [...byPartition].flatMap(([partition, wires]) => {
       const lease = this.#leases.hold(partition, wires, grantedAt, leaseMs);
+      // The header describes only the first partition.
+      const leader = partition === response.messages[0]?.partition ? response.header?.leaderNodeId : undefined;
       return wires.map((wire) => {
         const message = toMessage(this.#context.topic, partition, wire);
         const leased = {
           message,
           offset: wire.offset,
           lease,
+          leader,
           token: wire.token,
           bytes: (message.key?.length ?? 0) + (message.value?.length ?? 0),
           receivedAt,
