@@ -215,6 +215,10 @@ def _bare(code: str, message: str) -> RaftmqError:
     # gRPC has one code for "too many calls" and "message too large". Only the text shows which may succeed later.
     if cls is Overloaded and "larger than max" in message:
         cls = MessageTooLarge
+    elif message.endswith("header with status: 404"):  # a proxy has no route at the moment
+        cls = Unavailable
+    elif message.endswith("header with status: 413"):
+        cls = MessageTooLarge
     return cls(message or code, outcome=Outcome.UNKNOWN, metadata={"grpc_code": code})
 
 

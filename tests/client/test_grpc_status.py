@@ -93,6 +93,8 @@ def test_unrecognized_outcome_trailer_decodes_as_unknown() -> None:
         ("RESOURCE_EXHAUSTED", "Concurrent RPC limit exceeded!", errors.Overloaded),
         ("RESOURCE_EXHAUSTED", "Received message larger than max (9 vs. 4)", errors.MessageTooLarge),
         ("UNIMPLEMENTED", "Method not found!", errors.Unimplemented),
+        ("UNIMPLEMENTED", "Received http2 header with status: 404", errors.Unavailable),
+        ("UNKNOWN", "Received http2 header with status: 413", errors.MessageTooLarge),
         ("PERMISSION_DENIED", "", errors.PermissionDenied),
         ("OUT_OF_SPACE", "", RaftmqError),
     ],
