@@ -142,6 +142,23 @@ func TestWorkReceivesAResponseThatOutlastsTheTimeoutOnASlowLink(t *testing.T) {
 	}))
 }
 
+func TestWorkKeepsItsLeaseWhenTheGroupShortensIt(t *testing.T) {
+	t.Parallel()
+	client := connect(t, clusterConfig(t))
+	topic := fill(t, client, "a")
+	setGroup(t, client, topic, &pb.QueueGroupSettings{Lease: durationpb.New(9 * time.Second)})
+	ctx, stop := context.WithCancel(t.Context())
+	must(0, client.Work(ctx, raftmq.WorkerConfig{Topic: topic, Group: "g"}, func(leased context.Context, _ *raftmq.Message) error {
+		defer stop()
+		setGroup(t, client, topic, &pb.QueueGroupSettings{Lease: durationpb.New(2 * time.Second)})
+		rival := &pb.ReceiveRequest{Topic: topic, Group: "g", MaxWait: durationpb.New(8 * time.Second)}
+		if response := must(pb.NewQueueClient(client).Receive(ctx, rival)); len(response.Messages) > 0 || leased.Err() != nil {
+			t.Errorf("the lease was lost: %v", context.Cause(leased))
+		}
+		return nil
+	}))
+}
+
 func TestWorkDoesNotRecreateItsDeletedGroup(t *testing.T) {
 	t.Parallel()
 	client := connect(t, clusterConfig(t))

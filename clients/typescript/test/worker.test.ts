@@ -72,6 +72,20 @@ describe("a worker", { ...needsCluster, concurrency: true }, () => {
     assert.equal(stop.signal.reason, 1);
   });
 
+  test("keeps its lease when the group shortens it", async (t) => {
+    const client = await open(t);
+    const queue = client.stub(Queue);
+    const group = { topic: await fill(client, "a"), group: "g" };
+    const stop = new AbortController();
+    await queue.setGroup({ ...group, settings: { lease: durationFromMs(9_000) } });
+    await client.work({ ...group, signal: stop.signal }, async (_, leased) => {
+      await queue.setGroup({ ...group, settings: { lease: durationFromMs(2_000) } });
+      const { messages } = await queue.receive({ ...group, maxWait: durationFromMs(8_000) });
+      stop.abort({ taken: messages.length, isLost: leased.aborted });
+    });
+    assert.deepEqual(stop.signal.reason, { taken: 0, isLost: false });
+  });
+
   test("does not recreate its deleted group", async (t) => {
     const client = await open(t, logRecorder());
     const topic = await fill(client, "a");
