@@ -33,9 +33,9 @@ async function produce(): Promise<void> {
   await Promise.all(reports);
 }
 
-async function handle(message: Message): Promise<void> {
+async function handle(message: Message, signal: AbortSignal): Promise<void> {
   const value = String(message.value);
   if (value === "fails-once" && message.attempt === 1) throw new Error("the first attempt fails");
-  if (value === "slow") await setTimeout(8_000);
+  if (value === "slow") await setTimeout(8_000, undefined, { signal });
   console.log(`handled ${value}`);
 }

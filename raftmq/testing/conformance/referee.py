@@ -1,7 +1,7 @@
 """Prepares the topic of a conformance experiment, and afterwards compares the program's output with the stored records.
 
 The suite runs it as the application's ``setup`` and ``check``: ``python -m ...referee setup|check EXPERIMENT``.
-The step ``send-slow`` runs beside the program.
+In some experiments, one of `STEPS_BESIDE` runs beside the program.
 """
 
 from __future__ import annotations
@@ -25,7 +25,13 @@ TOPIC, QUEUE_GROUP, CONSUMER_GROUP = "orders", "workers", "readers"
 PARTITIONS, KEYS = 3, 16
 SLOW, FAILS_ONCE = "slow", "fails-once"
 """The values of the records that the referee sends."""
+GROWN_PARTITIONS = 6
 KILLED_PROGRAM = "killed-program"
+ADDED_PARTITIONS = "added-partitions"
+CUT_OFF_PROGRAM = "cut-off-program"
+STEPS_BESIDE = {KILLED_PROGRAM: "send-both", CUT_OFF_PROGRAM: "send-slow", ADDED_PARTITIONS: "add-partitions"}
+FAILURE_DELAY_MS = 6_000
+"""The failing record follows the kills, which could otherwise use up its first attempt."""
 SHOWN_MAX = 4
 POLL_S = 0.1
 
@@ -46,21 +52,40 @@ async def setup(client: Client, experiment: str) -> None:
     )
     await client.admin.create_topic(TOPIC, partitions=PARTITIONS, queue_groups={QUEUE_GROUP: queue})
     async with client.producer(TOPIC) as producer:
-        for value in (FAILS_ONCE, SLOW) if experiment == "slow-handlers" else (FAILS_ONCE,):
+        for value in {"slow-handlers": [FAILS_ONCE, SLOW], KILLED_PROGRAM: []}.get(experiment, [FAILS_ONCE]):
             await producer.send(value.encode())
     if is_overloaded:
         await client.admin.set_quota("application", requests_per_s=150)
 
 
-async def send_slow(client: Client) -> None:
-    """Send the slow record once the members read, which is about when the experiment's faults begin to count."""
+async def until_members_read(client: Client) -> None:
+    """Wait for the group's first commit, which is about when the experiment's faults begin to count."""
     while True:
         with suppress(NotFound):
             if any(partition.committed for partition in (await client.groups.describe(CONSUMER_GROUP)).partitions):
-                break
+                return
         await asyncio.sleep(POLL_S)
+
+
+async def send_slow(client: Client) -> None:
+    await until_members_read(client)
     async with client.producer(TOPIC) as producer:
         await producer.send(SLOW.encode())
+
+
+async def send_both(client: Client) -> None:
+    """Send the failing record late too, because a crash during the program's start only makes a run INVALID."""
+    await send_slow(client)
+    async with client.producer(TOPIC) as producer:
+        await producer.send(FAILS_ONCE.encode(), deliver_after_ms=FAILURE_DELAY_MS)
+
+
+async def add_partitions(client: Client) -> None:
+    await until_members_read(client)
+    await client.admin.alter_topic(TOPIC, partitions=GROWN_PARTITIONS)
+    while True:  # the fault may begin to wait for this line later
+        print("added", flush=True)
+        await asyncio.sleep(POLL_S)
 
 
 def read_outputs(directory: Path) -> dict[str, Output]:
@@ -68,26 +93,33 @@ def read_outputs(directory: Path) -> dict[str, Output]:
     return {name: [line.split() for line in text.splitlines()] for name, text in texts.items()}
 
 
-async def check(client: Client, outputs: Mapping[str, Output]) -> list[str]:
+async def check(client: Client, outputs: Mapping[str, Output], experiment: str) -> list[str]:
     async with client.consumer(TOPIC, start="earliest", until="high_watermark") as consumer:
         log = [Stored((record.value or b"").decode(), record.partition, record.offset) async for record in consumer]
     members = (await client.groups.describe(CONSUMER_GROUP)).members
-    found = [*violations(log, outputs), *(f"member {member.member_id} did not leave its group" for member in members)]
+    found = list(violations(log, outputs, experiment))
+    found += [f"member {member.member_id} did not leave its group" for member in members]
     _, counts = await client.queues.describe_group(TOPIC, QUEUE_GROUP)
     if not any(partition.retried or partition.expired_leases for partition in counts):
         found.append(f"'work' never retried record {FAILS_ONCE}, whose first attempt must fail")
     return found
 
 
-def violations(log: Sequence[Stored], outputs: Mapping[str, Output]) -> Iterator[str]:
+def violations(log: Sequence[Stored], outputs: Mapping[str, Output], experiment: str = "") -> Iterator[str]:
     """Yield what is wrong. `log` is in the order of offsets, and `outputs` has names such as ``work.1``."""
     for name, output in outputs.items():
         if not output or output[-1][:1] != ["done"]:
             yield f"{name} did not print 'done' after SIGTERM"
     yield from _of_producer(log, outputs["produce.1"])
+    yield from _of_placement(log, GROWN_PARTITIONS if experiment == ADDED_PARTITIONS else PARTITIONS)
     for role in ("work", "consume"):
         handled = {name: _values(output, "handled") for name, output in outputs.items() if name.startswith(role)}
-        yield from _of_deliveries(log, role, Counter(value for values in handled.values() for value in values))
+        counts = Counter(value for values in handled.values() for value in values)
+        yield from (f"'{role}' never handled record {record.value}" for record in log if record.value not in counts)
+        # A member's session ends too shortly before its handler does.
+        may_repeat = experiment == CUT_OFF_PROGRAM and role == "consume"
+        if counts[SLOW] > 1 and not may_repeat:
+            yield f"'{role}' handled the slow record {counts[SLOW]} times, so a handler outlasted its lease or session"
         for name, values in handled.items() if role == "consume" else ():
             yield from _of_order(log, name, values)
 
@@ -111,18 +143,20 @@ def _of_producer(log: Sequence[Stored], output: Output) -> Iterator[str]:
     by_partition: dict[int, list[int]] = defaultdict(list)
     for value, partition, _ in numbered:
         by_partition[partition].append(int(value))
-        if partition != partition_for_key(b"key-%d" % (int(value) % KEYS), PARTITIONS):
-            yield f"record {value} is in partition {partition}, which its key does not map to"
     for numbers in by_partition.values():
         yield from (
             f"record {first} was stored before record {then}" for first, then in pairwise(numbers) if first > then
         )
 
 
-def _of_deliveries(log: Sequence[Stored], role: str, handled: Counter[str]) -> Iterator[str]:
-    yield from (f"'{role}' never handled record {record.value}" for record in log if record.value not in handled)
-    if handled[SLOW] > 1:
-        yield f"'{role}' handled the slow record {handled[SLOW]} times, so its lease or membership was not kept"
+def _of_placement(log: Sequence[Stored], partitions: int) -> Iterator[str]:
+    """If the topic has grown to `partitions`, each key's last record must follow that, and the earlier ones may."""
+    places = {int(record.value): record.partition for record in log if record.value.isdecimal()}
+    last = max(places, default=0)
+    for number, partition in places.items():
+        counts = (partitions,) if number > last - KEYS else (partitions, PARTITIONS)
+        if all(partition != partition_for_key(b"key-%d" % (number % KEYS), count) for count in counts):
+            yield f"record {number} is in partition {partition}, which its key does not map to"
 
 
 def _of_order(log: Sequence[Stored], name: str, values: Sequence[str]) -> Iterator[str]:
@@ -142,10 +176,10 @@ async def main(step: str, experiment: str) -> int:
         if step == "setup":
             await setup(client, experiment)
             return 0
-        if step == "send-slow":
-            await send_slow(client)
+        if step != "check":
+            await {"send-slow": send_slow, "send-both": send_both, "add-partitions": add_partitions}[step](client)
             return 0
-        found = await check(client, read_outputs(Path(os.environ["RAFTMQ_CHAOS_DIR"])))
+        found = await check(client, read_outputs(Path(os.environ["RAFTMQ_CHAOS_DIR"])), experiment)
     # The verdict quotes the last lines.
     print(*found[SHOWN_MAX:], *found[:SHOWN_MAX], f"{len(found)} violations", sep="\n")
     return 1 if found else 0

@@ -38,8 +38,8 @@ def load(name: str, program: Sequence[str], directory: Path) -> Experiment:
         {"name": "work", "command": [*command, "work"], "instances": 2},
         {"name": "consume", "command": [*command, "consume"], "instances": 2},
     ]
-    if name == referee.KILLED_PROGRAM:
-        processes.append({"name": "referee", "command": [*run_referee, "send-slow", name], "role": "producer"})
+    if step := referee.STEPS_BESIDE.get(name):
+        processes.append({"name": "referee", "command": [*run_referee, step, name], "role": "producer"})
     document["application"] |= {
         "directory": str(directory),
         "setup": [*run_referee, "setup", name],

@@ -9,7 +9,9 @@ import asyncio
 import os
 import signal
 import sys
+import time
 from collections.abc import Collection
+from pathlib import Path
 
 import raftmq
 from raftmq.core.records.batch import partition_for_key
@@ -30,6 +32,8 @@ async def produce(client: raftmq.Client, stop: asyncio.Event, flaws: Collection[
                 await send(count)
             if count == 2 and "wrong-partition" in flaws:
                 await send(count, partition=(partition_for_key(b"key-2", 3) + 1) % 3)
+            elif "keeps-partition-count" in flaws:
+                await send(count, partition=partition_for_key(b"key-%d" % (count % 16), 3))
             elif count == 3 and "wrong-receipt" in flaws:
                 await send(count, shift=10_000)
             elif count == 4 and "gives-up" in flaws:
@@ -48,22 +52,44 @@ async def produce(client: raftmq.Client, stop: asyncio.Event, flaws: Collection[
 async def work(client: raftmq.Client, stop: asyncio.Event, flaws: Collection[str]) -> None:
     async def handle(message: raftmq.QueueMessage) -> None:
         if message.value == b"fails-once" and message.attempt == 1 and "ignores-failures" not in flaws:
+            if "crashes" in flaws:
+                os._exit(3)
             raise RuntimeError("the first attempt fails")
         if "acknowledges-first" in flaws:
             await message.ack()
         if "loses-lease" in flaws and message.value == b"slow" and message.attempt == 1:
             await message.extend(0, alone=True)
+        if "loses-lease" in flaws or "outlasts-lease" in flaws:
             await asyncio.shield(program.handle(message.value))
         else:
             await program.handle(message.value)
 
     async with client.queue("orders", "workers") as worker:
         await worker.run(handle, concurrency=8, stop=stop)
-    print("done")
+    if "stops-silently" not in flaws:
+        print("done")
+
+
+def is_slow_handled() -> bool:
+    outputs = Path(os.environ["RAFTMQ_CHAOS_DIR"]).glob("consume.*")
+    return any("handled slow" in output.read_text() for output in outputs)
+
+
+async def read_record(record: raftmq.ConsumedRecord, flaws: Collection[str]) -> None:
+    if record.value == b"slow" and "loses-session" in flaws:
+        if not is_slow_handled():  # otherwise the members would evict each other for ever
+            time.sleep(program.SLOW_S)  # noqa: ASYNC251  blocking the heartbeats is the flaw
+        print("handled slow")
+    elif record.value == b"0" and "reads-out-of-order" in flaws:
+        print("handled 16\nhandled 0")  # both have the same key
+    else:
+        await program.handle(record.value)
 
 
 async def consume(client: raftmq.Client, stop: asyncio.Event, flaws: Collection[str]) -> None:
-    async with client.consumer("orders", group="readers", session_timeout_ms=6_000, commit="manual") as consumer:
+    # These sessions make the flaws show on a busy machine too.
+    session_ms = 60_000 if "stays-in-group" in flaws else 2_000 if "loses-session" in flaws else 6_000
+    async with client.consumer("orders", group="readers", session_timeout_ms=session_ms, commit="manual") as consumer:
 
         async def read() -> None:
             while True:
@@ -71,12 +97,13 @@ async def consume(client: raftmq.Client, stop: asyncio.Event, flaws: Collection[
                 if "commits-first" in flaws:
                     await asyncio.gather(consumer.commit(), return_exceptions=True)
                 for record in records:
-                    await program.handle(record.value)
+                    await read_record(record, flaws)
                 await asyncio.gather(consumer.commit(), return_exceptions=True)
 
         reading = asyncio.create_task(read())
         await stop.wait()
         if "stays-in-group" in flaws:
+            print("done", flush=True)
             os._exit(0)
         reading.cancel()
     print("done")

@@ -71,18 +71,26 @@ BROKEN = {
     "killed-program": {
         "acknowledges-first": r"'work' never handled record slow",
         "commits-first": r"'consume' never handled record slow",
+        "crashes": r"work\.\d exited with status 3",
         "stores-twice": r"record 1 was stored 2 times",
         "wrong-partition": r"record 2 is in partition",
         "wrong-receipt": r"the receipt '3 ",
     },
     "slow-handlers": {
         "loses-lease": r"'work' handled the slow record 2 times",
-        "stays-in-group": r"consume.1 did not print 'done'",
+        "loses-session": r"'consume' handled the slow record \d times",
+        "stops-silently": r"work.1 did not print 'done'",
         "gives-up": r"record 4 .* gave up",
         "drops-silently": r"record 5 got neither",
         "reorders": r"record 22 was stored before record",
     },
-    "rolling-restart": {"ignores-failures": r"never retried"},
+    "added-partitions": {
+        "keeps-partition-count": r"record \d+ is in partition",
+        "ignores-failures": r"never retried",
+        "reads-out-of-order": r"handled record 0 after record 16",
+        "stays-in-group": r"did not leave its group",
+    },
+    "cut-off-program": {"outlasts-lease": r"'work' handled the slow record 2 times"},
     "one-address": {"keeps-to-one-node": r"failover: .* made no progress"},
 }
 """The flaws of ``broken_client`` by the experiment that finds them, each with what the suite must report."""

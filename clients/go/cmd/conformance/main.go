@@ -68,12 +68,16 @@ func produce(ctx context.Context, client *raftmq.Client) (count int, err error) 
 	return count, producer.Close(context.Background())
 }
 
-func handle(_ context.Context, message *raftmq.Message) error {
+func handle(ctx context.Context, message *raftmq.Message) error {
 	switch value := string(message.Value); {
 	case value == "fails-once" && message.Attempt == 1:
 		panic("the first attempt fails")
 	case value == "slow":
-		time.Sleep(8 * time.Second)
+		select {
+		case <-time.After(8 * time.Second):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
 	}
 	fmt.Println("handled", string(message.Value))
 	return nil
