@@ -34,7 +34,7 @@ from raftmq.node.broker.dispatch.leader_change_watch import LeaderWatch
 from raftmq.node.broker.security.quotas import client_at
 from raftmq.node.broker.security.redaction import redacted
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.replica.leader.append import Ack, Done
+from raftmq.node.partition.leader.append import Ack, Done
 from raftmq.protocols.privileged_calls import Grant
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from raftmq.mirror.findings import Kind
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.queue_sync import Differences, QueueCopier
 from raftmq.node.broker import mirror_queues
-from raftmq.node.replica.queues import state_export
+from raftmq.node.queues import state_export
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster
 from raftmq.v1.mirrored_queues_pb2 import QueueRange

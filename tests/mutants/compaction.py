@@ -6,18 +6,18 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.node.controller import reconciler
-from raftmq.node.replica import clock_checkpoints
-from raftmq.node.replica.compaction import policy
-from raftmq.node.replica.compaction.segment import CompactionStep
-from raftmq.node.replica.compaction.state import CompactionState
-from raftmq.node.replica.leader.depth_limits import ConsumedPositions
+from raftmq.node.partition import clock_checkpoints
+from raftmq.node.partition.compaction import policy
+from raftmq.node.partition.compaction.segment import CompactionStep
+from raftmq.node.partition.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log import LogEnd
+from raftmq.node.replica.tiers.compaction_state import CompactionState
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
-TIMERS = "tests/node/replica/test_log_tick_timers.py"
-READING = "tests/node/replica/test_compacted_reads.py"
+TIMERS = "tests/node/partition/test_log_tick_timers.py"
+READING = "tests/node/partition/test_compacted_reads.py"
 
 
 @mutant(AREA)
@@ -37,7 +37,7 @@ def aborted_records_replace(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_compacted_queues.py",
+    "tests/node/queues/test_compacted_queues.py",
     "test_delete_on_ack_removes_nothing_while_the_topic_is_compacted",
 )
 def acks_remove_compacted_keys(patch: Patch) -> None:

@@ -177,7 +177,7 @@ def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     patch.setattr(Durability, "truncated", truncated)
 
 
-@mutant(AREA, "tests/node/replica/test_local_partitions.py", "test_reading_the_latest_offset_requires_a_quorum")
+@mutant(AREA, "tests/node/partition/test_local_partitions.py", "test_reading_the_latest_offset_requires_a_quorum")
 def read_without_a_quorum(patch: Patch) -> None:
     """A leader takes its own word for being one."""
     patch.setattr(Barriers, "barrier", lambda self, group, now, done: done(True))

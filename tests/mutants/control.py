@@ -13,8 +13,8 @@ from raftmq.node.controller.control_loop import Sessions
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.proposal_batching import Decisions
 from raftmq.node.controller.reconciler import ReplayProgress
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.liveness.leader_tracking import LeaderTable
-from raftmq.node.replica.local_partitions import LocalPartitions
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "controller"

@@ -14,8 +14,8 @@ from raftmq.node.broker.dispatch.cut_off_watch import CutOffWatch
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.forwarded_receives import ForwardedReceives
 from raftmq.node.broker.monitoring import diagnostics
-from raftmq.node.replica.leader import queue_full
-from raftmq.node.replica.queues.inherited_leases import InheritedLeases
+from raftmq.node.partition.leader import queue_full
+from raftmq.node.queues.inherited_leases import InheritedLeases
 from raftmq.protocols.amqp import publish_batcher
 from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable_queues import Topic

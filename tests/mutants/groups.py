@@ -13,8 +13,8 @@ from raftmq.core.consumer_groups import state_codec
 from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import Ownership
 from raftmq.errors import RaftmqError
-from raftmq.node.replica.leader.depth_limits import ConsumedPositions
-from raftmq.node.replica.log_maintenance import LogMaintenance
+from raftmq.node.partition.leader.depth_limits import ConsumedPositions
+from raftmq.node.partition.log_maintenance import LogMaintenance
 from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "consumer groups"

@@ -10,10 +10,10 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records import log_entry
 from raftmq.core.records.state_machine import StateKind
 from raftmq.node.io_interfaces import PutReplica, StorageError, StorageStalled, TruncateFrom
+from raftmq.node.partition.leader.append import Acks
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.io_driver import Driver
 from raftmq.node.replica.io_rounds import RoundOutput
-from raftmq.node.replica.leader.append import Acks
-from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.log import EntryCache
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica

@@ -27,20 +27,20 @@ from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.node.broker.queues import dead_letters, worker_stream
 from raftmq.node.broker.queues.admin import QueueAdminMethods
 from raftmq.node.broker.queues.dead_letters import DeadLetters
-from raftmq.node.replica.leader.depth_limits import Depth, Overflows
-from raftmq.node.replica.leader.partition_leader import PartitionLeader, SettledBatches
-from raftmq.node.replica.queues import group_calls, peek
-from raftmq.node.replica.queues.driver import QueueDriver
-from raftmq.node.replica.queues.expiry_sweeper import Sweeper
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.group_leader import GroupLeader
-from raftmq.node.replica.queues.held_reader import HeldReader
-from raftmq.node.replica.queues.lease_secrets import LeaseScope
-from raftmq.node.replica.queues.peek import Peeked, PeekRequest
-from raftmq.node.replica.queues.read_ahead import Lookahead
-from raftmq.node.replica.queues.record_cache import Records
-from raftmq.node.replica.queues.request_types import PublishRequest
-from raftmq.node.replica.queues.single_active_worker import WorkerLine
+from raftmq.node.partition.leader.depth_limits import Depth, Overflows
+from raftmq.node.partition.leader.partition_leader import PartitionLeader, SettledBatches
+from raftmq.node.queues import group_calls, peek
+from raftmq.node.queues.driver import QueueDriver
+from raftmq.node.queues.expiry_sweeper import Sweeper
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.group_leader import GroupLeader
+from raftmq.node.queues.held_reader import HeldReader
+from raftmq.node.queues.lease_secrets import LeaseScope
+from raftmq.node.queues.peek import Peeked, PeekRequest
+from raftmq.node.queues.read_ahead import Lookahead
+from raftmq.node.queues.record_cache import Records
+from raftmq.node.queues.request_types import PublishRequest
+from raftmq.node.queues.single_active_worker import WorkerLine
 from tests.mutants.table import Patch, instead, mutant, rewrite
 
 AREA = "queues"
@@ -55,8 +55,8 @@ TURNS = "tests/node/broker/test_queue_delivery_order.py"
 OWN = "tests/node/broker/test_message_leases.py"
 RUNS = "tests/testing/sim/test_key_runs.py"
 IDS = "tests/node/broker/test_record_ids.py"
-TOGETHER = "tests/node/replica/test_ack_and_publish_entry.py"
-ONE_COMMIT = "tests/node/replica/test_one_commit_delivery.py"
+TOGETHER = "tests/node/queues/test_ack_and_publish_entry.py"
+ONE_COMMIT = "tests/node/queues/test_one_commit_delivery.py"
 STALE = "tests/node/broker/test_stale_tokens_and_offsets.py"
 
 
@@ -244,7 +244,7 @@ def published_without_its_verdicts(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_ack_and_publish_entry.py",
+    "tests/node/queues/test_ack_and_publish_entry.py",
     "test_ack_and_publish_with_an_invalid_lease_appends_nothing",
 )
 def published_on_a_lease_that_is_over(patch: Patch) -> None:
@@ -336,7 +336,7 @@ def letters_tried_once(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_queue_peek.py",
+    "tests/node/queues/test_queue_peek.py",
     "test_listing_dead_letters_that_await_forwarding_returns_their_offsets_and_records",
 )
 def letter_of_another(patch: Patch) -> None:
@@ -516,7 +516,7 @@ def record_ids_in_flight_unknown(patch: Patch) -> None:
 @mutant(AREA, ONE_COMMIT, "test_record_of_an_open_transaction_is_not_leased")
 def open_transaction_leased_early(patch: Patch) -> None:
     """A record is leased with its append although its transaction may still abort."""
-    patch.setattr("raftmq.node.replica.queues.driver._MAY_BE_HIDDEN", ())
+    patch.setattr("raftmq.node.queues.driver._MAY_BE_HIDDEN", ())
 
 
 @mutant(AREA, ONE_COMMIT, "test_deposed_leader_fails_a_waiting_receive_and_never_delivers_the_uncommitted_record")
@@ -542,7 +542,7 @@ def every_acknowledgement_lingers(patch: Patch) -> None:
 # -- depth -------------------------------------------------------------------------------------------------------------
 
 
-@mutant(AREA, "tests/node/replica/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
+@mutant(AREA, "tests/node/partition/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
 def partition_half_as_deep(patch: Patch) -> None:
     """A leader takes a partition for half as deep as it is."""
     beyond = Depth.beyond
@@ -570,7 +570,7 @@ def refused_records_not_counted(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_depth_limits.py",
+    "tests/node/partition/test_depth_limits.py",
     "test_drop_oldest_trims_slightly_more_than_needed_and_counts_each_dropped_record_once",
 )
 def dropped_records_not_counted(patch: Patch) -> None:

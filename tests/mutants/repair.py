@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from raftmq.node.broker import cluster_operations
 from raftmq.node.controller import recovery as planning
-from raftmq.node.replica import lost_markers, replica
+from raftmq.node.partition import lost_markers
+from raftmq.node.replica import replica
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener
 from raftmq.node.replica.repair import file_repair
 from raftmq.node.replica.repair.copies import Copies
@@ -215,7 +216,7 @@ def terms_of_a_lost_file_guessed(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_lost_markers.py",
+    "tests/node/partition/test_lost_markers.py",
     "test_filler_batch_for_lost_records_keeps_transaction_abort_markers_at_their_original_offsets",
 )
 def lost_abort_marker_not_recreated(patch: Patch) -> None:

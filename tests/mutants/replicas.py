@@ -8,15 +8,15 @@ from typing import Any
 from raftmq.common.ids import LogIndex, Tick
 from raftmq.errors import LeadershipLost, OffsetOutOfRange, Outcome
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.leader.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
-from raftmq.node.replica.leader.depth_limits import DepthLimiter
-from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.partition.leader.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
+from raftmq.node.partition.leader.depth_limits import DepthLimiter
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.log_maintenance import LogMaintenance, Retention
+from raftmq.node.partition.partition_reader import OffsetBounds
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.probation import Probation
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.log_maintenance import LogMaintenance, Retention
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.partition_reader import OffsetBounds
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "replicas"
@@ -42,7 +42,7 @@ def watermark_above_commit(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_local_partitions.py",
+    "tests/node/partition/test_local_partitions.py",
     "test_waiting_for_a_high_watermark_returns_once_it_is_reached_or_raises_not_ready",
 )
 def least_watermark_ignored(patch: Patch) -> None:
@@ -65,14 +65,14 @@ def trim_what_is_kept_for_ever(patch: Patch) -> None:
         return propose(self, hosted, retention or Retention(size_bytes=300), now, wall_ms)
 
 
-@mutant(AREA, "tests/node/replica/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
+@mutant(AREA, "tests/node/partition/test_depth_limits.py", "test_uncommitted_records_count_toward_the_depth_limit")
 def depth_ignored(patch: Patch) -> None:
     """Records are taken however deep the partition is."""
     patch.setattr(DepthLimiter, "admit", lambda self, *judged: None)
 
 
 @mutant(
-    AREA, "tests/node/replica/test_local_partitions.py", "test_produce_is_not_applied_with_too_few_in_sync_replicas"
+    AREA, "tests/node/partition/test_local_partitions.py", "test_produce_is_not_applied_with_too_few_in_sync_replicas"
 )
 def too_few_in_sync(patch: Patch) -> None:
     """Records are taken however few replicas are in sync."""
@@ -95,7 +95,7 @@ def forgotten_duplicate_not_waited_for(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_local_partitions.py",
+    "tests/node/partition/test_local_partitions.py",
     "test_produce_timeout_reports_outcome_unknown_if_uncommitted_and_applied_if_committed",
 )
 def all_means_quorum(patch: Patch) -> None:
@@ -114,7 +114,7 @@ def new_leader_guesses_who_is_in_sync(patch: Patch) -> None:
 
 
 @mutant(
-    AREA, "tests/node/replica/test_local_partitions.py", "test_produce_is_not_applied_with_too_few_in_sync_replicas"
+    AREA, "tests/node/partition/test_local_partitions.py", "test_produce_is_not_applied_with_too_few_in_sync_replicas"
 )
 def dead_replica_waited_for(patch: Patch) -> None:
     """ALL waits for a replica whose process is known to be gone."""
@@ -185,7 +185,7 @@ def unknown_told_as_not_applied(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_local_partitions.py",
+    "tests/node/partition/test_local_partitions.py",
     "test_deposed_leader_fails_a_pending_produce_with_an_unknown_outcome",
 )
 def unknown_told_as_applied(patch: Patch) -> None:
@@ -209,7 +209,7 @@ def quorum_means_leader(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/node/replica/test_local_partitions.py",
+    "tests/node/partition/test_local_partitions.py",
     "test_deposed_leader_raises_not_leader_instead_of_offset_out_of_range",
 )
 def deposed_leader_denies_an_offset(patch: Patch) -> None:

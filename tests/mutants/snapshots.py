@@ -10,7 +10,7 @@ from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import HardState
 from raftmq.core.records.state_machine import StateKind
 from raftmq.node.io_interfaces import DropState
-from raftmq.node.replica import state_upkeep
+from raftmq.node.partition import state_upkeep
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
@@ -63,7 +63,7 @@ def snapshot_goes_back(patch: Patch) -> None:
     patch.setattr(Core, "wants_snapshot", lambda self, meta: True)
 
 
-LARGE_STATE = "tests/node/replica/test_paged_state.py"
+LARGE_STATE = "tests/node/partition/test_paged_state.py"
 
 
 @mutant(AREA, LARGE_STATE, "test_backup_includes_unflushed_state_and_dead_letters_kept_past_log_retention")

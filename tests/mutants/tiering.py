@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftmq.core.partition.manifest import Manifest
+from raftmq.core.records.manifest import Manifest
 from raftmq.node.backup import restore_writer
-from raftmq.node.replica.queues.preloader import Preloader
+from raftmq.node.queues.preloader import Preloader
 from raftmq.node.tiering.bucket import Bucket
 from tests.mutants.table import Patch, mutant, rewrite
 

@@ -16,8 +16,8 @@ from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State, Transaction
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
-from raftmq.node.replica import partition_reader
-from raftmq.node.replica.leader.transactions import Enlistments
+from raftmq.node.partition import partition_reader
+from raftmq.node.partition.leader.transactions import Enlistments
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "transactions"

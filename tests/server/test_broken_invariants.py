@@ -14,8 +14,8 @@ import uvloop
 import raftmq
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
 from raftmq.node.controller.control_loop import ControlLoop
-from raftmq.node.replica.queues.queue_leader import QueueLeader
-from raftmq.node.replica.queues.record_cache import Records
+from raftmq.node.queues.queue_leader import QueueLeader
+from raftmq.node.queues.record_cache import Records
 from raftmq.node.transport.wire.http2_connection import Connection
 from raftmq.protocols.kafka.shared_timers import SharedTimers
 from raftmq.server.main import Node

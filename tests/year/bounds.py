@@ -27,7 +27,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
         "raftmq.core.partition.queues.leases.SETTLED_MAX",
         "raftmq.node.broker.produce.CHECKED_PRODUCERS_MAX",
         "raftmq.node.broker.queues.receive.TURNS_MAX",
-        "raftmq.node.replica.leader.append.PERSISTED_NOTES",
+        "raftmq.node.partition.leader.append.PERSISTED_NOTES",
         "raftmq.node.replica.liveness.pauses.PAUSES_KEPT",
         "raftmq.node.wiring.REMOTE_FLOWS_MAX",
         "raftmq.protocols.amqp.queue_set.PRUNE_FROM",

@@ -10,7 +10,6 @@ from __future__ import annotations
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset
 from raftmq.common.protobuf_conversion import from_message, to_fields
-from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.command_codec import command_from_proto, command_to_proto
 from raftmq.core.partition.queues.commands import (
@@ -30,6 +29,7 @@ from raftmq.core.partition.queues.commands import (
 )
 from raftmq.core.partition.queues.settings import DUE_RULES, TIMED_RULES, QueueSettings
 from raftmq.core.records.batch import BASIC_PRIORITY_MAX
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.core.records.state_machine import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2
 

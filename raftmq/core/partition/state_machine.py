@@ -23,7 +23,6 @@ from raftmq.common.protobuf_conversion import from_message, to_fields
 from raftmq.core.partition import commands, producer_state
 from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import accepted
-from raftmq.core.partition.manifest import Manifest, RemoteSegment
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW, MessageIdTable, Window
 from raftmq.core.partition.message_id_pages import PAGE_IDS
 from raftmq.core.partition.mirror import NO_MIRROR, MirrorState
@@ -60,6 +59,7 @@ from raftmq.core.records.batch import (
 )
 from raftmq.core.records.deduplication_ids import read_record_ids
 from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.manifest import Manifest, RemoteSegment
 from raftmq.core.records.mirrored_batch import fits_entry
 from raftmq.core.records.state_machine import KeyRange, PoisonEntry, StateKind, StateMachine, poison
 from raftmq.errors import RaftmqError

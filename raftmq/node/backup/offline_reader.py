@@ -27,7 +27,7 @@ from raftmq.node.io_interfaces import (
     StorageRefused,
     StoreReader,
 )
-from raftmq.node.replica.compaction.segment import read_part
+from raftmq.node.partition.compaction.segment import read_part
 from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.replica.state_loading import load_machine

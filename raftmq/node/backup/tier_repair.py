@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.backup.backup_reader import Backup, PartitionContents, read_entries, read_machine
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup
 from raftmq.node.object_store.interface import ObjectStore, StoreUnavailable

@@ -28,7 +28,7 @@ from raftmq.node.broker.metadata_view import NOBODY, MetadataView
 from raftmq.node.broker.produce import ProduceMethod
 from raftmq.node.broker.produce_stream import produce_stream
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.partition_reader import Visibility
+from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.v1 import broker_pb2
 from raftmq.version import __version__

@@ -35,8 +35,8 @@ from raftmq.node.broker.metadata_view import NOBODY, MetadataView, node_info
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
 from raftmq.node.io_interfaces import DiskLevel, StorageError, Store
-from raftmq.node.replica.leader.backpressure import Backpressure, Full
-from raftmq.node.replica.leader.queue_full import QUEUE_GROUP, NamedGroup
+from raftmq.node.partition.leader.backpressure import Backpressure, Full
+from raftmq.node.partition.leader.queue_full import QUEUE_GROUP, NamedGroup
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__

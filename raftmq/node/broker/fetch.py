@@ -34,7 +34,7 @@ from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, duration_
 from raftmq.node.broker.dispatch.streaming_rpc import Credit, Stream
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.partition_reader import Visibility
+from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import must_pause, pause
 from raftmq.v1 import broker_pb2, types_pb2

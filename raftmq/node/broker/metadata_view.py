@@ -32,9 +32,9 @@ from raftmq.node.broker.dispatch.method_table import DECISION_LIMIT_MS, MethodHa
 from raftmq.node.broker.exchange_routing import Routing
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.proposal_batching import Decide
-from raftmq.node.replica.leader.append import Ack, AppendRequest, TopicLimits
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.leader_lookup import LocalQueues
+from raftmq.node.partition.leader.append import Ack, AppendRequest, TopicLimits
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 

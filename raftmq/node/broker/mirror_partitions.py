@@ -11,9 +11,9 @@ from raftmq.errors import NoLeader, NotReady
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.leader.mirror import MirrorLeader
+from raftmq.node.partition.leader.mirror import MirrorLeader
+from raftmq.node.partition.partition_reader import complete_future, led, until_serving
 from raftmq.node.replica.log import Proposal
-from raftmq.node.replica.partition_reader import complete_future, led, until_serving
 
 LIMIT_MS = 30_000
 

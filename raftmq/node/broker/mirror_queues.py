@@ -23,9 +23,9 @@ from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.queues import state_export, state_import
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.state_import import Importer, SourceRange, Superseded
+from raftmq.node.queues import state_export, state_import
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.state_import import Importer, SourceRange, Superseded
 from raftmq.v1 import mirrored_queues_pb2
 
 

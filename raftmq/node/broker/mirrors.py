@@ -31,8 +31,8 @@ from raftmq.node.broker.mirror_queues import MirroredQueueMethods
 from raftmq.node.broker.mirror_seals import SealMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.leader.append import Acks, AppendRequest, TopicLimits
-from raftmq.node.replica.local_partitions import Propose
+from raftmq.node.partition.leader.append import Acks, AppendRequest, TopicLimits
+from raftmq.node.partition.local_partitions import Propose
 from raftmq.settings import TOPIC_SETTINGS
 from raftmq.v1 import mirrors_pb2
 

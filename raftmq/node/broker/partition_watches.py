@@ -16,7 +16,7 @@ from typing import Any
 from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 
 WATCH_MS = 50_000
 """How long one call of a watch waits. It is repeated if a poll has relied on the watch meanwhile."""

@@ -48,7 +48,7 @@ from raftmq.node.broker.dispatch.method_table import FanOut, Respond, Responders
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
 from raftmq.node.broker.metadata_view import MetadataView, RoundRobin, positions_by_partition
 from raftmq.node.controller.producer_id_ranges import is_foreign
-from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done, TopicLimits
+from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, Done, TopicLimits
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 TIMEOUT_MAX_MS = 300_000

@@ -29,9 +29,9 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.controller.controller import Controller
 from raftmq.node.coordinator.transactions import TransactionCoordinator
-from raftmq.node.replica.leader.append import Ack, AppendRequest
-from raftmq.node.replica.leader.transactions import NotEnlisted
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.leader.append import Ack, AppendRequest
+from raftmq.node.partition.leader.transactions import NotEnlisted
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.v1 import transactions_pb2, types_pb2
 
 LIMIT_MS = 10_000

@@ -22,7 +22,7 @@ from raftmq.core.metadata.host_grouping import on_same_host
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 
 
 @dataclass(slots=True)

@@ -26,8 +26,8 @@ from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica import membership
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2

@@ -54,8 +54,8 @@ from raftmq.node.controller.share_groups import SET_SHARE_GROUP, handle_set_shar
 from raftmq.node.io_interfaces import Forward
 from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
 from raftmq.node.object_store.opening import probe
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.replica import Replica
 

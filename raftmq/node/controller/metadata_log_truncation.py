@@ -14,7 +14,7 @@ from __future__ import annotations
 from raftmq.common.ids import CONTROLLER_GROUP, Tick
 from raftmq.core.metadata import events
 from raftmq.core.metadata.state_machine import MetadataMachine
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal
 
 LOG_BYTES_MAX = 256 * 1024

@@ -25,7 +25,7 @@ from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 

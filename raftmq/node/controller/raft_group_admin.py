@@ -13,9 +13,9 @@ from raftmq.core.records.raft_membership_codec import membership_from_proto, mem
 from raftmq.errors import NoLeader, NotLeader, NotReady
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, Forward
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica import membership
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import Configuration
 
 INSPECT_GROUP = PeerMethod(

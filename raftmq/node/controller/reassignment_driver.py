@@ -42,7 +42,7 @@ from raftmq.node.controller.kept_copies import KeptCopies
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import Configuration, listed, missing
 
 _log = structlog.get_logger(__name__)

@@ -17,8 +17,8 @@ from raftmq.core.metadata.streams import retention_of
 from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
-from raftmq.node.replica.compaction.policy import Compaction
-from raftmq.node.replica.log_maintenance import Retention
+from raftmq.node.partition.compaction.policy import Compaction
+from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica.manager import ReplicaManager
 
 

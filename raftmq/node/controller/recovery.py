@@ -39,8 +39,8 @@ from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, question
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.recovery import SurvivingReplica
 
 

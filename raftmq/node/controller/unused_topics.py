@@ -33,8 +33,8 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Forward
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethods
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)

@@ -35,9 +35,9 @@ from raftmq.errors import NoLeader, NotEnoughReplicas, NotLeader, RaftmqError
 from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock, Forward
+from raftmq.node.partition.leader.depth_limits import Starts
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod
-from raftmq.node.replica.leader.depth_limits import Starts
-from raftmq.node.replica.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)
 

@@ -32,8 +32,8 @@ from raftmq.node.coordinator.new_partition_offsets import begin_added
 from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
 from raftmq.node.coordinator.sessions import GRACE_MS, Sessions
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.leader.transactions import Enlistments, TransactionEnd
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.leader.transactions import Enlistments, TransactionEnd
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.scheduling.scheduler import current_user
 
 _log = structlog.get_logger(__name__)

@@ -11,7 +11,7 @@ from raftmq.common.ids import GroupId
 from raftmq.errors import DeadlineExceeded, NoLeader, NotLeader, Outcome, RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 

@@ -25,9 +25,9 @@ from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.coordinator.committed_offset_poller import Metadata
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Forward
+from raftmq.node.partition.leader.transactions import TransactionEnd
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod
-from raftmq.node.replica.leader.transactions import TransactionEnd
-from raftmq.node.replica.local_partitions import LocalPartitions
 
 END_TRANSACTIONS = PeerMethod(
     "raftmq.coordinator/EndTransactions",

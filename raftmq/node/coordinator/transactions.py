@@ -35,7 +35,7 @@ from raftmq.node.background_tasks import supervised
 from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)
 

@@ -11,9 +11,9 @@ from typing import Protocol
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
-from raftmq.core.partition.manifest import Manifest
 from raftmq.core.raft.types import Entry, EntryKind
 from raftmq.core.records.log_entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
+from raftmq.core.records.manifest import Manifest
 from raftmq.core.records.raft_membership_codec import encode_membership
 from raftmq.node.io_interfaces import Anchor
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets

@@ -38,14 +38,14 @@ from raftmq.node.io_interfaces import (
     Transport,
     WriteOp,
 )
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
+from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.replica.io_rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
-from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, SenderStatus
 from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.liveness.replica_timers import ReplicaTimers
-from raftmq.node.replica.log_maintenance import LogMaintenance
 from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaTombstones
 from raftmq.node.replica.repair.damage import DamageLog

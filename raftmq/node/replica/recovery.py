@@ -24,7 +24,7 @@ from raftmq.core.state_machine_factory import AnyMachine, machine_of
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.io_interfaces import Anchor, DropReplica, PutNode, PutReplica, ReplicaRow, StorageError, Store
-from raftmq.node.replica.compaction.segment import read_segment
+from raftmq.node.partition.compaction.segment import read_segment
 from raftmq.node.replica.interfaces import Rounds
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats

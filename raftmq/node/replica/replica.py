@@ -25,7 +25,6 @@ from operator import attrgetter
 from typing import Protocol
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.manifest import Manifest
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
@@ -33,6 +32,7 @@ from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind, Role, earlier
 from raftmq.core.records.compacted_segment import ROW, SegmentRow
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.manifest import Manifest
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.errors import LeadershipLost, RaftmqError
@@ -48,11 +48,10 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.replica.compaction.segment import Slice
-from raftmq.node.replica.compaction.state import CompactionState
+from raftmq.node.partition.compaction.segment import Slice
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.interfaces import Rounds
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
-from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.log import EntryCache, LogEnd, Proposal
 from raftmq.node.replica.log_summary import LogSummary, put_summary
 from raftmq.node.replica.replication import ReadBack, Replication
@@ -66,6 +65,7 @@ from raftmq.node.replica.stored_metadata import (
     trimmed_row,
 )
 from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
+from raftmq.node.replica.tiers.compaction_state import CompactionState
 
 ROWS_EVERY_MS, ROWS_EVERY_ENTRIES = 50, 64
 """The minimum time and number of entries between writes of derived state along with entries. The state can be replayed

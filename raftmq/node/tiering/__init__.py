@@ -10,5 +10,5 @@
 ``losses``          remembers those that were found
 ``service``         puts these together for one process
 
-``core.partition.manifest`` has the replicated state, and the rules that keep every record in at least one place.
+``core.records.manifest`` has the replicated state, and the rules that keep every record in at least one place.
 """

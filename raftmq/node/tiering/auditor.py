@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from itertools import islice
 
 from raftmq.common.ids import GroupId
-from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.node.tiering import layout

@@ -24,8 +24,8 @@ from typing import Any, Protocol, TypeVar
 import structlog
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
-from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.errors import NotReady
 from raftmq.node.io_interfaces import BatchRow
 from raftmq.node.object_store.interface import ObjectMissing, ObjectStore, ObjectStoreError

@@ -8,7 +8,7 @@ import structlog
 
 from raftmq.common.ids import GroupId
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.core.records.manifest import RemoteSegment
 
 _log = structlog.get_logger(__name__)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raftmq.core.partition.manifest import HiddenRange, RemoteSegment
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
+from raftmq.core.records.manifest import HiddenRange, RemoteSegment
 from raftmq.node.io_interfaces import Anchor
 from raftmq.node.storage.segments.file_format import (
     Block,

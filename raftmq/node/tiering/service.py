@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from raftmq.config.models import TieredStorage
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.core.partition.manifest import NONCE_BYTES
+from raftmq.core.records.manifest import NONCE_BYTES
 from raftmq.node.io_interfaces import Clock, StoreIdentity
 from raftmq.node.object_store.interface import ObjectStore
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.tiering.auditor import Auditor
 from raftmq.node.tiering.bucket import Bucket, Compute
 from raftmq.node.tiering.layout import Claim

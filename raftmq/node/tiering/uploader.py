@@ -20,13 +20,13 @@ from raftmq.common.ids import GroupId, LogIndex
 from raftmq.config.models import TieredStorage
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.partition import commands
-from raftmq.core.partition.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.errors import DataLoss, RaftmqError
 from raftmq.node.io_interfaces import Anchor, Clock, StorageError
 from raftmq.node.object_store.interface import ObjectStoreError, StoreMisconfigured
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 from raftmq.node.tiering import segment_object

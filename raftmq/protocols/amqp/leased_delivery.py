@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import structlog
 
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
-from raftmq.node.replica.queues.lease_grace import worker_of
+from raftmq.node.queues.lease_grace import worker_of
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, WorkClass
 from raftmq.protocols.amqp.consumer_selection import Demand, QueueConsumer

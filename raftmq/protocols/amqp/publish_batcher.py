@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 from raftmq.errors import QueueFull, RaftmqError
 from raftmq.node.net.interceptor import forget_frames
-from raftmq.node.replica.leader.queue_full import hide_group
+from raftmq.node.partition.leader.queue_full import hide_group
 from raftmq.protocols.amqp.queue_interface import Receipt
 from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, PAUSE_S, AmqpContext, Progress
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from raftmq.core.records import kafka_batch
 from raftmq.core.records.batch import FLAG_CONTROL, open_record_set
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import Fetched
 from raftmq.node.scheduling.memory_budget import Reservation
 from raftmq.node.scheduling.scheduler import collect_wait_s, must_pause, pause
 from raftmq.v1 import types_pb2

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
-from raftmq.node.replica.partition_reader import Visibility
+from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.scheduling.memory_budget import Reservation
 from raftmq.protocols.kafka.fetch_encoding import Readout
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.common.ids import GroupId
 from raftmq.node.broker.dispatch.client_activity import Source
-from raftmq.node.replica.partition_reader import Offsets
+from raftmq.node.partition.partition_reader import Offsets
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols.kafka.errors import ErrorCode
 

@@ -30,8 +30,8 @@ from raftmq.errors import DeadlineExceeded, NotLeader, OffsetOutOfRange, RaftmqE
 from raftmq.node.broker.fetch import MAX_BYTES_MAX
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.partition_reader import Fetched, Visibility
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.partition_reader import Fetched, Visibility
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.protocols.kafka.errors import ErrorCode, reading_code
 from raftmq.protocols.kafka.fetch_encoding import Encoder, Readout, encode_paced

@@ -12,7 +12,7 @@ from raftmq.core.records import kafka_batch
 from raftmq.errors import DeadlineExceeded, RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.partition_reader import Visibility
+from raftmq.node.partition.partition_reader import Visibility
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.each_partition import each_partition
 from raftmq.protocols.kafka.errors import ErrorCode, reading_code

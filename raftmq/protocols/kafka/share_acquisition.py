@@ -17,8 +17,8 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.records import kafka_batch
 from raftmq.errors import QueuePaused, RaftmqError
-from raftmq.node.replica.queues.group_leader import GroupLeader
-from raftmq.node.replica.queues.leader_lookup import LocalQueues
+from raftmq.node.queues.group_leader import GroupLeader
+from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.protocols.client_context import CALL_MS
 from raftmq.protocols.kafka.session import Response, Session
 from raftmq.protocols.kafka.share_configs import DELIVERY_COUNT_MAX, delivery_limit

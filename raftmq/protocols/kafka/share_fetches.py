@@ -20,7 +20,7 @@ from raftmq.core.metadata.share_groups import share_group
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.receive import BYTES_MAX
-from raftmq.node.replica.queues.orphaned_leases import share_worker
+from raftmq.node.queues.orphaned_leases import share_worker
 from raftmq.protocols.kafka import share_configs
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError, share_group_error, share_partition_error
 from raftmq.protocols.kafka.group_coordinators import authorized_member

@@ -18,7 +18,7 @@ from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka.errors import ErrorCode, GroupError

@@ -14,7 +14,7 @@ from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.core.records.kafka_batch import SEQUENCES
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownTransaction
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.node.partition.leader.transactions import TransactionEnd
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.protocols.kafka.each_partition import each_partition
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, transaction_code

@@ -12,7 +12,7 @@ import structlog
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.invariants import check_numbers
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.node.replica.queues.driver import log_tick_now
+from raftmq.node.queues.driver import log_tick_now
 from raftmq.node.replica.replica import Replica
 from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics

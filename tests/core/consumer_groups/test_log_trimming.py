@@ -9,8 +9,8 @@ from raftmq.core.consumer_groups import commands
 from raftmq.core.consumer_groups.commands import Changes, Commit, Trim
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.consumer_groups.types import Position
+from raftmq.node.partition.log_maintenance import RECLAIM_BYTES, Retention, plan_trim, trim_draft
 from raftmq.node.replica.log import Extents
-from raftmq.node.replica.log_maintenance import RECLAIM_BYTES, Retention, plan_trim, trim_draft
 from tests.core.consumer_groups.build import GROUP, key
 from tests.node.coordinator.fakes import entry
 

@@ -36,8 +36,8 @@ from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.settings import TopicSettings
-from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk
+from tests.support.replica.world import GROUP, World
 
 TOPIC = "things"
 PART_BYTES = 2_000

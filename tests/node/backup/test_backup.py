@@ -17,8 +17,8 @@ from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup, read_manifest
 from raftmq.node.backup.restore_writer import plan_restore
 from raftmq.node.controller.cluster_bootstrap import Formation
-from raftmq.node.replica.leader.append import Ack
-from raftmq.node.replica.log_maintenance import Retention
+from raftmq.node.partition.leader.append import Ack
+from raftmq.node.partition.log_maintenance import Retention
 from tests.node.backup.cluster import (
     NOW_MS,
     RESTORE_ID,
@@ -35,8 +35,8 @@ from tests.node.backup.cluster import (
     running,
     started,
 )
-from tests.node.replica.world import GROUP
 from tests.support.backup.backup import produce
+from tests.support.replica.world import GROUP
 
 pytestmark = pytest.mark.extended
 

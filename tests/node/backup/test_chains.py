@@ -18,9 +18,9 @@ from raftmq.node.object_store.interface import StoreUnavailable
 from raftmq.node.replica.snapshots.backup_reader import AT_ONCE
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 from tests.node.backup.cluster import NOW_MS, Running, created, running
-from tests.node.replica.world import GROUP
 from tests.support.backup.backup import produce
 from tests.support.backup.bucket import CLUSTER_ID, MINUTE_MS, Bucket
+from tests.support.replica.world import GROUP
 
 pytestmark = pytest.mark.extended
 

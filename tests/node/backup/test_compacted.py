@@ -12,7 +12,7 @@ from raftmq.node.backup.backup_reader import check
 from raftmq.node.backup.file_format import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.offline_reader import opened
-from raftmq.node.replica.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import Compaction
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started
 from tests.support.backup.restoring import restore

@@ -19,7 +19,7 @@ from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.file_format import DamagedBackup, NoBackup, path_of
 from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.parquet_export import export_topic
-from raftmq.node.replica.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import Compaction
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.backup.cluster import NOW_MS, TOPIC, back_up, running
 from tests.node.backup.transacting import LEDGER, TransactingCluster

@@ -11,7 +11,7 @@ from raftmq.core.metadata import events
 from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.bucket.encoding import Key, WrongKey
 from raftmq.node.backup.file_format import DamagedBackup
-from raftmq.node.replica.compaction.policy import Compaction
+from raftmq.node.partition.compaction.policy import Compaction
 from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.node.backup.cluster import config, disable_backup_retries, restored, running, started
 from tests.node.backup.transacting import RestoredCluster, TransactingCluster

@@ -37,11 +37,11 @@ from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import BatchRow, DiskLevel
-from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done
-from raftmq.node.replica.leader.partition_leader import PartitionLeader
-from raftmq.node.replica.leader.transactions import Enlistment
+from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, Done
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
+from raftmq.node.partition.leader.transactions import Enlistment
+from raftmq.node.partition.partition_reader import Fetched, OffsetBounds, Visibility
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.partition_reader import Fetched, OffsetBounds, Visibility
 from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.memory_budget import MemoryBudget

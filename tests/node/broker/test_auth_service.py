@@ -30,7 +30,7 @@ from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.security.identity import Identification
-from raftmq.node.replica.partition_reader import Fetched
+from raftmq.node.partition.partition_reader import Fetched
 from raftmq.v1 import access_pb2, access_pb2_grpc, broker_pb2, broker_pb2_grpc
 from tests.common.tls.files import write_client
 from tests.node.broker.cluster import Node, running

@@ -33,8 +33,8 @@ from tests.node.broker.fakes import (
     topic_record,
 )
 from tests.node.coordinator.fakes import GroupsHost, ManualClock
-from tests.node.replica.world import World
 from tests.support.messages import message
+from tests.support.replica.world import World
 
 LIST_REPLICAS = "/raftmq.v1.Cluster/ListReplicas"
 

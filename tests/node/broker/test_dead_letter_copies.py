@@ -24,7 +24,7 @@ from raftmq.core.records.headers import OTHER_HEADERS, join_long_values
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.node.broker.queues import dead_letters
 from raftmq.node.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
-from raftmq.node.replica.queues.peek import Peeked, PeekRequest
+from raftmq.node.queues.peek import Peeked, PeekRequest
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import broker_pb2, types_pb2
 

@@ -15,11 +15,11 @@ from raftmq.core.partition.queues import commands
 from raftmq.core.partition.queues.offset_set import OffsetSet
 from raftmq.node import wiring
 from raftmq.node.broker.queues.dead_letters import DeadLetters
-from raftmq.node.replica.queues.request_types import SettleKind
+from raftmq.node.queues.request_types import SettleKind
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2
 from tests.node.controller.nodes import formed
-from tests.node.replica.queue_calls import receive, settle, tokens_of
+from tests.support.replica.queue_calls import receive, settle, tokens_of
 from tests.support.replica.queue_holding import GROUP, Queue
 
 pytestmark = pytest.mark.extended

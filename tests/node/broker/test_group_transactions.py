@@ -10,7 +10,7 @@ from raftmq.common.ids import GroupId, ProducerId, Term
 from raftmq.core.metadata.feature_gates import TRANSACTIONS
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError, UnknownMember
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
-from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.node.partition.leader.transactions import TransactionEnd
 from raftmq.v1 import groups_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import FakeTransactions

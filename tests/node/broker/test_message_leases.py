@@ -12,7 +12,7 @@ from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.errors import LeaseExpired
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import pack_token, unpack_token
-from raftmq.node.replica.queues import settings
+from raftmq.node.queues import settings
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 

@@ -8,7 +8,7 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.core.records.batch import decode_records, make_batch, partition_for_key, seal_batch
 from raftmq.errors import DeadlineExceeded, LeadershipLost, NotEnoughReplicas, NotLeader, NotReady, Outcome, RaftmqError
 from raftmq.node.broker.dispatch import deadlines
-from raftmq.node.replica.leader.append import Acks
+from raftmq.node.partition.leader.append import Acks
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import LEADERS, Node, rejection, running
 from tests.node.broker.fakes import CLUSTER_ID, TERM, RecordedFetch

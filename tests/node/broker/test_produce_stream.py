@@ -35,7 +35,7 @@ from raftmq.node.broker import ClientServer
 from raftmq.node.broker.dispatch import dispatcher
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
 from raftmq.node.broker.produce_stream import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, JOINED_BYTES_MAX
-from raftmq.node.replica.leader.append import Ack, AppendRequest
+from raftmq.node.partition.leader.append import Ack, AppendRequest
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, open_streams, rejection, running

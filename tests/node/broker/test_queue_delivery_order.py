@@ -8,8 +8,8 @@ import pytest
 
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.request_validation import milliseconds
-from raftmq.node.replica.queues.read_ahead import AHEAD
-from raftmq.node.replica.queues.single_active_worker import GONE_AFTER_MS
+from raftmq.node.queues.read_ahead import AHEAD
+from raftmq.node.queues.single_active_worker import GONE_AFTER_MS
 from raftmq.v1 import queue_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 

@@ -12,7 +12,7 @@ from raftmq.core.partition.queues import command_handlers
 from raftmq.errors import ClusterTooOld, QueueFull
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues import groups
-from raftmq.node.replica.queues import read_ahead, settings
+from raftmq.node.queues import read_ahead, settings
 from raftmq.v1 import exchanges_pb2
 from tests.node.broker.queue_nodes import ORDERS, Queues, running, values
 

@@ -19,7 +19,7 @@ from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, Re
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError, Unavailable, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.queues.receive import pack_token
-from raftmq.node.replica.queues.peek import ParkedFilter, RedriveCount, RedriveRequest
+from raftmq.node.queues.peek import ParkedFilter, RedriveCount, RedriveRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection, running

@@ -12,7 +12,7 @@ from raftmq.core.partition import commands
 from raftmq.errors import ClusterTooOld, QueueFull
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues import admin
-from raftmq.node.replica.queues import maintenance, settings
+from raftmq.node.queues import maintenance, settings
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values

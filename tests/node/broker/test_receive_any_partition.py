@@ -12,7 +12,7 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
-from raftmq.node.replica.queues.request_types import Delivery, Received
+from raftmq.node.queues.request_types import Delivery, Received
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, running

@@ -16,7 +16,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.errors import DeadlineExceeded, InvalidArgument, QueuePaused
 from raftmq.node.broker.queues import worker_stream
 from raftmq.node.broker.security.quotas import Quotas
-from raftmq.node.replica.queues.request_types import Delivery, Received, ReceiveRequest
+from raftmq.node.queues.request_types import Delivery, Received, ReceiveRequest
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2

@@ -12,7 +12,7 @@ from raftmq.common.auth.acl_rules import NAME_MAX, Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.errors import QueueFull
 from raftmq.node.broker.security.redaction import redacted, retell_results, retelling
-from raftmq.node.replica.leader.queue_full import (
+from raftmq.node.partition.leader.queue_full import (
     CONSUMER_GROUP,
     QUEUE_GROUP,
     NamedGroup,

@@ -12,7 +12,7 @@ from raftmq.errors import LeaseExpired, UnknownTopic
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.groups import settings_to_proto
 from raftmq.node.broker.queues.receive import unpack_token
-from raftmq.node.replica.queues.lease_secrets import LeaseScope
+from raftmq.node.queues.lease_secrets import LeaseScope
 from raftmq.settings import QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, values

@@ -13,7 +13,7 @@ from google.protobuf.duration_pb2 import Duration
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, QueueGroupSet
 from raftmq.errors import NotLeader, RaftmqError, UnknownTopic
-from raftmq.node.replica.queues.request_types import Received, ReceiveRequest
+from raftmq.node.queues.request_types import Received, ReceiveRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2
 from tests.node.broker.cluster import SINGLE, Node, rejection

@@ -12,7 +12,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.partition.queues.commands import Status
 from raftmq.errors import FencedProducer
 from raftmq.node.broker.queues.receive import pack_token
-from raftmq.node.replica.queues.request_types import ReserveRequest
+from raftmq.node.queues.request_types import ReserveRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, rejection, running

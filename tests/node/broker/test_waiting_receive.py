@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.errors import QueuePaused, Unavailable, Unimplemented
 from raftmq.node.broker.queues.queue_watches import QueueWatches
-from raftmq.node.replica.queues.group_leader import GroupLeader
+from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running, values
 

@@ -21,8 +21,8 @@ from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, QueueFull, Shu
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.node.broker.queues import worker_stream
 from raftmq.node.broker.queues.receive import pack_token
-from raftmq.node.replica.leader.append import Ack
-from raftmq.node.replica.queues.request_types import Delivery, PublishRequest, Received, ReceiveRequest, SettleRequest
+from raftmq.node.partition.leader.append import Ack
+from raftmq.node.queues.request_types import Delivery, PublishRequest, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, open_streams, rejection, running

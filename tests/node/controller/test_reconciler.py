@@ -14,8 +14,8 @@ from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.controller import reconciler
 from raftmq.node.controller.reconciler import Reconciler, retention
+from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica import replication
-from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import TopicSettings

@@ -12,7 +12,7 @@ from raftmq.core.metadata.topics import GROUPS_TOPIC, CreateTopic
 from raftmq.errors import InvalidArgument, NotLeader, NotReady, QueueFull
 from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.committed_offset_poller import READ_POSITIONS
-from raftmq.node.replica.leader.depth_limits import FRESH_MS
+from raftmq.node.partition.leader.depth_limits import FRESH_MS
 from raftmq.settings import DepthLimit, Overflow, TopicSettings
 from raftmq.testing.sim.world.network import Cut
 from tests.limits import settings_for

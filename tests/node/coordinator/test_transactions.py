@@ -24,8 +24,8 @@ from raftmq.errors import (
     RaftmqError,
     TransactionAborted,
 )
-from raftmq.node.replica.leader.transactions import TransactionEnd
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.leader.transactions import TransactionEnd
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.server.observe import metrics
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 from tests.node.controller.nodes import formed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.node.replica.world import World
+from tests.support.replica.world import World
 
 
 @pytest.fixture

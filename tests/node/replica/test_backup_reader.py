@@ -14,9 +14,9 @@ from raftmq.node.io_interfaces import SnapshotEnd, SnapshotHead
 from raftmq.node.replica.snapshots import backup_reader
 from raftmq.node.replica.snapshots.backup_reader import AT_ONCE, LogCopies
 from raftmq.node.replica.stored_state import StateDigest
-from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.snapshots import assert_replicas_converge
+from tests.support.replica.world import GROUP, World
 
 FIRST = LogIndex(1)
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 from raftmq.core.raft.config import RaftConfig
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, APPLY_PER_ROUND, RoundOutput
-from tests.node.replica.world import World
+from tests.support.replica.world import World
 
 BACKLOG = 5_000
 

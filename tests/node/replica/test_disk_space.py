@@ -14,13 +14,13 @@ from raftmq.common.ids import NodeId
 from raftmq.core.raft.messages import AppendEntries
 from raftmq.errors import NotEnoughReplicas, Outcome, StorageFull
 from raftmq.node.io_interfaces import Channel, DiskLevel, Frame, StorageError, StorageExhausted
+from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica import resource_limits
-from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.resource_limits import Space, SpaceWatch, Watermark, measure
 from tests.node.controller.nodes import formed
-from tests.node.replica.world import World
 from tests.support.replica.host import GROUP, Partition
+from tests.support.replica.world import World
 
 pytestmark = pytest.mark.extended
 

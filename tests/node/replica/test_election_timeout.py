@@ -11,7 +11,7 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.node.io_interfaces import NodeHeartbeat, PeerInfo
 from raftmq.node.replica.liveness.election_timeout import AHEAD, CEILING, AdaptiveTimeout, LoopLag
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from tests.node.replica.world import World
+from tests.support.replica.world import World
 
 pytestmark = pytest.mark.extended
 

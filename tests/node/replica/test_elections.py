@@ -14,7 +14,7 @@ from raftmq.errors import LeadershipLost
 from raftmq.node.io_interfaces import Channel, Frame, GroupMessage
 from raftmq.node.replica.liveness.leader_tracking import PLACES
 from raftmq.node.replica.log import Proposal
-from tests.node.replica.world import GROUP, World
+from tests.support.replica.world import GROUP, World
 
 MANY = [GroupId(100 + number) for number in range(4 * PLACES)]
 

@@ -10,7 +10,7 @@ from raftmq.common.ids import GroupId, NodeId, Term, Tick
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import Membership
 from raftmq.node.replica.replica import Replica
-from tests.node.replica.world import GROUP, World
+from tests.support.replica.world import GROUP, World
 
 pytestmark = pytest.mark.extended
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftmq.common.ids import NodeId
-from raftmq.node.replica.leader.append import Ack
-from tests.node.replica.world import World
+from raftmq.node.partition.leader.append import Ack
 from tests.support.replica.damage import filled, is_repaired
+from tests.support.replica.world import World
 
 
 def produce(world: World, value: bytes) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId, Term
 from raftmq.node.io_interfaces import LeaderNotice
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 
 GROUP = GroupId(7)
 Leader = tuple[int, int] | None

@@ -10,14 +10,14 @@ from raftmq.common.ids import GroupId, NodeId, Tick
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.node.io_interfaces import Channel, Frame
+from raftmq.node.partition.leader.append import Ack, Acks, PendingAppend
 from raftmq.node.replica.io_rounds import AT_ONCE, LinkFlowControl
-from raftmq.node.replica.leader.append import Ack, Acks, PendingAppend
 from raftmq.node.replica.write_backlog import BYTES_MAX
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.v1 import types_pb2
-from tests.node.replica.appends import request
-from tests.node.replica.world import World
+from tests.support.replica.appends import request
+from tests.support.replica.world import World
 
 pytestmark = pytest.mark.extended
 

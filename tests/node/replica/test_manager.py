@@ -12,9 +12,9 @@ from raftmq.core.raft.node import TERM_JUMP_MAX
 from raftmq.core.raft.types import Entry, Membership
 from raftmq.errors import LeadershipLost, RaftmqError
 from raftmq.node.io_interfaces import Channel, DropReplica, Frame, GroupMessage, PeerInfo, PutReplica, TruncateFrom
+from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
-from raftmq.node.replica.leader.append import Ack, Acks
-from tests.node.replica.world import GROUP, Node, World
+from tests.support.replica.world import GROUP, Node, World
 
 pytestmark = pytest.mark.extended
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from raftmq.common.ids import NodeId
 from raftmq.core.raft.types import Membership
+from raftmq.node.partition.leader.append import Ack
 from raftmq.node.replica import membership
-from raftmq.node.replica.leader.append import Ack
-from tests.node.replica.world import GROUP, World
+from tests.support.replica.world import GROUP, World
 
 
 def set_members(world: World, voters: set[int], learners: set[int]) -> None:

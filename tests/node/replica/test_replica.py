@@ -13,10 +13,10 @@ from raftmq.errors import (
     Outcome,
     OutOfOrderSequence,
 )
-from raftmq.node.replica.leader.append import Acks, PendingAppend
-from tests.node.replica.appends import acked, request
-from tests.node.replica.world import World
+from raftmq.node.partition.leader.append import Acks, PendingAppend
 from tests.support.messages import message
+from tests.support.replica.appends import acked, request
+from tests.support.replica.world import World
 
 
 def test_preferred_replica_leads_a_new_group_without_an_election_timeout(world: World) -> None:

@@ -11,9 +11,9 @@ from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError
 from raftmq.node.replica.repair.rebuilder import NEEDS_MOVE
 from tests.node.controller.nodes import formed
-from tests.node.replica.world import World
 from tests.support.replica.damage import COUNT, filled, is_repaired, stored
 from tests.support.replica.host import GROUP, Partition
+from tests.support.replica.world import World
 
 
 def damage(world: World, number: int, index: int = 5) -> Generation:

@@ -8,7 +8,7 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.replica_timers import ReplicaTimers
 from raftmq.node.replica.replica import Replica
-from tests.node.replica.world import Time
+from tests.support.replica.world import Time
 
 
 @dataclass

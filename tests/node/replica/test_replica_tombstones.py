@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common.ids import GroupId, LogIndex, NodeId, Term
 from raftmq.core.raft.messages import RequestVote
 from raftmq.core.raft.types import Membership
-from tests.node.replica.world import GROUP, World
+from tests.support.replica.world import GROUP, World
 
 NOBODY = Membership(frozenset())
 

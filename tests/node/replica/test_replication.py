@@ -12,9 +12,9 @@ from raftmq.core.records.state_machine import StateKind
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.io_interfaces import Channel, Frame, PutEntries, PutState, WriteOp
-from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.log_maintenance import Retention
-from tests.node.replica.world import World
+from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.partition.log_maintenance import Retention
+from tests.support.replica.world import World
 
 
 def watch(world: World, follower: int) -> tuple[list[tuple[Channel, AppendEntries]], list[AppendReply]]:

@@ -16,10 +16,10 @@ from raftmq.node.io_interfaces import PutHeld, SnapshotEntries, SnapshotPart, Tr
 from raftmq.node.replica.snapshots import transfer
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender
-from tests.node.replica.world import GROUP, World
 from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.snapshots import assert_replicas_converge, generations, give, lagging, left_behind
 from tests.support.replica.trimming import BATCH, fill
+from tests.support.replica.world import GROUP, World
 
 pytestmark = pytest.mark.extended
 

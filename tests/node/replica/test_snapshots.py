@@ -24,16 +24,16 @@ from raftmq.node.io_interfaces import (
     SnapshotState,
     StateKind,
 )
+from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica import membership
-from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.snapshots.capture import capture_snapshot
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.stored_metadata import fresh_row, next_generation
-from tests.node.replica.world import GROUP, World
 from tests.node.storage.build import sealed
 from tests.support.replica.snapshots import assert_replicas_converge, generations, give, lagging, left_behind, parts_for
 from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, fill
+from tests.support.replica.world import GROUP, World
 
 
 def test_replica_offline_for_longer_than_retention_catches_up_by_snapshot() -> None:

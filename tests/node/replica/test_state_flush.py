@@ -7,7 +7,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES
 from raftmq.node.replica.replica import FLUSH_BYTES
-from tests.node.replica.world import GROUP, World
+from tests.support.replica.world import GROUP, World
 
 CHECK_MS, DELAY_MAX_MS = 500, 10_000
 

@@ -10,9 +10,9 @@ from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues.delivery_state import QueueGroup
 from raftmq.core.partition.queues.held_records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.node.partition.leader.backlog_size import Depth, measured, start_that_fits
+from raftmq.node.partition.leader.depth_limits import QueueGroupDepth
 from raftmq.node.replica import undeliverable_offsets
-from raftmq.node.replica.leader.backlog_size import Depth, measured, start_that_fits
-from raftmq.node.replica.leader.depth_limits import QueueGroupDepth
 from raftmq.settings import DepthLimit, Overflow
 from tests.support.replica.transactional_log import Log
 

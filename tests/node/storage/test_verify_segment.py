@@ -12,7 +12,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.types import HardState
 from raftmq.core.records.compacted_segment import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
 from raftmq.node.io_interfaces import PutHeld, PutReplica, ReplicaRow
-from raftmq.node.replica.compaction.segment import CompactionStep, make_slice
+from raftmq.node.partition.compaction.segment import CompactionStep, make_slice
 from raftmq.node.replica.stored_metadata import trimmed_row
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.node.storage.verify import Severity, verify

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.backup.backup_reader import check, open_backup
 from raftmq.node.backup.bucket.continuous import ContinuousBackup, Taken
 from raftmq.node.backup.committed_records import committed_records

@@ -111,7 +111,7 @@ def test_tiered_objects_of_a_consumed_backlog_are_deleted(one: TieredCluster) ->
 
 
 def test_tiered_read_ahead_for_a_slow_worker_is_not_downloaded_again(start, monkeypatch) -> None:
-    monkeypatch.setattr("raftmq.node.replica.queues.record_cache.IDLE_S", 1)
+    monkeypatch.setattr("raftmq.node.queues.record_cache.IDLE_S", 1)
     one = start(new_cluster(1, CONFIG.model_copy(update={"cache_bytes": 0})))
     one.create()
     one.write()

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from structlog.testing import CapturingLogger
 
-from raftmq.core.partition.manifest import RemoteSegment
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.errors import AlreadyExists, DataLoss, InvalidArgument, PreconditionFailed, UnknownTopic
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.install import IncomingSnapshot

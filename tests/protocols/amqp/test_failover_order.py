@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from pamqp.commands import Basic
 
-from raftmq.node.replica.queues import group_calls
+from raftmq.node.queues import group_calls
 from raftmq.protocols.amqp.durable_queues import Topic
 from tests.support.protocols.simulated import front_end_cluster
 

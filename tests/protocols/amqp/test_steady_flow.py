@@ -14,8 +14,8 @@ from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.queues import receive
-from raftmq.node.replica.queues import lease_grace
-from raftmq.node.replica.queues.maintenance import COMMIT_NOTICE_MS
+from raftmq.node.queues import lease_grace
+from raftmq.node.queues.maintenance import COMMIT_NOTICE_MS
 from raftmq.node.scheduling.scheduler import RIDE_ALONG_MS, Scheduler
 from raftmq.protocols.amqp.declarations import LEASE_MS
 from raftmq.protocols.amqp.durable_queues import Topic

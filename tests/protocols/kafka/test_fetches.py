@@ -15,7 +15,7 @@ import pytest
 
 from raftmq.common.ids import GroupId, Offset, Term
 from raftmq.core.records.kafka_batch import split_batches
-from raftmq.node.replica.partition_reader import Fetched, OffsetBounds
+from raftmq.node.partition.partition_reader import Fetched, OffsetBounds
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.protocols.kafka import fetch_reads, frames

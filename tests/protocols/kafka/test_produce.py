@@ -15,7 +15,7 @@ from raftmq.core.records.batch import check_batch, make_batch, plain_records
 from raftmq.errors import KeyRequired, RaftmqError
 from raftmq.node.broker.dispatch.checked_append import CheckedAppend
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.node.replica.leader.append import Ack, Acks
+from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.errors import ErrorCode

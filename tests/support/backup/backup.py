@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq.node.replica.leader.append import Ack
+from raftmq.node.partition.leader.append import Ack
 from tests.node.backup.cluster import (
     Running,
 )

@@ -13,14 +13,14 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.metadata.topics import GROUPS_TOPIC, INTERNAL_PARTITIONS, CreateTopic
 from raftmq.core.records.batch import partition_for_key
-from raftmq.node.replica.leader.append import Ack, Acks
+from raftmq.node.partition.leader.append import Ack, Acks
 from raftmq.settings import DepthLimit, QueueSettings, TopicSettings
 from raftmq.v1 import cluster_pb2
 from tests.limits import settings_for
 from tests.node.controller.nodes import Nodes
-from tests.node.replica.appends import append
-from tests.node.replica.queue_calls import receive, settle, tokens_of
+from tests.support.replica.appends import append
 from tests.support.replica.host import batch
+from tests.support.replica.queue_calls import receive, settle, tokens_of
 
 GROUP = GroupId(1)
 LIMIT = DepthLimit(max_records=3)

@@ -10,12 +10,12 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.core.records.batch import check_batch, decode_records, make_batch
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.partition_reader import Fetched
+from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.partition.partition_reader import Fetched
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
-from tests.node.replica.appends import append
+from tests.support.replica.appends import append
 from tests.support.replica.host import Partition
 
 GROUP = GroupId(1)

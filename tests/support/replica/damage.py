@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftmq.common.ids import NodeId
 from raftmq.node.io_interfaces import ReplicaRow
-from raftmq.node.replica.leader.append import Ack
-from tests.node.replica.world import World
+from raftmq.node.partition.leader.append import Ack
+from tests.support.replica.world import World
 
 COUNT = 12
 

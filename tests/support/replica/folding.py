@@ -10,11 +10,11 @@ from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
 from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.errors import RaftmqError
-from raftmq.node.replica.compaction.segment import read_records, read_segment
-from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
-from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.node.partition.compaction.segment import read_records, read_segment
+from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
+from raftmq.node.partition.leader.transactions import TransactionEnd
 from raftmq.v1 import types_pb2
-from tests.node.replica.world import GROUP, World
+from tests.support.replica.world import GROUP, World
 
 PRODUCER = ProducerId(7)
 Record = tuple[bytes, bytes]

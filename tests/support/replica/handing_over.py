@@ -7,10 +7,10 @@ from typing import Any
 
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.leader_lookup import LocalQueues
-from raftmq.node.replica.queues.settings import SettingsContext
-from tests.node.replica.world import World
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.queues.leader_lookup import LocalQueues
+from raftmq.node.queues.settings import SettingsContext
+from tests.support.replica.world import World
 
 
 def host_of(world: World) -> LocalQueues:

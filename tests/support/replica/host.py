@@ -9,12 +9,12 @@ from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.errors import (
     RaftmqError,
 )
-from raftmq.node.replica.leader.append import Ack, Acks
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.partition_reader import Fetched
+from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.partition_reader import Fetched
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import Nodes
-from tests.node.replica.appends import append
+from tests.support.replica.appends import append
 
 GROUP = GroupId(1)
 

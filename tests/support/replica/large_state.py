@@ -13,14 +13,14 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.deduplication_ids import named_batch
 from raftmq.node.io_interfaces import SnapshotPart
-from raftmq.node.replica.leader.append import Ack
-from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.node.partition.leader.append import Ack
+from raftmq.node.partition.leader.transactions import TransactionEnd
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.settings import QueueSettings, TopicSettings
 from raftmq.v1 import types_pb2
-from tests.node.replica.appends import append, request
-from tests.node.replica.queue_calls import ask, receive, settle, tokens_of
 from tests.support.partition.transactions import SHOP, record_of
+from tests.support.replica.appends import append, request
+from tests.support.replica.queue_calls import ask, receive, settle, tokens_of
 from tests.support.replica.queue_holding import GROUP, Queue
 
 BATCH = 512

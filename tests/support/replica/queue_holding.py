@@ -8,11 +8,11 @@ from raftmq.core.metadata.topics import CreateTopic
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import DataLoss
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.queues.record_cache import Records
-from raftmq.node.replica.queues.request_types import SettleKind
+from raftmq.node.queues.record_cache import Records
+from raftmq.node.queues.request_types import SettleKind
 from raftmq.settings import TopicSettings
-from tests.node.replica.queue_calls import receive, settle, tokens_of
 from tests.support.replica.host import Partition
+from tests.support.replica.queue_calls import receive, settle, tokens_of
 
 GROUP = GroupId(1)
 TRIMMED_S = 8

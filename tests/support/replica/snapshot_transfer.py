@@ -10,7 +10,7 @@ from raftmq.common.ids import Generation, LogIndex, NodeId
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss
 from raftmq.node.io_interfaces import StorageError, Store
-from tests.node.replica.world import World
+from tests.support.replica.world import World
 
 T = TypeVar("T")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, NodeId
 from raftmq.node.io_interfaces import SnapshotEntries, SnapshotPart
-from raftmq.node.replica.log_maintenance import Retention
+from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica.snapshots.capture import capture_snapshot
-from tests.node.replica.world import GROUP, World
 from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, check_disk, fill
+from tests.support.replica.world import GROUP, World
 
 
 def left_behind(seed: int = 1, batches: int = 60) -> tuple[World, int, int]:

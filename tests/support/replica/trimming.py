@@ -6,9 +6,9 @@ import pytest
 
 from raftmq.common.ids import LogIndex, NodeId
 from raftmq.node.io_interfaces import StorageError
-from raftmq.node.replica import log_maintenance
-from raftmq.node.replica.leader.append import Acks
-from tests.node.replica.world import World
+from raftmq.node.partition import log_maintenance
+from raftmq.node.partition.leader.append import Acks
+from tests.support.replica.world import World
 
 BATCH = 10_000
 ELECTION = 1_000

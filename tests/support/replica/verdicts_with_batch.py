@@ -8,8 +8,8 @@ from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, Que
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.node.replica.log import Proposal
-from tests.node.replica.world import GROUP as PARTITION
-from tests.node.replica.world import World
+from tests.support.replica.world import GROUP as PARTITION
+from tests.support.replica.world import World
 
 GROUP = QueueId(7)
 SECRET = bytes(16)

@@ -11,7 +11,7 @@ import pytest
 from raftmq.common.ids import BootCount
 from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.storage import memory_store
 from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.scenario_generator import Step

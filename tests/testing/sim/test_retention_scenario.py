@@ -10,8 +10,8 @@ import pytest
 
 from raftmq.common.ids import Offset
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.node.replica import log_maintenance
-from raftmq.node.replica.log_maintenance import Retention
+from raftmq.node.partition import log_maintenance
+from raftmq.node.partition.log_maintenance import Retention
 from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.retention_scenario import RetentionPlan
 from raftmq.testing.sim.scenario_generator import Plan, Step, draw

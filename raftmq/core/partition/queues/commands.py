@@ -304,7 +304,7 @@ class Hold:
 
     offset: Offset
     record: bytes = field(repr=False)
-    """The record, as encoded by ``raftmq.node.replica.queues.record_cache.pack_held``."""
+    """The record, as encoded by ``raftmq.node.queues.record_cache.pack_held``."""
 
 
 @frozen

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftmq.core.records.batch import CheckedBatch, PlainRecords
-from raftmq.node.replica.leader.append import Acks, Done
+from raftmq.node.partition.leader.append import Acks, Done
 from raftmq.v1 import broker_pb2
 
 ANY_SIZE = 2**31

@@ -60,8 +60,8 @@ from raftmq.node.broker.security.quotas import Allowance, Quotas
 from raftmq.node.broker.security.redaction import retelling
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import Readers
-from raftmq.node.replica.leader.append import Done
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.leader.append import Done
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import SILENT_AFTER_MS, missing, no_leader
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import Outcome, Unavailable
-from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.partition.local_partitions import LocalPartitions
 
 T = TypeVar("T")
 FORMER_LEADER_S = 0.5

@@ -26,8 +26,8 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest, peek
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest, peek
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.v1 import monitoring_pb2
 

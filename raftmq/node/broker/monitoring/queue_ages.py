@@ -12,9 +12,9 @@ from raftmq.errors import RaftmqError
 from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS
 from raftmq.node.broker.monitoring.queue_progress import Backlog
 from raftmq.node.broker.monitoring.queue_trends import Key
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.partition_reader import Visibility
-from raftmq.node.replica.queues.record_cache import is_scheduled_at
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.partition_reader import Visibility
+from raftmq.node.queues.record_cache import is_scheduled_at
 from raftmq.node.scheduling.scheduler import pause
 
 READERS = 4

@@ -29,10 +29,10 @@ from raftmq.node.broker.monitoring.stuck_queues import add_progress, settle_stat
 from raftmq.node.broker.monitoring.transient_queues import TransientQueues
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.driver import log_tick_now
-from raftmq.node.replica.queues.leader_lookup import LocalQueues
-from raftmq.node.replica.queues.read_ahead import STEP_AHEAD, has_room
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.queues.driver import log_tick_now
+from raftmq.node.queues.leader_lookup import LocalQueues
+from raftmq.node.queues.read_ahead import STEP_AHEAD, has_room
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import connections_pb2, monitoring_pb2
 

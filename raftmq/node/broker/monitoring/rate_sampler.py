@@ -29,9 +29,9 @@ from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import StreamPosition
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.replica.leader.append import Flow, Traffic
-from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.queues.leader_lookup import LocalQueues
+from raftmq.node.partition.leader.append import Flow, Traffic
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.v1 import monitoring_pb2

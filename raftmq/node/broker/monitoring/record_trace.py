@@ -38,8 +38,8 @@ from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.errors import OffsetOutOfRange
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.replica.partition_reader import OffsetBounds
-from raftmq.node.replica.queues.peek import describe
+from raftmq.node.partition.partition_reader import OffsetBounds
+from raftmq.node.queues.peek import describe
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.v1 import monitoring_pb2, types_pb2
 

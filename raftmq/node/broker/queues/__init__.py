@@ -14,5 +14,5 @@ rejected.
     temporary           ListTemporaryQueues
 
 These modules validate, route and answer requests. Message state changes are decided in the partition: see
-``raftmq.node.replica.queues`` and ``raftmq.core.partition.queues``.
+``raftmq.node.queues`` and ``raftmq.core.partition.queues``.
 """

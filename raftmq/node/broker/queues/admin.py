@@ -36,8 +36,8 @@ from raftmq.node.broker.dispatch.request_validation import (
 )
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.peek import (
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.peek import (
     ParkedFilter,
     Peeked,
     PeekRequest,
@@ -46,7 +46,7 @@ from raftmq.node.replica.queues.peek import (
     peek,
     redrive,
 )
-from raftmq.node.replica.queues.request_types import GroupDepth
+from raftmq.node.queues.request_types import GroupDepth
 from raftmq.v1 import queue_pb2
 
 LIMIT_MS = 10_000

@@ -8,8 +8,8 @@ from dataclasses import replace
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LeaseId
 from raftmq.core.partition.queues.commands import Status
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.request_types import ExtendRequest
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.request_types import ExtendRequest
 
 
 @frozen

@@ -36,8 +36,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.queues.dead_letter_copies import Copies
 from raftmq.node.broker.queues.dead_letter_copies import DeadLetter as DeadLetter
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.peek import Peeked, PeekRequest, peek, routed
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.peek import Peeked, PeekRequest, peek, routed
 from raftmq.node.scheduling.scheduler import pause
 
 INTERVAL_S = 1.0

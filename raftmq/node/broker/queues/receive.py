@@ -45,8 +45,8 @@ from raftmq.node.broker.partition_watches import WAIT_MIN_MS
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.queues.waiting_receive import WaitingReceive
-from raftmq.node.replica.queues.lease_grace import node_of
-from raftmq.node.replica.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
+from raftmq.node.queues.lease_grace import node_of
+from raftmq.node.queues.request_types import DeliveryToken, Received, ReceiveRequest, SettleRequest
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
 from raftmq.v1 import queue_pb2

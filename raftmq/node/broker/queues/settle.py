@@ -36,9 +36,9 @@ from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_o
 from raftmq.node.broker.queues.consumer_timeout import ConsumerTimeout
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
-from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest
-from raftmq.node.replica.queues.group_calls import GroupCalls
-from raftmq.node.replica.queues.request_types import (
+from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest
+from raftmq.node.queues.group_calls import GroupCalls
+from raftmq.node.queues.request_types import (
     DeliveryToken,
     ExtendRequest,
     PublishRequest,

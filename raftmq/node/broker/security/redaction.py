@@ -13,7 +13,7 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.common.auth.permissions import Sees
 from raftmq.errors import QueueFull
 from raftmq.node.broker.dispatch.method_table import Respond
-from raftmq.node.replica.leader.queue_full import hide_group
+from raftmq.node.partition.leader.queue_full import hide_group
 from raftmq.v1 import exchanges_pb2
 
 

@@ -18,8 +18,8 @@ from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.membership import quorum_value
 from raftmq.core.raft.types import Membership, Role
 from raftmq.node.io_interfaces import Clock, Frame, LeaderNotice
-from raftmq.node.replica.leader.append import nodes_of
-from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.partition.leader.append import nodes_of
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.replica import Replica

@@ -28,8 +28,8 @@ from raftmq.core.records.placeholders import placeholder
 from raftmq.core.state_machine_factory import AnyMachine
 from raftmq.errors import DataLoss, NotReady, RaftmqError
 from raftmq.node.io_interfaces import Anchor, DiskLevel, StorageExhausted, StorageStalled
+from raftmq.node.partition.partition_reader import complete_future
 from raftmq.node.replica.manager import ReplicaManager
-from raftmq.node.replica.partition_reader import complete_future
 from raftmq.node.replica.repair.copies import Copies, Search, term_of_lost
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.replica import Replica

@@ -14,8 +14,8 @@ from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
 from raftmq.errors import DeadlineExceeded, InvalidArgument, NoLeader, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Clock, Forward
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.repair.copies import CALL_TIMEOUT_MS, Copies
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.repair.file_repair import FileRepair, durable

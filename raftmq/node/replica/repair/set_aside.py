@@ -12,7 +12,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.core.records.raft_membership_codec import decode_membership
 from raftmq.node.io_interfaces import Anchor, ReplicaRow, StorageError, Store
-from raftmq.node.replica.compaction.segment import read_segment
+from raftmq.node.partition.compaction.segment import read_segment
 from raftmq.node.replica.state_loading import load_machine
 
 

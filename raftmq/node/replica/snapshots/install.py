@@ -45,7 +45,7 @@ from raftmq.node.io_interfaces import (
     SnapshotState,
     WriteOp,
 )
-from raftmq.node.replica.compaction.segment import IncomingSegment
+from raftmq.node.partition.compaction.segment import IncomingSegment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.stored_state import StateDigest
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition import commands
-from raftmq.core.partition.manifest import RemoteSegment
 from raftmq.core.records.log_entry import CorruptEntry, decode
+from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
 from raftmq.node.tiering import layout
 from raftmq.testing.sim.invariants.base import ReplicaObservation

@@ -1,0 +1,1 @@
+"""Partitions, on top of the replicas: appends, reads, retention and log compaction. README.md describes the design."""

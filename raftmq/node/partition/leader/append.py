@@ -1,0 +1,478 @@
+"""Append requests, their pending acknowledgements, and the set of in-sync replicas (ISR)."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import cached_property, partial
+from heapq import heapify, heappop, heappush
+from itertools import count
+from typing import NamedTuple
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.histogram import SECONDS, Histogram
+from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues.commands import Settle
+from raftmq.core.raft.membership import majority
+from raftmq.core.raft.node import RaftNode
+from raftmq.core.records.batch import CheckedBatch, PlainRecords, Sized
+from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.partition.leader.transactions import Enlistment
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.liveness.probation import Probation
+from raftmq.settings import NO_LIMIT, DepthLimit, Overflow
+
+PERSISTED_NOTES = 4096
+
+
+class Acks(IntEnum):
+    """The durability that an entry must reach before it is acknowledged. The values match ``raftmq.v1.Acks``.
+
+        LEADER   the leader's own disk holds the entry
+        QUORUM   the entry is committed and applied
+        ALL      QUORUM, and every replica in sync holds it durably
+
+    A request completes exactly once: when its condition holds, at its deadline, or when leadership is lost.
+    """
+
+    ALL = 1
+    QUORUM = 2
+    LEADER = 3
+    NONE = 4
+
+
+class Place(NamedTuple):
+    """The result for one record with a deduplication id: its offset and append time, or those of the original if it is
+    a duplicate.
+    """
+
+    offset: Offset
+    is_duplicate: bool
+    wall_ms: int
+
+
+@frozen
+class Ack:
+    """The acknowledgement of an append. ``base_offset`` is None for a duplicate whose offset is no longer known."""
+
+    base_offset: Offset | None
+    count: int
+    term: Term
+    index: LogIndex
+    wall_ms: int
+    replicas: tuple[NodeId, ...]
+    duplicate: bool
+    queue_ms: int
+    sync_ms: int
+    replication_ms: int
+    places: Sequence[Place] = ()
+    """For a batch with record ids, one place per record sent. `count` includes only the appended records."""
+
+
+@dataclass(slots=True)
+class PendingAck:
+    """A request that is waiting for its acknowledgement. ``done`` is called once, with the ``Ack`` or an error."""
+
+    index: LogIndex
+    term: Term
+    base_offset: Offset | None
+    count: int
+    acks: Acks
+    deadline: Tick
+    done: Callable[[Ack | RaftmqError], None]
+    proposed_at: Tick
+    duplicate: bool = False
+    wall_ms: int = 0
+    queue_ms: int = 0
+    """How long the records waited for the append."""
+    places: Sequence[Place] = ()
+    ended: bool = False
+
+    def end(self, answer: Ack | RaftmqError) -> None:
+        if not self.ended:
+            self.ended = True
+            self.done(answer)
+
+    def expired(self, applied: LogIndex) -> DeadlineExceeded:
+        """Return the DeadlineExceeded error for this request. Its outcome is APPLIED if the request's entry is at or
+        below index `applied`, and UNKNOWN otherwise."""
+        if self.index <= applied:
+            where = "" if self.base_offset is None else f" at offset {self.base_offset}"
+            return DeadlineExceeded(
+                f"the batch was committed{where}, but not every in-sync replica confirmed it in time",
+                outcome=Outcome.APPLIED,
+                metadata={} if self.base_offset is None else {"base_offset": str(self.base_offset)},
+            )
+        return DeadlineExceeded(
+            f"the batch was appended at log index {self.index}, but not committed in time: it may still be committed",
+            outcome=Outcome.UNKNOWN,
+            metadata={"log_index": str(self.index)},
+        )
+
+
+Waiting = list[tuple[LogIndex, int, PendingAck]]
+"""A heap of the requests at one acks level, ordered by log index and then by arrival."""
+
+
+class PendingAcks:
+    """The pending acknowledgements of one partition, kept by its leader."""
+
+    def __init__(self) -> None:
+        self._order = count()
+        self.for_leader: Waiting = []
+        self.for_quorum: Waiting = []
+        self.for_all: Waiting = []
+        self._heaps = {Acks.LEADER: self.for_leader, Acks.QUORUM: self.for_quorum, Acks.ALL: self.for_all}
+        self.size = 0
+        """The number of requests in the heaps. It includes expired ones until their entry is reached."""
+        self._deadlines: list[tuple[Tick, int, PendingAck]] = []
+        self._persisted: deque[tuple[LogIndex, Tick]] = deque(maxlen=PERSISTED_NOTES)
+        """Pairs of an index and the time when the leader persisted it, newest last. Receipts take their timings from
+        it."""
+
+    def __len__(self) -> int:
+        return self.size
+
+    def add(self, pending: PendingAck) -> None:
+        number = next(self._order)
+        heappush(self._heaps[pending.acks], (pending.index, number, pending))
+        self.size += 1
+        if len(self._deadlines) > 64 and len(self._deadlines) > 4 * self.size:
+            # Most were acknowledged long before their deadline, so drop those from the heap.
+            self._deadlines = [item for item in self._deadlines if not item[2].ended]
+            heapify(self._deadlines)
+        heappush(self._deadlines, (pending.deadline, number, pending))
+
+    def deadline(self) -> Tick | None:
+        """Return the earliest deadline of the pending requests."""
+        while self._deadlines and self._deadlines[0][2].ended:
+            heappop(self._deadlines)
+        return self._deadlines[0][0] if self._deadlines else None
+
+    def reached(self, acks: Acks, index: LogIndex) -> list[PendingAck]:
+        """Remove and return the produce requests that wait for the level `acks` and whose entries are at or below
+        `index`, in log order. The caller acknowledges them.
+        """
+        heap = self._heaps[acks]
+        taken: list[PendingAck] = []
+        while heap and heap[0][0] <= index:
+            pending = heappop(heap)[2]
+            self.size -= 1
+            if not pending.ended:
+                taken.append(pending)
+        return taken
+
+    def persisted(self, index: LogIndex, now: Tick) -> None:
+        """Record that the leader has persisted all entries up to `index`."""
+        if not self._persisted or self._persisted[-1][0] < index:
+            self._persisted.append((index, now))
+
+    def persisted_at(self, index: LogIndex, now: Tick) -> Tick:
+        """Return when the leader persisted `index`, or `now` if that is not known."""
+        position = bisect_left(self._persisted, (index,))
+        return self._persisted[position][1] if position < len(self._persisted) else now
+
+    def expire(self, now: Tick, applied: LogIndex) -> None:
+        """Fail every request whose deadline has passed."""
+        while self._deadlines and self._deadlines[0][0] <= now:
+            pending = heappop(self._deadlines)[2]
+            if not pending.ended:
+                pending.end(pending.expired(applied))
+
+    def lose_leadership(self, hint: str, applied: LogIndex) -> None:
+        """Fail all requests. Entries up to `applied` are committed; the next leader may or may not keep the later
+        ones."""
+        for heap in self._heaps.values():
+            for _, _, pending in heap:
+                error: RaftmqError = LeadershipLost(
+                    f"leadership was lost before the batch was acknowledged ({hint})",
+                    outcome=Outcome.APPLIED if pending.index <= applied else Outcome.UNKNOWN,
+                )
+                pending.end(error)
+            heap.clear()
+        self.size = 0
+        self._deadlines.clear()
+
+
+Done = Callable[[Ack | RaftmqError], None]
+"""Called once, with the acknowledgement or the error. It may be called in the middle of a round, so it only records the
+result."""
+
+
+@dataclass(frozen=True)
+class TopicLimits:
+    """The limits that the settings of a topic and its work queues (queue groups) place on each append."""
+
+    min_in_sync: int
+    max_batch_bytes: int
+    """Maximum size of a shared entry. The size of a client's batch is checked when it is parsed."""
+    depth: DepthLimit = NO_LIMIT
+    """The depth limit of the partition."""
+    queue_groups: Sequence[QueueGroupRecord] = ()
+    """The queue groups that apply backpressure to producers."""
+
+    @cached_property
+    def is_bounded(self) -> bool:
+        """Whether the partition or one of its work queues (queue groups) has a backlog limit."""
+        return bool(self.depth or self.queue_groups)
+
+    @cached_property
+    def may_block(self) -> bool:
+        """Whether an append waits for space if the partition is full."""
+        depths = (self.depth, *(group.settings.depth for group in self.queue_groups))
+        return any(depth and depth.overflow is Overflow.BLOCK for depth in depths)
+
+
+@frozen
+class AppendRequest:
+    """Records for one partition, with the conditions for appending them."""
+
+    records: CheckedBatch | PlainRecords
+    """A batch gets an entry of its own; plain records may share one with those of other requests."""
+    acks: Acks
+    limits: TopicLimits
+    expected_offset: Offset | None = None
+    """For a batch, append only if its first record gets this offset, and otherwise raise UnexpectedOffset."""
+    settled: Sequence[Settle] = ()
+    """Queue messages that are settled atomically with this batch, in the same entry."""
+    enlistment: Enlistment | None = None
+    """Set for the first batch of a transaction. See ``transactions.Enlistments``."""
+
+
+@frozen
+class PendingAppend:
+    """A request that has reached the leader. Its result is passed to ``done``."""
+
+    request: AppendRequest
+    arrived: Tick
+    deadline: Tick
+    done: Done
+
+
+_NO_LIMIT = LogIndex(1 << 64)
+"""Greater than any index. A leader that is being removed is no voter, so its own disk limits nothing."""
+
+
+class InSyncSet:
+    """Tracks the in-sync replicas (ISR) for one term of one leader.
+
+    The set only delays acknowledgements. The Raft majority alone decides what is committed.
+
+    The leader records when its log grows. A voter is in sync while it durably holds what the leader's log held
+    ``lag_max`` ago, and leaves the set at once when its process is known to be dead. In a new term, a voter counts
+    towards ``min_in_sync_replicas`` only once it holds the term's no-op, whose index is ``noop_index``. Acks ALL waits
+    for every voter that is not known to be dead until it has had ``lag_max`` of the term to catch up: a new leader does
+    not know yet who was in sync, and must not acknowledge ALL on a guess. A voter whose node has not answered for
+    ``lag_max`` has had that time, also if its silence began before the term.
+
+    When more arrives than the disks can write, or the machines are busy, no follower holds what the log held
+    ``lag_max`` ago, and all would leave the set although each works as fast as it can. So the latency of the latest
+    commit is added to ``lag_max``. Replicas that are as fast as the majority stay in the set, and producers wait. Only
+    when nothing has been committed for ``lag_max`` do the lagging replicas leave, and producers are rejected.
+
+    ``probation`` leaves out the voters on unsteady or silent nodes, but only while the others that have caught up are a
+    majority and at least ``min_in_sync_replicas``. Otherwise it has no effect, and this is decided again for every
+    admission and acknowledgement. So it rejects no write, and an acknowledgement that passes over such a voter still
+    proves that many durable copies. The voter still receives entries, votes and counts for commits, so Raft's safety
+    does not depend on probation, and leaders need not agree on it.
+    """
+
+    GRAIN = 10
+    """Growth is recorded at most once in this number of ticks, which keeps the queue short under any load."""
+
+    def __init__(self, me: ReplicaId, followers: GroupFollowers, now: Tick, noop_index: LogIndex, lag_max: int) -> None:
+        self._me = me
+        self._followers = followers
+        self._began = now
+        self._noop = noop_index
+        self._lag_max = lag_max
+        self._growth: deque[tuple[Tick, LogIndex]] = deque()
+        """(tick, last index of the log since then), ascending in both."""
+        self._uncommitted: deque[tuple[Tick, LogIndex]] = deque()
+        """Like `_growth`, for the entries that are not committed yet."""
+        self._commit_took = 0
+        self._floor = noop_index
+        self._reported: list[ReplicaId] = []
+        """The voters that had caught up at the last ``report``."""
+
+    def grew(self, now: Tick, last_index: LogIndex) -> None:
+        """Record that the log now ends at `last_index`."""
+        if not self._uncommitted:
+            self._commit_took = 0
+        for growth in (self._growth, self._uncommitted):
+            if growth and now - growth[-1][0] < self.GRAIN:
+                # Merging into the newest sample dates this growth a little early: a replica may leave up to GRAIN
+                # sooner.
+                growth[-1] = (growth[-1][0], last_index)
+            else:
+                growth.append((now, last_index))
+
+    def committed(self, now: Tick, index: LogIndex) -> None:
+        """Record that the log is committed up to `index`."""
+        while self._uncommitted and self._uncommitted[0][1] <= index:
+            self._commit_took = now - self._uncommitted.popleft()[0]
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the log has been idle for longer than the allowed replica lag, so that a replica must hold the whole
+        log to be in sync. This reflects the last call of ``floor``.
+        """
+        return not self._growth
+
+    def floor(self, now: Tick) -> LogIndex:
+        """Return the log index that a replica must have reached to be in sync. It is the index at which the log ended
+        some time ago: the allowed lag (``lag_max``) plus the latest commit latency."""
+        growth, since = self._growth, now - self._lag_max - self._commit_took
+        while growth and growth[0][0] <= since:
+            self._floor = growth.popleft()[1]
+        return self._floor
+
+    def members(self, now: Tick) -> list[ReplicaId]:
+        """Return the voters that are in sync, including the leader."""
+        return self._members_among(self.caught_up(now))
+
+    def report(self, probation: Probation, now: Tick) -> list[ReplicaId]:
+        """Tell `probation` which followers have fallen behind or caught up since the last call. Return ``members``."""
+        caught_up = self.caught_up(now)
+        if caught_up != self._reported:
+            matches = self._followers.matches()
+            has_majority = len(caught_up) >= majority(len(matches))  # if not, the leader may be the one at fault
+            for voter in sorted({*caught_up} ^ {*self._reported, self._me}):
+                if voter in caught_up:
+                    probation.note_caught_up(voter.node)
+                elif has_majority and voter in matches and self._is_fit(voter):
+                    probation.note_behind(voter.node, now)
+            self._reported = caught_up
+        return self._members_among(caught_up)
+
+    def caught_up(self, now: Tick) -> list[ReplicaId]:
+        """Return the voters that would be in sync if ``probation`` left none out."""
+        floor = self.floor(now)
+        matches = self._followers.matches()
+        return [
+            voter for voter, match in matches.items() if voter == self._me or (match >= floor and self._is_fit(voter))
+        ]
+
+    def _is_fit(self, voter: ReplicaId) -> bool:
+        followers = self._followers
+        return not (followers.is_suspect(voter) or followers.is_dead(voter) or followers.is_short(voter))
+
+    def _members_among(self, caught_up: list[ReplicaId]) -> list[ReplicaId]:
+        left_out = self._followers.left_out
+        if left_out and self._can_spare(caught_up):
+            return [voter for voter in caught_up if voter.node not in left_out]
+        return caught_up
+
+    def _can_spare(self, caught_up: list[ReplicaId]) -> bool:
+        """Return whether enough voters remain without those left out. A leader whose disk lags does not count."""
+        followers = self._followers
+        matches = followers.matches()
+        required = max(followers.min_in_sync() or len(matches), majority(len(matches)))
+        steady = sum(voter.node not in followers.left_out and matches[voter] >= self._floor for voter in caught_up)
+        return steady >= required
+
+    def all_keep_up(self, now: Tick) -> bool:
+        """Return whether every voter holds enough of the log to be in sync."""
+        return min(self._followers.matches().values()) >= self.floor(now)
+
+    def leader_lags(self, now: Tick) -> bool:
+        """Return whether the leader's own disk is too far behind to count as in sync, although it has had time to catch
+        up. Such a leader keeps leading and commits through its followers' disks, but its new entries stay in memory,
+        and no request with acks ALL is acknowledged."""
+        return now - self._began >= self._lag_max and self._followers.match_index(self._me) < self.floor(now)
+
+    def held_by_all(self, now: Tick) -> LogIndex:
+        """Return the highest index that is durable on every replica that acks ALL must wait for."""
+        followers = self._followers
+        matches = followers.matches()
+        held = matches.get(self._me, _NO_LIMIT)
+        if min(matches.values()) == held:
+            return held
+        floor = self.floor(now)
+        if followers.left_out and self._can_spare(self.caught_up(now)):
+            matches = {voter: match for voter, match in matches.items() if voter.node not in followers.left_out}
+        for voter, match in matches.items():
+            if match >= held or followers.is_dead(voter):
+                continue
+            is_settled = now - self._began >= self._lag_max
+            if match < floor:
+                if not (is_settled or followers.has_lost(voter.node, Tick(now - self._lag_max))):
+                    held = match
+            elif not (is_settled and (followers.is_suspect(voter) or followers.is_short(voter))):
+                held = match
+        return LogIndex(0) if held == _NO_LIMIT else held
+
+
+def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
+    """Return the sorted node ids of these replicas."""
+    return tuple(sorted([member.node for member in members]))
+
+
+class GroupFollowers:
+    """The facts from which a leader computes the in-sync set: each voter's match index, and whether it may have lost
+    data, is dead, is low on disk space or is on probation.
+    """
+
+    def __init__(self, node: RaftNode, nodes: NodeHeartbeats, probation: Probation, group: GroupId) -> None:
+        self.matches = node.voter_matches
+        self.match_index = node.match_index
+        self.is_suspect = node.member_suspect
+        self.is_dead = nodes.is_dead
+        self.is_short = nodes.is_short
+        self.has_lost = nodes.has_lost
+        self.left_out = probation.left_out
+        self.min_in_sync = partial(probation.min_in_sync, group)
+
+
+@dataclass(slots=True)
+class Flow:
+    """Traffic counters of one Raft group while this node leads it, since the process started. They are updated per
+    batch, never per record."""
+
+    batches: int = 0
+    records: int = 0
+    bytes: int = 0
+    """Payload bytes after compression."""
+
+
+class Traffic:
+    """Traffic counters by Raft group. They outlive the local replica, so that their sums never decrease."""
+
+    def __init__(self) -> None:
+        self.produced: defaultdict[GroupId, Flow] = defaultdict(Flow)
+        """Acknowledged batches, not counting duplicates."""
+        self.fetched: defaultdict[GroupId, Flow] = defaultdict(Flow)
+        self.stages = {name: Histogram(SECONDS[2:]) for name in ("queue", "sync", "replication")}
+        """Latency per stage of batches with acks QUORUM or ALL, in seconds, to the millisecond as in their receipts."""
+        self.acknowledgement = Histogram(SECONDS[2:])
+        """The total latency of all stages."""
+
+    def acknowledged(self, group: GroupId, batch: Sized, acks: Acks, ack: Ack) -> None:
+        if ack.duplicate:
+            return
+        flow = self.produced[group]
+        flow.batches += 1
+        flow.records += ack.count
+        flow.bytes += len(batch.payload) * ack.count // batch.count  # duplicates among its records are left out
+        if acks in (Acks.ALL, Acks.QUORUM):
+            self.stages["queue"].add(ack.queue_ms / 1000)
+            self.stages["sync"].add(ack.sync_ms / 1000)
+            self.stages["replication"].add(ack.replication_ms / 1000)
+            self.acknowledgement.add((ack.queue_ms + ack.sync_ms + ack.replication_ms) / 1000)
+
+    def read(self, group: GroupId, rows: Iterable[BatchRow]) -> None:
+        flow = self.fetched[group]
+        for row in rows:
+            flow.batches += 1
+            flow.records += row.count
+            flow.bytes += len(row.payload)
+
+    def forget(self, group: GroupId) -> None:
+        """Drop the counters of a deleted Raft group. Its id is never used again."""
+        self.produced.pop(group, None)
+        self.fetched.pop(group, None)

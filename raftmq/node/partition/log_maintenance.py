@@ -1,0 +1,572 @@
+"""Periodic work for every replica: writing the state machine's state to disk and removing old records.
+
+The leader of a partition decides which records to remove, with a pure function of the log. The log is summarized as
+*extents*, which are runs of applied entries. Retention drops whole extents, oldest first:
+
+    extents     |  a  |  b  |     c     |  d  |  e  |  ...            newest
+    by age      its newest record is at least retention_ms old
+    by size     without it, retention_bytes are still there
+
+The log has one start for readers and another for replication. Records below ``log_start_offset`` become unreadable at
+once. Entries below ``raft_start`` are removed from disk, and that index advances only when lagging replicas no longer
+need the entries::
+
+    entries     1 ....... raft_start ....... log start ............ applied
+                removed       | kept for a slow    |  kept for readers
+                              | replica only       |
+
+An entry and its payload are removed together. So at any time an entry can be sent whole, or not at all, and a
+follower needs either appends or a snapshot, never something in between.
+
+A leader checks a log for records to remove only after the log or its settings have changed, or when its oldest extent
+reaches the age limit (``_idle_for_ms``). So idle partitions cost nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from itertools import takewhile
+from typing import TypeVar
+
+from raftmq.common.aligned_timers import turn_after
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
+from raftmq.core.consumer_groups import commands as group_commands
+from raftmq.core.consumer_groups.commands import Trim
+from raftmq.core.consumer_groups.state_machine import GroupsMachine
+from raftmq.core.partition import commands
+from raftmq.core.partition.commands import TrimCommand
+from raftmq.core.partition.message_deduplication import Window
+from raftmq.core.partition.queues.state_machine import Queues
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.raft.errors import RaftError
+from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.transactions import commands as transaction_commands
+from raftmq.core.transactions.state_machine import TransactionsMachine
+from raftmq.errors import PreconditionFailed
+from raftmq.node.io_interfaces import WriteOp
+from raftmq.node.partition.clock_checkpoints import has_timers, is_checkpoint_due, tick_draft
+from raftmq.node.partition.compaction.policy import Compaction, Compactor
+from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Overflows
+from raftmq.node.partition.maintenance_schedule import Deadlines
+from raftmq.node.replica.io_rounds import RoundOutput
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.log import EntryCacheBudget, Extents, Proposal
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.settings import ReplicaSettings
+
+COPIED_BYTES_MAX = 256 * 1024
+COPIED_SHARE = 4
+"""More than this many bytes of messages in flight are copied only to remove this many times as many records."""
+T = TypeVar("T")
+
+RECLAIM_BYTES = 1024 * 1024
+"""Entries that were kept only for lagging replicas get a trim of their own once they reach this size."""
+
+
+@frozen
+class Retention:
+    """A topic's retention limits: how much of its log it keeps at least. A value of 0 means no limit."""
+
+    age_ms: int = 0
+    size_bytes: int = 0
+    done_below: Offset = Offset(0)
+    """Records before this offset are no longer needed, regardless of age and size."""
+    kept_from: Offset | None = None
+    """Records from this offset on are kept, regardless of age and size."""
+
+    def __bool__(self) -> bool:
+        return bool(self.age_ms or self.size_bytes or self.done_below)
+
+
+def plan_trim(
+    extents: Extents,
+    retention: Retention,
+    *,
+    log_start: Offset,
+    raft_start: LogIndex,
+    wall_ms: int,
+    needed_from: LogIndex,
+    held_bytes_max: int,
+    reclaim_bytes: int = RECLAIM_BYTES,
+) -> TrimCommand | None:
+    """Return the command that removes the old records which are past retention, or None if it is not worthwhile yet.
+
+    ``needed_from`` is the first entry that a lagging replica lacks. Up to ``held_bytes_max`` bytes of entries below the
+    new log start are kept for it; beyond that it will need a snapshot.
+    """
+    gone = _expired(extents, retention, log_start, wall_ms)
+    if gone == 0:
+        return None
+    new_start = max(log_start, extents[gone - 1].next_offset)
+    kept_from, reclaimed = _released(extents, gone, needed_from, held_bytes_max)
+    if new_start == log_start and reclaimed < reclaim_bytes:
+        return None
+    return TrimCommand(new_start, max(raft_start, kept_from))
+
+
+def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms: int) -> int:
+    """Return how many of the oldest ranges of log entries are past retention, including those that are already below
+    the log start offset.
+    """
+    left, kept_from = extents.size, retention.kept_from
+    for position in range(len(extents)):
+        extent = extents[position]
+        kept = kept_from is not None and extent.next_offset > kept_from
+        old = retention.age_ms > 0 and extents.age_ms(extent, wall_ms) >= retention.age_ms
+        spare = retention.size_bytes > 0 and left - extent.size >= retention.size_bytes
+        if extent.next_offset > max(log_start, retention.done_below) and (kept or not (old or spare)):
+            return position
+        left -= extent.size
+    return len(extents)
+
+
+def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
+    """Return the first log index that must stay on disk, and the bytes freed by removing the entries before it. Only
+    the `gone` oldest ranges of entries may be removed, and some are kept for replicas that are behind.
+    """
+    position = extents.releasable(gone, needed_from, held_bytes_max)
+    if position == 0:
+        return LogIndex(0), 0
+    return LogIndex(extents[position - 1].last_index + 1), sum(extents[at].size for at in range(position))
+
+
+TRIM_INTERVAL = 5
+"""How often a leader checks its partition for records to remove, in election timeouts."""
+WAITED_FOR = 10
+"""No entries are kept for a replica whose node is down, or has been silent for this number of election timeouts."""
+
+
+def _worth_removing(replica: Replica, done_below: Offset) -> Offset:
+    """Return the offset below which to remove consumed records now.
+
+    Messages in flight have to be copied out of the log first. That is not done if they are large and make up much of
+    the range, as behind consumers without a prefetch limit: it would write the backlog again, and free little.
+    """
+    machine = replica.machine
+    if not isinstance(machine, PartitionMachine):
+        return done_below
+    in_flight = max((group.leases.outstanding for group in machine.queues.keepers().values()), default=0)
+    size = in_flight * replica.extents.size // max(1, machine.next_offset - machine.log_start_offset)
+    is_costly = size > COPIED_BYTES_MAX and COPIED_SHARE * in_flight > done_below - machine.log_start_offset
+    return machine.queues.bound(done_below) if is_costly else done_below
+
+
+class LogMaintenance:
+    """Flushes state, applies retention and starts compaction for the logs of a node. ``hosted`` is the replica
+    manager's live mapping of all local replicas."""
+
+    def __init__(
+        self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, now: Tick, settings: ReplicaSettings
+    ) -> None:
+        self._retention: dict[GroupId, Retention] = {}
+        self.changed_queues: set[GroupId] = set()
+        """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
+        self.changed_states: set[GroupId] = set()
+        """Groups whose state has changed or was removed. ``StateUpkeep`` empties this set."""
+        self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
+        self.compactor = Compactor(lambda group, below: self._hold(group, below))
+        self.overflows = Overflows()
+        """Counts of the records that depth limits rejected or dropped."""
+        self._removes_acked: set[GroupId] = set()
+        """Partitions whose topic is known not to be compacted. Only in these do queue groups remove the records that
+        they have acknowledged: a trim removes a prefix, and would take the latest value of a key with it. A node that
+        has just started can lead a partition before it knows the topic's settings, and removes nothing then."""
+        self.consumed_positions = ConsumedPositions(hosted.get, self._removes_acked.__contains__)
+        self.tails = EntryCacheBudget(settings.tail_bytes)
+        self._hosted = hosted
+        self._heartbeats = heartbeats
+        self._flush_interval = settings.flush_interval
+        self._flush_delay_max = settings.flush_delay_max
+        self._trim_interval = TRIM_INTERVAL * settings.raft.election_timeout
+        self._waited_for = WAITED_FOR * settings.raft.election_timeout
+        self.held_bytes_max = settings.held_bytes_max
+        self._reclaim_bytes = RECLAIM_BYTES
+        self._prepared: dict[GroupId, TrimCommand] = {}
+        """The pending trims for which queue groups were last asked to copy the records that they still need."""
+        self._windows: dict[GroupId, Window] = {}
+        self._unset: set[GroupId] = set()
+        """Partitions whose deduplication window may differ from the configured one."""
+        self._unflushed: set[GroupId] = set()
+        """Groups that have applied entries since the last check for state to flush."""
+        self._flush_deadlines: dict[GroupId, Tick] = {}
+        """The partitions whose flush was put off, earliest deadline first."""
+        self._changed: set[GroupId] = set()
+        """Groups whose log, settings or leader may have changed since the last check for records to remove."""
+        self._deadlines = Deadlines()
+        self._trimming: set[GroupId] = set()
+        """Partitions with a trim that was proposed here, and is not decided yet."""
+        self._unfinished: set[GroupId] = set()
+        """Partitions whose last trim was only one step of a larger one. The next step follows at once."""
+        self._next_flush = self._next_trim = self._next_windows = now
+
+    def apply_settings(
+        self,
+        retention: Mapping[GroupId, Retention],
+        windows: Mapping[GroupId, Window],
+        compaction: Mapping[GroupId, Compaction] | None = None,
+    ) -> None:
+        """Replace the topic settings of all local partitions: retention, the deduplication window for message ids, and
+        compaction. Partitions that are not listed keep all records and remember no ids."""
+        self._retention, self._windows, self._unset = dict(retention), dict(windows), set(windows)
+        self.compactor.settings = dict(compaction or {})
+        self._changed.update(self._hosted)
+        self._removes_acked.update(retention)
+        self._removes_acked.difference_update(self.compactor.settings)
+
+    def apply_to(
+        self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
+    ) -> None:
+        """Set the retention, deduplication window and compaction settings of one partition. None removes a setting."""
+        self._changed.add(group_id)
+        _put(self._retention, group_id, retention)
+        _put(self._windows, group_id, window)
+        _put(self.compactor.settings, group_id, compaction)
+        (self._unset.discard if window is None else self._unset.add)(group_id)
+        (self._removes_acked.add if compaction is None else self._removes_acked.discard)(group_id)
+
+    def clear_settings(self, group_id: GroupId) -> None:
+        """Forget the settings of a partition that is not assigned to this node."""
+        self.apply_to(group_id, None, None, None)
+        self._removes_acked.discard(group_id)
+
+    def retention(self, group_id: GroupId) -> Retention | None:
+        """Return the retention of a partition, or None if it keeps everything."""
+        return self._retention.get(group_id)
+
+    def progressed(self, replica: Replica) -> None:
+        """Schedule a flush if the replica's state machine is ahead of its stored state."""
+        machine = replica.machine
+        self._changed.add(replica.id)
+        if machine.applied_index != replica.flushed:
+            self._unflushed.add(replica.id)
+        if isinstance(machine, PartitionMachine) and machine.queues.groups:
+            self.changed_queues.add(replica.id)
+
+    def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
+        """Set the callback that runs before a partition's records below an offset are removed. It saves a separate copy
+        of the records that work queues (queue groups) may still need, and returns False if there is no capacity for
+        them.
+        """
+        self._hold = hold
+
+    def leads(self, group_id: GroupId) -> None:
+        """Record that this node has begun to lead the Raft group."""
+        self._changed.add(group_id)
+        if group_id in self._windows:
+            self._unset.add(group_id)
+
+    def dropped(self, group_id: GroupId) -> None:
+        for known in (self._unflushed, self._unset, self.changed_queues):
+            known.discard(group_id)
+        self.changed_states.add(group_id)
+        self._flush_deadlines.pop(group_id, None)
+        self._prepared.pop(group_id, None)
+        self.tails.forget(group_id)
+
+    def tune(
+        self,
+        *,
+        trim_interval: int | None = None,
+        waited_for: int | None = None,
+        held_bytes_max: int | None = None,
+        reclaim_bytes: int | None = None,
+    ) -> None:
+        """Override the intervals and size thresholds for removing old records, because the defaults take too long for
+        tests and simulations. See ``plan_trim``."""
+        self._changed.update(self._hosted)
+        self._trim_interval = self._trim_interval if trim_interval is None else trim_interval
+        self._waited_for = self._waited_for if waited_for is None else waited_for
+        self.held_bytes_max = self.held_bytes_max if held_bytes_max is None else held_bytes_max
+        self._reclaim_bytes = self._reclaim_bytes if reclaim_bytes is None else reclaim_bytes
+
+    def deadline(self) -> Tick:
+        """Return when the next periodic task is due."""
+        return Tick(0) if self._unfinished else min(self._next_flush, self._next_trim, self._next_windows)
+
+    # -- derived state -----------------------------------------------------------------------------------------------
+
+    def flush(self, now: Tick) -> list[WriteOp]:
+        """Return the writes that save the derived state of the replicas that are due. They need no sync, because lost
+        state is rebuilt from the log.
+
+        A partition is due when a restart would replay too much of its log, or after ``flush_delay_max``. A node has few
+        internal groups, and they are due at every check, so that it restarts with recent metadata.
+        """
+        if now < self._next_flush:
+            return []
+        self._next_flush = turn_after(now, self._flush_interval)
+        deadlines = self._flush_deadlines
+        due = set(takewhile(lambda group_id: deadlines[group_id] <= now, deadlines))
+        for group_id in sorted(self._unflushed):
+            replica = self._hosted[group_id]
+            if replica.needs_flush or not isinstance(replica.machine, PartitionMachine):
+                due.add(group_id)
+            else:
+                deadlines.setdefault(group_id, Tick(now + self._flush_delay_max - self._flush_interval))
+        return self._flush(due)
+
+    def flush_all(self) -> list[WriteOp]:
+        """Return the writes that save all derived state, whether or not it is due."""
+        return self._flush(self._unflushed.union(self._flush_deadlines))
+
+    def _flush(self, due: set[GroupId]) -> list[WriteOp]:
+        outbox = RoundOutput(0)
+        for group_id in sorted(due):
+            self._flush_deadlines.pop(group_id, None)
+            self._hosted[group_id].flush(outbox)
+        self.changed_states |= self._unflushed
+        self._unflushed.clear()
+        return outbox.round.ops
+
+    # -- commands ----------------------------------------------------------------------------------------------------
+
+    def propose(self, now: Tick, wall_ms: int) -> list[GroupId]:
+        """Propose the deduplication window changes and the removals of old records that are due in the partitions that
+        this node leads. Return the Raft groups with a proposal."""
+        proposed: list[GroupId] = []
+        if now >= self._next_windows:
+            self._next_windows = turn_after(now, self._flush_interval)
+            proposed += [group_id for group_id in sorted(self._unset) if self._set(group_id, now, wall_ms)]
+        if now >= self._next_trim:
+            proposed += self._trim(now, wall_ms)
+        while self._unfinished:
+            self._unfinished.remove(group_id := min(self._unfinished))
+            replica = self._hosted.get(group_id)
+            if replica is not None and self._propose(replica, self._retention.get(group_id), now, wall_ms):
+                proposed.append(group_id)
+        return proposed
+
+    def _set(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
+        """Propose the partition's configured deduplication window if it uses another, and return whether it was
+        proposed. Only the leader changes the window, so it needs no further check until the settings or the leader
+        change.
+        """
+        group, window = self._hosted.get(group_id), self._windows[group_id]
+        leadership = None if group is None else group.leadership
+        if leadership is None or leadership.remembers(window):
+            self._unset.discard(group_id)
+            return False
+        return leadership.remember_ids(window, now, wall_ms)
+
+    def _trim(self, now: Tick, wall_ms: int) -> list[GroupId]:
+        self._next_trim = turn_after(now, self._trim_interval)
+        changed, self._changed = self._changed, set()
+        proposed: list[GroupId] = []
+        for group_id in sorted(changed.union(self._deadlines.take_due(now, wall_ms))):
+            group = self._hosted.get(group_id)
+            if group is None or group.leadership is None:
+                continue
+            if (
+                self._propose(group, self._retention.get(group_id), now, wall_ms)
+                or self._compact(group, now, wall_ms)
+                or self.checkpoint_clock(group, now, wall_ms)
+            ):
+                proposed.append(group_id)
+            self._deadlines.set(group, self._idle_for_ms(group, now, wall_ms), now, wall_ms)
+        return proposed
+
+    def _idle_for_ms(self, replica: Replica, now: Tick, wall_ms: int) -> int | None:
+        """Return the milliseconds until a partition's leader next has maintenance to propose, assuming that its log and
+        settings do not change, or None if it never will. Return 0 if the time also depends on something else, such as
+        followers or consumer groups."""
+        machine, extents, group_id = replica.machine, replica.extents, replica.id
+        queues = machine.queues if isinstance(machine, PartitionMachine) else None
+        if not replica.can_serve() or group_id in self.compactor.settings or has_timers(machine):
+            return 0
+        if queues and queues.keeps_for_all():
+            return 0
+        retention = self._in_force(replica, self._retention.get(group_id), now)
+        if retention is None:
+            return None
+        wall_ms = replica.stamp(now, wall_ms)[1]
+        if gone := _expired(extents, retention, machine.log_start_offset, wall_ms):
+            has_records = extents[gone - 1].next_offset > machine.log_start_offset
+            if has_records or sum(extents[at].size for at in range(gone)) >= self._reclaim_bytes:
+                return 0
+        if gone == len(extents) or not retention.age_ms:
+            return None
+        left_ms = retention.age_ms - extents.age_ms(extents[gone], wall_ms)
+        return left_ms if left_ms > 0 else None  # otherwise a queue group keeps these records
+
+    def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
+        """If one is due, propose an entry that only records the current time in an idle log, so that timers keep their
+        progress across restarts. Return whether it was proposed.
+
+        Coordinators have no command for this, so they use a log truncation command that removes nothing. See
+        ``clock_checkpoints``.
+        """
+        if not replica.can_serve():
+            return False
+        stamp = replica.stamp(now, wall_ms)
+        if not is_checkpoint_due(replica, stamp[0], hands_over=hands_over):
+            return False
+        if isinstance(replica.machine, PartitionMachine):
+            draft = tick_draft(stamp)
+        else:
+            draft = trim_draft(replica.machine, TrimCommand(Offset(0)), stamp)
+        try:
+            replica.propose_command(draft, lambda _: None)
+        except RaftError:
+            return False
+        return True
+
+    def _compact(self, replica: Replica, now: Tick, wall_ms: int) -> bool:
+        if replica.id not in self.compactor.settings or not replica.can_serve():
+            return False
+        stamp = replica.stamp(now, wall_ms)
+        return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self.held_bytes_max)
+
+    def _in_force(self, replica: Replica, retention: Retention | None, now: Tick) -> Retention | None:
+        """Return a partition's effective retention: the topic's limits, adjusted for the records that its work queues
+        (queue groups) have finished or still need. Return None if nothing is to be removed.
+        """
+        queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
+        done_below = self.consumed_positions.done_below(replica.id, now)
+        if done_below is not None:
+            agreed = self.consumed_positions.agreed(replica.id, replica.node.term, done_below)
+            retention = replace(
+                retention or Retention(),
+                done_below=max(_worth_removing(replica, agreed), replica.machine.log_start_offset),
+                kept_from=agreed
+                if queues and queues.keeps_for_all()
+                else self.consumed_positions.kept_from(replica.id, now),
+            )
+        elif retention is not None and queues:
+            retention = replace(retention, kept_from=self.consumed_positions.kept_from(replica.id, now))
+        if retention is None and replica.machine.log_start_offset:
+            return Retention()  # records were deleted, and their entries kept for a replica that was behind
+        return retention
+
+    def _propose(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
+        if replica.id in self._trimming or not replica.can_serve():
+            return False
+        retention = self._in_force(replica, retention, now)
+        if retention is None:
+            return False
+        replica.drop_expired_extents()
+        stamp = replica.stamp(now, wall_ms)
+        command = plan_trim(
+            replica.extents,
+            retention,
+            log_start=replica.machine.log_start_offset,
+            raft_start=replica.machine.raft_start,
+            wall_ms=stamp[1],
+            needed_from=self._needed_from(replica, now),
+            held_bytes_max=self.held_bytes_max,
+            reclaim_bytes=self._reclaim_bytes,
+        )
+        if command is None:
+            return False
+        if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
+            command = self._released(replica.id, replica.machine.queues, command, replica.machine.log_start_offset)
+            if command is None:
+                return False
+        step, log_start = _first_step(replica, command), replica.machine.log_start_offset
+
+        def done(_answer: object) -> None:
+            self._trimming.discard(replica.id)
+            if step != command and replica.machine.log_start_offset > log_start:
+                self._unfinished.add(replica.id)
+
+        try:
+            replica.propose_command(trim_draft(replica.machine, step, stamp), done)
+        except RaftError:
+            return False  # leadership is being transferred, or the quorum is slow: retry at the next check
+        self._trimming.add(replica.id)
+        return True
+
+    def deletion(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
+        """Return the next command for deleting all committed records before an offset of a partition that this node
+        leads. It may take several. Return None while work queues (queue groups) are still saving copies of the records
+        that they need; call again shortly. Raises PreconditionFailed if they retain some of the records.
+        """
+        replica = self._hosted[group_id]
+        queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
+        if queues:
+            needed = queues.needed_from()
+            if needed is not None and needed < before:
+                raise PreconditionFailed(
+                    f"work queues (queue groups) retain unacknowledged records from offset {needed} on: seek these "
+                    "queues past the records first",
+                    field="before_offset",
+                    metadata={"needed_from": str(needed)},
+                )
+            if queues.bound(min(before, queues.known_below())) < before:
+                if not self._hold(group_id, before):
+                    raise PreconditionFailed(
+                        "the records cannot be deleted: work queues (queue groups) still need some as in-flight, "
+                        "delayed or dead-lettered messages, and have no capacity to keep copies outside the log",
+                        field="before_offset",
+                    )
+                return None
+        gone = sum(extent.next_offset <= before for extent in replica.extents)
+        kept_from, _ = _released(replica.extents, gone, self._needed_from(replica, now), self.held_bytes_max)
+        return _first_step(replica, TrimCommand(before, max(replica.machine.raft_start, kept_from)))
+
+    def _released(
+        self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
+    ) -> TrimCommand | None:
+        """Limit `command`, which removes old records, to those that can be removed now, or return None if none can.
+        Records that a work queue (queue group) still needs are first copied to separate storage, and then removed like
+        the rest. If they cannot be copied, they stay, and so do all later records.
+        """
+        before = self._prepared.pop(group_id, None)
+        wanted = command.log_start_offset
+        free = queues.bound(min(wanted, queues.known_below()))
+        if free == wanted:
+            return command
+        if not self._hold(group_id, wanted):
+            return TrimCommand(free) if free > log_start else None
+        self._prepared[group_id] = command
+        if before is None:
+            return None
+        # Trim no further than planned at the last check, because there are always new records to copy first.
+        start, index = min(before.log_start_offset, wanted), min(before.raft_start, command.raft_start)
+        return TrimCommand(start, index) if start > log_start else None
+
+    def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
+        """Return the first log index that an internal Raft group's leader must keep, and the bytes freed by deleting
+        the entries before it.
+
+        The log must hold no records, and `replica` must be the leader. Up to `held_bytes_max` bytes are kept for
+        replicas that are behind.
+        """
+        return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
+
+    def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
+        """Return the first entry that is missing on a replica that may need it soon. A replica that has not responded
+        in this term counts as having no entries. One that has long been silent is ignored, and will need a snapshot."""
+        node = replica.node
+        others = sorted(node.membership.all - {replica.me})
+        gone = self._heartbeats.is_gone
+        waited_for = [node.match_index(member) for member in others if not gone(member, now, self._waited_for)]
+        return LogIndex(min(waited_for, default=node.applied_index) + 1)
+
+
+def _first_step(replica: Replica, command: TrimCommand) -> TrimCommand:
+    """Return `command`, or a shorter trim if applying all of it would take too long (``PartitionMachine.trim_step``).
+
+    A shorter trim leaves the Raft start to the last step.
+    """
+    machine, wanted = replica.machine, command.log_start_offset
+    start = machine.trim_step(wanted) if isinstance(machine, PartitionMachine) else wanted
+    return command if start == wanted else TrimCommand(start)
+
+
+def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:
+    if value is None:
+        settings.pop(group_id, None)
+    else:
+        settings[group_id] = value
+
+
+def trim_draft(machine: AnyMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:
+    """Return the Raft proposal for a command that removes old log entries, encoded for the type of `machine`."""
+    if isinstance(machine, GroupsMachine):
+        return Proposal(group_commands.VERSION, 0, group_commands.encode(Trim(command.raft_start)), stamp=stamp)
+    if isinstance(machine, TransactionsMachine):
+        trim = transaction_commands.Trim(command.raft_start)
+        return Proposal(transaction_commands.VERSION, 0, transaction_commands.encode(trim), stamp=stamp)
+    return Proposal(commands.VERSION, 0, commands.encode(command), stamp=stamp)

@@ -1,0 +1,612 @@
+"""Async reads from the partitions that have a replica on this node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from enum import IntEnum
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from typing import NoReturn, Protocol, TypeVar
+from weakref import WeakValueDictionary
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import GroupId, LogIndex, Offset, Term, Tick
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter, Transactions
+from raftmq.core.records.batch import FLAG_CONTROL, open_records
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.manifest import RemoteSegment
+from raftmq.core.records.mirrored_batch import record_offsets
+from raftmq.errors import (
+    DataLoss,
+    DeadlineExceeded,
+    NoLeader,
+    NotLeader,
+    NotReady,
+    OffsetOutOfRange,
+    Outcome,
+    RaftmqError,
+)
+from raftmq.node.io_interfaces import BatchRow, Clock
+from raftmq.node.partition.compaction.segment import first_since, read_records
+from raftmq.node.partition.leader.append import Traffic
+from raftmq.node.partition.lost_markers import with_abort_markers
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling.scheduler import Flow, current_flow, must_pause, pause, promptly
+from raftmq.v1 import types_pb2
+
+T = TypeVar("T")
+
+
+def complete_future(future: asyncio.Future[T], answer: T | RaftmqError) -> None:
+    """Complete `future` with a result or an error, unless it is already done or cancelled."""
+    if future.done():
+        return
+    if isinstance(answer, RaftmqError):
+        future.set_exception(answer)
+    else:
+        future.set_result(answer)
+
+
+def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
+    """Return the local replica if it leads the Raft group. Raises NotLeader otherwise."""
+    group = replicas.group(group_id)
+    if group is None or not group.is_leader:
+        raise NotLeader("this node does not lead the partition")
+    return group
+
+
+async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupId, deadline: Tick) -> Replica:
+    """Return the local replica if it leads the Raft group, after waiting until a new leader can serve requests. Raises
+    NoLeader after `deadline`.
+    """
+    while not (group := led(replicas, group_id)).can_serve():
+        serving: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        replicas.barriers.when_serving(group, partial(complete_future, serving))
+        try:
+            async with asyncio.timeout(max(1, deadline - clock.tick()) / 1000):
+                await serving
+        except TimeoutError:
+            raise NoLeader("the new leader has not committed its first entry yet: try again") from None
+    return group
+
+
+class Visibility(IntEnum):
+    """The isolation level of a read, which determines what the reader sees of transactions."""
+
+    COMMITTED = 0
+    """No open or aborted transactions, and no markers."""
+    DECIDED = 1
+    """Every batch before the first open transaction, with a list of aborted transactions for the reader to filter."""
+    ALL = 2
+    """Every batch that Raft has committed."""
+
+
+@frozen
+class OffsetBounds:
+    """The offsets of a partition as its leader knows them. ``high_watermark`` is the first offset that Raft has not
+    committed."""
+
+    log_start_offset: Offset
+    high_watermark: Offset
+    term: Term
+    group_start_offset: Offset
+    """Where a new consumer group starts: after the records that are about to be removed (``ConsumedPositions``)."""
+    last_stable_offset: Offset
+    """The offset at which the first open transaction begins, or else the high watermark. Consumers read up to this
+    offset."""
+
+    def rejection(self, text: str, field: str) -> OffsetOutOfRange:
+        """Return the error for an offset outside the bounds, with both bounds in its metadata."""
+        bounds = {"log_start_offset": str(self.log_start_offset), "high_watermark": str(self.high_watermark)}
+        return OffsetOutOfRange(text, field=field, metadata=bounds)
+
+
+@frozen
+class Fetched:
+    """The result of a fetch: batches, and the partition's bounds at that time."""
+
+    batches: list[BatchRow]
+    bounds: OffsetBounds
+    next_offset: Offset
+    """The offset to fetch next, which is also past any filtered batches."""
+    aborted: Sequence[Aborted] = ()
+    """The aborted transactions that may have records in `batches`, unless those were filtered out."""
+
+
+Offsets = tuple[Offset, Offset, Offset]
+"""The log start offset, the last stable offset and the high watermark."""
+
+CONFIRM_MS = 1_000
+"""How long a leader waits for a quorum to confirm it before reporting that an offset does not exist."""
+BEHIND_MS = 1_000
+"""The minimum time that a follower waits to catch up with an offset that its reader has already seen."""
+DISK_READS_MAX = 2
+"""How many of one connection's reads the reader threads get at a time, because they serve them in order of arrival."""
+
+
+class RemoteLog(Protocol):
+    """Reads segments from the object store. Every failure is NotReady, which is retriable."""
+
+    async def batches(
+        self, group: GroupId, segments: Sequence[RemoteSegment], offset: Offset, end: Offset, max_bytes: int
+    ) -> list[BatchRow]: ...
+
+    async def entries(self, group: GroupId, segments: Sequence[RemoteSegment], first: LogIndex) -> list[LogEntry]: ...
+
+    async def offset_at(self, group: GroupId, segment: RemoteSegment, wall_ms: int) -> Offset: ...
+
+    def lost_offsets(self, group: GroupId, start: int) -> list[range]:
+        """Return the offsets from `start` on that are known to be in missing or damaged objects."""
+
+
+def no_remote_log() -> NoReturn:
+    raise NotReady("the records are in the object store, but this node's cluster.yml has no tiered_storage")
+
+
+class PartitionReader:
+    """Fetches records and offsets from local replicas.
+
+    Every method runs on the event loop, and errors are ``RaftmqError`` with their outcome. NotLeader is raised if this
+    node does not lead the group; routing is the caller's job.
+    """
+
+    def __init__(
+        self,
+        replicas: ReplicaManager,
+        reader: LogReader,
+        clock: Clock,
+        budget: MemoryBudget,
+        remote: RemoteLog | None = None,
+    ) -> None:
+        self.replicas = replicas
+        self.budget = budget
+        """The memory budget of the whole node."""
+        self.traffic = Traffic()
+        self.reader = reader
+        self.remote = remote
+        self._clock = clock
+        self._waits: dict[asyncio.Timeout, GroupId] = {}
+        """The timeouts of the calls that are waiting for records."""
+        self._disk_reads: WeakValueDictionary[Flow, asyncio.Semaphore] = WeakValueDictionary()
+
+    def _led(self, group_id: GroupId) -> Replica:
+        return led(self.replicas, group_id)
+
+    # -- reading ---------------------------------------------------------------------------------------------------
+
+    async def fetch(
+        self,
+        group_id: GroupId,
+        offset: Offset,
+        max_bytes: int,
+        min_bytes: int,
+        max_wait_ms: int,
+        sight: Visibility = Visibility.COMMITTED,
+        is_traffic: bool = True,
+        memory: Reservation | None = None,
+    ) -> Fetched:
+        """Return batches from `offset` on: at least one if any becomes visible within `max_wait_ms`, and otherwise
+        none. With `is_traffic` they count as records sent to clients, which the node's own reads do not.
+
+        When memory is short, the read is smaller or later. `memory` is left with the size of the batches.
+        """
+        deadline = Tick(self._clock.tick() + max_wait_ms)
+        await until_serving(self.replicas, self._clock, group_id, Tick(max(deadline, self._clock.tick() + 1000)))
+        with Reservation(self.budget, Purpose.READS) as own:
+            fetched = await self._gather(
+                self._led, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or own
+            )
+        if is_traffic:
+            self.traffic.read(group_id, fetched.batches)
+        return fetched
+
+    async def fetch_replica(
+        self,
+        group_id: GroupId,
+        offset: Offset,
+        max_bytes: int,
+        min_bytes: int,
+        max_wait_ms: int,
+        min_offset: Offset,
+        sight: Visibility = Visibility.COMMITTED,
+        memory: Reservation | None = None,
+    ) -> Fetched:
+        """Fetch batches from `offset` on from the local follower replica, up to the high watermark that it knows.
+
+        Raises NotLeader if the replica is not in sync, and NotReady if its high watermark does not reach `offset` and
+        `min_offset` in time.
+        """
+        deadline = Tick(self._clock.tick() + max_wait_ms)
+        replica, least = self._followed(group_id), max(offset, min_offset)
+        if least > replica.machine.next_offset:
+            await self._visible(replica, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
+        if least > self._followed(group_id).machine.next_offset:
+            raise NotReady(
+                f"this replica is behind: its high watermark is {replica.machine.next_offset}, but "
+                f"the read needs {least}"
+            )
+        with Reservation(self.budget, Purpose.READS) as own:
+            fetched = await self._gather(
+                self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or own
+            )
+        self.traffic.read(group_id, fetched.batches)
+        return fetched
+
+    def offsets(self, group_id: GroupId) -> Offsets | None:
+        """Return a partition's offsets without waiting, or None unless this node can serve it as the leader."""
+        replica = self.replicas.group(group_id)
+        if replica is None or not replica.can_serve():
+            return None
+        machine = replica.machine
+        return machine.log_start_offset, machine.last_stable_offset, machine.next_offset
+
+    def fetch_cached(self, group_id: GroupId, offset: Offset, max_bytes: int, sight: Visibility) -> Fetched | None:
+        """Return what ``fetch`` would if the batches are in memory, and otherwise None. They are not counted as
+        traffic. The caller must have just seen from ``offsets`` that `offset` is in the log and visible.
+        """
+        assert sight is not Visibility.COMMITTED, "filtering may take several reads"
+        replica = self._led(group_id)
+        machine = replica.machine
+        if offset < replica.compaction_state.readable_before or not isinstance(machine, PartitionMachine):
+            return None
+        held = replica.tail.batches(offset, _end(replica, sight), max_bytes)
+        if not held:
+            return None
+        rows = [BatchRow.of(entry) for entry in held]
+        found = _Part.of(rows, offset, machine.transactions.began, machine.transactions.aborted)
+        aborted = found.aborted()
+        return Fetched(with_abort_markers(rows, aborted), self._bounds(replica), found.next_offset, aborted)
+
+    def watch(self, group_id: GroupId, offset: Offset, sight: Visibility, done: Callable[[bool], None]) -> int:
+        """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
+        leading. It is called in the middle of a round. Return the number to pass to ``unwatch``.
+        """
+        return self.replicas.barriers.watch(self._led(group_id), offset, done, stable=sight is not Visibility.ALL)
+
+    def unwatch(self, group_id: GroupId, number: int) -> None:
+        self.replicas.barriers.unwatch(group_id, number)
+
+    def follows(self, group_id: GroupId) -> bool:
+        """Return whether the local replica follows a leader, and is in sync according to that leader's last
+        announcement."""
+        replica = self.replicas.group(group_id)
+        notice = self.replicas.leaders.get(group_id)
+        return (
+            replica is not None
+            and not replica.is_out_of_service
+            and replica.node.leader not in (None, replica.me)
+            and notice is not None
+            and notice.term == replica.node.term
+            and replica.me.node in notice.in_sync
+        )
+
+    def _followed(self, group_id: GroupId) -> Replica:
+        group = self.replicas.group(group_id)
+        if group is None or not (self.follows(group_id) or group.can_serve()):
+            raise NotLeader("the replica on this node is not in sync")
+        return group
+
+    async def _gather(
+        self,
+        hold: Callable[[GroupId], Replica],
+        group_id: GroupId,
+        offset: Offset,
+        max_bytes: int,
+        min_bytes: int,
+        deadline: Tick,
+        sight: Visibility,
+        memory: Reservation,
+    ) -> Fetched:
+        """Read batches until there are `min_bytes`, the next batch exceeds `max_bytes`, or `deadline` has passed. The
+        callback ``hold`` returns the replica, and raises if it must not serve the read.
+
+        Filtered batches do not count. The reader gets what follows them, or nothing if nothing does.
+        """
+        group, batches, aborted = hold(group_id), list[BatchRow](), dict[Aborted, None]()
+        size = 0
+        while True:
+            if not batches and offset < _end(group, sight):
+                max_bytes = memory.affordable(max_bytes)
+                await memory.acquire(max(max_bytes, memory.size))
+                group = hold(group_id)
+            await self._readable(group, offset)
+            found = await self._read(group, offset, max_bytes, hold, sight)  # one batch at least, whatever its size
+            size += sum(len(batch.payload) for batch in found.batches)
+            if not memory.try_resize(size):  # that batch is larger than what was reserved
+                if batches:
+                    break
+                del found
+                await memory.acquire(size)
+                size = 0
+                continue
+            if must_pause():
+                await pause()
+            group = hold(group_id)
+            if batches and found.batches and found.batches[0].base_offset < offset:
+                break  # its first part was returned compacted, and the reader expects the rest as a whole batch
+            more = found.committed() if sight is Visibility.COMMITTED else found.batches
+            max_bytes -= sum(len(batch.header) + len(batch.payload) for batch in more)
+            if batches and max_bytes < 0:
+                break
+            batches += more
+            size = size if batches else 0
+            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else found.aborted()))
+            min_bytes -= sum(len(batch.payload) for batch in more)
+            is_all = found.next_offset in (offset, _end(group, sight))
+            offset = found.next_offset
+            if not is_all and not batches:
+                continue
+            remaining = deadline - self._clock.tick()
+            if remaining <= 0 or min_bytes <= 0:
+                break
+            if is_all and not await self._visible(group, offset, remaining, stable=sight is not Visibility.ALL):
+                break
+        group = hold(group_id)
+        by_beginning = sorted(aborted, key=attrgetter("first_offset"))
+        return Fetched(with_abort_markers(batches, by_beginning), self._bounds(group), offset, by_beginning)
+
+    async def _readable(self, replica: Replica, offset: Offset) -> None:
+        """Raise OffsetOutOfRange, with both bounds, if `offset` is outside the log.
+
+        Only a leader confirmed by a quorum may report that an offset does not exist. One that was deposed without
+        knowing it would otherwise stop readers that have read further elsewhere.
+        """
+        if offset > replica.machine.next_offset:
+            await self.barrier(replica.id, CONFIRM_MS)
+        bounds = self._bounds(replica)
+        if not bounds.log_start_offset <= offset <= bounds.high_watermark:
+            text = f"offset {offset} is outside [{bounds.log_start_offset}, {bounds.high_watermark}]"
+            raise bounds.rejection(text, "offset")
+
+    async def reached(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
+        """Wait until the high watermark reaches `offset`. Raises NotReady if it does not within `wait_ms`."""
+        replica = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + wait_ms))
+        if offset > replica.machine.next_offset and not await self._visible(
+            replica, Offset(offset - 1), wait_ms, stable=False
+        ):
+            raise NotReady(
+                f"the high watermark is {replica.machine.next_offset} and has not reached offset {offset} yet",
+                field="min_offset",
+            )
+
+    async def _read(
+        self, replica: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Visibility
+    ) -> _Part:
+        end = _end(replica, sight)
+        # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
+        known = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
+        began, aborted = known.began, known.aborted
+        if offset >= end:
+            return _Part([], offset, began, aborted)
+        if offset >= replica.compaction_state.readable_before:
+            held = replica.tail.batches(offset, end, max_bytes)
+            if held is not None:
+                return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
+        generation = replica.generation
+        for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
+            if segments := _evicted(replica, offset):
+                batches = await self.remote_log().batches(replica.id, segments, offset, end, max_bytes)
+                return _Part.of(batches, offset, began, aborted)
+            try:
+                if not replica.is_compacted:
+                    batches = await self._from_disk(
+                        partial(self.reader.read_batches, generation, offset, end, max_bytes)
+                    )
+                    if not batches and _evicted(replica, offset):
+                        return await self._read(replica, offset, max_bytes, hold, sight)
+                    return _Part.of(batches, offset, began, aborted)
+                compaction = self.replicas.maintenance.compactor.settings.get(replica.id)
+                work = partial(
+                    read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
+                    term=replica.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
+                )  # fmt: skip
+                found = await self._from_disk(
+                    partial(self.reader.read, work, generation, f"the records at offset {offset}")
+                )
+                return _Part(found.batches, found.next_offset, began, aborted)
+            except DataLoss as loss:
+                if replica.generation != generation:
+                    raise NotReady("this replica was replaced by a snapshot during the read") from None
+                # The topic may have been deleted under the read, or trimmed.
+                await self._readable(hold(replica.id), offset)
+                if _evicted(replica, offset):
+                    return await self._read(replica, offset, max_bytes, hold, sight)
+                if is_last:
+                    if self.replicas.group(replica.id) is replica:
+                        self.replicas.damage_found(replica, loss.message)
+                    if self.replicas.damage.unlocated_in(replica) and len(replica.voters()) > 1:
+                        raise NotReady("the records are damaged here: another replica will serve them") from loss
+                    raise
+        raise AssertionError("unreachable: the last attempt must return or raise")
+
+    async def _from_disk(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Run `read` when the connection has few enough others. The caller continues without waiting for a turn, so
+        that it counts the result's memory at once."""
+        if (flow := current_flow()) is None:
+            return await read()
+        if (slots := self._disk_reads.get(flow)) is None:
+            slots = self._disk_reads[flow] = asyncio.Semaphore(DISK_READS_MAX)
+        await promptly(slots.acquire())
+        try:
+            return await promptly(read())
+        finally:
+            slots.release()
+
+    def evicted_at(self, group_id: GroupId, offset: Offset) -> int | None:
+        """Estimate the append time of a record that is only in the object store, without reading it. Return None for
+        any other record."""
+        for one in _evicted(self._led(group_id), offset)[:1]:
+            span_ms = one.last_wall_ms - one.first_wall_ms
+            return one.first_wall_ms + span_ms * (offset - one.first_offset) // (one.next_offset - one.first_offset)
+        return None
+
+    def remote_log(self) -> RemoteLog:
+        """Raises NotReady if this node has no object store."""
+        return self.remote or no_remote_log()
+
+    async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
+        """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
+        False on timeout. Raises NotLeader."""
+        seen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        number = self.replicas.barriers.watch(replica, offset, partial(complete_future, seen), stable=stable)
+        wait = asyncio.timeout(wait_ms / 1000)
+        try:
+            async with wait:
+                self._waits[wait] = replica.id
+                if not await seen:
+                    raise NotLeader("leadership of the partition was lost while waiting for records")
+        except TimeoutError:
+            return False
+        finally:
+            del self._waits[wait]
+            self.replicas.barriers.unwatch(replica.id, number)
+        return True
+
+    def end_waits(self, group_ids: Collection[GroupId]) -> None:
+        """End the fetches that are waiting in these partitions. Call this when their topic has gained partitions, which
+        readers learn from a response."""
+        for wait, group_id in self._waits.items() if group_ids else ():
+            if group_id in group_ids and not wait.expired():
+                wait.reschedule(asyncio.get_running_loop().time())
+
+    def _bounds(self, replica: Replica) -> OffsetBounds:
+        machine, term = replica.machine, replica.node.term
+        start = machine.log_start_offset
+        begin = max(start, self.replicas.maintenance.consumed_positions.start(replica.id, term))
+        return OffsetBounds(start, machine.next_offset, term, begin, machine.last_stable_offset)
+
+    async def bounds(self, group_id: GroupId, timeout_ms: int) -> OffsetBounds:
+        """Return the partition's bounds. The read is linearizable: it covers everything acknowledged before the
+        call."""
+        await self.barrier(group_id, timeout_ms)
+        return self._bounds(self._led(group_id))
+
+    async def offset_at(self, group_id: GroupId, wall_ms: int) -> Offset:
+        """Return the first visible offset appended at `wall_ms` or later, or the high watermark if there is none.
+
+        This reads the leader's local state. Call ``bounds`` first if the result must cover all earlier
+        acknowledgements.
+        """
+        group = self._led(group_id)
+        oldest = group.tail.first_offset
+        found = group.tail.offset_at(wall_ms)
+        if found is None:
+            # Entries that are not in the cache are on disk. Those in neither have not been appended.
+            work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
+            found = await self.reader.read(work, group.generation, "the time index")
+            found = oldest if found is None else found
+        start = group.machine.log_start_offset
+        if group.manifest is not None and start < group.evicted_below and wall_ms <= group.row.anchor.wall_ms:
+            segment, found = group.manifest.first_since(wall_ms), start
+            if segment is not None and segment.next_offset > start:
+                found = await self.remote_log().offset_at(group_id, segment, wall_ms)
+        bounds = self._bounds(self._led(group_id))
+        wanted = bounds.high_watermark if found is None else found
+        return max(bounds.log_start_offset, min(wanted, bounds.high_watermark))
+
+    async def offset_at_source_time(self, group_id: GroupId, wall_ms: int) -> Offset:
+        """Return what ``offset_at`` does, but judge mirrored records by their append time in the source cluster.
+
+        That is the time that clients see. The log does not index it, so this is a binary search.
+        """
+        # A record is appended in the source before it is copied, so all records before `low` are too old.
+        machine, low = self._led(group_id).machine, await self.offset_at(group_id, wall_ms)
+        high = machine.mirror.end_offset if isinstance(machine, PartitionMachine) else 0
+        while (low := max(low, machine.log_start_offset)) < high:
+            middle = Offset((low + high) // 2)
+            older = [offset for offset, at_ms in await self._source_times(group_id, middle) if at_ms < wall_ms]
+            low, high = (Offset(older[-1] + 1), high) if older else (low, middle)
+        return low
+
+    async def _source_times(self, group_id: GroupId, offset: Offset) -> list[tuple[int, int]]:
+        """Return the offsets and original append times of the next records from `offset` on, out of one batch."""
+        while (fetched := await self.fetch(group_id, offset, 1, 1, 0, is_traffic=False)).batches:
+            if times := [one for one in _append_times(fetched.batches[0]) if one[0] >= offset]:
+                return times
+            offset = fetched.batches[0].next_offset
+        return []
+
+    def wall_ms(self) -> int:
+        """Return this node's wall-clock time, in milliseconds since the Unix epoch."""
+        return self._clock.wall_ms()
+
+    async def barrier(self, group_id: GroupId, timeout_ms: int) -> None:
+        """Wait until a quorum has confirmed that this node still leads, and it has applied every write acknowledged
+        before the call. Reads after this are linearizable."""
+        group = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + timeout_ms))
+        confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.replicas.barriers.barrier(group, self._clock.tick(), partial(complete_future, confirmed))
+        self.replicas.touch(group_id)
+        if not await self._within(confirmed, timeout_ms, "no quorum confirmed the read in time", Outcome.NOT_APPLIED):
+            raise NotLeader("leadership was lost before a quorum confirmed the read")
+
+    # -- waiting ---------------------------------------------------------------------------------------------------
+
+    async def _within(
+        self, answer: asyncio.Future[T], timeout_ms: int, late: str, outcome: Outcome = Outcome.UNKNOWN
+    ) -> T:
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await answer
+        except TimeoutError:
+            raise DeadlineExceeded(late, outcome=outcome) from None
+
+
+def _evicted(replica: Replica, offset: Offset) -> list[RemoteSegment]:
+    """If the record at `offset` has left this replica's disk, return its segment, and the next if that has left too."""
+    if offset >= replica.row.anchor.offset or replica.manifest is None:
+        return []
+    found = [
+        one for one in islice(replica.manifest.after_offset(offset), 2) if one.first_index < replica.row.raft_start
+    ]
+    return found if found and found[0].first_offset <= offset else []
+
+
+_span_of = attrgetter("span")
+
+
+def _append_times(row: BatchRow) -> list[tuple[int, int]]:
+    """Return the offset and the original append time of each record of a batch. Raises CorruptBatch."""
+    header = types_pb2.BatchHeader.FromString(row.header)
+    records = [] if header.flags & FLAG_CONTROL else open_records(header, row.payload)
+    times = (record.source_append_time_ms or row.wall_ms for record in records)
+    return list(zip(record_offsets(header, records, row.base_offset), times, strict=True))
+
+
+def _end(replica: Replica, sight: Visibility) -> Offset:
+    return replica.machine.next_offset if sight is Visibility.ALL else replica.machine.last_stable_offset
+
+
+@frozen
+class _Part:
+    """The batches of one log read, with the aborted transactions known before the read, for filtering them."""
+
+    batches: list[BatchRow]
+    next_offset: Offset
+    began: Offset | None
+    """The first offset that ever belonged to a transaction, if any. See ``Transactions.began``."""
+    known: AbortedHistory
+    """The partition's aborted transactions. See ``Transactions.aborted``."""
+
+    @classmethod
+    def of(cls, batches: list[BatchRow], offset: Offset, began: Offset | None, known: AbortedHistory) -> _Part:
+        """Build the result of a read that started at `offset`."""
+        return cls(batches, batches[-1].next_offset if batches else offset, began, known)
+
+    def aborted(self) -> Sequence[Aborted]:
+        """Return the aborted transactions that may have records in these batches."""
+        if not self.batches or self.began is None or self.next_offset <= self.began:
+            return ()
+        return self.known.between(self.batches[0].base_offset, self.next_offset)
+
+    def committed(self) -> list[BatchRow]:
+        """Return the batches without markers, gaps and aborted transactions."""
+        if (self.began is None or self.next_offset <= self.began) and not any(map(_span_of, self.batches)):
+            return self.batches
+        return list(filter(BatchFilter(self.aborted()).is_seen, self.batches))

@@ -1,0 +1,67 @@
+"""Chooses the active worker of a queue group with ``single_active_worker``, which delivers to one worker at a time.
+
+Only the leader knows the order of the waiting workers. Leases are in the log and name their workers, so a new leader
+continues with the worker that holds messages, and no other worker gets any meanwhile. If no worker holds any, nothing
+is in flight whose order could suffer, and the first caller becomes active.
+
+A waiting worker with a higher priority takes over as soon as the active one has settled its messages. The active one
+gets no more meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import inf
+
+from raftmq.core.partition.queues.leases import Leases
+from raftmq.node.queues.request_types import ReceiveRequest
+
+GONE_AFTER_MS = 5_000
+"""A worker loses its place after this long without a call. The active worker must also be without a lease."""
+
+
+class WorkerLine:
+    """The workers of a single-active-worker queue group in order of arrival. The first is active. Times are ticks."""
+
+    def __init__(self, leases: Leases) -> None:
+        granted = sorted((lease.origin or number, lease.worker) for number, lease in leases if lease.outstanding)
+        self._gone_at: dict[str, float] = {worker: inf for _, worker in granted[-1:]}
+        """When each worker loses its place, or infinity while it is busy."""
+        self._priority = 0
+        """The priority in the active worker's latest call."""
+        self._is_handing_over = False
+
+    @property
+    def active(self) -> str | None:
+        return next(iter(self._gone_at), None)
+
+    @property
+    def changes_at(self) -> float:
+        """When the active worker will lose its place to another, or infinity if no timer is pending."""
+        return next(iter(self._gone_at.values())) if len(self._gone_at) > 1 else inf
+
+    def update(self, calling: Iterable[str], leases: Leases, now: float) -> None:
+        """Update the list of workers. `calling` lists the workers of all pending calls, in order of arrival."""
+        busy = dict.fromkeys(calling, inf)
+        if (active := self.active) is not None and active in leases.holders:
+            busy[active] = inf
+        kept = {worker: min(at, now + GONE_AFTER_MS) for worker, at in self._gone_at.items() if at > now}
+        self._gone_at = kept | busy
+
+    def preempt(self, waiting: Sequence[ReceiveRequest], leases: Leases, *, is_granting: bool) -> None:
+        """Hand over to the first waiting worker with the highest priority, if it outranks the active worker. The
+        handover waits until the active worker has no lease and no lease request is in flight. Call this after
+        ``update``."""
+        active = self.active
+        self._priority = next((call.priority for call in waiting if call.worker == active), self._priority)
+        rival = max(waiting, key=lambda call: call.priority, default=None)
+        self._is_handing_over = rival is not None and rival.priority > self._priority
+        if rival is not None and self._is_handing_over and not is_granting and active not in leases.holders:
+            self._gone_at = {rival.worker: inf} | self._gone_at
+            self._priority, self._is_handing_over = rival.priority, False
+
+    def serves(self, worker: str) -> bool:
+        return worker == self.active and not self._is_handing_over
+
+    def leave(self, worker: str) -> None:
+        self._gone_at.pop(worker, None)

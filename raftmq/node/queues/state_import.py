@@ -1,0 +1,187 @@
+"""Gives a queue group of a mirrored partition the state that a mirror has read from the source cluster.
+
+``raftmq.mirror.queue_sync`` explains why this is safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import Offset
+from raftmq.core.partition.queues.commands import (
+    Align,
+    CopiedDeadLetter,
+    DeliveryOptions,
+    Enqueue,
+    Reopened,
+    Seek,
+)
+from raftmq.core.partition.queues.delivery_state import QueueGroup
+from raftmq.core.partition.queues.offset_set import SHIFT, WIDTH, members, page_mask
+from raftmq.errors import NotReady, OffsetOutOfRange, UnknownQueueGroup
+from raftmq.node.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
+from raftmq.node.queues.state_export import dead_letter_at, unfinished_in
+
+TOKEN_BYTES = 16
+
+
+class Superseded(Exception):
+    """The fencing token of a write is not the newest one."""
+
+
+@frozen
+class SourceRange:
+    """A validated ``QueueRange``."""
+
+    first: int
+    next: int
+    finished_from: int
+    unread: int
+    unfinished: int
+    redriven: int
+    dead_letters: Mapping[int, CopiedDeadLetter]
+
+    @property
+    def page(self) -> int:
+        return self.first >> SHIFT
+
+    @property
+    def finished(self) -> int:
+        return page_mask(self.page, self.first, self.next) & ~self.unfinished
+
+    @property
+    def parked(self) -> int:
+        return sum(1 << offset % WIDTH for offset in self.dead_letters)
+
+
+class Remainder(NamedTuple):
+    """What still differs after a write, as in ``WriteQueueRangeResponse``."""
+
+    unfinished: int
+    missing: int
+    dead_letters: int
+
+
+async def begin(group: GroupCalls) -> bytes:
+    """Return a new fencing token, once no write with an earlier one can take effect any more."""
+    token = group.leader.import_token = group.driver.entropy(TOKEN_BYTES)
+    if group.leader.outputs.has_ops:
+        await group.driver.execute([None], STEP_TIMEOUT_MS)  # ops are applied in order
+    return token
+
+
+class Importer:
+    """Carries out one write. ``admit`` raises an error once a promotion has begun.
+
+    Its methods raise Superseded, and leave the time limit to the caller.
+    """
+
+    def __init__(self, group: GroupCalls, token: bytes, admit: Callable[[], None]) -> None:
+        self._group = group
+        self._token = token
+        self._admit = admit
+
+    @property
+    def state(self) -> QueueGroup:
+        """The group's applied state, if this write may still change it."""
+        self._admit()
+        if not self._token or self._token != self._group.leader.import_token:
+            raise Superseded
+        if (state := self._group.state) is None:
+            raise UnknownQueueGroup("the group was deleted", field="group")
+        return state
+
+    async def restart(self, offset: int) -> None:
+        """Restart the group at `offset`, unless that would discard messages that it holds outside the log."""
+        first = self._group.driver.machine.queues.first_readable(self.state.settings)
+        if self.state.floor >= first:
+            await self._execute(Seek(self._group.queue, Offset(max(offset, first))))
+
+    async def write(self, source: SourceRange) -> Remainder:
+        """Apply the part of `source` whose records are copied. Nothing is logged if it is applied already."""
+        queue, page, end = self._group.queue, source.page, self._group.driver.next_offset
+        run_end = next(members(page, source.unfinished), source.next)
+        await self._finish_run(source.finished_from, min(run_end, end))
+        parked = source.parked
+        if settled := (source.finished | parked) & page_mask(page, 0, end):
+            await self._enqueue_below((page << SHIFT) + settled.bit_length())
+        reopened, gaps = await self._read(page, source.unfinished & ~unfinished_in(self.state, page))
+        state = self.state
+        present = state.open.page(page) | sum(1 << one.offset % WIDTH for one in reopened)
+        letters = [
+            letter
+            for offset, letter in source.dead_letters.items()
+            if present >> offset % WIDTH & 1 and dead_letter_at(state, offset) != letter
+        ]
+        finished = source.finished & state.open.page(page)
+        unparked = source.unfinished & ~parked & state.parked.offsets.page(page)
+        if finished or unparked or reopened or letters:
+            await self._execute(Align(queue, page, finished, unparked, source.redriven, reopened, letters))
+        return _remainder(self.state, source, gaps)
+
+    async def _execute(self, op: Align | Seek) -> None:
+        """Submit `op` in the same step that checks the promotion and the fencing token, and wait for its result."""
+        _ = self.state
+        await self._group.driver.execute([op], STEP_TIMEOUT_MS)
+
+    async def _enqueue_below(self, offset: int) -> None:
+        while (state := self.state).frontier < offset:
+            await self._group.enqueue_step(state, offset)
+
+    async def _finish_run(self, first: int, after: int) -> None:
+        """Finish all offsets in [`first`, `after`). Records that are not enqueued yet are skipped without a read."""
+        if first >= after:
+            return
+        queue = self._group.queue
+        await self._enqueue_below(first)
+        if self.state.frontier < after:
+            await self._execute(Align(queue, skip_from=first, skip_to=after))
+        for page in [page for page in self.state.open.pages() if first >> SHIFT <= page <= after >> SHIFT]:
+            if bits := self.state.open.page(page) & page_mask(page, first, after):
+                await self._execute(Align(queue, page, bits))
+
+    async def _read(self, page: int, closed: int) -> tuple[list[Reopened], int]:
+        """Read the records of the bitmap `closed` that are still in the log. Also return the bitmap of the offsets
+        among them that have no record.
+        """
+        found: list[Reopened] = []
+        gaps, after = 0, (page + 1) << SHIFT
+        closed &= page_mask(page, max(self.state.start, self._group.driver.machine.whole_from), after)
+        while closed:
+            first = Offset(next(members(page, closed)))
+            end = min((page << SHIFT) + closed.bit_length(), self._group.driver.next_offset)
+            try:
+                batches = await self._group.driver.records.batches(first, Offset(end))
+            except OffsetOutOfRange:
+                raise NotReady("the log was trimmed while the queue group was being copied: try again") from None
+            op = self._group.leader.lookahead.op_of(first, batches)
+            hidden, options = set(op.hidden), {one.offset: one for one in op.options}
+            for offset in members(page, closed & page_mask(page, first, op.next)):
+                if op.is_gap or offset in hidden:
+                    gaps |= 1 << offset % WIDTH
+                else:
+                    found.append(_reopened(op, options.get(Offset(offset)) or DeliveryOptions(Offset(offset))))
+            closed &= page_mask(page, op.next, after)
+        return found, gaps
+
+
+def _reopened(op: Enqueue, options: DeliveryOptions) -> Reopened:
+    key, lane, size = (values[options.offset - op.first] if values else 0 for values in (op.keys, op.lanes, op.sizes))
+    return Reopened(options.offset, key, lane, size, options.priority, options.deliver_at_ms, options.expires_at_ms)
+
+
+def _remainder(state: QueueGroup, source: SourceRange, gaps: int) -> Remainder:
+    """Compare the applied state with `source`. The source counts an offset that it has not read yet as unfinished even
+    if it is a transaction marker, so a gap there is no difference.
+    """
+    page = source.page
+    unfinished, irrelevant = unfinished_in(state, page), gaps & page_mask(page, source.unread, source.next)
+    unread = max(0, source.first - max(source.finished_from, state.frontier))
+    surplus = state.parked.offsets.page(page) & page_mask(page, source.first, source.next) & ~source.parked
+    return Remainder(
+        unread + (source.finished & unfinished).bit_count(),
+        (source.unfinished & ~unfinished & ~irrelevant).bit_count(),
+        surplus.bit_count() + sum(dead_letter_at(state, at) != one for at, one in source.dead_letters.items()),
+    )
