@@ -17,7 +17,7 @@ from pamqp.commands import Basic
 
 from raftmq.cli.exit_codes import ExitCode
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.node.broker.monitoring import diagnostics, group_diagnostics, hanging_transactions
+from raftmq.node.monitoring import diagnostics, group_diagnostics, hanging_transactions
 from tests.cli.conftest import Command, against, raftmq_command
 from tests.protocols.amqp.client import connected, until
 from tests.server.console.api import Api

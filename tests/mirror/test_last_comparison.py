@@ -12,7 +12,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Finding, Kind, to_wire
 from raftmq.mirror.promotion import describe_topics
-from raftmq.node.broker import mirrors
+from raftmq.node.broker.mirror import service as mirrors
 from tests.support.mirrored_copies import COPY, mirrored_topic
 from tests.support.mirrors import records_at
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster

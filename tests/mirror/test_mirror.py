@@ -28,7 +28,7 @@ from raftmq.mirror.quarantine import RETRY_S
 from raftmq.mirror.raftmq_source import RaftmqSource
 from raftmq.mirror.source import MirrorError, SourceChanged, SourceGroup, SourceTopic
 from raftmq.node.broker import broker_service
-from raftmq.node.broker.mirror_findings import check_comparison, redact
+from raftmq.node.broker.mirror.findings import check_comparison, redact
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.pairs.mirror import PREFIX, RenamingSource
 from raftmq.v1 import mirrors_pb2, transactions_pb2, types_pb2

@@ -18,7 +18,7 @@ from raftmq.mirror.destination import Destination
 from raftmq.mirror.findings import Kind
 from raftmq.mirror.queue_calls import QueueCalls
 from raftmq.mirror.queue_sync import Differences, QueueCopier
-from raftmq.node.broker import mirror_queues
+from raftmq.node.broker.mirror import queues as mirror_queues
 from raftmq.node.queues import state_export
 from raftmq.settings import QueueSettings
 from raftmq.sim import Cluster

@@ -13,7 +13,7 @@ from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.dispatch.cut_off_watch import CutOffWatch
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.forwarded_receives import ForwardedReceives
-from raftmq.node.broker.monitoring import diagnostics
+from raftmq.node.monitoring import diagnostics
 from raftmq.node.partition.leader import queue_full
 from raftmq.node.queues.inherited_leases import InheritedLeases
 from raftmq.protocols.amqp import publish_batcher

@@ -18,7 +18,7 @@ from raftmq.client.monitoring import Explanation, Monitoring, NextStep, RecordTr
 from raftmq.errors import RaftmqError
 
 if TYPE_CHECKING:
-    from raftmq.node.broker.monitoring.diagnostics import Subject
+    from raftmq.node.monitoring.diagnostics import Subject
 
 app = typer.Typer(
     help="Diagnose the cluster, a partition, a consumer group, a queue, a node or a record.", no_args_is_help=True
@@ -59,7 +59,7 @@ async def _explain_across_broken_links(target: Target, subject: Subject) -> Expl
     behind a network partition looks the same as one that is down.
     """
     from raftmq.cli.commands.cluster import take_snapshot
-    from raftmq.node.broker.monitoring.diagnostics import explain_subject
+    from raftmq.node.monitoring.diagnostics import explain_subject
 
     try:
         async with target.during_outage() as client:

@@ -17,7 +17,6 @@ from raftmq.node.broker.auth_service import AccessService
 from raftmq.node.broker.broker_service import BrokerService, ServerFacts
 from raftmq.node.broker.cluster_operations import BackupService, OperationService
 from raftmq.node.broker.cluster_service import ClusterService, NodeHealth, OtherNodes, SecurityStatus
-from raftmq.node.broker.connections import ConnectionService
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.dispatch.method_table import MethodHandler, StreamHandler
@@ -26,12 +25,7 @@ from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, Routing
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.mirrors import MirrorService
-from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
-from raftmq.node.broker.monitoring.rate_sampler import Activity
-from raftmq.node.broker.monitoring.record_search import SearchMethods
-from raftmq.node.broker.monitoring.service import MonitoringService
-from raftmq.node.broker.plans.service import PlanService
+from raftmq.node.broker.mirror.service import MirrorService
 from raftmq.node.broker.policies import PolicyMethods
 from raftmq.node.broker.poll import PollMethod
 from raftmq.node.broker.queues.admin import QueueAdminMethods
@@ -51,6 +45,12 @@ from raftmq.node.controller.recovery import Recovery
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import Clock, Store
+from raftmq.node.monitoring.connections import ConnectionService
+from raftmq.node.monitoring.dead_letters import DeadLetterMethods
+from raftmq.node.monitoring.plans.service import PlanService
+from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.record_search import SearchMethods
+from raftmq.node.monitoring.service import MonitoringService
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.replica.snapshots.backup_reader import LogCopies

@@ -29,8 +29,8 @@ from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.errors import NotFound, PreconditionFailed, Unavailable
-from raftmq.node.broker.monitoring.transient_queues import TransientSample
 from raftmq.node.controller.policy_rollout import batch_size
+from raftmq.node.monitoring.transient_queues import TransientSample
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.protocols.amqp.declarations import Declaration
 from raftmq.protocols.amqp.durable_queues import Topic

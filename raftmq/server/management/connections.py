@@ -6,7 +6,7 @@ import time
 
 from raftmq.common import rpc_methods
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.node.broker.monitoring.paging import ROWS_MAX
+from raftmq.node.monitoring.paging import ROWS_MAX
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.server.management.cluster_view import ClusterView, Row, only
 from raftmq.v1.connections_pb2 import Channel, Connection, Consumer, ListConnectionsRequest

@@ -17,7 +17,7 @@ from raftmq.core.metadata.image import TopicRecord
 from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM, decode, queue_type
 from raftmq.core.metadata.streams import is_stream
 from raftmq.errors import Unavailable
-from raftmq.node.broker.monitoring.paging import ROWS_MAX
+from raftmq.node.monitoring.paging import ROWS_MAX
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.protocols.amqp.declarations import from_label
 from raftmq.protocols.amqp.durable_queues import declared_of

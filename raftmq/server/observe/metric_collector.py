@@ -10,8 +10,8 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.raft.types import Role
 from raftmq.node.broker.cluster_service import SILENCE_MAX_MS
 from raftmq.node.broker.group_admin import SERIES_MAX
-from raftmq.node.broker.monitoring.rate_sampler import by_topic
-from raftmq.node.broker.monitoring.saturation import is_saturated
+from raftmq.node.monitoring.rate_sampler import by_topic
+from raftmq.node.monitoring.saturation import is_saturated
 from raftmq.node.partition.leader.depth_limits import Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.io_driver import Driver

@@ -21,13 +21,13 @@ from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingC
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.queues.queue_watches import QueueWatches
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.controller.policy_rollout import PolicyRollout
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Store
+from raftmq.node.monitoring.rate_sampler import Activity
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.transfer import LogReader

@@ -30,9 +30,9 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, UnknownTopic
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
 from raftmq.node.broker.group_admin import Lag
-from raftmq.node.broker.monitoring.rate_sampler import Activity
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.monitoring.rate_sampler import Activity
 from raftmq.settings import QueueSettings
 from raftmq.v1 import (
     access_pb2,

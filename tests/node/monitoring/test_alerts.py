@@ -11,10 +11,10 @@ import pytest
 
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.node.broker.group_admin import Lag
-from raftmq.node.broker.monitoring import alerts, paging
-from raftmq.node.broker.monitoring.protocol_queue_names import declared_name
-from raftmq.node.broker.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrends
-from raftmq.node.broker.monitoring.rate_sampler import progress
+from raftmq.node.broker.protocol_queue_names import declared_name
+from raftmq.node.monitoring import alerts, paging
+from raftmq.node.monitoring.queue_trends import SAMPLES, QueueSample, QueueTrends
+from raftmq.node.monitoring.rate_sampler import progress
 from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
 from tests.support.messages import says

@@ -14,9 +14,9 @@ from raftmq.health.types import (
     Restraint,
     TopicDescription,
 )
-from raftmq.node.broker.monitoring import diagnostics
-from raftmq.node.broker.monitoring.diagnostics import Explanation, duration
-from raftmq.node.broker.monitoring.group_diagnostics import explain_group, explain_queue
+from raftmq.node.monitoring import diagnostics
+from raftmq.node.monitoring.diagnostics import Explanation, duration
+from raftmq.node.monitoring.group_diagnostics import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 from tests.support.messages import says
 from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot

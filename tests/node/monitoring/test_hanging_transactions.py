@@ -10,7 +10,7 @@ from raftmq.common.rpc import AnyMethod
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
 from raftmq.health.assessment import Level
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
+from raftmq.node.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 OPEN, COMMITTING = transactions_pb2.TRANSACTION_STATE_OPEN, transactions_pb2.TRANSACTION_STATE_COMMITTING

@@ -10,8 +10,8 @@ from typing import Any
 
 from raftmq.common.histogram import Histogram
 from raftmq.core.metadata.image import MetadataImage
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, SAMPLES, History, join
-from raftmq.node.broker.monitoring.rate_sampler import Activity, Usage, quantile
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, History, join
+from raftmq.node.monitoring.rate_sampler import Activity, Usage, quantile
 from raftmq.v1 import monitoring_pb2
 
 

@@ -12,7 +12,7 @@ import pytest
 from raftmq.common.ids import NodeId
 from raftmq.node.broker.cluster_service import OtherNodes
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
-from raftmq.node.broker.monitoring import overview
+from raftmq.node.monitoring import overview
 from raftmq.v1 import cluster_pb2, types_pb2
 
 pytestmark = pytest.mark.extended

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftmq.errors import DataLoss
-from raftmq.node.broker.monitoring.partition_scan import LISTED_BYTES, Scan, page
+from raftmq.node.monitoring.partition_scan import LISTED_BYTES, Scan, page
 from raftmq.v1 import broker_pb2, types_pb2
 from raftmq.v1.monitoring_pb2 import OffsetRange, ScanPartitionResponse, SearchRecordsRequest
 

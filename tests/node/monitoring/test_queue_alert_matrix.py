@@ -21,7 +21,7 @@ import pytest
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring import service
+from raftmq.node.monitoring import service
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 from raftmq.testing.sim.scenario_generator import Plan
 from raftmq.v1 import connections_pb2

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from raftmq.core.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
-from raftmq.node.broker.connections import add_leases
 from raftmq.node.broker.dispatch.client_activity import ClientActivity
-from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, SAMPLES
-from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
+from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues
+from raftmq.node.monitoring.connections import add_leases
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES
+from raftmq.node.monitoring.queue_history import QueueHistory, QueueLevels
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2
 from raftmq.v1.connections_pb2 import Connection, Consumer, LeaseHolder

@@ -6,7 +6,7 @@ from raftmq.common.ids import Offset
 from raftmq.core.partition.queues.commands import Configure
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.node.broker.monitoring.record_trace import IN_TRANSACTION, RecordTrace, state_of
+from raftmq.node.monitoring.record_trace import IN_TRANSACTION, RecordTrace, state_of
 from raftmq.v1 import monitoring_pb2
 from tests.core.partition.queues.build import GROUP, Partition
 

@@ -22,8 +22,8 @@ from raftmq.health import protobuf_conversion
 from raftmq.health.assessment import Level, Snapshot, health
 from raftmq.health.types import Saturation, UserLoad
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring import alerts, diagnostics
-from raftmq.node.broker.monitoring.saturation import MEMORY_WAIT_S, NAME_MAX, is_saturated, saturation
+from raftmq.node.monitoring import alerts, diagnostics
+from raftmq.node.monitoring.saturation import MEMORY_WAIT_S, NAME_MAX, is_saturated, saturation
 from raftmq.node.scheduling.load_history import KEPT_S, SATURATED_SECONDS, Client, WorkClass
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, Scheduler

@@ -14,7 +14,7 @@ from pamqp.commands import Basic
 from raftmq.common import rpc_methods
 from raftmq.common.auth.principals import NODE
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring.queue_progress import Backlog, Promise, QueueProgress, Suspect
+from raftmq.node.monitoring.queue_progress import Backlog, Promise, QueueProgress, Suspect
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.observe.exposition import render
 from raftmq.server.observe.metric_collector import collect

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.core.partition.queues.delivery_state import QueueCounter
-from raftmq.node.broker.monitoring.queue_ages import QueueAges
+from raftmq.node.monitoring.queue_ages import QueueAges
 from raftmq.settings import QueueSettings
 from raftmq.testing.sim.world.object_store import StoreFaults
 from tests.support.tiering import CONFIG, VALUES, TieredCluster, new_cluster

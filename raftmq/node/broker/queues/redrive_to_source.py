@@ -37,8 +37,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues, DeadLetterSource
-from raftmq.node.broker.monitoring.protocol_queue_names import declared_name
+from raftmq.node.broker.protocol_queue_names import declared_name
+from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues, DeadLetterSource
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 

@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 
 from raftmq.core.metadata import incarnations
 from raftmq.errors import QueueFull
-from raftmq.node.broker.monitoring.queue_progress import INSPECTED, WINDOW_MS, Backlog, Promise, Suspect
+from raftmq.node.monitoring.queue_progress import INSPECTED, WINDOW_MS, Backlog, Promise, Suspect
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import must_pause
 from raftmq.protocols.amqp.declarations import Declaration

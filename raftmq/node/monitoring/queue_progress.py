@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS
+from raftmq.node.monitoring.metric_history import INTERVAL_MS
 from raftmq.settings import QueueSettings
 from raftmq.v1 import monitoring_pb2
 

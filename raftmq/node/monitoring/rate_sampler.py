@@ -21,14 +21,14 @@ from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
 from raftmq.node.broker.group_admin import Lag
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.alerts import note
-from raftmq.node.broker.monitoring.group_diagnostics import BEHIND_MS, is_stuck
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, History
-from raftmq.node.broker.monitoring.queue_sampler import QueueSampler
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import StreamPosition
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock
+from raftmq.node.monitoring.alerts import note
+from raftmq.node.monitoring.group_diagnostics import BEHIND_MS, is_stuck
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, History
+from raftmq.node.monitoring.queue_sampler import QueueSampler
 from raftmq.node.partition.leader.append import Flow, Traffic
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.queues.leader_lookup import LocalQueues

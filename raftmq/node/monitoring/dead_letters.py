@@ -23,9 +23,9 @@ from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, preview
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest, peek
 from raftmq.node.scheduling.scheduler import pause

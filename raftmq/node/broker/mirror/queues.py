@@ -21,7 +21,7 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions
+from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.queues import state_export, state_import
 from raftmq.node.queues.group_calls import GroupCalls

@@ -24,10 +24,10 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring import paging
-from raftmq.node.broker.monitoring.protocol_queue_names import queue_name
-from raftmq.node.broker.monitoring.rate_sampler import Activity
-from raftmq.node.broker.monitoring.scatter_gather import AllNodes
+from raftmq.node.broker.protocol_queue_names import queue_name
+from raftmq.node.monitoring import paging
+from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.scatter_gather import AllNodes
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.v1.connections_pb2 import (
     Channel,

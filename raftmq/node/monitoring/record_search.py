@@ -25,7 +25,7 @@ from raftmq.node.broker.dispatch.method_table import MethodHandler, Target, unar
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, timestamp_ms
 from raftmq.node.broker.fetch import unpack
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, page
+from raftmq.node.monitoring.partition_scan import LIMIT, LIMIT_MAX, NEWEST, NEWEST_MAX, Scan, page
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.v1 import broker_pb2, monitoring_pb2
 

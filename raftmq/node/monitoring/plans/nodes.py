@@ -12,7 +12,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.rpc import Method, RequestT
 from raftmq.errors import InvalidArgument, PreconditionFailed
 from raftmq.health.assessment import count, duration
-from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import cluster_pb2
 
 

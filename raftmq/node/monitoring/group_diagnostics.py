@@ -9,9 +9,9 @@ from dataclasses import replace
 from shlex import quote
 
 from raftmq.health.assessment import Level, count, duration
-from raftmq.node.broker.monitoring.diagnostics import Explanation
-from raftmq.node.broker.monitoring.hanging_transactions import Position
-from raftmq.node.broker.monitoring.stuck_queues import cause_of
+from raftmq.node.monitoring.diagnostics import Explanation
+from raftmq.node.monitoring.hanging_transactions import Position
+from raftmq.node.monitoring.stuck_queues import cause_of
 from raftmq.v1 import groups_pb2, monitoring_pb2, queue_pb2
 
 BEHIND_MS = 10_000

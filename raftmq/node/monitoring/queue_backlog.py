@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import chain, islice
 
 from raftmq.core.partition.queues.delivery_state import QueueCounter, QueueGroup, RecordState
-from raftmq.node.broker.monitoring.queue_progress import INSPECTED, Backlog, Promise, Suspect
+from raftmq.node.monitoring.queue_progress import INSPECTED, Backlog, Promise, Suspect
 from raftmq.settings import QueueSettings
 
 _RETURNED = (QueueCounter.RELEASED, QueueCounter.RETRIED, QueueCounter.LEASE_EXPIRED)

@@ -10,7 +10,7 @@ from raftmq.common.auth.acl_rules import Operation, Rule
 from raftmq.common.auth.principals import Caller
 from raftmq.core.metadata.acls import RulesSet
 from raftmq.errors import NotFound, PermissionDenied, UnknownPlan
-from raftmq.node.broker.plans.service import MAKERS, PLANS_MAX
+from raftmq.node.monitoring.plans.service import MAKERS, PLANS_MAX
 from raftmq.v1 import plans_pb2
 from tests.node.broker.cluster import Node
 from tests.support.broker.authorizer import ADMIN, BILLING, EXCHANGE, allow, called, guarded, refused

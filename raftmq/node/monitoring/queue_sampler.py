@@ -19,16 +19,16 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.client_activity import ACTIVE_S
 from raftmq.node.broker.dispatch.connection_table import ConnectionTable
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS
-from raftmq.node.broker.monitoring.queue_ages import READERS, QueueAges
-from raftmq.node.broker.monitoring.queue_backlog import backlog_of
-from raftmq.node.broker.monitoring.queue_history import QueueHistory, QueueLevels
-from raftmq.node.broker.monitoring.queue_progress import Backlog, Progress, QueueProgress, State
-from raftmq.node.broker.monitoring.queue_trends import SAMPLES, Key, QueueSample, QueueTrends
-from raftmq.node.broker.monitoring.stuck_queues import add_progress, settle_state
-from raftmq.node.broker.monitoring.transient_queues import TransientQueues
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock
+from raftmq.node.monitoring.metric_history import INTERVAL_MS
+from raftmq.node.monitoring.queue_ages import READERS, QueueAges
+from raftmq.node.monitoring.queue_backlog import backlog_of
+from raftmq.node.monitoring.queue_history import QueueHistory, QueueLevels
+from raftmq.node.monitoring.queue_progress import Backlog, Progress, QueueProgress, State
+from raftmq.node.monitoring.queue_trends import SAMPLES, Key, QueueSample, QueueTrends
+from raftmq.node.monitoring.stuck_queues import add_progress, settle_state
+from raftmq.node.monitoring.transient_queues import TransientQueues
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.queues.driver import log_tick_now
 from raftmq.node.queues.leader_lookup import LocalQueues

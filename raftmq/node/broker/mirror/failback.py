@@ -22,7 +22,7 @@ from raftmq.node.broker.dispatch.fan_out import complete
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import expect_set
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions, expect_epoch
+from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions, expect_epoch
 from raftmq.v1 import mirrors_pb2
 
 

@@ -27,7 +27,11 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import MethodHandler, Responders, Target, unary
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.monitoring import (
+from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
+from raftmq.node.broker.queues.dead_letter_queues import DeadLetterQueues
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.io_interfaces import Clock
+from raftmq.node.monitoring import (
     alerts,
     diagnostics,
     group_diagnostics,
@@ -36,18 +40,14 @@ from raftmq.node.broker.monitoring import (
     record_trace,
     settings_schema,
 )
-from raftmq.node.broker.monitoring.dead_letter_queues import DeadLetterQueues
-from raftmq.node.broker.monitoring.diagnostics import Explanation
-from raftmq.node.broker.monitoring.hanging_transactions import Position, find_holding
-from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
-from raftmq.node.broker.monitoring.protocol_queue_names import declared_name, queue_name
-from raftmq.node.broker.monitoring.queue_history import QueueLevels
-from raftmq.node.broker.monitoring.queue_sampler import add_queue
-from raftmq.node.broker.monitoring.rate_sampler import Activity
-from raftmq.node.broker.monitoring.scatter_gather import PART_MS, AllNodes
-from raftmq.node.broker.monitoring.stuck_queues import settle_state
-from raftmq.node.broker.queues.groups import QueueGroupMethods
-from raftmq.node.io_interfaces import Clock
+from raftmq.node.monitoring.diagnostics import Explanation
+from raftmq.node.monitoring.hanging_transactions import Position, find_holding
+from raftmq.node.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
+from raftmq.node.monitoring.queue_history import QueueLevels
+from raftmq.node.monitoring.queue_sampler import add_queue
+from raftmq.node.monitoring.rate_sampler import Activity
+from raftmq.node.monitoring.scatter_gather import PART_MS, AllNodes
+from raftmq.node.monitoring.stuck_queues import settle_state
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.v1 import cluster_pb2, connections_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2

@@ -24,11 +24,11 @@ from raftmq.node.broker.dispatch.fan_out import Answers, complete
 from raftmq.node.broker.dispatch.method_table import FanOut, MethodHandler, Responders, SubRequest, Target, unary
 from raftmq.node.broker.dispatch.request_validation import OFFSET_MAX, expect_at_most, expect_set
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.mirror_failback import FailbackMethods
-from raftmq.node.broker.mirror_findings import check_comparison, redact
-from raftmq.node.broker.mirror_partitions import LIMIT_MS, MirroredPartitions, expect_epoch
-from raftmq.node.broker.mirror_queues import MirroredQueueMethods
-from raftmq.node.broker.mirror_seals import SealMethods
+from raftmq.node.broker.mirror.failback import FailbackMethods
+from raftmq.node.broker.mirror.findings import check_comparison, redact
+from raftmq.node.broker.mirror.partitions import LIMIT_MS, MirroredPartitions, expect_epoch
+from raftmq.node.broker.mirror.queues import MirroredQueueMethods
+from raftmq.node.broker.mirror.seals import SealMethods
 from raftmq.node.broker.queues.groups import QueueGroupMethods
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.leader.append import Acks, AppendRequest, TopicLimits

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from raftmq.common.ids import GroupId, Offset
 from raftmq.errors import RaftmqError
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS
-from raftmq.node.broker.monitoring.queue_progress import Backlog
-from raftmq.node.broker.monitoring.queue_trends import Key
+from raftmq.node.monitoring.metric_history import INTERVAL_MS
+from raftmq.node.monitoring.queue_progress import Backlog
+from raftmq.node.monitoring.queue_trends import Key
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.queues.record_cache import is_scheduled_at

@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from raftmq.node.broker.monitoring.metric_history import INTERVAL_MS, SAMPLES, history_of
+from raftmq.node.monitoring.metric_history import INTERVAL_MS, SAMPLES, history_of
 from raftmq.v1 import monitoring_pb2
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common import rpc_methods
 from raftmq.errors import UnknownExchange
 from raftmq.health.assessment import count
-from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import exchanges_pb2
 
 

@@ -28,8 +28,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.method_table import AtNode, MethodHandler, unary
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.node.broker.plans import exchanges, groups, nodes, queues, topics
-from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, outdated
+from raftmq.node.monitoring.plans import exchanges, groups, nodes, queues, topics
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, outdated
 from raftmq.v1 import plans_pb2
 
 KEPT_S = 15 * 60

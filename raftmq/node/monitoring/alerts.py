@@ -8,8 +8,8 @@ from typing import Any
 from raftmq.common.auth.acl_rules import is_own
 from raftmq.health.assessment import Snapshot, count, duration, findings
 from raftmq.node.broker.dispatch.request_validation import milliseconds
-from raftmq.node.broker.monitoring.group_diagnostics import name_sources
-from raftmq.node.broker.monitoring.stuck_queues import cause_of
+from raftmq.node.monitoring.group_diagnostics import name_sources
+from raftmq.node.monitoring.stuck_queues import cause_of
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
 

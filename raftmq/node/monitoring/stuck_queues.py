@@ -8,7 +8,7 @@ from typing import NamedTuple
 from raftmq.core.metadata.cross_protocol_queues import AMQP
 from raftmq.core.metadata.policy_definitions import ALERT_AFTER
 from raftmq.health.assessment import count, duration
-from raftmq.node.broker.monitoring.queue_progress import Progress
+from raftmq.node.monitoring.queue_progress import Progress
 from raftmq.v1 import monitoring_pb2
 
 Step = tuple[str, str]

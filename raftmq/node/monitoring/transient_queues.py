@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from raftmq.core.metadata.cross_protocol_queues import AMQP
-from raftmq.node.broker.monitoring.queue_progress import Backlog, Progress, QueueProgress
-from raftmq.node.broker.monitoring.stuck_queues import add_progress, settle_state
+from raftmq.node.monitoring.queue_progress import Backlog, Progress, QueueProgress
+from raftmq.node.monitoring.stuck_queues import add_progress, settle_state
 from raftmq.v1 import monitoring_pb2
 
 

@@ -10,7 +10,7 @@ from raftmq.common import rpc_methods
 from raftmq.common.auth.acl_rules import Resource
 from raftmq.errors import InvalidArgument
 from raftmq.health.assessment import count
-from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, parsed, setting_lines, unless_changed
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, parsed, setting_lines, unless_changed
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2, plans_pb2
 

@@ -12,7 +12,7 @@ from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.errors import RaftmqError
 from raftmq.health.assessment import Level, duration
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring.diagnostics import Explanation
+from raftmq.node.monitoring.diagnostics import Explanation
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 SHORT_MS = 10_000

@@ -10,7 +10,7 @@ from typing import Any
 from raftmq.common import rpc_methods
 from raftmq.errors import GroupNotEmpty, PreconditionFailed
 from raftmq.health.assessment import count, duration
-from raftmq.node.broker.plans.plan_builder import Draft, PlanContext, command, unless_changed
+from raftmq.node.monitoring.plans.plan_builder import Draft, PlanContext, command, unless_changed
 from raftmq.v1 import groups_pb2, transactions_pb2
 
 PARTITIONS_SHOWN = 8

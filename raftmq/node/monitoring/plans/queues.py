@@ -12,9 +12,12 @@ from raftmq.common.auth.acl_rules import Resource
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
 from raftmq.health.assessment import count, numbers
-from raftmq.node.broker.monitoring.dead_letters import CHOSEN_MAX
-from raftmq.node.broker.monitoring.protocol_queue_names import declared_name, queue_name
-from raftmq.node.broker.plans.plan_builder import (
+from raftmq.node.broker.protocol_queue_names import declared_name, queue_name
+from raftmq.node.broker.queues.admin import OFFSETS_MAX
+from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
+from raftmq.node.broker.queues.redrive_to_source import check_duplicates, origins_of
+from raftmq.node.monitoring.dead_letters import CHOSEN_MAX
+from raftmq.node.monitoring.plans.plan_builder import (
     Draft,
     PlanContext,
     are,
@@ -24,9 +27,6 @@ from raftmq.node.broker.plans.plan_builder import (
     setting_lines,
     unless_changed,
 )
-from raftmq.node.broker.queues.admin import OFFSETS_MAX
-from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
-from raftmq.node.broker.queues.redrive_to_source import check_duplicates, origins_of
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 from raftmq.v1 import monitoring_pb2, plans_pb2, queue_pb2
 

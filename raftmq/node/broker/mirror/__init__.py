@@ -1,0 +1,1 @@
+"""The Mirrors service: the target cluster's side of mirroring, promotion and failback."""
