@@ -7,8 +7,8 @@ from pathlib import Path
 
 from raftmq import protocols
 from raftmq.protocols.amqp.methods import METHODS
-from raftmq.protocols.kafka.encoding import Field
-from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.protocols.kafka.wire.encoding import Field
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 
 _HEAD = '''"""The fields of decoded {protocol} requests, for the type checker only.
 
@@ -59,7 +59,7 @@ def generated() -> dict[Path, str]:
         if fields := {name: _AMQP_TYPES.get(kind, "int") for name, kind in method.fields if name != "_"}:
             amqp += _class(class_name(method.name), fields)
     root = Path(protocols.__file__).parent
-    return {root / "kafka" / "request_types.py": kafka, root / "amqp" / "request_types.py": amqp}
+    return {root / "kafka/wire/request_types.py": kafka, root / "amqp" / "request_types.py": amqp}
 
 
 if __name__ == "__main__":

@@ -23,8 +23,8 @@ from raftmq.mirror.kafka_reader import KafkaReader, translate
 from raftmq.mirror.positions import Bounds, Commit, QueuePosition
 from raftmq.mirror.rpc_helpers import TIMEOUT_MS, for_each
 from raftmq.mirror.source import MirrorError, Slice, SourceGroup, SourceTopic, Warn
-from raftmq.protocols.kafka import topic_configs
-from raftmq.protocols.kafka.config_catalog import LOG_APPEND_TIME, STORED, TIMESTAMP_TYPE
+from raftmq.protocols.kafka.admin import topic_configs
+from raftmq.protocols.kafka.admin.config_catalog import LOG_APPEND_TIME, STORED, TIMESTAMP_TYPE
 
 kafka_admin: Any = _admin  # its type annotations are incomplete
 TIMEOUT_S = TIMEOUT_MS / 1000

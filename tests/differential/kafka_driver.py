@@ -14,8 +14,8 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.differential.kafka_records import NOW, Producer, read_records, visible_time, write_batch
 from tests.differential.kafka_sequences import EARLIEST, LATEST, MAX_TIMESTAMP, Record
 from tests.integration.workload import until

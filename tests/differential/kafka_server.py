@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
-from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.integration.clusters import free_ports
 from tests.support.kafka.connection import connect
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.differential.kafka_driver import POLL_S, RETRIED, error_codes
 from tests.differential.kafka_records import read_records
 from tests.differential.kafka_share_driver import GROUP_RESOURCE, new_member_id

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
-from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.differential.kafka_driver import POLL_S, TIMEOUT_MS, Driver, error_of
 from tests.differential.kafka_records import read_records
 from tests.differential.kafka_sequences import RELEASE, RENEW

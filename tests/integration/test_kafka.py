@@ -25,7 +25,7 @@ from confluent_kafka.admin import (
 
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.integration.workload import until
 from tests.support.integration.kafka import WAIT_S, bootstrap, produce, settings
 

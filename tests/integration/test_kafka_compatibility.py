@@ -15,8 +15,8 @@ import pytest
 
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.core.records.kafka_batch import SEQUENCES
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.differential.kafka_driver import RETRIED, error_codes, error_of
 from tests.differential.kafka_records import NOW, Producer, read_records, visible_time, write_batch
 from tests.differential.kafka_sequences import EPOCH_MS, Record

@@ -42,9 +42,9 @@ from raftmq.core.records.protobuf_wire import varint
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.amqp import methods as amqp
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
 from raftmq.server.console.pages import Console

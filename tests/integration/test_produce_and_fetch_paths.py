@@ -23,8 +23,8 @@ import raftmq
 from raftmq.client import AccessRule
 from raftmq.common.tls.certificate_authority import Authority
 from raftmq.config import ClusterConfig
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.testing import cluster_launcher
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, groups_pb2, groups_pb2_grpc, types_pb2
 from tests.common.tls.files import write_client

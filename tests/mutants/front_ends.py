@@ -21,9 +21,9 @@ from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
 from raftmq.protocols.amqp.durable_queues import Topic
 from raftmq.protocols.amqp.leased_delivery import LeasedQueue
 from raftmq.protocols.amqp.queue_interface import Settlement
-from raftmq.protocols.kafka import fetches
-from raftmq.protocols.kafka import produce_handlers as kafka_records
-from raftmq.protocols.kafka.append_order import AppendOrder
+from raftmq.protocols.kafka.fetch import fetches
+from raftmq.protocols.kafka.produce import produce_handlers as kafka_records
+from raftmq.protocols.kafka.produce.append_order import AppendOrder
 from raftmq.protocols.sqs import receive_and_delete, send_message
 from tests.mutants.table import Patch, instead, mutant, rewrite
 
@@ -42,7 +42,7 @@ def kafka_error_is_success(patch: Patch) -> None:
 
 @mutant(
     "front ends",
-    "tests/protocols/kafka/test_produce.py",
+    "tests/protocols/kafka/produce/test_produce.py",
     "test_revoking_a_write_acl_fails_the_next_produce_on_an_open_kafka_connection",
 )
 def direct_append_without_authorization(patch: Patch) -> None:
@@ -52,7 +52,7 @@ def direct_append_without_authorization(patch: Patch) -> None:
 
 @mutant(
     "front ends",
-    "tests/protocols/kafka/test_produce.py",
+    "tests/protocols/kafka/produce/test_produce.py",
     "test_kafka_batches_stay_in_order_if_one_takes_the_rpc_path_and_the_next_the_local_fast_path",
 )
 def direct_append_overtakes(patch: Patch) -> None:
@@ -61,7 +61,9 @@ def direct_append_overtakes(patch: Patch) -> None:
 
 
 @mutant(
-    "front ends", "tests/protocols/kafka/test_fetch_sessions.py", "test_incremental_fetch_session_matches_full_fetches"
+    "front ends",
+    "tests/protocols/kafka/fetch/test_fetch_sessions.py",
+    "test_incremental_fetch_session_matches_full_fetches",
 )
 def fetch_session_omits_records(patch: Patch) -> None:
     """A fetch session leaves out a partition that has records if its offsets have not changed."""

@@ -20,7 +20,7 @@ from tests.mutants.table import Patch, instead, mutant, rewrite
 AREA = "consumer groups"
 GROUPS_MACHINE = "tests/core/consumer_groups/test_state_machine.py"
 POSITIONS = "tests/node/coordinator/test_committed_offset_poller.py"
-KAFKA_GROUPS = "tests/protocols/kafka/test_consumer_protocol.py"
+KAFKA_GROUPS = "tests/protocols/kafka/groups/test_consumer_protocol.py"
 REBALANCING = "tests/client/test_rebalancing.py"
 
 

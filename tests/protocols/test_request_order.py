@@ -10,9 +10,9 @@ import pytest
 
 from raftmq.errors import NotReady
 from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.append_order import AppendOrder
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.produce.append_order import AppendOrder
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster

@@ -19,8 +19,8 @@ from pamqp.commands import Basic, Queue
 from raftmq import NewRecord
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import NotFound, QueueFull
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.settings import QueueSettings
 from tests.protocols.sqs.speaker import arn, redrive
 from tests.support.kafka.batches import batch_of

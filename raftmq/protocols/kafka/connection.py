@@ -25,12 +25,12 @@ from raftmq.node.net.interceptor import CallCounts, forget_frames
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, WorkClass, continue_as, must_pause, pause
 from raftmq.protocols.connection_stats import TransportActivity
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import Malformed
-from raftmq.protocols.kafka.errors import CloseConnection
-from raftmq.protocols.kafka.frames import CHUNK_BYTES, FrameReader
 from raftmq.protocols.kafka.request_handler import Encoded, Handler, RequestHandler
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import Malformed
+from raftmq.protocols.kafka.wire.errors import CloseConnection
+from raftmq.protocols.kafka.wire.frames import CHUNK_BYTES, FrameReader
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, ConnectionRegistry, FrontEnd, peer_of
 from raftmq.protocols.log_limiter import LogLimiter
 from raftmq.protocols.sasl import OAUTHBEARER

@@ -14,12 +14,12 @@ from typing import Any
 
 from raftmq.errors import Unauthenticated
 from raftmq.node.scheduling.scheduler import OVERLOADED_S, collect_wait_s
-from raftmq.protocols.kafka.api_keys import Api, ApiKey
-from raftmq.protocols.kafka.encoding import Malformed, skip_tags
-from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.message_schemas import APIS
-from raftmq.protocols.kafka.repeated_fetch import KEPT_BYTES, RepeatedFetch
+from raftmq.protocols.kafka.fetch.repeated_fetch import KEPT_BYTES, RepeatedFetch
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.api_keys import Api, ApiKey
+from raftmq.protocols.kafka.wire.encoding import Malformed, skip_tags
+from raftmq.protocols.kafka.wire.errors import ErrorCode
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 
 LONG_BYTES = 64 * 1024
 """Longer requests are decoded in a thread. Produce is not, because it needs little decoding and its order matters."""

@@ -17,12 +17,12 @@ from raftmq.common.auth.scram import MECHANISMS
 from raftmq.errors import RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
-from raftmq.protocols.kafka.errors import CloseConnection, ErrorCode
 from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode
 from raftmq.protocols.sasl import OAUTHBEARER, PLAIN, parse_oauthbearer, parse_plain
 
 if TYPE_CHECKING:
-    from raftmq.protocols.kafka import request_types
+    from raftmq.protocols.kafka.wire import request_types
 
 
 CATCH_UP_MS = 500

@@ -14,35 +14,35 @@ from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
-from raftmq.protocols.kafka.acl_admin import AclHandlers
-from raftmq.protocols.kafka.admin import AdminHandlers
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.classic_coordinator import GroupHandlers
-from raftmq.protocols.kafka.configs import ConfigHandlers
+from raftmq.protocols.kafka.admin.acl_admin import AclHandlers
+from raftmq.protocols.kafka.admin.cluster_admin import AdminHandlers
+from raftmq.protocols.kafka.admin.configs import ConfigHandlers
+from raftmq.protocols.kafka.admin.quota_admin import QuotaHandlers
+from raftmq.protocols.kafka.admin.reassignments import ReassignmentHandlers
+from raftmq.protocols.kafka.admin.scram_admin import ScramHandlers
+from raftmq.protocols.kafka.admin.topics import TopicHandlers, default_policy
+from raftmq.protocols.kafka.admin.transaction_admin import TransactionToolHandlers
 from raftmq.protocols.kafka.connection import KafkaServer
-from raftmq.protocols.kafka.consumer_protocol import MemberHandlers
-from raftmq.protocols.kafka.fetches import FetchHandler
-from raftmq.protocols.kafka.find_coordinator import FindCoordinatorHandler
-from raftmq.protocols.kafka.group_admin import GroupToolHandlers
-from raftmq.protocols.kafka.group_coordinators import GroupCoordinators
-from raftmq.protocols.kafka.offset_lookups import OffsetLookups
-from raftmq.protocols.kafka.offsets import OffsetHandlers
-from raftmq.protocols.kafka.produce_handlers import ProduceHandler
-from raftmq.protocols.kafka.quota_admin import QuotaHandlers
-from raftmq.protocols.kafka.reassignments import ReassignmentHandlers
+from raftmq.protocols.kafka.fetch.fetches import FetchHandler
+from raftmq.protocols.kafka.fetch.offset_lookups import OffsetLookups
+from raftmq.protocols.kafka.groups.classic_coordinator import GroupHandlers
+from raftmq.protocols.kafka.groups.consumer_protocol import MemberHandlers
+from raftmq.protocols.kafka.groups.find_coordinator import FindCoordinatorHandler
+from raftmq.protocols.kafka.groups.group_admin import GroupToolHandlers
+from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators
+from raftmq.protocols.kafka.groups.offsets import OffsetHandlers
+from raftmq.protocols.kafka.produce.produce_handlers import ProduceHandler
+from raftmq.protocols.kafka.produce.transactions import TransactionHandlers
 from raftmq.protocols.kafka.request_handler import Handler
 from raftmq.protocols.kafka.sasl import SaslHandlers
-from raftmq.protocols.kafka.scram_admin import ScramHandlers
 from raftmq.protocols.kafka.session import Address
-from raftmq.protocols.kafka.share_admin import ShareAdminHandlers
-from raftmq.protocols.kafka.share_expiry import ShareGroupExpiry
-from raftmq.protocols.kafka.share_fetches import ShareFetchHandlers
-from raftmq.protocols.kafka.share_members import ShareMemberHandlers
-from raftmq.protocols.kafka.share_sessions import ShareSessions
-from raftmq.protocols.kafka.share_store import ShareGroupStore
-from raftmq.protocols.kafka.topics import TopicHandlers, default_policy
-from raftmq.protocols.kafka.transaction_admin import TransactionToolHandlers
-from raftmq.protocols.kafka.transactions import TransactionHandlers
+from raftmq.protocols.kafka.share.share_admin import ShareAdminHandlers
+from raftmq.protocols.kafka.share.share_expiry import ShareGroupExpiry
+from raftmq.protocols.kafka.share.share_fetches import ShareFetchHandlers
+from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers
+from raftmq.protocols.kafka.share.share_sessions import ShareSessions
+from raftmq.protocols.kafka.share.share_store import ShareGroupStore
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 
 SWEEP_EVERY_S = 10.0
 RELEASE_WITHIN_S = 1.0

@@ -7,10 +7,10 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import reader, writer
-from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import reader, writer
+from raftmq.protocols.kafka.wire.errors import ErrorCode
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from tests.support.kafka.batches import batch_of
 
 TIMEOUT_MS = 60_000

@@ -7,7 +7,7 @@ import pytest
 import raftmq
 from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
-from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.protocols.sqs import operations as sqs
 from raftmq.protocols.sqs.sns import operations as sns
 from raftmq.testing.cluster_launcher import started

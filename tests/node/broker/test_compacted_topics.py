@@ -12,9 +12,9 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import KeyRequired
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.kafka.errors import ErrorCode
-from raftmq.protocols.kafka.produce_handlers import ProduceHandler
+from raftmq.protocols.kafka.produce.produce_handlers import ProduceHandler
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import ORDERS, Node, rejection, running

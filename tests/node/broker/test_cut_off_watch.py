@@ -9,8 +9,8 @@ from string import ascii_lowercase
 
 import pytest
 
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running

@@ -11,8 +11,8 @@ from pamqp import frame, heartbeat
 from pamqp.commands import Basic
 
 from raftmq import QueueSettings
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.errors import ErrorCode
 from tests.protocols.sqs.speaker import Refused
 from tests.support.kafka.share import ShareMember, configure
 from tests.support.kafka.simulated import batch

@@ -9,7 +9,7 @@ import asyncio
 from pamqp.commands import Basic, Queue
 
 from raftmq import QueueSettings
-from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.support.kafka.share import EARLIEST, ShareMember, configure
 from tests.support.kafka.simulated import batch, fetch, produce
 

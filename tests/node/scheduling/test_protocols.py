@@ -13,8 +13,8 @@ from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S
 from raftmq.node.scheduling.memory_budget import Purpose
 from raftmq.protocols.amqp.stream_delivery import Stream
 from raftmq.protocols.kafka import request_handler
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.share_acquisition import Acquisition
+from raftmq.protocols.kafka.share.share_acquisition import Acquisition
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.sqs.http_server import BODY_S
 from tests.protocols.amqp.client import Client, rejection
 from tests.protocols.sqs.speaker import refused

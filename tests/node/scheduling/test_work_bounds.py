@@ -13,7 +13,7 @@ from pamqp.commands import Basic
 
 from raftmq import NewRecord
 from raftmq.node.scheduling import scheduler
-from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.support.kafka.simulated import fetch, new_topic, one_node
 from tests.support.protocols.simulated import FrontEndCluster
 from tests.support.work_bounds import PASS_CALLS_MAX, bounded_work

@@ -18,13 +18,13 @@ from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.protocols.client_context import ClientContext
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import Field
-from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.server import KafkaHandlers
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import Field
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.v1 import groups_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import Node, running

@@ -24,14 +24,14 @@ from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
-from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.connection import KafkaServer, _Connection
-from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed
-from raftmq.protocols.kafka.frames import CHUNK_BYTES
-from raftmq.protocols.kafka.message_schemas import APIS
 from raftmq.protocols.kafka.request_handler import Handler, RequestHandler
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import ITEMS_MAX, Malformed
+from raftmq.protocols.kafka.wire.frames import CHUNK_BYTES
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.protocols.listener import UNAUTHENTICATED_BYTES, Listener
 from tests.node.broker.cluster import Node, running
 

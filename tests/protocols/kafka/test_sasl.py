@@ -15,9 +15,9 @@ from raftmq.common.auth.jwt_tokens import CLOCK_SKEW_S
 from raftmq.common.auth.token_identity import Identity
 from raftmq.core.metadata.users import NO_USERS
 from raftmq.errors import NotReady, Unauthenticated, Unavailable
-from raftmq.protocols.kafka.errors import CloseConnection, ErrorCode
 from raftmq.protocols.kafka.sasl import SaslHandlers
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode
 
 NOW_S = int(time.time())
 MESSAGES = {"OAUTHBEARER": b"n,,\x01auth=Bearer t\x01\x01", "PLAIN": b"\0ann\0secret", "SCRAM-SHA-256": b"n,,n=ann,r=x"}

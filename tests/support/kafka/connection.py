@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from functools import cache
 from typing import Any
 
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import Read, Write, reader, skip_tags, writer
-from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import Read, Write, reader, skip_tags, writer
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 
 CLIENT_ID = b"test"
 

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.configs import GROUP
-from raftmq.protocols.kafka.find_coordinator import GROUP as GROUP_KEY
+from raftmq.protocols.kafka.admin.configs import GROUP
+from raftmq.protocols.kafka.groups.find_coordinator import GROUP as GROUP_KEY
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.differential.kafka_records import read_records
 from tests.support.kafka.connection import Connection
 

@@ -16,8 +16,8 @@ from raftmq.common.ids import GroupId, Offset
 from raftmq.node.broker.security.authentication_policy import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.protocols.kafka import connection
-from raftmq.protocols.kafka.api_keys import ApiKey
 from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from tests.support.kafka.batches import batch_of
 from tests.support.kafka.connection import Connection
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from raftmq.mirror.findings import Kind
-from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.settings import TOPIC_SETTINGS
 from tests.support.kafka.batches import MemoryRecords
 from tests.support.switch.sites import Site

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 from pamqp.commands import Basic, Exchange, Queue
 
 from raftmq.errors import RaftmqError
-from raftmq.protocols.kafka.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.settings import QueueSettings
 from tests.protocols.amqp.client import Closed
 from tests.protocols.sqs.speaker import Refused, arn, redrive

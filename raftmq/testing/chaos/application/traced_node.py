@@ -28,7 +28,7 @@ from raftmq.node.broker.dispatch.streaming_rpc import Stream
 from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber, Unacknowledged
 from raftmq.protocols.amqp.queue_interface import Queue, Settlement
 from raftmq.protocols.amqp.queued_message import Message
-from raftmq.protocols.kafka.fetches import _Fetch as KafkaFetch
+from raftmq.protocols.kafka.fetch.fetches import _Fetch as KafkaFetch
 from raftmq.testing.chaos.application.client_calls import Span, acknowledged_by, amqp_spans, delivered_by
 from raftmq.testing.chaos.application.sessions import ClientSocket, signal_session
 from raftmq.testing.chaos.application.triggers import (

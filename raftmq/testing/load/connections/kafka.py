@@ -16,9 +16,9 @@ from raftmq.core.records import kafka_batch
 from raftmq.core.records.compression import compress as compressed
 from raftmq.core.records.log_entry import crc32c
 from raftmq.core.records.protobuf_wire import varint
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import Read, Write, reader, skip_tags, writer
-from raftmq.protocols.kafka.message_schemas import APIS
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import Read, Write, reader, skip_tags, writer
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.testing.load.connections.base import (
     WORKER_GROUP,
     Address,

@@ -9,10 +9,10 @@ from contextlib import suppress
 from typing import Any
 
 from raftmq.core.records import kafka_batch
-from raftmq.protocols.kafka.api_keys import ApiKey
-from raftmq.protocols.kafka.encoding import reader, writer
-from raftmq.protocols.kafka.message_schemas import APIS
-from raftmq.protocols.kafka.share_acknowledgements import AcknowledgeType
+from raftmq.protocols.kafka.share.share_acknowledgements import AcknowledgeType
+from raftmq.protocols.kafka.wire.api_keys import ApiKey
+from raftmq.protocols.kafka.wire.encoding import reader, writer
+from raftmq.protocols.kafka.wire.message_schemas import APIS
 from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Message, id_in
 from raftmq.testing.sim.pairs.consumers import RETRY_PAUSE_S, WAIT_MS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC

@@ -1,0 +1,139 @@
+"""Kafka admin requests that describe, create and delete ACLs. ``acl_mapping`` translates them to raftmq's rules."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from raftmq.common import rpc_methods
+from raftmq.common.auth.acl_rules import Rule, rule_from_proto, rule_to_proto
+from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.node.broker.auth_service import CATCH_UP_MS, RULES_MAX
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.scheduling.scheduler import paced
+from raftmq.protocols.kafka.admin.acl_mapping import (
+    AclBinding,
+    bindings_of,
+    check_creation,
+    check_enforced,
+    matches,
+    needs_no_rule,
+    rule_of,
+)
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.wire.errors import ErrorCode, admin_error
+from raftmq.v1 import rules_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+_NOT_ENFORCED = {
+    "error_code": ErrorCode.SECURITY_DISABLED,
+    "error_message": "ACLs are not enforced, because cluster.yml has no 'permissions' section",
+}
+
+
+class AclHandlers:
+    """Handles DescribeAcls, CreateAcls and DeleteAcls."""
+
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+
+    async def describe_acls(self, request: request_types.DescribeAcls, _version: int, session: Session) -> Response:
+        if session.calls.authorizer is None:
+            return _NOT_ENFORCED
+        try:
+            by_principal = await self._bindings(session)
+        except RaftmqError as error:
+            return admin_error(error)
+        by_resource: dict[tuple[int, str, int], list[Response]] = {}
+        async for binding in paced(chain.from_iterable(by_principal.values())):
+            if matches(request, binding):
+                by_resource.setdefault(binding[:3], []).append(binding._asdict())
+        resources = [
+            {"resource_type": kind, "resource_name": name, "pattern_type": pattern, "acls": acls}
+            for (kind, name, pattern), acls in by_resource.items()
+        ]
+        return {"resources": resources}
+
+    async def create_acls(self, request: request_types.CreateAcls, _version: int, session: Session) -> Response:
+        """Add the valid ACL bindings of the request, and report each invalid one separately."""
+        creations = request.creations or ()
+        if session.calls.authorizer is None:
+            return {"results": [_NOT_ENFORCED] * len(creations)}
+        may_list = session.may(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())  # others must not learn the names
+        administrators = session.calls.authorizer.permissions.administrators if may_list else ()
+        results: list[Response] = [{}] * len(creations)
+        rules: dict[int, Rule] = {}
+        async for position, creation in paced(enumerate(creations)):
+            binding = _binding_of(creation)
+            try:
+                check_creation(binding)
+                if not needs_no_rule(binding):
+                    check_enforced(rule := rule_of(binding), administrators)
+                    rules[position] = rule
+            except InvalidArgument as error:
+                results[position] = admin_error(error)
+        positions = list(rules)
+        for begin in range(0, len(positions), RULES_MAX):
+            batch = positions[begin : begin + RULES_MAX]
+            added = rules_pb2.AddRulesRequest(rules=[rule_to_proto(rules[position]) for position in batch])
+            try:
+                await session.call(rpc_methods.ADD_RULES, added, retry=True)
+            except RaftmqError as error:
+                for position in batch:
+                    results[position] = admin_error(error)
+        return {"results": results}
+
+    async def delete_acls(self, request: request_types.DeleteAcls, _version: int, session: Session) -> Response:
+        """Delete the ACL bindings that match each filter. A binding is reported for the first filter that matches
+        it.
+        """
+        filters = request.filters or ()
+        if session.calls.authorizer is None:
+            return {"filter_results": [_NOT_ENFORCED] * len(filters)}
+        try:
+            session.authorize(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest())
+            left = await self._bindings(session)
+            matched: list[list[AclBinding]] = []
+            async for wanted in paced(filters):
+                matched.append([])
+                async for principal in paced(
+                    list(left) if wanted.principal_filter is None else [wanted.principal_filter]
+                ):
+                    if found := {binding for binding in left.get(principal, ()) if matches(wanted, binding)}:
+                        left[principal] = [binding for binding in left[principal] if binding not in found]
+                        matched[-1] += sorted(found)
+            await _remove(list(chain.from_iterable(matched)), session)
+        except RaftmqError as error:
+            return {"filter_results": [admin_error(error)] * len(filters)}
+        return {"filter_results": [{"matching_acls": [binding._asdict() for binding in found]} for found in matched]}
+
+    async def _bindings(self, session: Session) -> dict[str, list[AclBinding]]:
+        """Return all ACL rules as Kafka ACL bindings by principal, including rules just added through another node."""
+        await self._view.controller.catch_up(CATCH_UP_MS)
+        listed = await session.call(rpc_methods.LIST_RULES, rules_pb2.ListRulesRequest())
+        by_principal: dict[str, list[AclBinding]] = {}
+        async for rule in paced(listed.rules):
+            for binding in bindings_of(rule_from_proto(rule, "rules")):
+                by_principal.setdefault(binding.principal, []).append(binding)
+        return by_principal
+
+
+def _binding_of(creation: request_types.CreateAclsCreation) -> AclBinding:
+    return AclBinding(
+        creation.resource_type,
+        creation.resource_name or "",
+        creation.resource_pattern_type,
+        creation.principal or "",
+        creation.host,
+        creation.operation,
+        creation.permission_type,
+    )
+
+
+async def _remove(bindings: Sequence[AclBinding], session: Session) -> None:
+    for begin in range(0, len(bindings), RULES_MAX):
+        rules = [rule_to_proto(rule_of(binding)) for binding in bindings[begin : begin + RULES_MAX]]
+        await session.call(rpc_methods.REMOVE_RULES, rules_pb2.RemoveRulesRequest(rules=rules), retry=True)

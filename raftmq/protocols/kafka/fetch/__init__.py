@@ -1,0 +1,1 @@
+"""Fetch requests and their sessions, and the lookup of offsets."""

@@ -1,0 +1,495 @@
+"""The Fetch request, which waits until `min_bytes` of records are available.
+
+    compare each partition's offsets ──nothing new──> watch it ──────────────────┐
+             ^      ├── records in memory ──> add them to the response           ├──> one future and one timer
+             │      └── other records ──> read them in the background ───────────┘             │
+             └───────────────────── only the partitions that have changed <────────────────────┘
+
+Every request, also in a session, is authorized for each topic, and is charged to quotas and counted as one call.
+
+A slow read does not hold up the other partitions. A response waits briefly for the reads that its request has started,
+and not at all for a partition whose last read in the session was slow. A later request collects the late records.
+
+Clients filter aborted transactions themselves. They receive every batch, including control batches, and a list of the
+aborted transactions. A response is therefore never empty merely because all of its records were aborted. If log
+compaction has removed all remaining records, clients get an empty batch that moves their position to the end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from math import ceil
+from typing import TYPE_CHECKING, Any
+
+from raftmq.common import rpc_methods
+from raftmq.common.ids import Offset
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.records import kafka_batch
+from raftmq.errors import DeadlineExceeded, NotLeader, OffsetOutOfRange, RaftmqError, UnknownPartition
+from raftmq.node.broker.fetch import MAX_BYTES_MAX
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.partition_reader import Fetched, Visibility
+from raftmq.node.scheduling.memory_budget import Purpose, Reservation
+from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
+from raftmq.protocols.kafka.fetch.fetch_encoding import Encoder, Readout, encode_paced
+from raftmq.protocols.kafka.fetch.fetch_reads import SLOW_S, Read, ReadKey
+from raftmq.protocols.kafka.fetch.fetch_sessions import (
+    FINAL_EPOCH,
+    INITIAL_EPOCH,
+    FetchPartition,
+    FetchSession,
+    FetchSessions,
+    Partitions,
+    update,
+)
+from raftmq.protocols.kafka.fetch.offset_lookups import READ_COMMITTED
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.shared_timers import SharedTimers
+from raftmq.protocols.kafka.wire.errors import ErrorCode, reading_code
+from raftmq.v1 import broker_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+
+WAIT_MAX_MS = 30_000
+WAIT_STEPS = 25
+"""A wait ends at a multiple of this fraction of its length, so that the node answers idle consumers in groups."""
+GRACE_S = (0.02, SLOW_S)
+"""How long a response that is ready waits for the reads that its request has started: the request's own wait, within
+this range."""
+READ_WAIT_S = 1.0
+"""How long a request that has nothing to return waits for its reads, even if its own wait is shorter."""
+READ_MAX_S = 60.0
+_FETCH = rpc_methods.FETCH
+
+
+class FetchHandler:
+    """Handles Fetch."""
+
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+        self._timers = SharedTimers()
+        self.sessions = FetchSessions(view.local_partitions.budget)
+
+    async def fetch(self, request: request_types.Fetch, _version: int, session: Session) -> Response:
+        if is_metered := session.is_metered:
+            await session.charge_request(_FETCH, 0)
+        now_s, cached = asyncio.get_running_loop().time(), session.fetch_session
+        if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
+            partitions, cached = self._begin_full(request, session, now_s)
+        elif cached is None:
+            return {"error_code": ErrorCode.FETCH_SESSION_ID_NOT_FOUND}
+        elif code := self.sessions.resume(cached, session.caller.name, request, now_s):
+            return {"error_code": code}
+        elif not (partitions := cached.partitions):
+            return {}  # the client has forgotten the last partition, which ends the session
+        fetch = _Fetch(self._view, session, request, partitions, now_s)
+        responses = await fetch.run(self._timers)
+        if is_metered:
+            await session.charge_response(_FETCH, fetch.size)
+        return {"session_id": 0 if cached is None else cached.id, "responses": responses}
+
+    def _begin_full(
+        self, request: request_types.Fetch, session: Session, now_s: float
+    ) -> tuple[Partitions, FetchSession | None]:
+        """Return the partitions of a full fetch, and its new fetch session if it gets one."""
+        wants_session, former = request.session_epoch == INITIAL_EPOCH, session.fetch_session
+        if former is not None and (wants_session or former.id == request.session_id):
+            former.close()
+        partitions: Partitions = {}
+        size = update(partitions, request)
+        if not wants_session or not partitions:
+            return partitions, None
+        session.fetch_session = self.sessions.open(session.caller.name, partitions, size, now_s)
+        return partitions, session.fetch_session
+
+
+class _Records:
+    """The records of one partition in a response."""
+
+    __slots__ = ("aborted", "next_offset", "pieces", "rows", "size")
+
+    def __init__(self, offset: Offset) -> None:
+        self.next_offset = offset
+        self.pieces: list[bytes] = []
+        self.rows: list[BatchRow] = []
+        self.size = 0
+        self.aborted: set[tuple[int, int]] = set()
+        """The first offset and producer id of each aborted transaction. A duplicate would make clients skip later
+        records."""
+
+    def add(self, readout: Readout, max_bytes: int, left: int) -> None:
+        """Add the first batch of `readout`, and the following ones while they fit in `max_bytes` as stored, and in the
+        `left` bytes of the response as encoded."""
+        fetched, pieces = readout.fetched, self.pieces
+        begin, next_offset = len(pieces), fetched.next_offset
+        for number, row in enumerate(fetched.batches):
+            max_bytes -= len(row.header) + len(row.payload)
+            left -= sum(map(len, readout.encoded[number]))
+            if number and min(max_bytes, left) < 0:  # it was read for another request, or others have taken the space
+                next_offset = self.rows[-1].next_offset
+                break
+            pieces += readout.encoded[number]
+            self.rows.append(row)
+        if not fetched.batches and next_offset > self.next_offset:
+            pieces.append(kafka_batch.write_gap(next_offset, fetched.bounds.term))
+        self.size += sum(map(len, pieces[begin:]))
+        self.next_offset = next_offset
+        for one in fetched.aborted:
+            if one.first_offset < next_offset:
+                self.aborted.add((one.first_offset, one.producer_id))
+
+
+class _Fetch:
+    """One request in flight."""
+
+    def __init__(
+        self, view: MetadataView, session: Session, request: request_types.Fetch, partitions: Partitions, now_s: float
+    ) -> None:
+        self.size = 0
+        """The bytes of records in the response."""
+        self._view = view
+        self._local = view.local_partitions
+        self._session = session
+        self._partitions = partitions
+        self._is_committed = request.isolation_level == READ_COMMITTED
+        self._sight = Visibility.DECIDED if self._is_committed else Visibility.ALL
+        self._memory = Reservation(self._local.budget, Purpose.RESPONSES)
+        self._max_bytes = self._memory.affordable(min(max(request.max_bytes, 1), MAX_BYTES_MAX))
+        self._min_bytes = min(max(request.min_bytes, 1), self._max_bytes)
+        self._began_s = now_s
+        self._wait_s = min(max(request.max_wait_ms, 0), WAIT_MAX_MS) / 1000
+        self._topics: dict[str, TopicRecord | RaftmqError] = {}
+        self._records: dict[FetchPartition, _Records] = {}
+        self._encoder: Encoder | None = None
+        self._is_due = False
+        """Whether there is an error to report, or more records than the response can hold."""
+        self._idle: list[FetchPartition] = []
+        """The partitions that have nothing new, and are not watched yet."""
+        self._watches: dict[FetchPartition, int] = {}
+        self._reading: dict[FetchPartition, Read] = {}
+        self._expected: dict[FetchPartition, int] = {}
+        """The running reads that the response waits for, each with the bytes that it may return."""
+        self._has_grace = True
+        """Whether the response still waits for the reads that it starts."""
+        self._queued: list[FetchPartition] = []
+        """The partitions whose reads can start only when others have finished."""
+        self._changed: list[FetchPartition] = []
+        self._wakeup: asyncio.Future[None] | None = None
+        self._timer_s: float | None = None
+        self._is_over = False
+
+    async def run(self, timers: SharedTimers) -> list[Response]:
+        """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
+        session, image = self._session, self._view.controller.image
+        readable = self._resolve()
+        topics = [name for name, topic in self._topics.items() if isinstance(topic, TopicRecord)]
+        readers, activity, delivered = session.calls.readers, session.activity, 0
+        for name in topics:
+            readers.came(name)
+        try:
+            if session.reads:
+                session.reads.keep_only({(partition.group, partition.fetch_offset) for partition in readable})
+            for partition in readable:
+                self._look(partition)
+            if activity is not None:
+                activity.begin_fetch([partition.source for partition in readable if not partition.error])
+            if (deadline := self._deadline()) is not None:
+                await self._wait(deadline, timers)
+                if self._view.controller.image is not image:
+                    self._check_topics()
+                for partition in readable:
+                    partition.offsets = self._local.offsets(partition.group) or partition.offsets
+            for partition, records in self._records.items():
+                self._local.traffic.read(partition.group, records.rows)
+                delivered += sum(row.count for row in records.rows)
+            session.counts.add(_FETCH.path, "OK")
+            return self._responses()
+        finally:
+            self._memory.release()
+            for read in self._reading.values():
+                read.notify = None
+            for name in topics:
+                readers.went(name)
+            if activity is not None:
+                activity.end_fetch(delivered)
+
+    # -- topics and errors -------------------------------------------------------------------------------------------
+
+    def _resolve(self) -> list[FetchPartition]:
+        """Return the partitions that exist and that the client may read. The others get their errors."""
+        readable, topics = [], self._topics
+        for partition in self._partitions.values():
+            partition.error, partition.offsets = ErrorCode.NONE, None
+            if (topic := topics.get(partition.topic)) is None:
+                topic = topics[partition.topic] = self._find_topic(partition.topic)
+            if isinstance(topic, RaftmqError):
+                self._fail(partition, topic)
+            elif 0 <= partition.index < len(topic.partitions):
+                partition.group = topic.partitions[partition.index].group
+                readable.append(partition)
+            else:
+                self._fail(partition, UnknownPartition(f"the topic has no partition {partition.index}"))
+        return readable
+
+    def _find_topic(self, name: str, topic_id: int = 0) -> TopicRecord | RaftmqError:
+        try:
+            if self._session.calls.checks_callers:
+                self._session.authorize(_FETCH, broker_pb2.FetchRequest(topic=name))
+            return self._view.topic(name, topic_id=topic_id)
+        except RaftmqError as error:
+            return error.with_traceback(None)
+
+    def _check_topics(self) -> None:
+        """Fail the partitions of topics that were deleted during the wait, or that the client may no longer read."""
+        for name, topic in self._topics.items():
+            if isinstance(topic, TopicRecord):
+                self._topics[name] = self._find_topic(name, topic.topic_id)
+        for partition in self._partitions.values():
+            if isinstance(error := self._topics[partition.topic], RaftmqError):
+                if (records := self._records.pop(partition, None)) is not None:
+                    self.size -= records.size
+                self._fail(partition, error)
+
+    def _fail(self, partition: FetchPartition, error: RaftmqError) -> None:
+        self._is_due = True
+        if partition not in self._records:  # otherwise the next request reports it
+            if not partition.error:
+                self._session.counts.add(_FETCH.path, error.reason)
+            partition.error = reading_code(error)
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    def _look(self, partition: FetchPartition) -> None:
+        """Compare a partition's offsets with the client's position, and read what is new."""
+        records = self._records.get(partition)
+        offset = Offset(partition.fetch_offset) if records is None else records.next_offset
+        offsets = self._local.offsets(partition.group)
+        if offsets is None:
+            if self._local.leads(partition.group) and offset >= 0:
+                self._read(partition, offset, is_in_log=False)  # which waits until the new leader can serve
+            else:
+                self._fail(partition, NotLeader("this node does not lead the partition"))
+            return
+        start, stable, end = partition.offsets = offsets
+        if offset < start:
+            self._fail(partition, OffsetOutOfRange(f"offset {offset} is before the log's start, {start}"))
+        elif (stable if self._is_committed else end) <= offset <= end:
+            self._idle.append(partition)
+        else:  # past the end, the read has a quorum confirm this leader before it reports the error
+            self._read(partition, offset, is_in_log=offset < end)
+
+    def _read(self, partition: FetchPartition, offset: Offset, *, is_in_log: bool) -> None:
+        records, left = self._records.get(partition), self._max_bytes - self.size
+        room = min(partition.max_bytes - (0 if records is None else records.size), left)
+        if is_in_log and (left <= 0 or (records is not None and room <= 0)):
+            self._is_due = True
+            return
+        room, reads = max(room, 1), self._session.reads
+        key = ReadKey(partition.group, offset, self._sight, is_in_log)
+        try:
+            if (read := reads.get(key)) is None:
+                found = self._start_read(partition, key, room)
+            elif read.task.done():
+                if read.task.exception() is None and not self._admit(read.task.result()):
+                    return  # the next request collects it
+                reads.drop(key)
+                partition.is_slow = read.is_slow
+                found = read.task.result()
+            else:
+                self._await_read(partition, read)
+                return
+        except RaftmqError as error:
+            self._fail(partition, error)
+            return
+        if found is not None and self._admit(found):
+            self._take(partition, found, offset, room)
+
+    def _admit(self, found: Readout) -> bool:
+        """Return whether the first batch of `found` may join the response. If not, the response counts as full.
+
+        Only the first batch of a whole response may exceed its limit (KIP-74).
+        """
+        if self.size and found.encoded and self.size + sum(map(len, found.encoded[0])) > self._max_bytes:
+            self._max_bytes, self._is_due = self.size, True
+            return False
+        return True
+
+    def _start_read(self, partition: FetchPartition, key: ReadKey, room: int) -> Readout | None:
+        """Return the records if they are at hand. Otherwise start to read them, or queue the partition."""
+        topic = self._topics[partition.topic]
+        assert isinstance(topic, TopicRecord)
+        by_log = has_time_of_append(topic.settings.kafka_settings)
+        cached = self._local.fetch_cached(key.group, key.offset, room, key.sight) if key.is_in_log else None
+        if cached is not None and not self._memory.fits(self.size + sum(len(row.payload) for row in cached.batches)):
+            cached = None  # the read waits for memory
+        if cached is not None:
+            self._encoder = self._encoder or Encoder()
+            if (found := self._encoder.encode(cached, by_log=by_log)) is not None:
+                return found
+        reads, memory = self._session.reads, Reservation(self._local.budget, Purpose.RESPONSES)
+        is_promised = self._expected and self.size + sum(self._expected.values()) >= self._max_bytes
+        if is_promised or not reads.admit(room, memory):
+            self._queued.append(partition)
+            return None
+        if self._has_grace and not partition.is_slow:
+            self._expected[partition] = room
+        work = _read_in_background(self._local, key, room, cached, by_log, memory)
+        self._await_read(partition, reads.start(key, work, room, memory))
+        return None
+
+    def _await_read(self, partition: FetchPartition, read: Read) -> None:
+        read.notify = partial(self._note_change, partition)
+        self._reading[partition] = read
+
+    def _take(self, partition: FetchPartition, found: Readout, offset: Offset, room: int) -> None:
+        records = self._records.get(partition) or _Records(offset)
+        left = self._max_bytes - self.size
+        self.size -= records.size
+        records.add(found, room, left)
+        self.size += records.size
+        self._memory.resize(self.size)
+        if records.size:
+            self._records[partition] = records
+        bounds = found.fetched.bounds
+        if records.next_offset < (bounds.last_stable_offset if self._is_committed else bounds.high_watermark):
+            self._is_due = True
+        elif self.size < self._min_bytes:
+            self._look(partition)
+
+    # -- waiting -----------------------------------------------------------------------------------------------------
+
+    def _deadline(self) -> float | None:
+        """Return the time at which to respond if nothing changes, or None to respond now."""
+        if self._expected and self.size < self._max_bytes:
+            return self._began_s + min(max(self._wait_s, GRACE_S[0]), GRACE_S[1])
+        if self._is_due or self.size >= self._min_bytes or (self._queued and not self._reading):
+            return None
+        if self._reading and not self.size and self._wait_s < READ_WAIT_S:
+            return self._began_s + READ_WAIT_S
+        if not self._wait_s:
+            return None
+        step_s = self._wait_s / WAIT_STEPS
+        return ceil((self._began_s + self._wait_s) / step_s) * step_s
+
+    async def _wait(self, deadline: float, timers: SharedTimers) -> None:
+        loop, authorizer = asyncio.get_running_loop(), self._session.calls.authorizer
+        if authorizer is not None:
+            authorizer.on_rules_changed[self._rules_changed] = None
+        try:
+            while True:
+                if deadline != self._timer_s:
+                    self._stop_timer(timers)
+                    self._timer_s = deadline
+                    timers.add(deadline, self._time_out)
+                self._watch_idle()
+                self._wakeup = loop.create_future()
+                await self._wakeup
+                if self._changed or self._queued:
+                    self._look_at_changes()
+                if self._is_over or (until := self._deadline()) is None:
+                    return
+                deadline = until
+        finally:
+            self._stop_timer(timers)
+            if authorizer is not None:
+                del authorizer.on_rules_changed[self._rules_changed]
+            for partition, number in self._watches.items():
+                self._local.unwatch(partition.group, number)
+
+    def _stop_timer(self, timers: SharedTimers) -> None:
+        if self._timer_s is not None:
+            timers.discard(self._timer_s, self._time_out)
+
+    def _watch_idle(self) -> None:
+        for partition in self._idle:
+            records = self._records.get(partition)
+            offset = Offset(partition.fetch_offset) if records is None else records.next_offset
+            changed = partial(self._note_change, partition)
+            self._watches[partition] = self._local.watch(partition.group, offset, self._sight, changed)
+        self._idle.clear()
+
+    def _look_at_changes(self) -> None:
+        changed, self._changed = self._changed, []
+        for partition in changed:
+            self._watches.pop(partition, None)
+            self._expected.pop(partition, None)
+            if (read := self._reading.pop(partition, None)) is not None:
+                read.notify = None
+            if not partition.error:
+                self._look(partition)
+        queued, self._queued = self._queued, []
+        for position, partition in enumerate(queued):
+            if self._queued:  # no more reads can start
+                self._queued += queued[position:]
+                break
+            if not partition.error:
+                self._look(partition)
+
+    def _note_change(self, partition: FetchPartition, _is_leader: bool = True) -> None:
+        self._changed.append(partition)
+        self._wake()
+
+    def _rules_changed(self) -> None:
+        self._check_topics()
+        self._wake()
+
+    def _time_out(self) -> None:
+        self._timer_s = None
+        if self._expected:  # these reads are slow, so they give up their space in the response to the queued ones
+            self._expected.clear()
+            self._has_grace = False
+        else:
+            self._is_over = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+    # -- responding --------------------------------------------------------------------------------------------------
+
+    def _responses(self) -> list[Response]:
+        by_topic: dict[str, list[Response]] = {}
+        for partition in self._partitions.values():
+            offsets, records = None if partition.error else partition.offsets, self._records.get(partition)
+            if offsets is not None and offsets == partition.reported and records is None:
+                continue
+            partition.reported = offsets
+            # Records are never null: librdkafka would fail to parse the response, and retry forever.
+            response: dict[str, Any] = {"partition_index": partition.index, "records": b""}
+            if offsets is None:
+                response["error_code"] = partition.error or ErrorCode.NOT_LEADER_OR_FOLLOWER
+            else:
+                response["log_start_offset"], response["last_stable_offset"], response["high_watermark"] = offsets
+                if records is not None:
+                    response["records"] = records.pieces
+            if self._is_committed:
+                aborted = () if records is None else sorted(records.aborted)
+                response["aborted_transactions"] = [
+                    {"producer_id": producer_id, "first_offset": first} for first, producer_id in aborted
+                ]
+            by_topic.setdefault(partition.topic, []).append(response)
+        for partition in self._records:  # in a session, the others come first next time
+            key = partition.topic, partition.index
+            self._partitions[key] = self._partitions.pop(key)
+        return [{"topic": topic, "partitions": responses} for topic, responses in by_topic.items()]
+
+
+async def _read_in_background(
+    local: LocalPartitions, key: ReadKey, max_bytes: int, fetched: Fetched | None, by_log: bool, memory: Reservation
+) -> Readout:
+    """Read a partition unless its batches are already `fetched`, and encode them. Raises RaftmqError."""
+    if fetched is None:
+        try:
+            async with asyncio.timeout(READ_MAX_S):
+                fetched = await local.fetch(
+                    key.group, key.offset, max_bytes, 1, 0, key.sight, is_traffic=False, memory=memory
+                )
+        except TimeoutError:
+            raise DeadlineExceeded("the records could not be read in time") from None
+    return await encode_paced(fetched, MAX_BYTES_MAX, memory, by_log=by_log)

@@ -1,0 +1,113 @@
+"""ListOffsets and OffsetForLeaderEpoch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from raftmq.common import rpc_methods
+from raftmq.common.ids import Offset
+from raftmq.core.records import kafka_batch
+from raftmq.errors import DeadlineExceeded, RaftmqError
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.io_interfaces import BatchRow
+from raftmq.node.partition.partition_reader import Visibility
+from raftmq.protocols.client_context import CALL_MS
+from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append, timestamp_ahead_ms
+from raftmq.protocols.kafka.each_partition import each_partition
+from raftmq.protocols.kafka.fetch.timestamp_search import NewestRecords, TimeIndexes, first_since, last_batch
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.wire.errors import ErrorCode, reading_code
+from raftmq.v1 import broker_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+
+LATEST, EARLIEST, NEWEST = -1, -2, -3
+"""The timestamps with a special meaning in ListOffsets."""
+READ_COMMITTED = 1
+"""The isolation level that hides the records of open transactions."""
+
+
+class OffsetLookups:
+    """Handles ListOffsets and OffsetForLeaderEpoch."""
+
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+        self._newest = NewestRecords()
+        self._indexes = TimeIndexes()
+
+    async def list_offsets(self, request: request_types.ListOffsets, _version: int, session: Session) -> Response:
+        is_committed = request.isolation_level == READ_COMMITTED
+
+        async def lookup(topic: str, partition: request_types.ListOffsetsTopicPartition) -> Response:
+            index, at = partition.partition_index, partition.timestamp
+            if at < NEWEST:
+                return {"partition_index": index, "error_code": ErrorCode.UNSUPPORTED_VERSION}
+            try:
+                wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
+                (bounds,) = (await session.call(rpc_methods.LIST_OFFSETS, wanted)).partitions
+                response = {"partition_index": index, "leader_epoch": min(bounds.leader_epoch, kafka_batch.EPOCH_MAX)}
+                if is_committed:  # read_committed ends at the last stable offset
+                    bounds.high_watermark = bounds.last_stable_offset
+                if at in (LATEST, EARLIEST):
+                    return response | {"offset": bounds.high_watermark if at == LATEST else bounds.log_start_offset}
+                found = await self._find(topic, bounds, at)
+            except RaftmqError as error:
+                return {"partition_index": index, "error_code": reading_code(error)}
+            if found is None or found[0] >= bounds.high_watermark:
+                return response
+            return response | {"offset": found[0], "timestamp": found[1]}
+
+        return {"topics": await each_partition(request.topics, "partitions", lookup)}
+
+    async def _find(self, topic: str, bounds: broker_pb2.PartitionOffsets, at_ms: int) -> tuple[Offset, int] | None:
+        """Find a record by timestamp for ListOffsets, and return its offset and timestamp, or None if there is none.
+
+        This is the first record at or after `at_ms` or, if `at_ms` is `NEWEST`, the one with the highest timestamp.
+        Raise NotLeader if another node leads the partition.
+        """
+        found = self._view.topic(topic)
+        group = self._view.partition(found, bounds.partition).group
+        by_log = has_time_of_append(found.settings.kafka_settings)
+
+        async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
+            return (
+                await self._view.local_partitions.fetch(
+                    group, offset, max_bytes, 1, 0, Visibility.ALL, is_traffic=False
+                )
+            ).batches
+
+        start, end = Offset(bounds.log_start_offset), Offset(bounds.high_watermark)
+        try:
+            async with asyncio.timeout(CALL_MS / 1000):
+                if at_ms == NEWEST and not by_log:
+                    return await self._newest.find(group, read, start, end)
+                if at_ms == NEWEST:
+                    last = await last_batch(read, start, end)
+                    at_ms = 0 if last is None else last.wall_ms
+                index, ahead_ms = self._indexes.of(group), timestamp_ahead_ms(found.settings.kafka_settings)
+                return await first_since(read, start, end, at_ms, by_log=by_log, index=index, ahead_ms=ahead_ms)
+        except TimeoutError:
+            raise DeadlineExceeded("the search for an offset by timestamp timed out") from None
+
+    async def offset_for_leader_epoch(
+        self, request: request_types.OffsetForLeaderEpoch, _version: int, session: Session
+    ) -> Response:
+        """Handle OffsetForLeaderEpoch by returning the high watermark as the end offset of any requested epoch.
+
+        Consumers read only committed records, so nothing that they have read is ever truncated.
+        """
+
+        async def lookup(topic: str, partition: request_types.OffsetForLeaderEpochTopicPartition) -> Response:
+            index = partition.partition
+            try:
+                wanted = broker_pb2.ListOffsetsRequest(topic=topic, partitions=[index])
+                (found,) = (await session.call(rpc_methods.LIST_OFFSETS, wanted)).partitions
+            except RaftmqError as error:
+                return {"partition": index, "error_code": reading_code(error)}
+            return {"partition": index, "leader_epoch": partition.leader_epoch, "end_offset": found.high_watermark}
+
+        return {"topics": await each_partition(request.topics, "partitions", lookup, name="topic")}

@@ -1,0 +1,1 @@
+"""Consumer groups in the classic and KIP-848 protocols, and their committed offsets."""

@@ -1,0 +1,338 @@
+"""The coordinator side of Kafka's classic consumer group protocol.
+
+The committed offsets and the coordinator are those of ``raftmq.v1.Groups``: the leader of the group's partition of the
+internal groups topic. A group has members of only one protocol at a time.
+
+After the group's leader has assigned the partitions, the membership is written to the coordinator's log, and only then
+do members receive their assignments. The next coordinator therefore knows them. Offset commits are checked when they
+are applied, so a commit from an older generation has no effect, whichever coordinator accepted it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+from raftmq.core.consumer_groups.classic_assignments import CONSUMER_PROTOCOL
+from raftmq.core.consumer_groups.commands import Leave, SetClassic
+from raftmq.core.consumer_groups.types import Member
+from raftmq.core.metadata.feature_gates import KAFKA
+from raftmq.core.metadata.share_groups import share_group
+from raftmq.errors import RaftmqError, UnknownMember
+from raftmq.node.background_tasks import BackgroundTasks, log_bug
+from raftmq.protocols.kafka.groups.classic_group import ClassicGroup, ClassicMember, State, from_log, to_log
+from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, GroupName, authorized_member
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+
+_STRANGE = re.compile(r"[^a-zA-Z0-9._-]")
+SESSION_MS = range(1_000, 3_600_001)
+SWITCH_PAUSE_S = 0.5
+"""The delay of the response to a member that must wait for those of the other protocol. Java's KIP-848 consumer retries
+almost at once, and logs each attempt."""
+
+RECHECK_S = 0.05
+"""How often a timeout is checked again while it is extended."""
+
+
+class GroupHandlers:
+    """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
+
+    def __init__(self, coordinators: GroupCoordinators) -> None:
+        self._coordinators = coordinators
+        self._groups: dict[GroupName, ClassicGroup] = {}
+        self._timers: dict[GroupName, asyncio.TimerHandle] = {}
+        self._clearing = BackgroundTasks("clear-classic-group", log_bug)
+        self._paused: dict[tuple[GroupName, str], float] = {}
+        """The static KIP-848 members that have stopped, by group and member id, and when their sessions end."""
+
+    def load_groups(self) -> None:
+        """Load the consumer groups that this node has taken over as coordinator, so that their members expire even if
+        none reconnects.
+
+        Call this periodically.
+        """
+        self._paused = {key: until for key, until in self._paused.items() if until > _now()}
+        for group in self._coordinators.local.led_groups():
+            name = GroupName(group.name)
+            if group.classic is not None and name not in self._groups:
+                with suppress(GroupError):
+                    self.group(name)
+
+    def close(self) -> None:
+        for timer in self._timers.values():
+            timer.cancel()
+        self._clearing.cancel()
+
+    def loaded(self, name: GroupName) -> ClassicGroup | None:
+        """Return the state of a classic consumer group, or None if this node is not its coordinator."""
+        try:
+            return self.group(name)
+        except GroupError:
+            return None
+
+    def group(self, name: GroupName, *, joins: bool = False) -> ClassicGroup:
+        """Return the state of a classic consumer group. Raise GroupError if this node is not its coordinator.
+
+        With `joins`, keep it even if it is empty.
+        """
+        assert isinstance(name, GroupName), "who asks is allowed to"
+        try:
+            term = self._coordinators.term(name)
+        except GroupError:
+            self.forget(name)
+            raise
+        found = self._groups.get(name)
+        if found is not None and found.term == term:
+            return found
+        self.forget(name)
+        known = self._coordinators.known(name)
+        group = ClassicGroup() if known is None or known.classic is None else from_log(known.classic, _now())
+        group.term = term
+        if joins or group.members:
+            self._groups[name] = group
+        if group.members:
+            self._watch(name)
+        return group
+
+    def forget(self, name: GroupName) -> None:
+        """Unload a consumer group that was deleted or has moved to another coordinator. Its pending requests fail with
+        NOT_COORDINATOR.
+        """
+        if (found := self._groups.pop(name, None)) is not None:
+            found.end(GroupError(ErrorCode.NOT_COORDINATOR))
+        if (timer := self._timers.pop(name, None)) is not None:
+            timer.cancel()
+
+    def _watch(self, name: GroupName, not_before: float = 0.0) -> None:
+        """Set a timer for the next session or rebalance timeout of the consumer group."""
+        if (timer := self._timers.pop(name, None)) is not None:
+            timer.cancel()
+        group = self._groups.get(name)
+        if group is None:
+            return
+        if (at := group.deadline()) is not None:
+            self._timers[name] = asyncio.get_running_loop().call_at(max(at, not_before), self._advance, name)
+        elif not group.members:
+            self._clearing.spawn(self._clear(name, group))
+
+    def _advance(self, name: GroupName) -> None:
+        self._groups[name].advance(_now(), self._coordinators.extension_s)
+        self._watch(name, _now() + RECHECK_S)
+
+    def check_committer(
+        self, name: GroupName, request: request_types.OffsetCommit | request_types.TxnOffsetCommit, *, is_member: bool
+    ) -> None:
+        """Raise GroupError if the sender of an OffsetCommit may not commit now."""
+        group = self.group(name)
+        if is_member:
+            group.member(request.member_id, request.group_instance_id, request.generation_id).last_seen_at = _now()
+            if group.state is State.SYNCING:
+                raise GroupError(ErrorCode.REBALANCE_IN_PROGRESS)
+        elif group.members:
+            raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
+
+    async def _clear(self, name: GroupName, group: ClassicGroup) -> None:
+        """Record in the coordinator's log that the consumer group is empty.
+
+        If that fails, the next request reloads the members, and they expire again.
+        """
+        with suppress(RaftmqError, GroupError):
+            await self._save(name, group)
+        if self._groups.get(name) is group and not group.members and group.deadline() is None:
+            del self._groups[name]
+
+    async def _save(self, name: GroupName, group: ClassicGroup) -> None:
+        """Write a consumer group's membership to the coordinator's log if it has changed. This can raise
+        RaftmqError.
+        """
+        if self._coordinators.image.cluster_version < KAFKA:
+            return
+        members, known = to_log(group), self._coordinators.known(name)
+        if members != (None if known is None else known.classic):
+            await self._coordinators.change(name, SetClassic(members))
+
+    # -- switching between the protocols -----------------------------------------------------------------------------
+
+    async def supersede(self, name: GroupName, instance_id: str) -> None:
+        """Remove the static member whose successor uses the KIP-848 protocol, if there is one. It has not left when it
+        stopped, and its partitions would be idle until its session expires. This can raise GroupError and RaftmqError.
+        """
+        group = self.group(name)
+        if group.protocol_type == CONSUMER_PROTOCOL and group.supersede(instance_id, _now()):
+            try:
+                if not group.members:
+                    await self._save(name, group)
+            finally:
+                self._watch(name)
+
+    def note_pause(self, name: GroupName, member: Member) -> None:
+        """Note that a static KIP-848 member has stopped, so that a classic successor does not wait for it."""
+        self._paused[name, member.member_id] = _now() + member.session_timeout_ms / 1000
+
+    async def _remove_predecessor(self, name: GroupName, instance_id: str) -> None:
+        known = self._coordinators.known(name)
+        for member in [] if known is None else list(known.members.values()):
+            if member.instance_id == instance_id and (name, member.member_id) in self._paused:
+                with suppress(UnknownMember):
+                    await self._coordinators.change(name, Leave(member.member_id))
+
+    # -- membership --------------------------------------------------------------------------------------------------
+
+    async def join_group(self, request: request_types.JoinGroup, version: int, session: Session) -> Response:
+        try:
+            if request.session_timeout_ms not in SESSION_MS:
+                raise GroupError(ErrorCode.INVALID_SESSION_TIMEOUT)
+            name = authorized_member(request.group_id, session)
+            if share_group(self._coordinators.image, name).exists and self._coordinators.known(name) is None:
+                raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        except (GroupError, RaftmqError) as error:
+            return {"error_code": coordinator_code(error), "member_id": request.member_id}
+        return await self._join(name, request, version, session)
+
+    async def _join(
+        self, name: GroupName, request: request_types.JoinGroup, version: int, session: Session
+    ) -> Response:
+        member_id = request.member_id
+        try:
+            await self._expect_no_other_protocol(name, request)
+            group = self.group(name, joins=True)
+            session_s = request.session_timeout_ms / 1000
+            if not member_id:
+                member_id = f"{_STRANGE.sub('_', session.client_id)[:100] or 'member'}-{secrets.token_hex(16)}"
+                group.promise(member_id, _now(), session_s)
+                if version >= 4 and request.group_instance_id is None:
+                    raise GroupError(ErrorCode.MEMBER_ID_REQUIRED)
+            rebalance_ms = request.rebalance_timeout_ms
+            member = ClassicMember(
+                member_id=member_id,
+                instance_id=request.group_instance_id,
+                client_id=session.client_id,
+                client_host=session.host,
+                session_s=session_s,
+                rebalance_s=(request.session_timeout_ms if rebalance_ms < 0 else min(rebalance_ms, 3_600_000)) / 1000,
+                protocols={protocol.name: protocol.metadata for protocol in request.protocols or ()},
+                last_seen_at=_now(),
+                user=session.quota_principal,
+            )
+            joining = group.join(member, request.protocol_type, _now())
+            self._watch(name)
+            joined = await joining
+            self._watch(name)
+            if group.state is State.STABLE:  # a restarted member has replaced its previous instance
+                await self._save(name, group)
+        except (GroupError, RaftmqError) as error:
+            self._watch(name)
+            return {"error_code": coordinator_code(error), "member_id": member_id}
+        return {
+            "generation_id": joined.generation,
+            "protocol_name": joined.protocol,
+            "leader": joined.leader,
+            "member_id": joined.member_id,
+            "members": [
+                {"member_id": other, "group_instance_id": instance, "metadata": metadata}
+                for other, instance, metadata in joined.members
+            ],
+        }
+
+    async def _expect_no_other_protocol(self, name: GroupName, request: request_types.JoinGroup) -> None:
+        """Raise GroupError while the group has KIP-848 or gRPC members, as both kinds would read every partition.
+
+        A new consumer gets an error that it retries, so a rolling deployment can switch the group's protocol. A former
+        member must first learn that it has lost its partitions.
+        """
+        if request.group_instance_id and request.protocol_type == CONSUMER_PROTOCOL:
+            await self._remove_predecessor(name, request.group_instance_id)
+        known = self._coordinators.known(name)
+        if known is None or not known.members:
+            return
+        self.forget(name)  # the other members may have overtaken a first rebalance, which can no longer be stored
+        if request.protocol_type != CONSUMER_PROTOCOL:
+            raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        if request.member_id:
+            raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
+        await asyncio.sleep(SWITCH_PAUSE_S)
+        raise GroupError(ErrorCode.COORDINATOR_LOAD_IN_PROGRESS)
+
+    async def sync_group(self, request: request_types.SyncGroup, _version: int, session: Session) -> Response:
+        shares = {share.member_id: share.assignment for share in request.assignments or ()}
+        try:
+            name = authorized_member(request.group_id, session)
+            group = self.group(name)
+            syncing = group.sync(request.member_id, request.group_instance_id, request.generation_id, shares, _now())
+            if group.state is State.STABLE and not syncing.done():
+                await self._keep(name, group)
+            self._watch(name)
+            return {"assignment": await syncing}
+        except (GroupError, RaftmqError) as error:
+            code = coordinator_code(error)
+            is_new = code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS  # a new coordinator does not know this rebalance
+            return {"error_code": ErrorCode.REBALANCE_IN_PROGRESS if is_new else code}
+
+    async def _keep(self, name: GroupName, group: ClassicGroup) -> None:
+        """Write the group's partition assignment to the coordinator's log, and then send it to the waiting members."""
+        generation = group.generation
+        try:
+            await self._save(name, group)
+        except (RaftmqError, GroupError):
+            if group.generation == generation and group.state is State.STABLE:
+                group.begin(_now())
+            return
+        if group.generation == generation and group.state is State.STABLE:
+            group.release()
+
+    async def heartbeat(self, request: request_types.Heartbeat, version: int, session: Session) -> Response:
+        try:
+            name = authorized_member(request.group_id, session)
+            if version == 0:
+                # This is kafka-go's version. After an error it looks for the coordinator once, often at this node. If
+                # there is none, it gives up its member id, and the group waits for that session to expire. Other
+                # clients keep looking, and kafkajs must be sent away before this node closes its port.
+                await self._coordinators.wait_for_election(name)
+            group = self.group(name)
+            group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, _now())
+        except (GroupError, RaftmqError) as error:
+            code = coordinator_code(error)
+            if code is not ErrorCode.COORDINATOR_LOAD_IN_PROGRESS:
+                return {"error_code": code}
+            # Kafka also succeeds here, because clients treat any error as the end of their membership.
+        return {}
+
+    async def leave_group(self, request: request_types.LeaveGroup, version: int, session: Session) -> Response:
+        leaving = request.members or ()
+        if version < 3:
+            leaving = [SimpleNamespace(member_id=request.member_id, group_instance_id=None)]
+        members = []
+        try:
+            name = authorized_member(request.group_id, session)
+            group = self.group(name)
+            for member in leaving:
+                response: dict[str, object] = {
+                    "member_id": member.member_id,
+                    "group_instance_id": member.group_instance_id,
+                }
+                try:
+                    group.leave(member.member_id, member.group_instance_id, _now())
+                except GroupError as error:
+                    response["error_code"] = error.code
+                members.append(response)
+            try:
+                if not group.members:  # the client may delete the group or reset its offsets next
+                    await self._save(name, group)
+            finally:
+                self._watch(name)
+        except (GroupError, RaftmqError) as error:
+            return {"error_code": coordinator_code(error)}
+        return {"members": members} if version >= 3 else {"error_code": members[0].get("error_code", 0)}
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

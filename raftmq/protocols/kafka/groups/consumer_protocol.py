@@ -1,0 +1,296 @@
+"""The KIP-848 consumer group protocol, in which the coordinator assigns the partitions.
+
+    ConsumerGroupHeartbeat ──> Groups.Heartbeat ──> the member's assignment
+
+raftmq's own consumers work the same way, so gRPC and KIP-848 members can share a group. A partition gets a new owner
+when the old one has reported its revocation, or its session has expired.
+
+In a request, null means "unchanged". A member that omits its partitions has given up none. Each response contains the
+whole assignment, so a client that loses a response needs only the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from raftmq.common import rpc_methods
+from raftmq.common.name_patterns import TopicPattern
+from raftmq.core.consumer_groups.classic_assignments import CONSUMER_PROTOCOL, protocol_type_of
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.types import ClassicMembers, TopicPartition, numbers_by_topic
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.errors import (
+    ClusterTooOld,
+    FencedMember,
+    InvalidArgument,
+    NotReady,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftmqError,
+    StaleMember,
+    UnknownTopic,
+)
+from raftmq.node.scheduling.scheduler import pause
+from raftmq.protocols.kafka.groups.classic_coordinator import SWITCH_PAUSE_S, GroupHandlers
+from raftmq.protocols.kafka.groups.group_coordinators import GroupCoordinators, authorized_member
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, coordinator_code
+from raftmq.v1 import groups_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+
+LEAVE, PAUSE = -1, -2
+"""The epochs with which a member leaves for good, or to return under its instance id."""
+SESSION_MS = 45_000
+"""Kafka's default session timeout. In this protocol, clients do not choose it."""
+INTERVAL_MIN_MS = 2_000
+"""The shortest heartbeat interval. Clients wait for a response only until their next heartbeat."""
+REBALANCE_MS = range(1_000, 3_600_001)
+CALL_MS = 5_000
+FORGET_AFTER_S = 120.0
+"""A client's cached fields are dropped after it has been silent for this long."""
+TOPICS_AT_ONCE = 100
+"""The number of topic names that are matched against a pattern before yielding to the event loop."""
+PATTERNS_MAX = 1_000
+NO_TOPIC = "."
+"""An invalid topic name, which stands for an empty subscription."""
+ASSIGNORS = {"uniform": groups_pb2.ASSIGNOR_STICKY, "range": groups_pb2.ASSIGNOR_RANGE}
+"""The assignors by Kafka's names. "uniform" balances evenly with few moves, as STICKY does here."""
+
+
+@dataclass(slots=True)
+class _Client:
+    """The cached heartbeat fields of a group member, which the client sends once and omits from later heartbeats."""
+
+    host: str
+    instance_id: str
+    names: Sequence[str]
+    """The topics that it subscribes to by name."""
+    pattern: str
+    """The regular expression for further topics, if any."""
+    last_seen_at: float
+
+
+class MemberHandlers:
+    """Handles ConsumerGroupHeartbeat."""
+
+    def __init__(self, coordinators: GroupCoordinators, classic: GroupHandlers) -> None:
+        self._coordinators = coordinators
+        self._classic_groups = classic
+        self._clients: dict[tuple[str, str], _Client] = {}
+        """The keys are the group and the member id."""
+        self._patterns: dict[str, tuple[TopicPattern, Mapping[str, TopicRecord], Sequence[str]]] = {}
+        """Each compiled pattern, with the topics that it was last matched against and the names that matched."""
+
+    def host_of(self, group: str, member_id: str) -> str:
+        """Return a member's address, or an empty string if it has not contacted this node."""
+        client = self._clients.get((group, member_id))
+        return "" if client is None else client.host
+
+    def forget_silent(self) -> None:
+        """Drop the cached fields of members that have stopped sending heartbeats. Call this periodically."""
+        since = asyncio.get_running_loop().time() - FORGET_AFTER_S
+        self._clients = {key: client for key, client in self._clients.items() if client.last_seen_at >= since}
+
+    async def heartbeat(
+        self, request: request_types.ConsumerGroupHeartbeat, _version: int, session: Session
+    ) -> Response:
+        """Handle a heartbeat, with which a member joins, gets its assignment, confirms revocations or leaves."""
+        member_id = request.member_id or secrets.token_hex(16)  # before version 1, the coordinator may choose it
+        try:
+            name = authorized_member(request.group_id, session)
+            if request.member_epoch == 0 and request.instance_id:
+                await self._classic_groups.supersede(name, request.instance_id)
+            group = self._coordinators.known(name)
+            if request.member_epoch == PAUSE:  # it keeps its partitions until its session expires
+                if group is not None and member_id in group.members:
+                    self._classic_groups.note_pause(name, group.members[member_id])
+                return {"member_id": member_id, "member_epoch": PAUSE}
+            client = self._client(request, member_id, session)
+            if request.member_epoch == 0 and group is not None and group.classic is not None:
+                return await _wait_for(group.classic)
+            beat = _translated(request, member_id, group, client, session)
+            is_new = not (request.subscribed_topic_names is None and request.subscribed_topic_regex is None)
+            if is_new or client.pattern or (request.member_epoch == 0 and client.names):
+                beat.topics.extend(await self._subscribed(client, session, request.group_id))
+            response = await session.call(rpc_methods.HEARTBEAT, beat, CALL_MS, patient=False)
+        except GroupError as error:
+            return _error_response(error.code)
+        except RaftmqError as error:
+            if type(error) is PreconditionFailed and (classic := self._classic(request.group_id, session)):
+                return await _wait_for(classic)  # they took the group while this join was being replicated
+            return _error_response(_code(error), error.message)
+        if request.member_epoch == LEAVE:
+            self._clients.pop((request.group_id, member_id), None)
+            return {"member_id": member_id, "member_epoch": LEAVE}
+        return {
+            "member_id": member_id,
+            "member_epoch": response.member_epoch,
+            "heartbeat_interval_ms": max(response.heartbeat_interval.ToMilliseconds(), INTERVAL_MIN_MS),
+            "assignment": {
+                "topic_partitions": [
+                    {"topic_id": UUID(int=topic.topic_id), "partitions": topic.partitions}
+                    for topic in response.assigned
+                ]
+            },
+        }
+
+    def _classic(self, group: str, session: Session) -> ClassicMembers | None:
+        with suppress(GroupError, RaftmqError):
+            known = self._coordinators.known(authorized_member(group, session))
+            return None if known is None else known.classic
+        return None
+
+    def _client(self, request: request_types.ConsumerGroupHeartbeat, member_id: str, session: Session) -> _Client:
+        """Merge a heartbeat's fields into those cached from the member's earlier heartbeats, and return the result.
+
+        The instance id is kept so that a replaced static member is fenced: after any other error it would rejoin and
+        replace its successor.
+        """
+        known = self._clients.get((request.group_id, member_id), _Client("", "", (), "", 0.0))
+        names, pattern = request.subscribed_topic_names, request.subscribed_topic_regex
+        client = _Client(
+            session.host,
+            request.instance_id or known.instance_id,
+            known.names if names is None else names,
+            known.pattern if pattern is None else pattern,
+            asyncio.get_running_loop().time(),
+        )
+        self._clients[request.group_id, member_id] = client
+        return client
+
+    async def _subscribed(self, client: _Client, session: Session, group: str) -> Collection[str]:
+        """Return the topics that the member named, and those that match its pattern and that it may read.
+
+        Raise InvalidArgument if the pattern is invalid.
+        """
+        names = set(client.names)
+        for name in await self._matching(client.pattern) if client.pattern else ():
+            with suppress(RaftmqError):
+                session.authorize(rpc_methods.HEARTBEAT, groups_pb2.HeartbeatRequest(group=group, topics=[name]))
+                names.add(name)
+        return names or {NO_TOPIC}
+
+    async def _matching(self, text: str) -> Sequence[str]:
+        topics = self._coordinators.image.topics
+        pattern, matched_against, found = self._patterns.get(text, (None, None, ()))
+        if pattern is None:
+            try:
+                pattern = TopicPattern(text)
+            except ValueError as error:
+                raise InvalidArgument(str(error), field="pattern") from None
+        if matched_against is not topics:
+            matching: list[str] = []
+            for number, topic in enumerate(topics.values(), 1):
+                if topic.kind is TopicKind.RECORDS and pattern.matches(topic.name):
+                    matching.append(topic.name)
+                if number % TOPICS_AT_ONCE == 0:
+                    await pause()
+            found = matching
+            if len(self._patterns) >= PATTERNS_MAX:
+                self._patterns.clear()
+            self._patterns[text] = pattern, topics, found
+        return found
+
+
+def _translated(
+    request: request_types.ConsumerGroupHeartbeat,
+    member_id: str,
+    group: ConsumerGroup | None,
+    client: _Client,
+    session: Session,
+) -> groups_pb2.HeartbeatRequest:
+    """Translate a Kafka ConsumerGroupHeartbeat to raftmq's heartbeat request, without changing the subscribed topics.
+
+    This can raise InvalidArgument.
+    """
+    beat = groups_pb2.HeartbeatRequest(
+        group=request.group_id,
+        member_id=member_id,
+        member_epoch=max(request.member_epoch, 0),
+        instance_id=client.instance_id,
+        rack=request.rack_id or "",
+        owned=_owned(request, member_id, group),
+        leave=request.member_epoch == LEAVE,
+        client_id="".join(filter(str.isprintable, session.client_id))[:250],
+    )
+    if request.server_assignor:
+        if request.server_assignor not in ASSIGNORS:
+            raise InvalidArgument(f"must be one of the supported assignors: {', '.join(ASSIGNORS)}", field="assignor")
+        beat.assignor = ASSIGNORS[request.server_assignor]
+    beat.session_timeout.FromMilliseconds(SESSION_MS)
+    if request.rebalance_timeout_ms > 0:
+        timeout_ms = min(max(request.rebalance_timeout_ms, REBALANCE_MS.start), REBALANCE_MS.stop - 1)
+        beat.rebalance_timeout.FromMilliseconds(timeout_ms)
+    return beat
+
+
+def _owned(
+    request: request_types.ConsumerGroupHeartbeat, member_id: str, group: ConsumerGroup | None
+) -> Iterable[groups_pb2.TopicPartitions]:
+    """Return the partitions that the member still owns."""
+    keys: Iterable[TopicPartition] = ()
+    if request.topic_partitions is not None:
+        keys = (
+            TopicPartition(topic.topic_id.int, partition)
+            for topic in request.topic_partitions
+            for partition in topic.partitions or ()
+        )
+    elif group is not None:
+        keys = (*group.assigned(member_id), *group.revoking(member_id))
+    try:
+        return [
+            groups_pb2.TopicPartitions(topic_id=at, partitions=numbers)
+            for at, numbers in numbers_by_topic(keys).items()
+        ]
+    except ValueError:
+        raise InvalidArgument("contains an invalid topic id or partition number", field="topic_partitions") from None
+
+
+def _error_response(code: ErrorCode, message: str | None = None) -> Response:
+    return {"error_code": code, "error_message": message}
+
+
+async def _wait_for(classic: ClassicMembers) -> Response:
+    """Answer a member that joins a classic group. Clients retry this error, so a rolling deployment can switch the
+    group's protocol.
+
+    Only a joining member may get it. One whose session has expired would keep reading its former partitions.
+    """
+    if protocol_type_of(classic) != CONSUMER_PROTOCOL:
+        return _error_response(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, "the group's members are not consumers")
+    await asyncio.sleep(SWITCH_PAUSE_S)
+    return _error_response(
+        ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "waiting until the members of the classic protocol have left the group"
+    )
+
+
+def _code(error: RaftmqError) -> ErrorCode:
+    """Map a heartbeat error to a Kafka error code that KIP-848 clients handle correctly."""
+    match error:
+        case NotReady(field="member_id") | StaleMember():
+            return ErrorCode.FENCED_MEMBER_EPOCH  # the session has expired, so the member rejoins
+        case NotReady():
+            return ErrorCode.COORDINATOR_LOAD_IN_PROGRESS
+        case UnknownTopic():  # a missing topic is not an error, so this one is hidden by ACLs
+            return ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        case PermissionDenied() if error.field.startswith("topics"):
+            return ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        case InvalidArgument(field="pattern"):
+            return ErrorCode.INVALID_REGULAR_EXPRESSION
+        case InvalidArgument(field="assignor") | ClusterTooOld(field="assignor"):
+            return ErrorCode.UNSUPPORTED_ASSIGNOR
+        case FencedMember():
+            return ErrorCode.FENCED_INSTANCE_ID
+    if type(error) is PreconditionFailed:  # the group has reached its limit of members or topics
+        return ErrorCode.GROUP_MAX_SIZE_REACHED
+    return coordinator_code(error)

@@ -1,0 +1,1 @@
+"""Produce requests, producer ids and transactions."""

@@ -1,0 +1,301 @@
+"""The Produce request.
+
+    batch ──> can the leader take it now, and is no earlier batch waiting? ──yes──> ClientContext.begin_append
+                               │ no
+                               └──> a task waits for the batch's turn, and makes a Produce call
+
+The call waits for quotas, metadata, a new leader, free space or the transaction coordinator. It also reports invalid
+batches, because only a client that may write to a topic may learn its limits. A request waits on one future for all of
+its batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftmq.common import rpc_methods
+from raftmq.core.metadata.feature_gates import KAFKA, KAFKA_NULLS
+from raftmq.core.records import kafka_batch
+from raftmq.core.records.batch import (
+    FLAG_TRANSACTIONAL,
+    HEADER_BYTES,
+    TIMESTAMP_MAX_MS,
+    CheckedBatch,
+    OwnBatch,
+    PlainRecords,
+    check_batch,
+    open_record_set,
+    open_records,
+    plain_records,
+    seal_batch,
+)
+from raftmq.errors import KeyRequired, NotReady, RaftmqError, UnknownProducer, UnknownTopic
+from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.produce import with_kafka_sequences
+from raftmq.node.partition.leader.append import Ack, Acks
+from raftmq.node.scheduling.scheduler import WorkClass, continue_as, must_pause, pause
+from raftmq.protocols.kafka.admin.topic_configs import has_time_of_append
+from raftmq.protocols.kafka.produce.append_order import Turn
+from raftmq.protocols.kafka.produce.transactions import PRODUCE_ENLISTS_FROM, transaction_of
+from raftmq.protocols.kafka.produce.unknown_producers import ProducerKey, UnknownProducers
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.wire.errors import CloseConnection, ErrorCode, code_of
+from raftmq.v1 import broker_pb2, types_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+
+ACKS = {-1: Acks.ALL, 0: Acks.NONE, 1: Acks.LEADER}
+ACKS_WAIT_MAX_MS = 120_000
+FEW, FEW_BYTES = 16, 16 * 1024
+AT_ONCE = 1_000
+"""The number of a request's batches that are in flight together."""
+_BACKPRESSURE = (ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.POLICY_VIOLATION)
+"""The errors of a full partition. New metadata would not help, and closing the connection would lose more records."""
+
+_Records = OwnBatch | list[types_pb2.Record]
+
+
+class _Appended(NamedTuple):
+    """The result of a Produce call. `base_offset` is None for a duplicate whose offset is no longer known."""
+
+    base_offset: int | None
+    wall_ms: int
+
+
+class _Batch:
+    """One partition's part of a request."""
+
+    __slots__ = ("index", "producer", "response", "resumes", "sequence", "topic")
+
+    def __init__(self, topic: str, index: int) -> None:
+        self.topic = topic
+        self.index = index
+        self.producer: ProducerKey | None = None
+        self.sequence = 0
+        self.resumes = False
+        """Whether the producer may continue at `sequence` if the partition has no state for it."""
+        self.response: Response = {}
+
+
+class _Request:
+    """A Produce request in flight."""
+
+    __slots__ = ("acks", "enlisted", "finished", "session", "tasks", "timeout_ms", "transactional_id", "unfinished")
+
+    def __init__(self, request: request_types.Produce, version: int, session: Session) -> None:
+        self.session = session
+        self.acks = request.acks
+        self.timeout_ms = min(max(request.timeout_ms, 1), ACKS_WAIT_MAX_MS)
+        self.transactional_id = request.transactional_id
+        self.enlisted = version < PRODUCE_ENLISTS_FROM
+        self.tasks: list[asyncio.Task[None]] = []
+        self.unfinished = 0
+        self.finished: asyncio.Future[None] | None = None
+
+    def respond(self, batch: _Batch, response: Response) -> None:
+        batch.response = response
+        self.unfinished -= 1
+        if not self.unfinished and self.finished is not None and not self.finished.done():
+            self.finished.set_result(None)
+
+    async def wait(self) -> None:
+        """Wait until every batch that was started has its response."""
+        if self.tasks:
+            await asyncio.gather(*self.tasks)  # which also reports a bug
+            self.tasks.clear()
+        if self.unfinished:
+            self.finished = asyncio.get_running_loop().create_future()
+            await self.finished
+
+
+class ProduceHandler:
+    """Handles Produce."""
+
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+        self._unknown = UnknownProducers()
+
+    async def produce(self, request: request_types.Produce, version: int, session: Session) -> Response | None:
+        running = _Request(request, version, session)
+        try:
+            async with session.append_order.starting:
+                topics = await self._start_all(running, request)
+            await continue_as(WorkClass.RELEASING)  # The response must not wait behind the connection's later requests.
+            await running.wait()
+        finally:
+            for task in running.tasks:
+                task.cancel()
+        if request.acks != 0:
+            return {
+                "responses": [
+                    {"name": name, "partition_responses": [batch.response for batch in batches]}
+                    for name, batches in topics
+                ]
+            }
+        for _, batches in topics:
+            for batch in batches:
+                if (code := batch.response.get("error_code")) and code not in _BACKPRESSURE:
+                    # There is no response. A closed connection is what makes the client refresh its metadata.
+                    raise CloseConnection(f"a produce request with acks=0 failed with {code.name}")
+        return None
+
+    async def _start_all(self, running: _Request, request: request_types.Produce) -> list[tuple[str, list[_Batch]]]:
+        topics: list[tuple[str, list[_Batch]]] = []
+        started = 0
+        for topic in request.topic_data or ():
+            topics.append((topic.name, batches := []))
+            for partition in topic.partition_data or ():
+                if started and must_pause():
+                    await pause()
+                batches.append(batch := _Batch(topic.name or "", partition.index))
+                self._start(running, batch, partition.records or b"")
+                if not (started := started + 1) % AT_ONCE:
+                    await running.wait()
+        return topics
+
+    def _start(self, request: _Request, batch: _Batch, data: bytes) -> None:
+        request.unfinished += 1
+        if request.acks not in ACKS:
+            text = f"acks must be -1, 0 or 1, not {request.acks}"
+            request.respond(batch, _failed(batch.index, ErrorCode.INVALID_REQUIRED_ACKS, text))
+            return
+        try:
+            batches = kafka_batch.split_batches(data)
+            if len(batches) != 1:
+                text = f"expected one batch per partition, not {len(batches)}"
+                request.respond(batch, _failed(batch.index, ErrorCode.INVALID_RECORD, text))
+                return
+            records = self._to_store(batch.topic, OwnBatch(*kafka_batch.read_batch_parts(batches[0])))
+        except RaftmqError as error:
+            self._finish(request, batch, error)
+            return
+        if not isinstance(records, list) and (header := records.header).producer_id:
+            batch.producer = ProducerKey(batch.topic, batch.index, header.producer_id, header.producer_epoch)
+            batch.sequence = header.first_sequence
+            batch.resumes = self._unknown.may_resume(batch.producer, batch.sequence, asyncio.get_running_loop().time())
+        order = request.session.append_order
+        if not (order.is_free(batch.topic, batch.index) and self._begin(request, batch, records)):
+            produce = _produce_request(request, batch, records)
+            call = self._call(request, batch, produce, order.turn(batch.topic, batch.index))
+            request.tasks.append(asyncio.create_task(call, name="kafka-append"))
+
+    def _to_store(self, name: str, batch: OwnBatch) -> _Records:
+        """Return a Kafka batch in the form to store. It is converted to raftmq's record format unless all nodes support
+        Kafka's.
+
+        A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
+        others. The topic's size limit applies to the batch as it was sent, so they must be small in both forms.
+        """
+        header, image = batch.header, self._view.controller.image
+        if header.count <= FEW and not header.producer_id and not header.flags:
+            topic, payload = image.topics.get(name), batch.records
+            small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
+            if kafka_batch.length(payload) <= small_bytes:
+                records = list(open_records(header, payload))
+                if all(map(_is_plain, records)) and types_pb2.RecordSet(records=records).ByteSize() <= small_bytes:
+                    return records
+        if image.cluster_version >= KAFKA:
+            header.keeps_nulls = image.cluster_version >= KAFKA_NULLS
+            return batch
+        _, raw = open_record_set(header, batch.records)
+        converted = seal_batch(header, raw, types_pb2.CODEC_LZ4)
+        return OwnBatch(converted.header, converted.records)
+
+    def _begin(self, request: _Request, batch: _Batch, records: _Records) -> bool:
+        """Hand the records to the partition's leader, and return True, unless that takes a Produce call."""
+        checked: CheckedBatch | PlainRecords
+        try:
+            if isinstance(records, list):
+                checked = plain_records(records)
+            elif records.header.flags or records.header.codec != types_pb2.CODEC_KAFKA:
+                return False
+            else:
+                checked = check_batch(records, max_batch_bytes=ANY_SIZE)
+                version = self._view.controller.image.cluster_version
+                checked = with_kafka_sequences(checked, version, resumes=batch.resumes)
+        except RaftmqError:
+            return False
+        append = CheckedAppend(batch.topic, batch.index, checked, ACKS[request.acks], request.timeout_ms)
+        return request.session.begin_append(append, partial(self._finish, request, batch))
+
+    async def _call(self, request: _Request, batch: _Batch, produce: broker_pb2.ProduceRequest, turn: Turn) -> None:
+        """Append a batch with a Produce call, and end `turn` as soon as no later batch can overtake it."""
+        try:
+            async with turn:
+                try:
+                    within_ms = request.timeout_ms + 1_000
+                    response = await request.session.call(rpc_methods.PRODUCE, produce, within_ms, on_routed=turn.end)
+                except (UnknownTopic, NotReady) as error:
+                    turn.end(error)  # otherwise the batches behind it would wait for the metadata one after another
+                    raise
+        except RaftmqError as error:
+            self._finish(request, batch, error)
+        else:
+            receipt = response.receipt
+            offset = receipt.base_offset if receipt.HasField("base_offset") else None
+            self._finish(request, batch, _Appended(offset, receipt.append_time_ms))
+
+    def _finish(self, request: _Request, batch: _Batch, result: Ack | _Appended | RaftmqError) -> None:
+        if isinstance(result, RaftmqError):
+            if batch.producer is not None and isinstance(result, UnknownProducer):
+                self._unknown.rejected(batch.producer, batch.sequence, asyncio.get_running_loop().time())
+            request.respond(batch, _rejected(batch, result))
+            return
+        if batch.producer is not None:
+            self._unknown.accepted(batch.producer)
+        if result.base_offset is None:
+            text = "the batch is a duplicate, and its offset is no longer known"
+            request.respond(batch, _failed(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
+            return
+        response = {"index": batch.index, "base_offset": result.base_offset}
+        known = self._view.controller.image.topics.get(batch.topic)
+        if known is not None and has_time_of_append(known.settings.kafka_settings):
+            response["log_append_time_ms"] = result.wall_ms
+        request.respond(batch, response)
+
+
+def _produce_request(request: _Request, batch: _Batch, records: _Records) -> broker_pb2.ProduceRequest:
+    produce = broker_pb2.ProduceRequest(
+        topic=batch.topic,
+        partition=batch.index,
+        acks=types_pb2.Acks.ValueType(ACKS[request.acks]),
+        no_forward=True,
+        resume_sequence=batch.resumes,
+    )
+    produce.timeout.FromMilliseconds(request.timeout_ms)
+    if isinstance(records, list):
+        produce.records.extend(records)
+        return produce
+    records.copy_to(produce.batch)
+    if records.header.flags & FLAG_TRANSACTIONAL:
+        transaction = transaction_of(request.transactional_id, records.header, enlisted=request.enlisted)
+        produce.transaction.CopyFrom(transaction)
+    return produce
+
+
+def _is_plain(record: types_pb2.Record) -> bool:
+    """Return whether a Kafka record certainly fits raftmq's stricter limits on native records: it has no headers, and
+    its timestamp is in the supported range.
+    """
+    return not record.headers and 0 < record.timestamp_ms <= TIMESTAMP_MAX_MS
+
+
+def _rejected(batch: _Batch, error: RaftmqError) -> Response:
+    if isinstance(error, UnknownProducer):
+        if not batch.resumes:  # all clients retry this code; see ``unknown_producers``
+            return _failed(batch.index, ErrorCode.NOT_ENOUGH_REPLICAS, f"{error.message}; a retry will be accepted")
+        # The cluster version is too old. Given a log start offset, Java's client continues with a new epoch.
+        return {**_failed(batch.index, code_of(error), error.message), "log_start_offset": 0}
+    if isinstance(error, KeyRequired):
+        about = {"batch_index": int(error.metadata["position"]), "batch_index_error_message": error.message}
+        return {**_failed(batch.index, code_of(error), error.message), "record_errors": [about]}
+    return _failed(batch.index, code_of(error), error.message)
+
+
+def _failed(index: int, code: ErrorCode, message: str) -> Response:
+    return {"index": index, "error_code": code, "error_message": message}

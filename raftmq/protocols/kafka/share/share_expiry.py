@@ -1,0 +1,75 @@
+"""Deletes the share groups that have been unused for ``timeouts.offsets_retention_ms``.
+
+A group is unused while it has no members, no worker finishes its records, and it has no dead letters. Its coordinator
+adds up that time in the metadata, so the sum survives restarts, and the time for which a cluster is down is left out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import structlog
+
+from raftmq.common import rpc_methods
+from raftmq.common.ids import Term
+from raftmq.core.metadata.feature_gates import GROUP_KINDS
+from raftmq.errors import RaftmqError
+from raftmq.node.scheduling.scheduler import paced
+from raftmq.protocols import privileged_calls
+from raftmq.protocols.client_context import ClientContext
+from raftmq.protocols.kafka.groups.group_coordinators import GroupName
+from raftmq.protocols.kafka.share.share_members import ShareMemberHandlers
+from raftmq.protocols.kafka.share.share_store import ShareGroupStore
+from raftmq.protocols.kafka.wire.errors import GroupError
+from raftmq.v1 import queue_pb2
+
+_log = structlog.get_logger(__name__)
+
+STEPS = 24
+STEP_MS_MIN, STEP_MS_MAX = 1_000, 3_600_000
+
+
+class ShareGroupExpiry:
+    """Expires the share groups that this node coordinates. A `retention_ms` of 0 keeps them all."""
+
+    def __init__(
+        self, members: ShareMemberHandlers, store: ShareGroupStore, node: ClientContext, retention_ms: int
+    ) -> None:
+        self._members = members
+        self._store = store
+        self._node = node.elevated(privileged_calls.SHARE_GROUP_EXPIRY)
+        self._retention_ms = retention_ms
+        self._step_ms = min(max(retention_ms // STEPS, STEP_MS_MIN), STEP_MS_MAX)
+
+    async def run(self) -> None:
+        empty: dict[str, tuple[Term, int]] = {}
+        while self._retention_ms:
+            await asyncio.sleep(self._step_ms / 1000)
+            before, empty = empty, {}
+            image = self._store.image
+            async for name in paced(sorted(image.share_groups) if image.cluster_version >= GROUP_KINDS else ()):
+                with suppress(GroupError, RaftmqError):  # it has members or another coordinator, or is unavailable
+                    group = self._members.membership(GroupName(name))
+                    async with group.lock:
+                        group.expect_empty()
+                        empty[name] = group.term, group.epoch
+                        if before.get(name) == empty[name]:
+                            await self._age(name)
+
+    async def _age(self, name: str) -> None:
+        """Account for one step in which the group had no members. The caller holds its lock, so that none can join."""
+        known, deliveries, is_needed = self._store.get(name), 0, False
+        for topic, queue_group in self._store.queue_groups(name).items():
+            if queue_group.settings.is_share:
+                request = queue_pb2.DescribeGroupRequest(topic=topic, group=name)
+                partitions = (await self._node.call(rpc_methods.DESCRIBE_GROUP, request)).partitions
+                deliveries += sum(counts.acked + counts.retried + counts.dropped for counts in partitions)
+                is_needed |= queue_group.settings.paused or any(one.leased or one.parked for one in partitions)
+        idle_ms = 0 if is_needed or deliveries != known.deliveries else known.idle_ms + self._step_ms
+        if idle_ms < self._retention_ms:
+            if (aged := replace(known, idle_ms=idle_ms, deliveries=deliveries)) != known:
+                await self._store.try_replace(known, aged)
+        elif await self._store.try_replace(known, known.deleted()):
+            _log.info("deleted a share group that was not used", queue=name, unused_ms=idle_ms)

@@ -1,0 +1,297 @@
+"""ShareFetch and ShareAcknowledge, which a share consumer sends to the leaders of its partitions.
+
+All calls into the queue groups are authorized as the client's. A request is charged to its quotas once, however many
+calls it takes. It waits for them after it has acknowledged and before it acquires, so that no lock expires meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Sequence
+from copy import copy
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from raftmq.common import rpc_methods
+from raftmq.common.ids import Term
+from raftmq.core.metadata import queue_groups
+from raftmq.core.metadata.share_groups import share_group
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.queues.receive import BYTES_MAX
+from raftmq.node.queues.orphaned_leases import share_worker
+from raftmq.protocols.kafka.groups.group_coordinators import authorized_member
+from raftmq.protocols.kafka.session import Response, Session
+from raftmq.protocols.kafka.share import share_configs
+from raftmq.protocols.kafka.share.share_acknowledgements import (
+    AcknowledgementBatch,
+    AcknowledgeType,
+    acknowledge,
+    offsets_by_type,
+)
+from raftmq.protocols.kafka.share.share_acquisition import Acquisition, Source, encode, last_attempt
+from raftmq.protocols.kafka.share.share_members import check_member_id
+from raftmq.protocols.kafka.share.share_sessions import (
+    CLOSE,
+    OPEN,
+    PARTITIONS_MAX,
+    Acquired,
+    SharePartition,
+    ShareSession,
+    ShareSessions,
+)
+from raftmq.protocols.kafka.share.share_store import check_name
+from raftmq.protocols.kafka.wire.errors import ErrorCode, GroupError, share_group_error, share_partition_error
+from raftmq.v1 import queue_pb2
+
+if TYPE_CHECKING:
+    from raftmq.protocols.kafka.wire import request_types
+
+    _Request = request_types.ShareFetch | request_types.ShareAcknowledge
+
+
+WAIT_MS_MAX = 30_000
+IDLE_MS = 100
+"""How long a fetch waits if it can ask no partition, so that the client does not spin."""
+ACQUIRE_MODES = (0, 1)
+"""``batch_optimized`` and ``record_limit``. Both obey the limit on records exactly."""
+
+_Acknowledgements = dict[SharePartition, Sequence[AcknowledgementBatch]]
+_Results = defaultdict[SharePartition, dict[str, Any]]
+"""The fields of each partition in a response."""
+
+
+class ShareFetchHandlers:
+    def __init__(self, view: MetadataView, sessions: ShareSessions) -> None:
+        self._view = view
+        self._sessions = sessions
+
+    async def acknowledge(self, request: request_types.ShareAcknowledge, _version: int, session: Session) -> Response:
+        try:
+            if request.share_session_epoch == OPEN:
+                raise GroupError(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "only ShareFetch can open a share session")
+            share = self._session(request, session)
+        except (GroupError, RaftmqError) as error:
+            return share_group_error(error)
+        results: _Results = defaultdict(dict)
+        await self._acknowledge_all(share, request, _unmetered(session), results, "")
+        if session.is_metered:
+            await session.charge_request(rpc_methods.ACK, 0)
+        return await self._respond(share, request, results)
+
+    async def fetch(self, request: request_types.ShareFetch, _version: int, session: Session) -> Response:
+        try:
+            _check(request)
+            share = self._session(request, session)
+            self._update_partitions(share, request)
+        except (GroupError, RaftmqError) as error:
+            return share_group_error(error)
+        results: _Results = defaultdict(dict)
+        calls, is_metered = _unmetered(session), session.is_metered
+        acknowledging = self._acknowledge_all(share, request, calls, results, "acknowledge_")
+        if request.max_wait_ms <= 0 or not _only_accepts(request):  # otherwise they share a log entry with the lease
+            await acknowledging
+        if is_metered:
+            await session.charge_request(rpc_methods.RECEIVE, 0)
+        if request.share_session_epoch != CLOSE and request.max_records > 0:
+            size = await self._acquire(share, request, calls, results)
+            if is_metered:
+                session.calls.quotas.answered(session.quota_principal, rpc_methods.RECEIVE, size)
+        await acknowledging
+        return await self._respond(share, request, results)
+
+    # -- sessions ----------------------------------------------------------------------------------------------------
+
+    def _session(self, request: _Request, session: Session) -> ShareSession:
+        check_name(request.group_id or "")
+        check_member_id(request.member_id)
+        group, member_id = authorized_member(request.group_id or "", session), request.member_id or ""
+        if request.share_session_epoch != OPEN:
+            return self._sessions.resume(group, member_id, request.share_session_epoch, session)
+        if _acknowledgements(request):
+            raise GroupError(ErrorCode.INVALID_REQUEST, "the first request of a share session cannot acknowledge")
+        return self._sessions.open(group, member_id, session)
+
+    def _update_partitions(self, share: ShareSession, request: request_types.ShareFetch) -> None:
+        for topic in request.topics or ():
+            for partition in topic.partitions or ():
+                share.partitions[SharePartition(topic.topic_id.int, partition.partition_index)] = None
+        for forgotten in request.forgotten_topics_data or ():
+            for number in forgotten.partitions or ():
+                share.partitions.pop(SharePartition(forgotten.topic_id.int, number), None)
+        if len(share.partitions) > PARTITIONS_MAX:
+            self._sessions.close(share)
+            raise GroupError(ErrorCode.INVALID_REQUEST, f"a share session can have at most {PARTITIONS_MAX} partitions")
+
+    async def _respond(self, share: ShareSession, request: _Request, results: _Results) -> Response:
+        if request.share_session_epoch == CLOSE and (releases := self._sessions.close(share)):
+            await asyncio.wait(releases)
+        self._sessions.account(share)
+        topics: dict[int, list[Response]] = {}
+        for key, fields in results.items():
+            topics.setdefault(key.topic_id, []).append({"partition_index": key.number, **fields})
+        image = self._view.controller.image
+        found = [queue_groups.find(image, topic_id, share.group) for topic_id in topics]
+        configured = share_configs.value_of(share_group(image, share.group), share_configs.LOCK_DURATION)
+        return {
+            "acquisition_lock_timeout_ms": min(
+                (one.settings.lease_ms for one in found if one), default=int(configured)
+            ),
+            "responses": [{"topic_id": UUID(int=at), "partitions": partitions} for at, partitions in topics.items()],
+        }
+
+    def _source(self, share: ShareSession, key: SharePartition, session: Session) -> Source:
+        """Look up a partition of a request. Raise GroupError unless the client can consume it on this node."""
+        image = self._view.controller.image
+        topic = image.topic_by_id(key.topic_id)
+        if topic is None:
+            raise GroupError(ErrorCode.UNKNOWN_TOPIC_ID)
+        if session.calls.checks_callers:
+            request = queue_pb2.ReceiveRequest(topic=topic.name, group=share.group)
+            if not session.may(rpc_methods.RECEIVE, request):
+                raise GroupError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        if not 0 <= key.number < len(topic.partitions):
+            raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        raft_group = topic.partitions[key.number].group
+        if self._view.local_partitions.led_term(raft_group) is None:
+            raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
+        if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
+            raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")
+        return Source(key, topic, raft_group, queue_group)
+
+    # -- acknowledging -----------------------------------------------------------------------------------------------
+
+    def _acknowledge_all(
+        self, share: ShareSession, request: _Request, session: Session, results: _Results, prefix: str
+    ) -> Awaitable[object]:
+        """Start to apply the acknowledgements of a request. `prefix` precedes the names of their fields in `results`.
+
+        Their tokens leave the session at once, because the same request may acquire a released record again.
+        """
+
+        def fail(key: SharePartition, error: GroupError | RaftmqError) -> None:
+            results[key].update({prefix + name: value for name, value in share_partition_error(error).items()})
+
+        async def apply(source: Source, term: Term, kind: int, tokens: dict[int, bytes]) -> None:
+            is_kept = kind == AcknowledgeType.RENEW
+            try:
+                await acknowledge(session, source.topic.name, source.queue_group, term, kind, tokens.values())
+            except GroupError as error:
+                fail(source.key, error)
+            except RaftmqError as error:
+                fail(source.key, error)
+                is_kept = True  # for a retry
+            if is_kept:
+                self._hold(share, source, term, tokens, source.queue_group.settings.lease_ms)
+
+        calls = []
+        for key, batches in _acknowledgements(request).items():
+            results.setdefault(key, {})
+            try:
+                source = self._source(share, key, session)
+                acquired = share.acquired.get(key) or _none_acquired(source, Term(0))
+                by_type = offsets_by_type(batches, acquired.tokens, may_renew=request.is_renew_ack)
+                for kind, offsets in by_type.items():
+                    calls.append(apply(source, acquired.term, kind, acquired.take(offsets)))
+            except GroupError as error:
+                fail(key, error)
+        return asyncio.gather(*calls)
+
+    # -- acquiring ---------------------------------------------------------------------------------------------------
+
+    async def _acquire(
+        self, share: ShareSession, request: request_types.ShareFetch, session: Session, results: _Results
+    ) -> int:
+        """Lease records and add them to `results`. Return their size in bytes."""
+        sources = []
+        for key in share.partitions:
+            try:
+                sources.append(self._source(share, key, session))
+            except GroupError as error:
+                results[key].update(share_partition_error(error))
+        share.turn += 1
+        first = share.turn % max(1, len(sources))
+        room = self._sessions.room(share, 1 if share.expects_last_attempt else request.max_records)
+        size, wait_ms = min(max(request.max_bytes, 1), BYTES_MAX), min(max(request.max_wait_ms, 0), WAIT_MS_MAX)
+        acquisition = Acquisition(session, self._view.queues, share_worker(share.member_id))
+        try:
+            if room > 0:
+                await acquisition.run(sources[first:] + sources[:first], room, size, wait_ms)
+        except BaseException:
+            for source, response in acquisition.received:
+                self._give_back(share, source, response.messages)
+            raise
+        for key, failure in acquisition.errors.items():
+            results[key].update(share_partition_error(failure))
+        if room <= 0 or len(acquisition.errors) == len(sources):
+            await asyncio.sleep(min(wait_ms, IDLE_MS) / 1000)
+        return self._deliver(share, acquisition, room, size, results)
+
+    def _deliver(self, share: ShareSession, acquisition: Acquisition, room: int, size: int, results: _Results) -> int:
+        """Add leased records to the session and to `results`, and release the surplus. Return the size in bytes.
+
+        A record is delivered alone on its last attempt. If it crashes its consumer, it then takes no others with it.
+        """
+        leased = [(source, response, response.messages[:]) for source, response in acquisition.received]
+        alone = next(filter(None, (last_attempt(source, messages) for source, _, messages in leased)), None)
+        share.expects_last_attempt, sent = alone is not None, 0
+        for source, response, messages in leased:
+            if alone is None:
+                count = room if sent < size else 0
+                kept, surplus = messages[:count], messages[count:]
+            else:
+                kept = [message for message in messages if message is alone]
+                surplus = [message for message in messages if message is not alone]
+            self._give_back(share, source, surplus)
+            if kept:
+                by_offset = {message.offset: message for message in kept}
+                tokens = {offset: message.token for offset, message in by_offset.items()}
+                term = Term(response.header.leader_epoch)  # this node may have been elected again during the wait
+                self._hold(share, source, term, tokens, response.lease.ToMilliseconds())
+                fields = encode(source, by_offset, term)
+                results[source.key].update(fields)
+                room, sent = room - len(kept), sent + sum(map(len, fields["records"]))
+        return sent
+
+    def _hold(self, share: ShareSession, source: Source, term: Term, tokens: dict[int, bytes], lease_ms: int) -> None:
+        self._sessions.hold(share, source.key, _none_acquired(source, term), tokens, lease_ms)
+
+    def _give_back(self, share: ShareSession, source: Source, messages: Sequence[queue_pb2.QueueMessage]) -> None:
+        if messages:
+            tokens = [message.token for message in messages]
+            self._sessions.release(share, source.topic.name, source.queue_group, tokens, undelivered=True)
+
+
+def _none_acquired(source: Source, term: Term) -> Acquired:
+    return Acquired(source.topic.name, source.raft_group, source.queue_group, term)
+
+
+def _check(request: request_types.ShareFetch) -> None:
+    if request.share_acquire_mode not in ACQUIRE_MODES:
+        raise GroupError(ErrorCode.INVALID_REQUEST, f"share acquire mode {request.share_acquire_mode} is not supported")
+    if request.is_renew_ack and any((request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records)):
+        raise GroupError(ErrorCode.INVALID_REQUEST, "a request that renews locks must not fetch: its limits must be 0")
+
+
+def _acknowledgements(request: _Request) -> _Acknowledgements:
+    return {
+        SharePartition(topic.topic_id.int, partition.partition_index): partition.acknowledgement_batches
+        for topic in request.topics or ()
+        for partition in topic.partitions or ()
+        if partition.acknowledgement_batches
+    }
+
+
+def _only_accepts(request: _Request) -> bool:
+    batches = (batch for batches in _acknowledgements(request).values() for batch in batches)
+    return all(set(batch.acknowledge_types or ()) == {AcknowledgeType.ACCEPT} for batch in batches)
+
+
+def _unmetered(session: Session) -> Session:
+    """Return the client's context without its quotas, which the caller applies itself."""
+    if not session.is_metered:
+        return session
+    unmetered = copy(session)
+    unmetered.has_quota = False
+    return unmetered

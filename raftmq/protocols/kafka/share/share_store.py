@@ -1,0 +1,217 @@
+"""Creates, configures and deletes share groups and the queue groups that they consist of."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import structlog
+
+from raftmq.common import rpc_methods
+from raftmq.common.auth.acl_rules import Operation, Resource
+from raftmq.common.auth.principals import Caller
+from raftmq.core.metadata import queue_groups
+from raftmq.core.metadata.cross_protocol_queues import PROTOCOL_GROUPS
+from raftmq.core.metadata.feature_gates import GROUP_KINDS, NEW_CLUSTER, SHARE_GROUPS
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup
+from raftmq.core.metadata.share_groups import ShareGroupConfig, ShareGroupSet, queue_groups_of, share_group
+from raftmq.core.records.state_machine import TopicKind
+from raftmq.errors import InvalidArgument, NotFound, NotReady, PermissionDenied, UnknownTopic
+from raftmq.node.broker.metadata_view import MetadataView
+from raftmq.node.broker.queues.groups import settings_to_proto
+from raftmq.node.controller.share_groups import try_set
+from raftmq.protocols.kafka.session import Session
+from raftmq.protocols.kafka.share import share_configs
+from raftmq.protocols.kafka.share.share_configs import DEAD_LETTER_TOPIC, LOCK_DURATION
+from raftmq.settings import QueueSettings
+from raftmq.v1 import groups_pb2, queue_pb2
+
+_log = structlog.get_logger(__name__)
+
+CHANGE_WITHIN_MS = 5_000
+CHANGE_ATTEMPTS = 10
+
+_Change = tuple[ShareGroupSet, Mapping[str, QueueSettings]]
+"""The new record of a share group, and the settings of the queue groups to create, by topic."""
+
+
+def check_name(name: str) -> None:
+    """Raise InvalidArgument unless a share group can have this name."""
+    queue_groups.check_group_name(name)
+    if name in PROTOCOL_GROUPS:
+        raise InvalidArgument(f"the group name {name} is reserved for the clients of that protocol", field="group")
+
+
+class ShareGroupStore:
+    """Reads this node's metadata, and changes it through the controller. All methods can raise RaftmqError."""
+
+    def __init__(self, view: MetadataView, lock_ms: int) -> None:
+        self._view = view
+        self._defaults = share_configs.DEFAULTS | {LOCK_DURATION: str(lock_ms)}
+
+    @property
+    def image(self) -> MetadataImage:
+        return self._view.controller.image
+
+    def get(self, name: str) -> ShareGroupSet:
+        return share_group(self.image, name)
+
+    def _values(self, group: ShareGroupSet) -> dict[str, str]:
+        return self._defaults | share_configs.values_of(group)
+
+    def queue_groups(self, name: str) -> dict[str, QueueGroupRecord]:
+        return queue_groups_of(self.image, self.get(name))
+
+    def _configured(self, name: str) -> dict[str, QueueGroupRecord]:
+        """Return the queue groups to which a share group's configs apply. They include those that it has not joined in
+        this cluster, because a mirror has copied them or an operator has created them with the kind "share".
+        """
+        image = self.image
+        named = (group for group in image.queue_groups.values() if group.name == name and group.settings.is_share)
+        found = {image.topic_names[group.topic_id]: group for group in named}
+        return {topic: group for topic, group in sorted(found.items()) if self.topic(topic)} | self.queue_groups(name)
+
+    def topic(self, name: str) -> TopicRecord | None:
+        """Return a topic that share groups can consume. A mirrored one is left to the mirror until its promotion."""
+        topic = self.image.topics.get(name)
+        return topic if topic and topic.kind is TopicKind.RECORDS and not topic.mirror_source else None
+
+    async def refresh(self) -> None:
+        """Wait until this node's metadata has all changes that were committed before this call."""
+        if not await self._view.controller.catch_up(CHANGE_WITHIN_MS):
+            raise NotReady("this node cannot confirm the state of share groups: the controller is unreachable")
+
+    def _expect_version(self) -> None:
+        if self.image.cluster_version != NEW_CLUSTER:
+            self._view.expect_version(SHARE_GROUPS)
+
+    async def _change(self, name: str, change_of: Callable[[ShareGroupSet], _Change]) -> _Change:
+        self._expect_version()
+        for _ in range(CHANGE_ATTEMPTS):
+            known = self.get(name)
+            change = change_of(known)
+            if await try_set(self._view.controller, known, *change, CHANGE_WITHIN_MS):
+                return change
+        raise NotReady(f"other requests keep changing share group {name}: try again")
+
+    # -- topics ------------------------------------------------------------------------------------------------------
+
+    async def add_topics(self, name: str, topics: Collection[str], session: Session) -> Collection[str]:
+        """Create the share group if it is missing, and add those of `topics` that exist. Return the topics whose queue
+        groups were created. The caller must have checked that the client may read the group and the topics.
+        """
+        record, present = self.get(name), self.queue_groups(name)
+        has_all = all(topic in present or not self.topic(topic) for topic in topics)
+        if record.exists and has_all and not record.idle_ms:
+            return ()
+
+        def change_of(known: ShareGroupSet) -> _Change:
+            added = [topic for topic in topics if self.topic(topic)]
+            missing = [topic for topic in added if self._view.controller.queue_groups.known(topic, name) is None]
+            names = tuple(sorted({*queue_groups_of(self.image, known), *added}))
+            group = replace(known, exists=True, topics=names, idle_ms=0)
+            return group, {topic: self._initial_settings(group, topic, session) for topic in missing}
+
+        return (await self._change(name, change_of))[1].keys()
+
+    def _initial_settings(self, group: ShareGroupSet, topic: str, session: Session) -> QueueSettings:
+        """Return the settings of a new queue group, which keeps its dead letters if it cannot copy them."""
+        settings = share_configs.initial_settings(self._values(group), topic)
+        if not NEW_CLUSTER < self.image.cluster_version < GROUP_KINDS:  # otherwise it gets its kind with that version
+            settings = replace(settings, kind="share")
+        if not (destination := settings.dead_letter_topic):
+            return settings
+        try:
+            if (authorizer := session.calls.authorizer) is not None:
+                user, rights = Caller.user(group.dead_letter_user), authorizer.permissions.rights
+                may_read = rights(user, Resource.TOPIC, topic) & Operation.READ
+                if not (may_read and rights(user, Resource.TOPIC, destination) & Operation.WRITE):
+                    raise PermissionDenied(f"{user} may not read the topic, or may not write to {destination}")
+            queue_groups.set_group(self.image, SetQueueGroup(topic, group.name, settings))
+        except (PermissionDenied, InvalidArgument, UnknownTopic) as error:
+            _log.warning("share group keeps its dead letters", queue=group.name, topic=topic, reason=error.message)
+            return replace(settings, dead_letter_topic="", dead_letter_remove=False)
+        return settings
+
+    async def delete_queue_group(self, name: str, topic: str, session: Session) -> None:
+        await session.call(rpc_methods.DELETE_GROUP, queue_pb2.DeleteGroupRequest(topic=topic, group=name))
+
+    async def delete(self, name: str, session: Session) -> None:
+        """Delete a share group with its queue groups, if the client may delete them all. Its configs stay."""
+        await self.refresh()
+        topics = self.queue_groups(name)
+        if not all(session.sees(Resource.TOPIC, topic) for topic in topics):
+            raise PermissionDenied(f"{session.caller} may not describe all topics of share group {name}")
+        for topic in topics:
+            with suppress(NotFound):  # another request has deleted it
+                await self.delete_queue_group(name, topic, session)
+        change = self._change(name, lambda known: (known.deleted(), {}))
+        audited_as = groups_pb2.DeleteConsumerGroupRequest(group=name)
+        await session.audited(rpc_methods.DELETE_CONSUMER_GROUP, audited_as, change)
+
+    async def try_replace(self, known: ShareGroupSet, group: ShareGroupSet) -> bool:
+        """Replace the record of a share group, and return False if it is no longer `known`."""
+        return await try_set(self._view.controller, known, group, {}, CHANGE_WITHIN_MS)
+
+    # -- configs -----------------------------------------------------------------------------------------------------
+
+    async def describe_configs(self, name: str, session: Session) -> list[dict[str, Any]]:
+        if not session.sees(Resource.GROUP, name):
+            raise PermissionDenied(f"{session.caller} may not describe group {name[:100]!r}")
+        await self.refresh()
+        in_force = [group.settings for group in self._configured(name).values()]
+        return share_configs.describe(self.get(name), self._defaults, in_force)
+
+    async def alter_configs(
+        self, name: str, changes: Mapping[str, str | None], session: Session, *, validate_only: bool
+    ) -> None:
+        """Change configs, and apply them to the group's queue groups as the client. None restores a default.
+
+        The queue groups come first, so a request that has failed half-way can be repeated.
+        """
+        check_name(name)
+        request = queue_pb2.SetGroupRequest(group=name)
+        request.settings.dead_letter_topic = changes.get(DEAD_LETTER_TOPIC) or ""
+        session.authorize(rpc_methods.SET_GROUP, request)
+        for config, value in changes.items():
+            share_configs.check(config, value)
+        await self.refresh()
+        self._expect_version()
+        if request.settings.dead_letter_topic:
+            self._view.topic(request.settings.dead_letter_topic, DEAD_LETTER_TOPIC)
+
+        def change_of(known: ShareGroupSet) -> _Change:
+            values = sorted({**share_configs.values_of(known), **changes}.items())
+            configs = tuple(ShareGroupConfig(config, value) for config, value in values if value is not None)
+            user = session.caller.name if DEAD_LETTER_TOPIC in changes else known.dead_letter_user
+            return replace(known, configs=configs, dead_letter_user=user), {}
+
+        own = share_configs.values_of(self.get(name))
+        named = [config for config, value in changes.items() if value is not None or config in own]
+        group, _ = change_of(self.get(name))
+        await self._apply(group, named, session, validate_only=True)
+        if not validate_only:
+            await self._apply(group, named, session)
+            group, _ = await session.audited(rpc_methods.SET_GROUP, request, self._change(name, change_of))
+            await self._apply(group, named, session)  # to the queue groups that members have created meanwhile
+
+    async def _apply(
+        self, group: ShareGroupSet, configs: Collection[str], session: Session, *, validate_only: bool = False
+    ) -> None:
+        for topic, known in self._configured(group.name).items():
+            settings = share_configs.applied(self._values(group), configs, topic, known.own_settings)
+            if settings == known.own_settings:
+                continue
+            if not session.sees(Resource.TOPIC, topic):
+                raise PermissionDenied(f"{session.caller} may not describe all topics of share group {group.name}")
+            request = queue_pb2.SetGroupRequest(
+                topic=topic,
+                group=group.name,
+                settings=settings_to_proto(settings),
+                expected_version=known.version,
+                validate_only=validate_only,
+            )
+            await session.call(rpc_methods.SET_GROUP, request)

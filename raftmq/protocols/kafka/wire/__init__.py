@@ -1,0 +1,1 @@
+"""Kafka's wire format: framing, the codec, the declarations of all messages, and error codes."""

@@ -1,0 +1,113 @@
+"""Splits a connection's byte stream into requests, and charges them to the memory budget as they arrive.
+
+Pipelined requests are split without waiting for each. While there is no memory for a request, the socket is not read.
+The size that a client announces is reserved only once a chunk of the request has arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftmq.node.scheduling.client_timeout import ClientTimeout
+from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
+from raftmq.node.scheduling.scheduler import Flow
+from raftmq.protocols.kafka.wire.encoding import Malformed
+
+IDLE_S = 600.0
+"""A connection is closed after this long without a request. Clients reconnect for their next one."""
+ARRIVAL_S = 60.0
+"""The time in which a request must arrive completely once it has begun."""
+CHUNK_BYTES = 64 * 1024
+"""The size of one read."""
+_SIZE_BYTES = 4
+
+
+class FrameReader:
+    """Reads length-prefixed Kafka requests from a stream. The callback `most` returns the maximum request size, and is
+    called for each request.
+    """
+
+    def __init__(self, reader: asyncio.StreamReader, budget: MemoryBudget, flow: Flow, most: Callable[[], int]) -> None:
+        self._flow = flow
+        self._reader = reader
+        self._budget = budget
+        self._most = most
+        self._arrived = b""
+        """The bytes read so far, of which `_at` are consumed."""
+        self._at = 0
+        self._loop = asyncio.get_running_loop()
+        self._idle_since: float | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
+        """One timer serves many reads, because setting one for each would be a large part of a request's cost."""
+
+    @property
+    def has_more(self) -> bool:
+        """Whether a part of the next request has been read already."""
+        return self._at < len(self._arrived)
+
+    def close(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+
+    def _check_idle(self) -> None:
+        """Fail the read that is waiting if its time is up, or else check again then."""
+        self._idle_timer = None
+        if self._idle_since is None:
+            return
+        if left_s := self._flow.time_left_s(IDLE_S, self._idle_since):
+            self._idle_timer = self._loop.call_later(left_s, self._check_idle)
+        else:
+            self._reader.set_exception(TimeoutError())
+
+    def _time_idle(self, since: float) -> None:
+        self._idle_since = since
+        if self._idle_timer is None:
+            self._idle_timer = self._loop.call_later(IDLE_S, self._check_idle)
+
+    async def next(self) -> tuple[bytes, Reservation] | None:
+        """Return the next request without its length prefix, and its memory reservation, which the caller must release.
+
+        Return None if the client has closed its side. This can raise Malformed, TimeoutError, OSError or EOFError.
+        """
+        while len(self._arrived) - self._at < _SIZE_BYTES:
+            self._arrived, self._at = self._arrived[self._at :], 0  # release consumed bytes before idling
+            self._time_idle(self._loop.time())
+            more = await self._reader.read(CHUNK_BYTES)
+            self._idle_since = None
+            if not more:
+                if self._arrived:
+                    raise asyncio.IncompleteReadError(self._arrived, _SIZE_BYTES)
+                return None
+            self._arrived += more
+        begin = self._at + _SIZE_BYTES
+        size = int.from_bytes(self._arrived[self._at : begin], "big", signed=True)
+        if not 0 <= size <= (most := self._most()):
+            raise Malformed(f"the request size must be from 0 to {most} bytes, not {size}")
+        memory = Reservation(self._budget, Purpose.REQUESTS)
+        self._at = begin + size
+        try:
+            if self._at <= len(self._arrived):
+                if not memory.try_resize(size):
+                    await memory.acquire(size)
+                return self._arrived[begin : self._at], memory
+            parts, self._arrived, self._at = [self._arrived[begin:]], b"", 0
+            memory.resize(len(parts[0]))
+            if size > 2 * CHUNK_BYTES and len(parts[0]) < CHUNK_BYTES:
+                await self._read_into(parts, CHUNK_BYTES)
+            await memory.acquire(size)
+            await self._read_into(parts, size)
+        except BaseException:
+            memory.release()
+            raise
+        return b"".join(parts), memory
+
+    async def _read_into(self, parts: list[bytes], size: int) -> None:
+        """Append to `parts` until they have `size` bytes."""
+        left = size - sum(map(len, parts))
+        async with ClientTimeout(ARRIVAL_S, self._flow):
+            while left:
+                if not (part := await self._reader.read(left)):
+                    raise asyncio.IncompleteReadError(b"", left)
+                parts.append(part)
+                left -= len(part)
