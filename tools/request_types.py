@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from raftmq import protocols
-from raftmq.protocols.amqp.methods import METHODS
+from raftmq.protocols.amqp.wire.methods import METHODS
 from raftmq.protocols.kafka.wire.encoding import Field
 from raftmq.protocols.kafka.wire.message_schemas import APIS
 
@@ -53,13 +53,13 @@ def generated() -> dict[Path, str]:
     kafka = _HEAD.format(protocol="Kafka", source="message_schemas", imports=imports)
     for api in APIS.values():
         kafka += "".join(_kafka_classes(class_name(api.key.name), api.fields[0]))
-    imports = "from typing import Protocol\n\nfrom raftmq.protocols.amqp.field_tables import Table"
+    imports = "from typing import Protocol\n\nfrom raftmq.protocols.amqp.wire.field_tables import Table"
     amqp = _HEAD.format(protocol="AMQP", source="methods", imports=imports)
     for method in METHODS.values():
         if fields := {name: _AMQP_TYPES.get(kind, "int") for name, kind in method.fields if name != "_"}:
             amqp += _class(class_name(method.name), fields)
     root = Path(protocols.__file__).parent
-    return {root / "kafka/wire/request_types.py": kafka, root / "amqp" / "request_types.py": amqp}
+    return {root / "kafka/wire/request_types.py": kafka, root / "amqp/wire/request_types.py": amqp}
 
 
 if __name__ == "__main__":

@@ -12,11 +12,11 @@ from typing import Any
 from raftmq.client import Client
 from raftmq.common.auth.acl_rules import VHOST_SEPARATOR
 from raftmq.common.virtual_hosts import VirtualHost
-from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.declarations import GROUP, Declaration, from_label, own_name, printable
-from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.record_mapping import published_envelope
+from raftmq.protocols.amqp.records.record_mapping import published_envelope
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
 _NUMBERS = ("delivery_mode", "priority", "timestamp")
 

@@ -18,9 +18,9 @@ from raftmq.cli.local_cluster import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
-from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.field_tables import table
-from raftmq.protocols.amqp.message_envelope import write_properties
+from raftmq.protocols.amqp.wire import methods
+from raftmq.protocols.amqp.wire.field_tables import table
+from raftmq.protocols.amqp.wire.message_envelope import write_properties
 from raftmq.testing import cluster_launcher
 from tests.integration.clusters import end, free_ports
 from tests.integration.workload import until_logged

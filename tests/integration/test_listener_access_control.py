@@ -41,7 +41,7 @@ from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.core.records.protobuf_wire import varint
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.net.interceptor import CallCounts
-from raftmq.protocols.amqp import methods as amqp
+from raftmq.protocols.amqp.wire import methods as amqp
 from raftmq.protocols.kafka.request_handler import SIGNING_IN
 from raftmq.protocols.kafka.wire.api_keys import ApiKey
 from raftmq.protocols.kafka.wire.message_schemas import APIS

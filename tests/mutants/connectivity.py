@@ -90,7 +90,7 @@ def leader_notice_dropped(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/protocols/amqp/test_broken_link.py",
+    "tests/protocols/amqp/transient/test_broken_link.py",
     "test_consumer_of_a_transient_queue_on_another_node_is_not_cancelled",
 )
 def transient_queue_given_up_before_the_relay(patch: Patch) -> None:

@@ -16,11 +16,11 @@ from raftmq.node.broker.dispatch.forwarded_receives import ForwardedReceives
 from raftmq.node.monitoring import diagnostics
 from raftmq.node.partition.leader import queue_full
 from raftmq.node.queues.inherited_leases import InheritedLeases
-from raftmq.protocols.amqp import publish_batcher
-from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber
-from raftmq.protocols.amqp.durable_queues import Topic
-from raftmq.protocols.amqp.leased_delivery import LeasedQueue
-from raftmq.protocols.amqp.queue_interface import Settlement
+from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber
+from raftmq.protocols.amqp.durable.durable_queues import Topic
+from raftmq.protocols.amqp.queues import publish_batcher
+from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
+from raftmq.protocols.amqp.queues.queue_interface import Settlement
 from raftmq.protocols.kafka.fetch import fetches
 from raftmq.protocols.kafka.produce import produce_handlers as kafka_records
 from raftmq.protocols.kafka.produce.append_order import AppendOrder
@@ -166,7 +166,7 @@ def diagnosis_names_the_group(patch: Patch) -> None:
     rewrite(patch, diagnostics, "explain_partition", "not sees(Resource.GROUP, throttle.group)", "False")
 
 
-ORDER = "tests/protocols/amqp/test_failover_order.py"
+ORDER = "tests/protocols/amqp/durable/test_failover_order.py"
 
 
 @mutant("front ends", ORDER, "test_delivery_that_is_lost_with_its_leader_is_not_overtaken")

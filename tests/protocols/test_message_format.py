@@ -19,11 +19,16 @@ from raftmq.core.records.batch import check_records
 from raftmq.core.records.header_signatures import AMQP_SEAL, NO_SEALS, SQS_SEAL, Seals
 from raftmq.core.records.headers import OTHER_HEADERS, TOMBSTONE, Header, describe_headers, headers_of
 from raftmq.errors import InvalidArgument
-from raftmq.protocols.amqp import field_tables
-from raftmq.protocols.amqp.header_values import from_header, to_header
-from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_properties
-from raftmq.protocols.amqp.properties_header import KEY, LAYOUT, PROPERTY_HEADERS
-from raftmq.protocols.amqp.record_mapping import PROPERTIES_BYTES_MAX, UNVERIFIED_USER, envelope_of, written_record
+from raftmq.protocols.amqp.records.header_values import from_header, to_header
+from raftmq.protocols.amqp.records.properties_header import KEY, LAYOUT, PROPERTY_HEADERS
+from raftmq.protocols.amqp.records.record_mapping import (
+    PROPERTIES_BYTES_MAX,
+    UNVERIFIED_USER,
+    envelope_of,
+    written_record,
+)
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
 from raftmq.protocols.sqs import record_mapping
 from raftmq.v1 import types_pb2
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftmq.protocols.amqp.channel import Channel
-from raftmq.protocols.amqp.methods import METHODS
+from raftmq.protocols.amqp.connections.channel import Channel
+from raftmq.protocols.amqp.wire.methods import METHODS
 from tools.request_types import class_name, generated
 
 

@@ -30,7 +30,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
         "raftmq.node.partition.leader.append.PERSISTED_NOTES",
         "raftmq.node.replica.liveness.pauses.PAUSES_KEPT",
         "raftmq.node.wiring.REMOTE_FLOWS_MAX",
-        "raftmq.protocols.amqp.queue_set.PRUNE_FROM",
+        "raftmq.protocols.amqp.connections.queue_set.PRUNE_FROM",
         "raftmq.protocols.kafka.groups.consumer_protocol.PATTERNS_MAX",
         "raftmq.protocols.log_limiter.KEYS_MAX",
     ):

@@ -21,10 +21,10 @@ from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind,
 from raftmq.core.metadata.policy_definitions import AT_ONCE_MS, QUORUM, STREAM, interval_ms, overflow_of, queue_type
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import InvalidArgument
-from raftmq.protocols.amqp import field_tables
-from raftmq.protocols.amqp.errors import AmqpError, Code, precondition_failed, resource_name
-from raftmq.protocols.amqp.field_tables import Table
-from raftmq.protocols.amqp.message_envelope import TTL_MS_MAX
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, precondition_failed, resource_name
+from raftmq.protocols.amqp.wire.field_tables import Table
+from raftmq.protocols.amqp.wire.message_envelope import TTL_MS_MAX
 from raftmq.settings import QueueSettings
 
 GROUP = "amqp"

@@ -16,10 +16,9 @@ from raftmq.core.metadata import feature_gates, incarnations
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import InvalidArgument
 from raftmq.node.peer_rpc_registry import PeerMethods
-from raftmq.protocols.amqp.dead_letters import DeadLetterRoutes
-from raftmq.protocols.amqp.delayed_messages import DelayedMessages
-from raftmq.protocols.amqp.errors import AmqpError, Code
+from raftmq.protocols.amqp.durable.delayed_messages import DelayedMessages
 from raftmq.protocols.amqp.queue_registry import Queues
+from raftmq.protocols.amqp.queues.dead_letters import DeadLetterRoutes
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.topology import Topology
@@ -28,6 +27,7 @@ from raftmq.protocols.amqp.transient.cluster_registry import Directory
 from raftmq.protocols.amqp.transient.gossip import TELL, DirectoryGossip
 from raftmq.protocols.amqp.transient.remote_client import CALL, PUT
 from raftmq.protocols.amqp.transient.remote_server import RemoteQueueServer
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code
 
 
 class AmqpNode:

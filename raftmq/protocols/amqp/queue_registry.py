@@ -33,12 +33,12 @@ from raftmq.node.controller.policy_rollout import batch_size
 from raftmq.node.monitoring.transient_queues import TransientSample
 from raftmq.node.scheduling.scheduler import pause
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.durable_queues import Topic
+from raftmq.protocols.amqp.durable.durable_queues import Topic
 from raftmq.protocols.amqp.effective_arguments import with_matching_policy
-from raftmq.protocols.amqp.leased_delivery import LeasedQueue
-from raftmq.protocols.amqp.queue_interface import ELSEWHERE, Queue
+from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
+from raftmq.protocols.amqp.queues.queue_interface import ELSEWHERE, Queue
 from raftmq.protocols.amqp.shared_state import AmqpContext
-from raftmq.protocols.amqp.stream_delivery import Stream
+from raftmq.protocols.amqp.streams.stream_delivery import Stream
 from raftmq.protocols.amqp.transient.cluster_registry import Directory, Home, exchange_in
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue

@@ -14,14 +14,14 @@ from raftmq.core.metadata.cross_protocol_queues import AMQP, was_deleted
 from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
 from raftmq.errors import QueueFull
 from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, printable
-from raftmq.protocols.amqp.errors import not_found
-from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.queue_interface import Receipt, Target
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues
-from raftmq.protocols.amqp.queued_message import Message
+from raftmq.protocols.amqp.queues.queue_interface import Receipt, Target
+from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import PAUSE_S, AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import Directory, place_of
 from raftmq.protocols.amqp.transient.queue import DeadLetterHandler, MemoryQueue
+from raftmq.protocols.amqp.wire.errors import not_found
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.settings import DELAY_MS_MAX
 
 REMEMBERED_MAX = 10_000

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftmq.protocols.amqp.connection import Connection
-from raftmq.protocols.amqp.errors import AmqpError, Code
+from raftmq.protocols.amqp.connections.connection import Connection
 from raftmq.protocols.amqp.node_services import AmqpNode
 from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code
 from raftmq.protocols.listener import ConnectionRegistry, FrontEnd
 
 REJECTED_MAX = 16

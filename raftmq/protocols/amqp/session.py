@@ -16,11 +16,11 @@ from raftmq.common.rpc import Method, RequestT, ResponseT
 from raftmq.common.virtual_hosts import DEFAULT_VHOST, VirtualHost
 from raftmq.core.metadata import incarnations, virtual_hosts
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
-from raftmq.protocols.amqp import field_tables
-from raftmq.protocols.amqp.errors import AmqpError, Code
 from raftmq.protocols.amqp.permissions import Permission
 from raftmq.protocols.amqp.queue_registry import is_generated
 from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code
 from raftmq.protocols.client_context import ClientContext
 from raftmq.protocols.sasl import PLAIN, parse_plain
 

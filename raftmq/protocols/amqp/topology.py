@@ -42,24 +42,24 @@ from raftmq.protocols.amqp.declarations import (
     exchange_of,
     from_label,
 )
-from raftmq.protocols.amqp.durable_queues import declared_of
-from raftmq.protocols.amqp.errors import AmqpError, Code, not_found, precondition_failed, resource_name
-from raftmq.protocols.amqp.field_tables import Table
-from raftmq.protocols.amqp.leased_delivery import LeasedQueue
+from raftmq.protocols.amqp.durable.durable_queues import declared_of
 from raftmq.protocols.amqp.permissions import Permission
-from raftmq.protocols.amqp.queue_interface import Queue
 from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, GENERATED, Queues
+from raftmq.protocols.amqp.queues.leased_delivery import LeasedQueue
+from raftmq.protocols.amqp.queues.queue_interface import Queue
 from raftmq.protocols.amqp.session import Session
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import Directory, binding_text
 from raftmq.protocols.amqp.transient.gossip import DirectoryGossip
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation, RemoteQueue
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, not_found, precondition_failed, resource_name
+from raftmq.protocols.amqp.wire.field_tables import Table
 from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
 if TYPE_CHECKING:
-    from raftmq.protocols.amqp import request_types
+    from raftmq.protocols.amqp.wire import request_types
 
 
 _BindingRequest: TypeAlias = (

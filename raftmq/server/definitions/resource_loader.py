@@ -22,8 +22,8 @@ from raftmq.core.metadata.validation import check_name
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import own_name
-from raftmq.protocols.amqp.errors import AmqpError
 from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.definitions.file_schema import (
     AclDefinition,
     BindingDefinition,

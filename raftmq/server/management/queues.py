@@ -20,7 +20,7 @@ from raftmq.errors import Unavailable
 from raftmq.node.monitoring.paging import ROWS_MAX
 from raftmq.node.scheduling.scheduler import paced
 from raftmq.protocols.amqp.declarations import from_label
-from raftmq.protocols.amqp.durable_queues import declared_of
+from raftmq.protocols.amqp.durable.durable_queues import declared_of
 from raftmq.server.management.cluster_view import ClusterView, Row, only
 from raftmq.server.management.pagination import listed
 from raftmq.v1 import monitoring_pb2, queue_pb2

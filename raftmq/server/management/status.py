@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from raftmq.common import rpc_methods
-from raftmq.protocols.amqp.connection import RABBITMQ_VERSION
+from raftmq.protocols.amqp.connections.connection import RABBITMQ_VERSION
 from raftmq.server.management.cluster_view import ClusterView, Row
 from raftmq.server.management.health import listeners
 from raftmq.server.management.queues import COUNTS, queue_rows

@@ -18,10 +18,10 @@ from raftmq.core.metadata.policy_definitions import CLASSIC, QUORUM
 from raftmq.core.metadata.queue_groups import find
 from raftmq.core.metadata.streams import is_stream
 from raftmq.node.scheduling.scheduler import paced
-from raftmq.protocols.amqp import field_tables
 from raftmq.protocols.amqp.declarations import BUILT_IN, Declaration, exchange_of
-from raftmq.protocols.amqp.durable_queues import declared_of
-from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.durable.durable_queues import declared_of
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.management.cluster_view import ClusterView, Row
 from raftmq.v1 import admin_pb2
 from raftmq.version import __version__

@@ -9,7 +9,7 @@ import pytest
 from pamqp.commands import Basic, Channel, Connection, Exchange, Queue, Tx
 
 from raftmq.cli.local_cluster import LocalCluster
-from raftmq.protocols.amqp.methods import METHODS
+from raftmq.protocols.amqp.wire.methods import METHODS
 from tests.protocols.amqp.client import Client, dialled
 
 _FROM_SERVER = {"connection.start", "connection.tune", "connection.blocked", "connection.unblocked"} | {

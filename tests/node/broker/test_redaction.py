@@ -19,7 +19,7 @@ from raftmq.node.partition.leader.queue_full import (
     build_queue_full,
     describe_behind,
 )
-from raftmq.protocols.amqp.publish_batcher import Outbox
+from raftmq.protocols.amqp.queues.publish_batcher import Outbox
 from raftmq.v1 import exchanges_pb2
 from tests.support.messages import says
 

@@ -11,7 +11,7 @@ from pamqp.commands import Channel, Tx
 from raftmq.node.broker.dispatch import overload
 from raftmq.node.broker.dispatch.overload import THROTTLED_PER_S
 from raftmq.node.scheduling.memory_budget import Purpose
-from raftmq.protocols.amqp.stream_delivery import Stream
+from raftmq.protocols.amqp.streams.stream_delivery import Stream
 from raftmq.protocols.kafka import request_handler
 from raftmq.protocols.kafka.share.share_acquisition import Acquisition
 from raftmq.protocols.kafka.wire.api_keys import ApiKey

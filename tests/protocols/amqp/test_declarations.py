@@ -21,9 +21,9 @@ from raftmq.protocols.amqp.declarations import (
     group_settings,
     own_name,
 )
-from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.message_envelope import Envelope, route_of, write_properties
-from raftmq.protocols.amqp.x_death import closes_cycle, dead_letter_envelope
+from raftmq.protocols.amqp.queues.x_death import closes_cycle, dead_letter_envelope
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.message_envelope import Envelope, route_of, write_properties
 
 
 def durable_declaration(**arguments: object) -> Declaration:

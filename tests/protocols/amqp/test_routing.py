@@ -7,8 +7,8 @@ from math import inf, nan
 
 import pytest
 
-from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE
 from raftmq.protocols.amqp.routing import Route
+from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE
 from raftmq.settings import DELAY_MS_MAX
 
 

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from raftmq.cli.exit_codes import CommandError, ExitCode
-from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.errors import AmqpError, Code
-from raftmq.protocols.amqp.message_envelope import route_of
-from raftmq.protocols.amqp.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
+from raftmq.protocols.amqp.wire import methods
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code
+from raftmq.protocols.amqp.wire.message_envelope import route_of
+from raftmq.protocols.amqp.wire.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
 
 FORM = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://"
 PREFETCH = 2_000

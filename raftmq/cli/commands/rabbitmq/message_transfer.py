@@ -20,9 +20,9 @@ from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
 from raftmq.core.records.batch import PRIORITY_MAX
 from raftmq.errors import RaftmqError
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.record_mapping import written_record
+from raftmq.protocols.amqp.records.record_mapping import written_record
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
 from raftmq.v1 import types_pb2
 
 QUIET_S = 0.5

@@ -43,7 +43,7 @@ from raftmq.protocols.amqp.declarations import (
     from_label,
     group_settings,
 )
-from raftmq.protocols.amqp.errors import AmqpError
+from raftmq.protocols.amqp.wire.errors import AmqpError
 from raftmq.server.definitions.rabbitmq.import_plan import LOOSE, Exchange, Plan, Queue, Remarks
 from raftmq.settings import QueueSettings
 

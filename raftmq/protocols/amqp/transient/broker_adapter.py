@@ -22,16 +22,16 @@ from raftmq.errors import (
 from raftmq.node.broker.exchange_routing import Headers
 from raftmq.node.scheduling.memory_budget import Purpose, Reservation
 from raftmq.protocols.amqp.declarations import exchange_of
-from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.message_envelope import TTL_MS_MAX, Envelope, route_of
-from raftmq.protocols.amqp.queue_interface import Receipt
 from raftmq.protocols.amqp.queue_registry import Queues
-from raftmq.protocols.amqp.record_mapping import envelope_of
+from raftmq.protocols.amqp.queues.queue_interface import Receipt
+from raftmq.protocols.amqp.queues.x_death import from_client
+from raftmq.protocols.amqp.records.record_mapping import envelope_of
 from raftmq.protocols.amqp.routing import Routes
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import place_of
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
-from raftmq.protocols.amqp.x_death import from_client
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.message_envelope import TTL_MS_MAX, Envelope, route_of
 from raftmq.v1 import types_pb2
 
 

@@ -21,10 +21,10 @@ from raftmq.node.monitoring.queue_progress import INSPECTED, WINDOW_MS, Backlog,
 from raftmq.node.scheduling.memory_budget import SMALL_BYTES, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import must_pause
 from raftmq.protocols.amqp.declarations import Declaration
-from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.queue_interface import MESSAGE_BYTES, Queue, Receipt, Settlement
-from raftmq.protocols.amqp.queued_message import Message
+from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
 
 class QueueRegistry(Protocol):

@@ -10,14 +10,14 @@ from typing import Any
 from raftmq.common.ids import NodeId
 from raftmq.errors import Exhausted, QueueFull, RaftmqError, Unavailable
 from raftmq.internal.v1 import amqp_pb2
-from raftmq.protocols.amqp.consumer_selection import Demand
-from raftmq.protocols.amqp.leased_delivery import ReceiveResult
-from raftmq.protocols.amqp.message_envelope import Envelope
-from raftmq.protocols.amqp.publish_batcher import Outbox
-from raftmq.protocols.amqp.queue_interface import Receipt, Settlement
-from raftmq.protocols.amqp.queued_message import Message
+from raftmq.protocols.amqp.queues.consumer_selection import Demand
+from raftmq.protocols.amqp.queues.leased_delivery import ReceiveResult
+from raftmq.protocols.amqp.queues.publish_batcher import Outbox
+from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.cluster_registry import Home
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
 
 PUT, CALL = "raftmq.amqp/Put", "raftmq.amqp/Call"
 CALL_MS = 5_000

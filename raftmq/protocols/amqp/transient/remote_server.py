@@ -13,16 +13,16 @@ from contextlib import suppress
 
 from raftmq.errors import MemoryPressure, NotFound, Unimplemented
 from raftmq.internal.v1 import amqp_pb2
-from raftmq.protocols.amqp.consumer_selection import Demand
 from raftmq.protocols.amqp.declarations import LEASE_MS
-from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE, Envelope
-from raftmq.protocols.amqp.publish_batcher import BATCH_BYTES
-from raftmq.protocols.amqp.queue_interface import Receipt, Settlement
 from raftmq.protocols.amqp.queue_registry import Queues
-from raftmq.protocols.amqp.queued_message import Message
+from raftmq.protocols.amqp.queues.consumer_selection import Demand
+from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES
+from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.amqp.shared_state import AmqpContext
 from raftmq.protocols.amqp.transient.queue import MemoryQueue
 from raftmq.protocols.amqp.transient.remote_client import QueueOperation
+from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE, Envelope
 
 _NAME_BYTES = 8
 

@@ -32,8 +32,8 @@ from raftmq.core.metadata.virtual_hosts import QUEUE_TYPES
 from raftmq.errors import InvalidArgument
 from raftmq.protocols.amqp import declarations
 from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declaration, group_settings
-from raftmq.protocols.amqp.errors import AmqpError
-from raftmq.protocols.amqp.field_tables import SHORT_BYTES_MAX
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.field_tables import SHORT_BYTES_MAX
 from raftmq.server.definitions.rabbitmq.export_schema import (
     VOID,
     Definitions,

@@ -8,10 +8,11 @@ from typing import NamedTuple
 from raftmq.errors import InvalidArgument
 from raftmq.node.broker.dispatch.client_activity import Source
 from raftmq.node.broker.queues.receive import partition_of, unpack_token
-from raftmq.protocols.amqp import declarations, stream_arguments
-from raftmq.protocols.amqp.queue_interface import Queue
-from raftmq.protocols.amqp.queued_message import Message
-from raftmq.protocols.amqp.stream_delivery import Stream
+from raftmq.protocols.amqp import declarations
+from raftmq.protocols.amqp.queues.queue_interface import Queue
+from raftmq.protocols.amqp.queues.queued_message import Message
+from raftmq.protocols.amqp.streams import stream_arguments
+from raftmq.protocols.amqp.streams.stream_delivery import Stream
 from raftmq.testing.chaos.application.triggers import EventKind, text_of
 from raftmq.v1 import broker_pb2, groups_pb2, queue_pb2
 

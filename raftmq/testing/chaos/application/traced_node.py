@@ -25,9 +25,9 @@ from raftmq.errors import Outcome, Unavailable
 from raftmq.node.broker.dispatch.client_activity import ClientActivity, Source
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.streaming_rpc import Stream
-from raftmq.protocols.amqp.channel_consumers import ChannelSubscriber, Unacknowledged
-from raftmq.protocols.amqp.queue_interface import Queue, Settlement
-from raftmq.protocols.amqp.queued_message import Message
+from raftmq.protocols.amqp.connections.channel_consumers import ChannelSubscriber, Unacknowledged
+from raftmq.protocols.amqp.queues.queue_interface import Queue, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
 from raftmq.protocols.kafka.fetch.fetches import _Fetch as KafkaFetch
 from raftmq.testing.chaos.application.client_calls import Span, acknowledged_by, amqp_spans, delivered_by
 from raftmq.testing.chaos.application.sessions import ClientSocket, signal_session

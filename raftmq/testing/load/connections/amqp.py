@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.methods import BODY, FRAME_HEAD, FRAME_OVERHEAD, METHOD
+from raftmq.protocols.amqp.wire import methods
+from raftmq.protocols.amqp.wire.methods import BODY, FRAME_HEAD, FRAME_OVERHEAD, METHOD
 from raftmq.testing.load.connections.base import Address, Connection, Queue, Rejected, Tally, User
 
 PREFETCH = 10

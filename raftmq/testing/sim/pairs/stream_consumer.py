@@ -8,9 +8,9 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
-from raftmq.protocols.amqp import methods
-from raftmq.protocols.amqp.message_envelope import NO_ENVELOPE, Envelope
-from raftmq.protocols.amqp.stream_arguments import FIRST, OFFSET
+from raftmq.protocols.amqp.streams.stream_arguments import FIRST, OFFSET
+from raftmq.protocols.amqp.wire import methods
+from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE, Envelope
 from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.pairs.client_history import ID_HEADER
 from raftmq.testing.sim.pairs.committed_logs import TopicLogs

@@ -1,0 +1,1 @@
+"""Connections and their channels, with publishing, consuming and flow control."""

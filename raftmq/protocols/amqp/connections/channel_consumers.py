@@ -1,0 +1,430 @@
+"""The consuming side of a channel: its consumers, their prefetch limits and their unacknowledged messages."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import groupby, takewhile
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+from raftmq.common.virtual_hosts import local_name
+from raftmq.node.scheduling.scheduler import WorkClass
+from raftmq.protocols.amqp import permissions
+from raftmq.protocols.amqp.connections.connection_channel_base import BaseChannel
+from raftmq.protocols.amqp.connections.consumer_timeout import AcknowledgementTimer
+from raftmq.protocols.amqp.connections.queue_set import QueueSet
+from raftmq.protocols.amqp.declarations import CONSUMER_TIMEOUT, Declaration, consumer_priority
+from raftmq.protocols.amqp.queue_registry import REPLIES
+from raftmq.protocols.amqp.queues import x_death
+from raftmq.protocols.amqp.queues.queue_interface import Queue, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
+from raftmq.protocols.amqp.streams import stream_arguments
+from raftmq.protocols.amqp.streams.stream_delivery import Stream
+from raftmq.protocols.amqp.wire import field_tables, methods
+from raftmq.protocols.amqp.wire.errors import AmqpError, Code, not_found, precondition_failed, resource_name
+from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE
+
+if TYPE_CHECKING:
+    from raftmq.protocols.amqp.wire import request_types
+
+
+UNACKNOWLEDGED_MAX = 200_000
+"""The maximum number of unacknowledged messages on a channel without a prefetch limit."""
+CONSUMERS_MAX = 10_000
+"""The maximum number of consumers per channel."""
+BUSY_FROM = 16
+_DELIVER, _GET_OK = (methods.METHODS[name].code for name in ("basic.deliver", "basic.get_ok"))
+_QUEUE_AND_CONSUMER = itemgetter(0, 1)
+_TAG = struct.Struct(">Q?")
+_COUNTED = {Settlement.ACK: "acknowledged", Settlement.REQUEUE: "requeued", Settlement.REJECT: "rejected"}
+
+Unacknowledged = tuple[Queue, "Consumer | None", Message, float]
+"""A delivered message, with its queue, its consumer and the event loop's time of the delivery."""
+
+
+class Consumer:
+    """A subscription to one queue, created by ``basic.consume``."""
+
+    def __init__(
+        self, subscriber: ChannelSubscriber, queue: Queue, request: request_types.BasicConsume, priority: int
+    ) -> None:
+        self.queue = queue
+        self.tag = request.tag
+        self.priority = priority
+        self.is_exclusive = request.exclusive
+        self.is_started = False
+        """Whether ``basic.consume-ok`` has been sent."""
+        self.unsettled = 0
+        self.head = _DELIVER + field_tables.short(request.tag)
+        """The first bytes of each of its ``basic.deliver`` methods."""
+        self.timeout_ms: int = request.arguments.get(CONSUMER_TIMEOUT, 0)
+        self.prefetch = subscriber.prefetch
+        self._limit = subscriber.prefetch or UNACKNOWLEDGED_MAX
+        self._subscriber = subscriber
+        self.no_ack = request.no_ack
+
+    def credit(self) -> int:
+        subscriber = self._subscriber
+        if not self.is_started or not subscriber.connection.takes_messages:
+            return 0
+        shared = subscriber.limit - subscriber.unsettled
+        credit = UNACKNOWLEDGED_MAX if self.no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
+        return min(credit, subscriber.connection.quota_credit) if subscriber.quotas.active else credit
+
+    def is_busy(self) -> bool:
+        return self.unsettled >= max(BUSY_FROM, self.credit())
+
+    def deliver(self, messages: Sequence[Message]) -> None:
+        self._subscriber.deliver(self.queue, self, messages, no_ack=self.no_ack)
+
+    def cancelled(self) -> None:
+        self._subscriber.cancelled(self)
+
+
+class ChannelSubscriber:
+    """Delivers messages on one channel, and handles their acknowledgements and rejections. Client requests can raise
+    AmqpError or RaftmqError."""
+
+    def __init__(self, channel: BaseChannel) -> None:
+        self._channel = channel
+        self.connection = channel.connection
+        self._node = channel.connection.node
+        self._vhost = channel.connection.session.vhost
+        self._counts = self._node.context.messages
+        self.quotas = self._node.context.calls.quotas
+        self.prefetch = 0
+        """The prefetch limit of each new consumer, or 0 for no limit."""
+        self.limit = UNACKNOWLEDGED_MAX
+        """The prefetch limit of all consumers together."""
+        self.unsettled = 0
+        """The number of messages that count toward `limit`."""
+        self.consumers: dict[str, Consumer] = {}
+        self.held: list[tuple[Settlement, dict[int, Unacknowledged]]] | None = None
+        """Settlements that wait for ``tx.commit``. It is None unless the channel is transactional."""
+        self.touched: QueueSet[Queue] = QueueSet()
+        """Queues with settlements that may not be durable yet."""
+        self._dead_lettering: QueueSet[Queue] = QueueSet()
+        """Queues whose dead letters may still be in flight."""
+        self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
+        self._acknowledged: list[Unacknowledged] = []
+        self._timer = AcknowledgementTimer(
+            channel.connection.flow,
+            lambda: ((at, self._timeout_ms(queue, consumer)) for queue, consumer, _, at in self.unacknowledged()),
+            channel.close_with,
+        )
+        self._tag = 0
+        self._turn = 0
+        self._to_feed: dict[Queue, None] = {}
+        """The queues of the consumers that have gained credit since the last round of deliveries."""
+
+    # -- consumers ---------------------------------------------------------------------------------------------------
+
+    def set_limit(self, request: request_types.BasicQos) -> None:
+        if request.size:
+            raise AmqpError(Code.NOT_IMPLEMENTED, f"prefetch_size!=0 ({request.size})")
+        if request.is_shared:
+            self.limit = request.count or UNACKNOWLEDGED_MAX
+        else:
+            self.prefetch = request.count
+        self._channel.send("basic.qos_ok")
+        if request.is_shared:
+            self.resume_all()
+
+    async def consume(self, request: request_types.BasicConsume) -> None:
+        request.tag = request.tag or f"amq.ctag-{secrets.token_urlsafe(16)}"
+        if request.tag in self.consumers:
+            raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag '{request.tag}'")
+        if len(self.consumers) >= CONSUMERS_MAX:
+            raise AmqpError(Code.NOT_ALLOWED, f"a channel can have at most {CONSUMERS_MAX} consumers")
+        has_offset = stream_arguments.OFFSET in request.arguments
+        queue = None if request.name == REPLIES else await self._readable(request.name, only_stream=has_offset)
+        priority, queues = consumer_priority(request.arguments, request.name, self._vhost), self._node.queues
+        start_reader = await self._stream_start(queue, request) if isinstance(queue, Stream) else None
+        queue = queue or self._reply_queue(request)
+        in_use = AmqpError(Code.ACCESS_REFUSED, f"{resource_name('queue', request.name, self._vhost)} in exclusive use")
+        if queues.is_in_exclusive_use(queue) or (request.exclusive and queues.consumers(queue.key)):
+            raise in_use
+        if not self._channel.is_open:
+            return
+        consumer = self.consumers[request.tag] = Consumer(self, queue, request, priority)
+        queue.add(consumer)
+        if not queue.declared.exclusive:
+            # If two nodes do this concurrently, at least one sees the other's consumer afterwards.
+            await self._node.gossip.sync()
+            if queues.consumers(queue.key) > 1 and (request.exclusive or queues.is_in_exclusive_use(queue)):
+                raise in_use
+        if queue.is_gone:
+            raise not_found("queue", request.name, self._vhost)
+        self._channel.reply(request, "basic.consume_ok", tag=request.tag)
+        consumer.is_started = True
+        if start_reader is not None:
+            start_reader(consumer)
+        queue.consumers.resume(consumer)
+        queue.feed()
+
+    async def _readable(self, name: str, *, only_stream: bool = False) -> Queue:
+        permission = permissions.to_read(self._vhost.broker_name(name))
+        return await self._node.topology.queue(self.connection.session, name, permission, only_stream=only_stream)
+
+    async def _stream_start(self, stream: Stream, request: request_types.BasicConsume) -> Callable[[Consumer], None]:
+        """Validate a stream's new consumer, and fix its offset before ``basic.consume-ok``, so that it gets every later
+        message. Return the function that starts its deliveries.
+        """
+        name = resource_name("stream", request.name, self._vhost)
+        now_ms = self._node.context.view.local_partitions.wall_ms()
+        subscription = stream_arguments.subscription_of(request.arguments, name, now_ms)
+        if not self.prefetch:
+            raise precondition_failed(f"consumer prefetch count is not set for {name}")
+        if request.no_ack:
+            raise AmqpError(Code.NOT_IMPLEMENTED, f"automatic acknowledgement is not supported by {name}")
+        offset = await stream.start_of(subscription)
+        self.connection.session.require(permissions.to_read(stream.key))  # the ACLs may have changed meanwhile
+        return partial(stream.start_reader, subscription=subscription, offset=offset)
+
+    def _reply_queue(self, request: request_types.BasicConsume) -> Queue:
+        if not request.no_ack:
+            raise precondition_failed("reply consumer cannot acknowledge")
+        if self._channel.reply_queue:
+            raise precondition_failed("reply consumer already set")
+        self.connection.session.require_any_permission()
+        name = self._node.queues.generate_name(f"{REPLIES}.")
+        self._channel.reply_queue = name.encode()
+        declared = Declaration(name, durable=False, exclusive=True, auto_delete=True)
+        return self._node.queues.add(self._vhost.broker_name(name), declared, self.connection.session)
+
+    async def cancel(self, request: request_types.BasicCancel) -> None:
+        if (consumer := self.consumers.get(request.tag)) is not None:
+            self._remove(consumer)
+            consumer.queue.feed()  # another consumer may now be the active one
+            if not consumer.queue.declared.exclusive:
+                await self._node.gossip.sync()
+        self._channel.reply(request, "basic.cancel_ok", tag=request.tag)
+
+    def _remove(self, consumer: Consumer) -> None:
+        del self.consumers[consumer.tag]
+        if local_name(consumer.queue.key).startswith(REPLIES):
+            self._channel.reply_queue = b""
+        self.touched.add(consumer.queue)
+        consumer.queue.remove(consumer)
+
+    def cancelled(self, consumer: Consumer) -> None:
+        """Notify the client that the consumer's queue is gone.
+
+        The notification follows the reply to the method that caused it, which amqplib relies on.
+        """
+        del self.consumers[consumer.tag]
+        if consumer.is_started and self.connection.can("consumer_cancel_notify"):
+            self._channel.send_when_idle("basic.cancel", tag=consumer.tag, no_wait=True)
+
+    def reauthorize(self) -> None:
+        """Raise RaftmqError if the user may no longer read the queue of one of the consumers."""
+        session = self.connection.session
+        session.require(
+            *(permissions.to_read(one.queue.key) for one in self.consumers.values() if one.queue.owner is not session)
+        )
+
+    # -- messages ----------------------------------------------------------------------------------------------------
+
+    async def get(self, request: request_types.BasicGet) -> None:
+        queue = await self._readable(request.name)
+        await self.wait_for_dead_letters(queue)
+        if self._node.context.calls.quotas.active:
+            await self.connection.session.wait_for_quota()
+        if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
+            raise precondition_failed(f"a channel can have at most {UNACKNOWLEDGED_MAX} unacknowledged messages")
+        message, ready = await queue.get()
+        if message is None:
+            self._channel.send("basic.get_empty")
+        elif self._channel.is_open and not self.connection.is_lost:
+            self.deliver(queue, None, [message], no_ack=request.no_ack, ready=ready)
+        else:
+            queue.settle(Settlement.UNDELIVERED, [message])
+
+    def deliver(
+        self, queue: Queue, consumer: Consumer | None, messages: Sequence[Message], *, no_ack: bool, ready: int = 0
+    ) -> None:
+        """Send messages to `consumer`.
+
+        Without one, send the reply to ``basic.get``, which reports the `ready` count.
+        """
+        head, tail = (_GET_OK, min(ready, 2**32 - 1).to_bytes(4, "big")) if consumer is None else (consumer.head, b"")
+        number, frame_bytes, pack, content = (
+            self._channel.number,
+            self.connection.frame_bytes,
+            _TAG.pack,
+            methods.content,
+        )
+        waiting, too_late, tag, frames = self._unacknowledged, self._too_late, self._tag, []
+        now = self.connection.activity.now()
+        for message in messages:
+            tag += 1
+            envelope, deliveries = x_death.for_client(message.envelope), message.deliveries
+            if deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
+                envelope = envelope.changed(headers={"x-delivery-count": deliveries})
+            method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))
+            frames.append(content(number, method, envelope.written, message.body, frame_bytes))
+            if not no_ack:
+                waiting[tag], message.too_late = (queue, consumer, message, now), too_late
+            if not queue.keeps_content:
+                message.envelope, message.body = NO_ENVELOPE, b""
+        self._tag = tag
+        self._counts["delivered"] += len(messages)
+        self.connection.activity.delivered += len(messages)
+        if not no_ack and (timeout_ms := self._timeout_ms(queue, consumer)):
+            self._timer.check_at(now + timeout_ms / 1000)
+        if no_ack:
+            self.touched.add(queue)
+            queue.settle(Settlement.ACK, messages)
+        elif consumer is not None:
+            consumer.unsettled += len(messages)
+            self.unsettled += len(messages)
+        self.connection.write_message(b"".join(frames), len(frames))
+
+    def _timeout_ms(self, queue: Queue, consumer: Consumer | None) -> int:
+        """Return the consumer timeout: the consumer's, or else the queue's, or else the cluster's. 0 means none."""
+        own = 0 if consumer is None else consumer.timeout_ms
+        return own or queue.declared.arguments.get(CONSUMER_TIMEOUT, 0) or self._node.context.consumer_timeout_ms
+
+    def unacknowledged(self) -> Iterator[Unacknowledged]:
+        """Yield the delivered messages, oldest first, and then those whose acknowledgement or rejection waits for
+        ``tx.commit``.
+        """
+        yield from self._unacknowledged.values()
+        for _, settled in self.held or ():
+            yield from settled.values()
+
+    @property
+    def unacknowledged_count(self) -> int:
+        return len(self._unacknowledged) + sum(len(settled) for _, settled in self.held or ())
+
+    def acknowledge(self, tag: int) -> None:
+        """Acknowledge one message.
+
+        This is the fast path of ``settle``: acks that arrive together are applied together.
+        """
+        if self.held is not None or (found := self._unacknowledged.pop(tag, None)) is None:
+            self.settle(Settlement.ACK, tag, multiple=False)
+            return
+        if not self._acknowledged:
+            asyncio.get_running_loop().call_soon(self.pass_on)
+        self._acknowledged.append(found)
+
+    def pass_on(self) -> None:
+        """Send the buffered acknowledgements to their queues. Call this before handling any other kind of frame."""
+        if self._acknowledged:
+            acknowledged, self._acknowledged = self._acknowledged, []
+            self._settle(Settlement.ACK, acknowledged)
+
+    def settle(self, settlement: Settlement, tag: int, *, multiple: bool) -> None:
+        waiting = self._unacknowledged
+        if tag not in waiting and (tag or not multiple):
+            raise precondition_failed(f"unknown delivery tag {tag}")
+        tags = list(takewhile(lambda one: one <= tag, waiting) if tag else waiting) if multiple else (tag,)
+        settled = {one: waiting.pop(one) for one in tags}
+        if self.held is None:
+            self._settle(settlement, settled.values())
+        else:
+            self.held.append((settlement, settled))
+
+    def _settle(self, settlement: Settlement, settled: Iterable[Unacknowledged]) -> None:
+        for (queue, consumer), run in groupby(settled, _QUEUE_AND_CONSUMER):
+            messages = [message for _, _, message, _ in run]
+            if consumer is not None:
+                if self.unsettled >= self.limit:
+                    self.resume_all()
+                consumer.unsettled -= len(messages)
+                self.unsettled -= len(messages)
+                self._resume(consumer)
+            self._counts[_COUNTED[settlement]] += len(messages)
+            self.touched.add(queue)
+            if settlement is Settlement.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
+                self._dead_lettering.add(queue)
+            queue.settle(settlement, messages)
+
+    def _too_late(self) -> None:
+        """Close the connection because an acknowledgement arrived after the message's lease (visibility timeout) had
+        expired.
+
+        Otherwise, a later reply would imply that the acknowledgement took effect.
+
+        Clients reconnect automatically.
+        """
+        self.connection.close_with(
+            AmqpError(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message will be redelivered")
+        )
+
+    def resume_all(self) -> None:
+        """Resume deliveries to all of the channel's consumers, after a prefetch limit or backpressure has paused
+        them.
+        """
+        for consumer in self.consumers.values():
+            self._resume(consumer)
+
+    def _resume(self, consumer: Consumer) -> None:
+        """Put a consumer back into its queue's round-robin order, and schedule deliveries for the next event loop
+        iteration, so that frames that arrived together trigger them only once.
+        """
+        consumer.queue.consumers.resume(consumer)
+        if not self._to_feed:
+            asyncio.get_running_loop().call_soon(self.connection.flow.call, self._feed, WorkClass.RELEASING)
+        self._to_feed[consumer.queue] = None
+
+    def _feed(self) -> None:
+        """Deliver messages from the queues whose consumers have free prefetch capacity again. The queues take turns
+        going first, because one queue may use up the channel's whole prefetch limit.
+        """
+        queues, self._to_feed = list(self._to_feed), {}
+        self._turn = (self._turn + 1) % len(queues)
+        for queue in queues[self._turn :] + queues[: self._turn]:
+            queue.feed()
+
+    async def wait_for_dead_letters(self, wanted: Queue) -> None:
+        """Wait until the messages that this channel rejected have been dead-lettered.
+
+        The client then finds them if they are routed to the queue `wanted`.
+        """
+        for queue in [queue for queue in self._dead_lettering if queue is not wanted]:
+            self._dead_lettering.discard(queue)
+            await queue.wait_for_dead_letters()
+
+    async def flush(self) -> None:
+        """Wait until all acknowledgements and rejections on this channel are durable."""
+        touched, self.touched = self.touched, QueueSet()
+        for queue in touched:
+            await queue.flush()
+
+    # -- transactions and closing ------------------------------------------------------------------------------------
+
+    def commit(self) -> None:
+        assert self.held is not None
+        held, self.held = self.held, []
+        for settlement, settled in held:
+            self._settle(settlement, settled.values())
+
+    def roll_back(self) -> None:
+        if self.held:
+            restored = [entry for _, settled in self.held for entry in settled.items()]
+            self._unacknowledged = OrderedDict(
+                sorted([*self._unacknowledged.items(), *restored], key=lambda one: one[0])
+            )
+            self.held = []
+
+    def requeue_all(self) -> None:
+        waiting, self._unacknowledged = self._unacknowledged, OrderedDict()
+        self._settle(Settlement.REQUEUE, waiting.values())
+
+    def end(self) -> None:
+        self._timer.cancel()
+        self.pass_on()
+        queues = dict.fromkeys(consumer.queue for consumer in self.consumers.values())
+        while self.consumers:
+            self._remove(next(reversed(self.consumers.values())))
+        self.roll_back()
+        self.requeue_all()
+        for queue in queues:
+            queue.feed()

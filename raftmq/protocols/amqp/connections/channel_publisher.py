@@ -1,0 +1,301 @@
+"""The publishing side of a channel: assembles messages from frames, routes them and sends publisher confirms.
+
+Confirms are sent in publish order, and consecutive ones are combined. Without confirms, a message that a full queue
+rejects is dropped silently, as in RabbitMQ. Any other failure closes the channel, so that the loss is noticed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Sequence
+
+from raftmq.errors import OverflowDropped, QueueFull, Unavailable, UnknownTopic
+from raftmq.protocols.amqp import permissions
+from raftmq.protocols.amqp.connections.connection_channel_base import BaseChannel
+from raftmq.protocols.amqp.queue_registry import REPLIES
+from raftmq.protocols.amqp.queues import x_death
+from raftmq.protocols.amqp.queues.queue_interface import MESSAGE_BYTES, Receipt
+from raftmq.protocols.amqp.routing import Route
+from raftmq.protocols.amqp.shared_state import Progress
+from raftmq.protocols.amqp.wire import methods
+from raftmq.protocols.amqp.wire.errors import (
+    AmqpError,
+    Code,
+    malformed,
+    precondition_failed,
+    resource_name,
+    to_amqp_error,
+)
+from raftmq.protocols.amqp.wire.message_envelope import NO_ENVELOPE, Envelope
+
+PUBLISH = methods.METHODS["basic.publish"].code
+_REPLIES = REPLIES.encode()
+_MANDATORY = 1
+LARGE_BYTES = 64 * 1024
+"""A larger message is authorized before its body arrives."""
+Waiting = Awaitable[None] | None
+"""Work that must finish before the channel's next frame is handled."""
+
+
+class ChannelPublisher:
+    """Publishes the messages of one channel, with optional confirms or transactions."""
+
+    def __init__(self, channel: BaseChannel) -> None:
+        self._channel = channel
+        self._connection = channel.connection
+        self._memory = channel.connection.memory
+        self._node = channel.connection.node
+        self._vhost = channel.connection.session.vhost
+        self._context = self._node.context
+        self.confirms = False
+        self.held: list[tuple[Route, Envelope, bytes, bool, int]] | None = None
+        """Routed messages that wait for ``tx.commit``. It is None unless the channel is transactional."""
+        self.arriving_since_s: float | None = None
+        self._method = self._header = b""
+        self._is_arriving = False
+        self._left: int | None = None
+        """The bytes of the body that are still to come. It is None while the content header is expected."""
+        self._size = 0
+        """The memory that is reserved for the arriving message."""
+        self._body: list[bytes] = []
+        self._envelope: Envelope = NO_ENVELOPE
+        self._is_mandatory = False
+        self._keys: Sequence[str] = ()
+        """The additional routing keys of `_envelope`."""
+        self._allowed_in = -1
+        """The metadata version in which the client was last authorized to publish `_envelope`."""
+        self._unconfirmed: deque[Receipt] = deque()
+        self._confirmed = 0
+        self._is_confirming = False
+        self._progress = Progress()
+        self._failures = 0
+
+    # -- frames ------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_arriving(self) -> bool:
+        """Whether a message is partly received, so that the next frame must be its content header or body."""
+        return self._is_arriving
+
+    def on_method(self, payload: bytes) -> None:
+        if payload != self._method:
+            if methods.decode(payload)[1].immediate:
+                raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
+            self._method, self._header = payload, b""
+        self._is_arriving, self._left = True, None
+
+    def on_header(self, payload: bytes) -> Waiting:
+        if not self._is_arriving or self._left is not None or payload[:2] != PUBLISH[:2]:
+            raise AmqpError(Code.UNEXPECTED_FRAME, "a content header must have class basic and follow basic.publish")
+        if len(payload) < 14:
+            raise malformed("the content header frame is truncated")
+        size = self._left = int.from_bytes(payload[4:12], "big")
+        if (written := payload[12:]) != self._header:
+            self._read_envelope(written)
+        if size > LARGE_BYTES:
+            self._check_large(size)
+        size += len(written) + MESSAGE_BYTES
+        if self.held is not None:
+            self._memory.admit_to_transaction(size)
+        self._size = size
+        self._memory.announce(size)
+        return None if self._left else self._arrived(b"")
+
+    def _read_envelope(self, written: bytes) -> None:
+        method, self._header = self._method, b""
+        key_at = 7 + method[6]
+        end = key_at + 1 + method[key_at]
+        envelope = Envelope(method[6:end], written)
+        if envelope.route != self._envelope.route or self._keys:
+            self._allowed_in = -1
+        self._is_mandatory, self._keys = bool(method[end] & _MANDATORY), ()
+        if envelope.headers and (keys := envelope.further_keys("CC", "BCC")):
+            self._keys, self._allowed_in = keys, -1
+        if "BCC" in envelope.headers:
+            envelope = envelope.changed(headers={"BCC": None})
+        envelope = x_death.from_client(envelope)
+        user, login = envelope.properties.get("user_id"), self._connection.session.login
+        if user is not None and user != login.encode():
+            shown = user.decode(errors="replace")
+            raise precondition_failed(f"user_id property set to '{shown}' but authenticated user was '{login}'")
+        if envelope.properties.get("reply_to") == _REPLIES:
+            if not self._channel.reply_queue:
+                raise precondition_failed("fast reply consumer does not exist")
+            self._envelope = envelope.changed(reply_to=self._channel.reply_queue)
+        else:
+            self._envelope, self._header = envelope, written
+
+    def _check_large(self, size: int) -> None:
+        if size > (most := self._context.limits.max_message_bytes):
+            raise precondition_failed(f"message size {size} is larger than configured max size {most}")
+        self._authorize()
+        self.arriving_since_s = asyncio.get_running_loop().time()
+
+    def on_body(self, payload: bytes) -> Waiting:
+        if not self._is_arriving or self._left is None:
+            raise AmqpError(Code.UNEXPECTED_FRAME, "a content body frame must follow a content header")
+        self._left -= len(payload)
+        if self._left < 0:
+            raise AmqpError(Code.FRAME_ERROR, "the message body is longer than the size in its content header")
+        if self._left:
+            if payload:
+                self._body.append(payload)
+            return None
+        if self._body:
+            payload, self._body = b"".join((*self._body, payload)), []
+        return self._arrived(payload)
+
+    # -- routing -----------------------------------------------------------------------------------------------------
+
+    def _arrived(self, body: bytes) -> Waiting:
+        if self._allowed_in != self._context.cluster.image.version:
+            self._authorize()
+        size, self._size, self._is_arriving, self.arriving_since_s = self._size, 0, False, None
+        return self._publish(self._envelope, self._keys, body, self._is_mandatory, size)
+
+    def _authorize(self) -> None:
+        envelope, session = self._envelope, self._connection.session
+        if exchange := envelope.exchange:
+            session.require_counted(permissions.to_publish(self._vhost.broker_name(exchange)))
+        else:
+            required = [permissions.to_write(self._vhost.broker_name(key)) for key in (envelope.key, *self._keys)]
+            session.require_counted(*required)
+            if not envelope.key or session.is_secret_name(required[0].queue):  # a reply needs no ACL of its own
+                session.require_any_permission()
+        self._allowed_in = self._context.cluster.image.version
+
+    def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:
+        route = self._node.routes.at_once(self._vhost, envelope, keys)
+        if route is None or self._context.calls.quotas.active or (route.fills_memory and self._context.is_memory_full):
+            return self._publish_later(envelope, keys, body, is_mandatory, size)
+        self._routed(route, envelope, body, is_mandatory, size)
+        return None
+
+    async def _publish_later(
+        self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int
+    ) -> None:
+        routes = self._node.routes
+        try:
+            await self._connection.session.throttle_publish(envelope.size + len(body))
+            route = routes.at_once(self._vhost, envelope, keys) or await routes.surely(self._vhost, envelope, keys)
+            if self.held is None:
+                await self._wait_for_transient_queues(route)
+        except BaseException:
+            self._memory.discard(size)
+            raise
+        self._routed(route, envelope, body, is_mandatory, size)
+
+    async def _wait_for_transient_queues(self, route: Route) -> None:
+        if route.fills_memory and self._context.is_memory_full:
+            with self._connection.blocked("this node's transient queues have reached their memory limit"):
+                await self._context.until_queues_have_room()
+
+    def _routed(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+        """Send a message to its queues. As in RabbitMQ, a transaction uses the route computed at publish time, not at
+        commit."""
+        if route.is_internal:
+            self._memory.discard(size)
+            raise AmqpError(
+                Code.ACCESS_REFUSED,
+                f"cannot publish to internal {resource_name('exchange', envelope.exchange, self._vhost)}",
+            )
+        if route.rejection:
+            self._memory.discard(size)
+            raise AmqpError(Code.PRECONDITION_FAILED, route.rejection)
+        if self.held is None:
+            self._put(route, envelope, body, is_mandatory, size)
+        elif self._channel.is_open:
+            self.held.append((route, envelope, body, is_mandatory, size))
+            self._memory.keep_uncommitted(size)
+        else:
+            self._memory.discard(size)
+
+    def _put(self, route: Route, envelope: Envelope, body: bytes, is_mandatory: bool, size: int) -> None:
+        if is_mandatory and route.deleted_keys and not envelope.raw_exchange:
+            # Other messages still go to the topic: a queue's deletion must not silently cut off its other readers.
+            route = self._node.routes.without_deleted(route)
+        self._connection.send_on(size)
+        receipt = Receipt(self._on_receipt, size)
+        self._progress.begun += 1
+        if self.confirms:
+            self._unconfirmed.append(receipt)
+        delay_ms = route.delay_ms(envelope) if route.may_delay else 0
+        if is_held := delay_ms and self._node.delayed.can_hold:
+            self._node.delayed.hold(self._vhost, route, envelope, body, receipt)
+        else:
+            for target in route.targets:
+                target.put(envelope, body, receipt, delay_ms)
+        self._connection.activity.published += 1
+        self._context.messages["published" if route.targets or is_held else "unroutable"] += 1
+        if is_mandatory and not route.targets:
+            code, exchange = Code.NO_ROUTE, envelope.route[1 : 1 + envelope.route[0]]
+            why = methods.encode("basic.return", code=code, text=code.name, exchange=exchange, key=envelope.raw_key)
+            self._channel.send_content(why, x_death.for_client(envelope).written, body)
+        receipt.done()
+
+    # -- confirms ----------------------------------------------------------------------------------------------------
+
+    @property
+    def unconfirmed_count(self) -> int:
+        return len(self._unconfirmed)
+
+    def _on_receipt(self, receipt: Receipt) -> None:
+        self._connection.arrived(receipt.size)
+        self._progress.reach(self._progress.ended + 1)
+        if (error := receipt.error) is not None:
+            if isinstance(error, UnknownTopic):
+                receipt.error = None  # the queue was deleted, and the message with it
+            else:
+                self._context.messages["refused"] += 1
+                self._failures += 1
+                if not isinstance(error, QueueFull | OverflowDropped | Unavailable):
+                    self._channel.close_with(to_amqp_error(error), PUBLISH)
+        if self._unconfirmed and not self._is_confirming:
+            self._is_confirming = True
+            asyncio.get_running_loop().call_soon(self._confirm)
+
+    def _confirm(self) -> None:
+        self._is_confirming = False
+        waiting = self._unconfirmed
+        while waiting and not waiting[0].left:
+            first, is_refused = self._confirmed + 1, waiting[0].error is not None
+            while waiting and not waiting[0].left and (waiting[0].error is not None) == is_refused:
+                waiting.popleft()
+                self._confirmed += 1
+            name = "basic.nack" if is_refused else "basic.ack"
+            self._channel.send(name, tag=self._confirmed, multiple=self._confirmed > first)
+
+    async def flush(self) -> None:
+        """Wait until all published messages have reached their queues and are confirmed. Do not publish meanwhile."""
+        await self._progress.caught_up()
+        self._confirm()
+
+    # -- transactions and closing ------------------------------------------------------------------------------------
+
+    async def commit(self) -> None:
+        """Publish the transaction's messages in order. Raise AmqpError if a queue rejects one."""
+        assert self.held is not None
+        failures, held = self._failures, self.held
+        held.reverse()
+        while held:
+            await self._wait_for_transient_queues(held[-1][0])
+            if held:  # The channel may have closed meanwhile.
+                route, envelope, body, is_mandatory, size = held.pop()
+                self._memory.keep_uncommitted(-size)
+                self._put(self._node.routes.renewed(route), envelope, body, is_mandatory, size)
+        await self.flush()
+        if self._failures > failures:
+            raise precondition_failed("partial tx completion")
+
+    def roll_back(self) -> None:
+        if self.held:
+            size = sum(message[-1] for message in self.held)
+            self._memory.keep_uncommitted(-size)
+            self._memory.discard(size)
+            self.held.clear()
+
+    def end(self) -> None:
+        self.roll_back()
+        self._memory.discard(self._size)
+        self._size, self._body, self._is_arriving, self.arriving_since_s = 0, [], False, None

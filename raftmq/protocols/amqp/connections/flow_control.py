@@ -1,0 +1,181 @@
+"""Flow control for one connection, which bounds the memory that it can use.
+
+    in    Reading pauses while frames wait for their turn or for memory, and while over `WINDOW_BYTES` are in flight.
+    out   Writes are batched per event loop iteration. Deliveries pause while unsent data exceeds `WRITE_BYTES`.
+
+The node keeps reading even from a client that has stopped reading its own input. Some clients write acknowledgements
+with a blocking call, and the two sides would otherwise deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftmq.node.scheduling.memory_budget import Purpose, Reservation
+from raftmq.node.scheduling.scheduler import Flow
+from raftmq.protocols.amqp.connections.publish_memory import PublishMemory
+from raftmq.protocols.amqp.shared_state import AmqpContext
+
+WINDOW_BYTES = 8 * 1024 * 1024
+"""Reading pauses at this many bytes of unhandled frames and of messages in flight, until half of them are left."""
+UNPARSED_BYTES_MAX = 64 * 1024
+WRITE_BYTES = 256 * 1024
+UNREAD_BYTES_MAX = 32 * 1024 * 1024
+"""Reading also pauses when the client has left this much output unread."""
+TOGETHER_BYTES = 64 * 1024
+BLOCKED_AFTER_S = 1.0
+
+
+class FlowControl(asyncio.Protocol):
+    """The buffering and back-pressure of a connection. Subclasses parse the bytes."""
+
+    def __init__(self, context: AmqpContext) -> None:
+        self.context = context
+        self.takes_messages = False
+        """Whether messages may be delivered to its consumers now."""
+        self.is_lost = False
+        self.is_reading = True
+        self._transport: asyncio.Transport
+        self._out: list[bytes] = []
+        self._out_bytes = 0
+        self._is_congested = False
+        self.flow = Flow(context.calls.scheduler, "", "amqp")
+        self.memory = PublishMemory(context, self.flow, self._memory_wait_changed)
+        self._unsent = Reservation(context.calls.budget, Purpose.RESPONSES, self.flow)
+        self._is_full = False
+        self._is_behind = False
+        """Whether much input waits for its turn to be parsed."""
+        self._blocks = 0
+        self._block_reason = ""
+        self._block_timer: asyncio.TimerHandle | None = None
+        self._has_notified_blocked = False
+
+    def flow_changed(self) -> None:
+        """Called when the connection becomes congested or stops being congested (`_is_congested`)."""
+
+    def parse_on(self) -> None:
+        """Called when there is memory again for the frames that have been read."""
+
+    def discount_unread_time(self, seconds: float) -> None:
+        """Called when reading resumes after `seconds`, which must not count against the client's timeouts."""
+
+    def notify_blocked(self, reason: str | None) -> None:
+        """Notify the client that the connection is blocked for `reason`, or that it is unblocked if `reason` is
+        None."""
+
+    # -- in ----------------------------------------------------------------------------------------------------------
+
+    def _memory_wait_changed(self) -> None:
+        if self.memory.waiting is None:
+            self.parse_on()
+        self._regulate()
+
+    def send_on(self, size: int) -> None:
+        """Record that an announced message of `size` bytes is on its way to its queues."""
+        memory = self.memory
+        memory.announced -= size
+        memory.in_flight += size
+        if memory.in_flight > WINDOW_BYTES:
+            self._regulate()
+
+    def arrived(self, size: int) -> None:
+        """Release the memory of a message that has reached its queues."""
+        self.memory.in_flight -= size
+        self.memory.shrink()
+        if not self.is_reading:
+            self._regulate()
+
+    def set_unparsed(self, size: int) -> None:
+        """Record how many bytes of input wait for their turn, and pause or resume reading accordingly."""
+        if (size > UNPARSED_BYTES_MAX) is not self._is_behind:
+            self._is_behind = not self._is_behind
+            self._regulate()
+
+    def hold(self, size: int) -> None:
+        """Add `size`, which may be negative, to the bytes of unprocessed frames, and pause or resume reading from the
+        socket accordingly.
+        """
+        memory = self.memory
+        memory.unhandled += size
+        if size > 0:
+            memory.grow()
+        elif not memory.unhandled:  # Until then, the messages among the frames take over their memory.
+            memory.shrink()
+        if memory.in_flight + memory.unhandled > WINDOW_BYTES or not self.is_reading:
+            self._regulate()
+
+    @contextmanager
+    def blocked(self, reason: str) -> Iterator[None]:
+        """Pause reading from the client for the duration of the ``with`` block."""
+        self._blocks, self._block_reason = self._blocks + 1, reason
+        self._regulate()
+        try:
+            yield
+        finally:
+            self._blocks, self._block_reason = self._blocks - 1, ""
+            self._regulate()
+
+    def _regulate(self) -> None:
+        if self.is_lost:
+            return
+        held = self.memory.in_flight + self.memory.unhandled
+        self._is_full = held > (WINDOW_BYTES // 2 if self._is_full else WINDOW_BYTES)
+        is_unread = self._transport.get_write_buffer_size() > UNREAD_BYTES_MAX
+        reads = not (self._blocks or self.memory.waiting or self._is_behind or self._is_full or is_unread)
+        if reads == self.is_reading:
+            return
+        self.is_reading = reads
+        if not reads:
+            self._transport.pause_reading()
+            self.flow.held_back_since_s = asyncio.get_running_loop().time()
+            self._block_timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, self._still_blocked)
+            return
+        self._transport.resume_reading()
+        assert self.flow.held_back_since_s is not None
+        self.discount_unread_time(asyncio.get_running_loop().time() - self.flow.held_back_since_s)
+        self.flow.held_back_since_s = None
+        assert self._block_timer is not None
+        self._block_timer.cancel()
+        if self._has_notified_blocked:
+            self._has_notified_blocked = False
+            self.notify_blocked(None)
+
+    def _still_blocked(self) -> None:
+        self._has_notified_blocked = True
+        cause = "low on memory" if self.memory.waiting else "messages are arriving faster than they can be stored"
+        self.notify_blocked(self._block_reason or self.context.stall_reason or cause)
+
+    # -- out ---------------------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        if not self._out:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._out.append(data)
+        self._out_bytes += len(data)
+        if self._out_bytes > TOGETHER_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        out, self._out, self._out_bytes = self._out, [], 0
+        if out and not self.is_lost and not self._transport.is_closing():
+            self._transport.write(b"".join(out))
+            if self._is_congested:
+                self._unsent.resize(self._transport.get_write_buffer_size())
+                self._regulate()
+
+    def pause_writing(self) -> None:
+        self._is_congested = True
+        self.flow_changed()
+
+    def resume_writing(self) -> None:
+        self._is_congested = False
+        self._unsent.release()
+        self.flow_changed()
+        self._regulate()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self.is_lost = True
+        self.memory.close()
+        self._unsent.release()

@@ -1,0 +1,1 @@
+"""Durable queues and delayed messages, which are stored in topics."""

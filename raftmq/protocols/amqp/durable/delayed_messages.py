@@ -1,0 +1,265 @@
+"""Holds the messages of ``x-delayed-message`` exchanges, and routes each when it is due, as RabbitMQ's plugin does.
+
+    publisher ──scheduled──> the virtual host's holding queue ──due──> the exchange's bindings at that time ──> queues
+
+The holding queue is an ordinary durable queue, so a confirmed message is on disk, whatever its destinations. Every node
+consumes it as a single active consumer. A message is acknowledged only when all its queues have it, so a failure may
+repeat a message but loses none. If some queues reject it, it is held again for these alone.
+
+Anyone who may write to the holding queue's topic can put any record there. Such a record reaches only the queues that a
+delayed exchange routes it to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+import structlog
+
+from raftmq.common import rpc_methods
+from raftmq.common.virtual_hosts import VirtualHost
+from raftmq.core.metadata import incarnations
+from raftmq.core.metadata.cross_protocol_queues import DELAYED_MESSAGES
+from raftmq.core.metadata.feature_gates import LATE_ROUTING
+from raftmq.core.records.headers import DEATH_VALID_IN
+from raftmq.errors import AlreadyExists, MemoryPressure, PreconditionFailed, RaftmqError, Unavailable, UnknownTopic
+from raftmq.protocols import privileged_calls
+from raftmq.protocols.amqp.declarations import Declaration, from_label
+from raftmq.protocols.amqp.durable.durable_queues import Topic
+from raftmq.protocols.amqp.queue_registry import CATCH_UP_MS, Queues, redacted
+from raftmq.protocols.amqp.queues import x_death
+from raftmq.protocols.amqp.queues.queue_interface import Queue, Receipt, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
+from raftmq.protocols.amqp.routing import DeadLettersOverflow, Route, Routes
+from raftmq.protocols.amqp.shared_state import PAUSE_MAX_S, AmqpContext
+from raftmq.protocols.amqp.topology import queue_creation
+from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
+
+_log = structlog.get_logger(__name__)
+
+HOLDING_QUEUE = Declaration(DELAYED_MESSAGES, arguments={"x-single-active-consumer": True})
+HEADER = "x-raftmq-delayed"
+"""The header in which a held message keeps its `_Progress`. Consumers never see it."""
+IN_FLIGHT_MAX = 2_000
+IN_FLIGHT_BYTES_MAX = 32 * 1024 * 1024
+RETRY_MS = (1_000, 2_000, 5_000, 15_000, 60_000)
+"""The pauses before a due message is offered again to the queues that rejected it. The last one repeats."""
+
+
+class _Progress(NamedTuple):
+    """What the routing of a held message needs besides the message itself."""
+
+    keys: Sequence[str] = ()
+    """The additional routing keys, which include those of the removed ``BCC`` header."""
+    queues: Sequence[str] = ()
+    """After a failed attempt, the broker names of the queues that still lack the message."""
+    failures: int = 0
+
+    @staticmethod
+    def of(envelope: Envelope) -> _Progress:
+        match envelope.headers.get(HEADER):
+            case [list(keys), list(queues), int(failures)] if all(isinstance(one, str) for one in (*keys, *queues)):
+                return _Progress(keys, queues, max(0, failures))
+        return _Progress()
+
+    def added_to(self, envelope: Envelope) -> Envelope:
+        return envelope.changed(headers={HEADER: [list(self.keys), list(self.queues), self.failures]})
+
+
+class DelayedMessages:
+    """Puts delayed messages into the holding queues, and keeps a consumer on each of these."""
+
+    def __init__(self, context: AmqpContext, queues: Queues, routes: Routes) -> None:
+        self._context = context
+        self._queues = queues
+        self._routes = routes
+        self._waiting: dict[tuple[str, int | None], list[tuple[Envelope, bytes, Receipt, int]]] = {}
+        """The messages for each holding queue that is being created, by its name and its virtual host's incarnation."""
+        self._routers: dict[str, _DueMessageRouter] = {}
+
+    @property
+    def can_hold(self) -> bool:
+        """Whether all nodes route held messages. Until then, a message is routed at once and waits in its queues."""
+        return self._context.cluster.image.cluster_version >= LATE_ROUTING
+
+    def hold(self, vhost: VirtualHost, route: Route, envelope: Envelope, body: bytes, receipt: Receipt) -> None:
+        """Store a message until the delay that it asks for has passed. Its holding queue is created if necessary."""
+        key = vhost.broker_name(DELAYED_MESSAGES)
+        message = _Progress(route.further_keys).added_to(envelope), body, receipt, route.delay_ms(envelope)
+        place = key, incarnations.of_virtual_host(self._context.cluster.image, key)
+        if place not in self._waiting and (topic := self._topic(key)) is not None:
+            topic.schedule(*message)
+            return
+        receipt.left += 1
+        if place not in self._waiting:
+            self._waiting[place] = []
+            self._context.spawn(self._create_and_hold(*place))
+        self._waiting[place].append(message)
+
+    def _topic(self, key: str) -> Topic | None:
+        topic = self._queues.target(key)
+        return topic if isinstance(topic, Topic) and from_label(topic.label) == HOLDING_QUEUE else None
+
+    async def _create_and_hold(self, key: str, incarnation: int | None) -> None:
+        topic, failure = None, None
+        try:
+            topic = await self._create(key)
+        except RaftmqError as error:
+            failure = error
+        if incarnation != incarnations.of_virtual_host(self._context.cluster.image, key):
+            topic, failure = None, UnknownTopic("the virtual host was deleted")
+        for envelope, body, receipt, delay_ms in self._waiting.pop((key, incarnation)):
+            if topic is not None:
+                topic.schedule(envelope, body, receipt, delay_ms)
+            receipt.done(failure)
+
+    async def _create(self, key: str) -> Topic:
+        cluster, broker = self._context.cluster, self._context.elevated(privileged_calls.AMQP_HOLDING_QUEUE)
+        request = queue_creation(key, HOLDING_QUEUE, cluster.image.cluster_version)
+        try:
+            with suppress(AlreadyExists):
+                await broker.call(rpc_methods.CREATE_TOPIC, request, retry=True)
+        except RaftmqError as error:
+            raise (Unavailable(error.message) if error.retriable else error) from None  # The first is a nack.
+        is_current = await cluster.catch_up(CATCH_UP_MS)
+        self._queues.follow_metadata()
+        if (topic := self._topic(key)) is not None:
+            return topic
+        if not is_current:
+            raise Unavailable("this node cannot reach the controller leader")
+        raise PreconditionFailed(f"delayed messages cannot be stored, because another queue has the name {key}")
+
+    def follow_metadata(self) -> None:
+        """Consume every holding queue, except a mirrored one: its messages belong to the source cluster."""
+        image = self._context.cluster.image
+        for key in (prefix + DELAYED_MESSAGES for prefix in ("", *image.virtual_hosts)):
+            record = image.topics.get(key)
+            if record is None or record.mirror_source or key in self._routers:
+                continue
+            if (topic := self._topic(key)) is not None and (queue := self._queues.known(key)) is not None:
+                self._routers[key] = _DueMessageRouter(self._context, self._routes, queue, topic)
+                self._context.spawn(self._replace_when_cancelled(key))
+
+    async def _replace_when_cancelled(self, key: str) -> None:
+        await self._routers[key].is_cancelled.wait()
+        await asyncio.sleep(PAUSE_MAX_S)
+        del self._routers[key]
+        self.follow_metadata()
+
+
+class _DueMessageRouter:
+    """Consumes one holding queue, and routes its messages in the order of their delivery."""
+
+    priority = 0
+    is_exclusive = False
+
+    def __init__(self, context: AmqpContext, routes: Routes, queue: Queue, topic: Topic) -> None:
+        self._context = context
+        self._routes = routes
+        self._queue = queue
+        self._topic = topic
+        self._vhost = VirtualHost.containing(queue.key)
+        self._due: deque[Message] = deque()
+        self._routing: asyncio.Task[None] | None = None
+        self._unsettled_bytes = 0
+        self.unsettled = 0
+        self.is_cancelled = asyncio.Event()
+        queue.add(self)
+        queue.feed()
+
+    def credit(self) -> int:
+        return IN_FLIGHT_MAX - self.unsettled if self._unsettled_bytes < IN_FLIGHT_BYTES_MAX else 0
+
+    def is_busy(self) -> bool:
+        return self.unsettled >= self.credit()
+
+    def cancelled(self) -> None:
+        self.is_cancelled.set()
+
+    def deliver(self, messages: Sequence[Message]) -> None:
+        self.unsettled += len(messages)
+        self._unsettled_bytes += sum(len(message.body) for message in messages)
+        self._due += messages
+        self._routing = self._routing or self._context.spawn(self._route_all())
+
+    async def _route_all(self) -> None:
+        try:
+            while self._due:
+                message = self._due.popleft()
+                progress, envelope = _Progress.of(message.envelope), message.envelope.changed(headers={HEADER: None})
+                route = self._routes.at_once(self._vhost, envelope, progress.keys)
+                if route is None:
+                    route = Route(())
+                    with suppress(AmqpError):  # The exchange was deleted.
+                        route = await self._routes.surely(self._vhost, envelope, progress.keys)
+                record = self._context.cluster.image.topics.get(self._queue.key)
+                if record is None or record.topic_id != self._topic.identity:
+                    return  # The route may be that of a new virtual host with the same name.
+                self._put(route if route.may_delay else Route(()), message, envelope, progress)
+        finally:
+            self._routing = None
+
+    def _put(self, route: Route, message: Message, envelope: Envelope, progress: _Progress) -> None:
+        is_dead_letter = envelope.headers.get(DEATH_VALID_IN) == self._queue.key
+        failed: dict[str, RaftmqError] = {}
+        whole = Receipt(lambda _: self._finish(message, envelope, progress, failed))
+
+        def ended(key: str, receipt: Receipt) -> None:
+            if receipt.error is not None and not isinstance(receipt.error, UnknownTopic):
+                failed[key] = receipt.error
+            whole.done()
+
+        self._context.messages["unroutable"] += not route.targets
+        for key, target in zip(route.keys, route.targets, strict=True):
+            name = target.declared.name
+            is_done = bool(progress.queues) and key not in progress.queues
+            if is_done or (is_dead_letter and x_death.closes_cycle(envelope, name)):
+                continue
+            if isinstance(target, MemoryQueue) and self._context.is_memory_full:
+                failed[key] = MemoryPressure("this node's transient queues have reached their memory limit")
+                continue
+            whole.left += 1
+            receipt = Receipt(partial(ended, key))
+            put = target.put_dead_letter if isinstance(target, DeadLettersOverflow) else target.put
+            put(x_death.for_queue(envelope, name, self._vhost) if is_dead_letter else envelope, message.body, receipt)
+            receipt.done()
+        whole.done()
+
+    def _finish(
+        self, message: Message, envelope: Envelope, progress: _Progress, failed: dict[str, RaftmqError]
+    ) -> None:
+        if not failed:
+            self._settle(Settlement.ACK, message)
+            return
+        key, error = next(iter(failed.items()))
+        if self._context.log_limiter.should_log("delayed", key):
+            _log.warning("delayed messages wait", queue=redacted(key), reason=error.reason)
+        pause_ms = RETRY_MS[min(progress.failures, len(RETRY_MS) - 1)]
+        later = _Progress(progress.keys, [*failed], min(progress.failures + 1, len(RETRY_MS)))
+        receipt = Receipt(partial(self._held_again, message, pause_ms))
+        self._topic.schedule(later.added_to(envelope), message.body, receipt, pause_ms)
+        receipt.done()
+
+    def _held_again(self, message: Message, pause_ms: int, receipt: Receipt) -> None:
+        if receipt.error is None:
+            self._settle(Settlement.ACK, message)
+        else:
+            self._context.spawn(self._requeue(message, pause_ms))
+
+    async def _requeue(self, message: Message, pause_ms: int) -> None:
+        await asyncio.sleep(pause_ms / 1000)
+        self._settle(Settlement.REQUEUE, message)
+
+    def _settle(self, settlement: Settlement, message: Message) -> None:
+        self.unsettled -= 1
+        self._unsettled_bytes -= len(message.body)
+        self._queue.settle(settlement, [message])
+        self._queue.consumers.resume(self)
+        self._queue.feed()

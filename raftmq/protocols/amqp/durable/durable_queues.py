@@ -1,0 +1,352 @@
+"""Durable AMQP queues. Each is stored as a topic: publishers append to it, and consumers lease its messages through a
+work queue (queue group) named "amqp".
+
+A message is confirmed when its batch has been acknowledged with ``acks=ALL``. A batch with an unknown outcome is
+retried without a time limit under the same producer id and sequence number. A leader change therefore neither loses nor
+duplicates a message, and publishers see only a late confirm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import count
+from typing import Any
+
+from raftmq.common import rpc_methods
+from raftmq.common.ids import GroupId
+from raftmq.common.rpc import Method, RequestT, ResponseT
+from raftmq.common.virtual_hosts import local_name
+from raftmq.core.metadata.feature_gates import AMQP_HEADERS, DUE_TIMES
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.policy_definitions import AT_ONCE_MS
+from raftmq.core.records.batch import (
+    BASIC_PRIORITY_MAX,
+    HEADER_BYTES_MAX,
+    PRIORITY_MAX,
+    OwnBatch,
+    check_batch,
+    partition_for_key,
+)
+from raftmq.core.records.log_entry import crc32c
+from raftmq.errors import (
+    MessageTooLarge,
+    Outcome,
+    OutOfOrderSequence,
+    QueueFull,
+    RaftmqError,
+    UnknownProducer,
+    UnknownTopic,
+)
+from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
+from raftmq.node.broker.dispatch.request_validation import milliseconds
+from raftmq.node.broker.queues.receive import ACKS_MAX
+from raftmq.node.partition.leader.append import Acks
+from raftmq.node.partition.partition_reader import complete_future
+from raftmq.node.queues.settings import acks_are_awaited
+from raftmq.protocols import privileged_calls
+from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, from_label
+from raftmq.protocols.amqp.durable.burst_pacing import BurstPacer
+from raftmq.protocols.amqp.effective_arguments import with_policy
+from raftmq.protocols.amqp.queues.consumer_selection import Demand
+from raftmq.protocols.amqp.queues.leased_delivery import ReceiveResult
+from raftmq.protocols.amqp.queues.publish_batcher import BATCH_BYTES, BATCH_MAX, Outbox
+from raftmq.protocols.amqp.queues.queue_interface import Receipt, Settlement
+from raftmq.protocols.amqp.queues.queued_message import Message
+from raftmq.protocols.amqp.queues.x_death import REJECTED
+from raftmq.protocols.amqp.records.record_mapping import envelope_of, key_of, written_record
+from raftmq.protocols.amqp.shared_state import AmqpContext
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
+from raftmq.protocols.client_context import CALL_MS
+from raftmq.settings import QueueSettings
+from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
+
+_LEASE = milliseconds(LEASE_MS)
+_Item = tuple[bytes, int, bytes | None]
+"""A serialized record, its priority and its key."""
+_NEVER_FITS: _Item = (b"", 0, None)
+"""A placeholder for a message that is too large even for an empty queue. It waits in a batch of its own, so that
+rejections and their dead letters keep the order of publishing."""
+
+
+def declared_of(topic: TopicRecord) -> Declaration:
+    """Return the declaration that is in force for a durable queue, including the arguments of its policy."""
+    return with_policy(from_label(topic.settings.amqp_settings) or Declaration(local_name(topic.name)), topic.policy)
+
+
+class Topic(Outbox[_Item]):
+    """Publishes to and leases messages from the topic that stores one durable queue.
+
+    A recreated topic gets a new instance. `has_consumers` returns whether the queue has a consumer on any node, and
+    `may_have_credit` whether one may be able to take a message now.
+    """
+
+    def __init__(
+        self,
+        context: AmqpContext,
+        record: TopicRecord,
+        has_consumers: Callable[[], bool],
+        may_have_credit: Callable[[], bool],
+    ) -> None:
+        super().__init__(context)
+        self.follow_policy(record)
+        self.identity = record.topic_id
+        self.label = record.settings.amqp_settings
+        self._name = record.name
+        self._broker = context.elevated(privileged_calls.AMQP_DURABLE_QUEUE)
+        self._is_foreign = not record.settings.amqp_settings
+        self._has_consumers = has_consumers
+        self._pacer = BurstPacer(partial(self.count, is_use=False), may_have_credit)
+        self._is_paced = False
+        """Whether the queue had a length limit when ``_limits`` was last called, as it is right before ``_admit``."""
+        self._producer = 0
+        self._sequences: dict[int, int] = {}
+        self._turn = 0
+
+    def follow_policy(self, record: TopicRecord) -> None:
+        """Use the arguments that are in force under the topic's current policy."""
+        self.declared, self.policy = declared_of(record), record.policy
+        self._expires_at_once = self.declared.is_immediate
+        self._is_always_full = self.declared.has_zero_length and self.declared.rejects_overflow
+        self._rejects_by_size = self.declared.rejects_overflow and "x-max-length-bytes" in self.declared.arguments
+
+    def _record(self) -> TopicRecord:
+        """Return the topic's metadata, or raise UnknownTopic if it was deleted."""
+        record = self._context.cluster.image.topics.get(self._name)
+        if record is None or record.topic_id != self.identity:
+            raise UnknownTopic(f"queue {self.declared.name!r} was deleted")
+        return record
+
+    def _settings(self) -> QueueSettings | None:
+        group = self._context.cluster.queue_groups.known(self._name, GROUP)
+        return None if group is None else group.settings
+
+    # -- publishing --------------------------------------------------------------------------------------------------
+
+    def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
+        if self._is_always_full or (self._rejects_by_size and self._exceeds_limit(body)):
+            self._add(_NEVER_FITS, BATCH_BYTES + 1, receipt)
+            return
+        if self._is_paced:
+            self._pacer.publishers.add(self._context.flow())
+        priority = deliver_at_ms = expires_at_ms = 0
+        if requested := envelope.priority:
+            highest = PRIORITY_MAX if self._context.cluster.image.cluster_version >= DUE_TIMES else BASIC_PRIORITY_MAX
+            priority = min(requested, highest) if self._is_foreign else self.declared.priority(requested, highest)
+        ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
+        if delay_ms or ttl_ms is not None:
+            due_ms = self._context.view.local_partitions.wall_ms() + delay_ms
+            deliver_at_ms = due_ms if delay_ms else 0
+            if ttl_ms is not None:
+                expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))
+        self._add_record(envelope, body, receipt, priority, deliver_at_ms, expires_at_ms)
+
+    def schedule(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int) -> None:
+        """Add a message that only passes through this queue, so that its priority and TTL do not apply here."""
+        self._add_record(envelope, body, receipt, 0, self._context.view.local_partitions.wall_ms() + delay_ms, 0)
+
+    def _add_record(
+        self, envelope: Envelope, body: bytes, receipt: Receipt, priority: int, deliver_at_ms: int, expires_at_ms: int
+    ) -> None:
+        image = self._context.cluster.image
+        seals, is_legacy = image.users.seals, image.cluster_version < AMQP_HEADERS
+        record = written_record(
+            envelope, body, priority, deliver_at_ms, expires_at_ms, seals=seals, is_legacy=is_legacy
+        )
+        self._add((record, priority, key_of(envelope)), len(record), receipt)
+
+    def _exceeds_limit(self, body: bytes) -> bool:
+        """Return whether one message body is larger than the queue's total byte limit, which the partition does not
+        check.
+        """
+        settings = self._settings()
+        return settings is not None and 0 < settings.max_depth_bytes < len(body)
+
+    def _limits(self) -> tuple[int, int]:
+        """Return the maximum number of messages and of bytes in the next batch. A batch must fit the queue's length
+        limit, because an empty queue accepts a batch of any size.
+        """
+        settings, record = self._settings(), self._context.cluster.image.topics.get(self._name)
+        self._is_paced = settings is not None and bool(settings.max_depth_records or settings.max_depth_bytes)
+        most, free_bytes = BATCH_MAX, BATCH_BYTES
+        if record is not None:
+            free_bytes = min(free_bytes, record.settings.max_batch_bytes - HEADER_BYTES_MAX)
+        if settings is not None and settings.depth.holds_back:
+            return min(most, settings.max_depth_records or most), min(
+                free_bytes, settings.max_depth_bytes or free_bytes
+            )
+        return most, free_bytes
+
+    async def _admit(self, waiting: int, size: int) -> int:
+        if not self._is_paced or (settings := self._settings()) is None:
+            return waiting
+        by_size = settings.max_depth_bytes and max(1, settings.max_depth_bytes * waiting // size)
+        return await self._pacer.admit(waiting, min(filter(None, (settings.max_depth_records, by_size))))
+
+    async def _send(self, items: list[_Item]) -> Sequence[RaftmqError | None]:
+        """Send each keyed record to its key's partition, and all others to the next partition in turn."""
+        if items[0] is _NEVER_FITS:
+            return [QueueFull(f"the message alone exceeds the length limit of queue {self.declared.name!r}")]
+        topic = self._context.cluster.image.topics.get(self._name)
+        if (partitions := 1 if topic is None else len(topic.partitions)) == 1:
+            return await self._send_to(0, items)
+        self._turn += 1
+        positions: dict[int, list[int]] = {}
+        for position, (_, _, key) in enumerate(items):
+            partition = self._turn % partitions if key is None else partition_for_key(key, partitions)
+            positions.setdefault(partition, []).append(position)
+        errors: dict[int, RaftmqError | None] = {}
+        for partition, some in positions.items():
+            errors.update(zip(some, await self._send_to(partition, [items[at] for at in some]), strict=False))
+        return [errors.get(position) for position in range(len(items))]
+
+    async def _send_to(self, partition: int, items: list[_Item]) -> Sequence[RaftmqError | None]:
+        try:
+            await self._append(partition, items)
+        except QueueFull as error:
+            if len(items) == 1:
+                return [error]
+            # The first messages may still fit. Once one is rejected, later ones fit only if they are smaller.
+            half = len(items) // 2
+            first = await self._send_to(partition, items[:half]) or [None] * half
+            rest, rejected_bytes = items[half:], len(items[half - 1][0])
+            if first[-1] and not (self._rejects_by_size and any(len(item[0]) < rejected_bytes for item in rest)):
+                return [*first, *[error] * len(rest)]
+            return [*first, *(await self._send_to(partition, rest) or [None] * len(rest))]
+        except MessageTooLarge:
+            text = f"message size is larger than the limit of queue {self.declared.name!r}"
+            return [MessageTooLarge(text)] * len(items)
+        except RaftmqError as error:
+            return [error] * len(items)
+        return ()
+
+    async def _append(self, partition: int, items: list[_Item]) -> None:
+        """Append a batch, with retries. Raise RaftmqError if the error is permanent or the queue rejects it as full."""
+        records = b"".join(record for record, _, _ in items)
+        header = types_pb2.BatchHeader(count=len(items), raw_size=len(records), crc32c=crc32c(records))
+        header.priority = max(priority for _, priority, _ in items)
+        batch = OwnBatch(header, records)
+        is_in_doubt = False
+        for tries in count(1):
+            try:
+                await self._produce(partition, batch)
+                return
+            except (UnknownProducer, OutOfOrderSequence):
+                self._producer = 0  # the producer id has expired at the partition
+            except RaftmqError as error:
+                is_in_doubt = is_in_doubt or error.outcome is not Outcome.NOT_APPLIED
+                is_refused = isinstance(error, QueueFull) and error.metadata.get("overflow") != "block"
+                if is_refused or not error.retriable:
+                    self._producer = 0 if is_in_doubt else self._producer  # the sequence number may have been used
+                    raise
+                await self._pause(error, tries)
+
+    async def _produce(self, partition: int, batch: OwnBatch) -> None:
+        group = self._record().partitions[partition].group
+        if not self._producer:
+            self._producer, self._sequences = await self._context.cluster.producer_ids.allocate(1, CALL_MS), {}
+        header = batch.header
+        header.producer_id, header.first_sequence = self._producer, self._sequences.get(partition, 0)
+        await self._store(group, partition, batch)
+        self._sequences[partition] = header.first_sequence + header.count
+
+    def _store(self, group: GroupId, partition: int, batch: OwnBatch) -> Awaitable[object]:
+        """Hand a batch to the leader on this node if that can take it now, and make a Produce call otherwise."""
+        if self._context.view.local_partitions.leads(group):
+            checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
+            stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+            append = CheckedAppend(self._name, partition, checked, Acks.ALL, CALL_MS, self.identity)
+            if self._broker.begin_append(append, partial(complete_future, stored)):
+                return stored
+        request = broker_pb2.ProduceRequest(topic=self._name, topic_id=self.identity, partition=partition)
+        batch.copy_to(request.batch)
+        return self._broker.call(rpc_methods.PRODUCE, request, group=group)
+
+    # -- consuming ---------------------------------------------------------------------------------------------------
+
+    def _only_group(self) -> GroupId | None:
+        """Return the Raft group of the topic's partition if it has exactly one, and otherwise None."""
+        partitions = self._record().partitions
+        return partitions[0].group if len(partitions) == 1 else None
+
+    async def _call(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Call an RPC method of raftmq's queue service for this AMQP queue, filling in the request's topic and queue
+        group.
+        """
+        addressed: Any = request
+        addressed.topic, addressed.group = self._name, GROUP
+        return await self._broker.call(method, request, group=self._only_group())
+
+    async def receive(
+        self, worker: str, attempt: str, demand: Demand, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+    ) -> ReceiveResult:
+        request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True, lease_grace=True)
+        request.worker_weight, request.worker_priority = demand
+        request.only_existing_group = True  # a consumer must not bring a deleted queue back
+        request.topic_id = self.identity  # this node may not know yet that the queue was replaced
+        request.max_wait.FromMilliseconds(wait_ms)
+        if (group := self._only_group()) is not None:
+            request.partition, request.attempt_id = 0, attempt
+            request.reuse_attempt_id = True
+            request.acks.extend(acks[:ACKS_MAX])
+        rest = acks[len(request.acks) :]
+        late = await self.settle(Settlement.ACK, rest) if rest else 0
+        request.topic = self._name
+        request.group = GROUP
+        response = await self._broker.call(rpc_methods.RECEIVE, request, CALL_MS + wait_ms, group=group)
+        name, seals, messages = self.declared.name, self._context.cluster.image.users.seals, []
+        for message in response.messages:
+            record = message.record
+            envelope = envelope_of(record, name, seals, message.append_time_ms)
+            messages.append(Message(envelope, record.value, message.attempt - 1, message.token))
+        combines_acks, settings = request.HasField("partition"), self._settings()
+        may_delay_acks = combines_acks and settings is not None and not acks_are_awaited(settings)
+        late += len(response.acked.failures)
+        return ReceiveResult(messages, response.ready, late, combines_acks, may_delay_acks)
+
+    async def leave(self, worker: str) -> None:
+        await self._call(rpc_methods.RECEIVE, queue_pb2.ReceiveRequest(worker=worker, leave=True))
+
+    async def settle(self, settlement: Settlement, tokens: Sequence[bytes]) -> int:
+        if settlement is Settlement.REJECT and self._keeps_dead_letters():
+            return len(
+                (await self._call(rpc_methods.PARK, queue_pb2.ParkRequest(tokens=tokens, reason=REJECTED))).failures
+            )
+        if settlement in (Settlement.ACK, Settlement.REJECT):
+            return len((await self._call(rpc_methods.ACK, queue_pb2.AckRequest(tokens=tokens))).failures)
+        request = queue_pb2.ReleaseRequest(tokens=tokens, undelivered=settlement is Settlement.UNDELIVERED)
+        return len((await self._call(rpc_methods.RELEASE, request)).failures)
+
+    def _keeps_dead_letters(self) -> bool:
+        """Return whether messages that a consumer rejects are kept as dead letters instead of dropped.
+
+        A declared queue that keeps dead letters only because of its delivery limit drops the rejected ones.
+        """
+        settings = self._settings()
+        if settings is None or settings.dead_letter_exchange:
+            return True
+        is_for_limit = bool(settings.deliveries_max) and not self._is_foreign and not settings.dead_letter_topic
+        return settings.at_end == "park" and not is_for_limit
+
+    async def extend(self, tokens: Sequence[bytes]) -> None:
+        await self._call(rpc_methods.EXTEND, queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))
+
+    async def has_dead_letters(self) -> bool:
+        described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
+        return any(one.unrouted for one in described.partitions)
+
+    async def count(self, *, is_use: bool) -> int:
+        if is_use and self._record().unused_ms:
+            touch = self._broker.call(
+                rpc_methods.DESCRIBE_TOPIC, admin_pb2.DescribeTopicRequest(name=self._name, touch=True)
+            )
+            return (await asyncio.gather(touch, self.count(is_use=False)))[1]
+        if self._settings() is None:  # counting must not create a queue group
+            offsets = await self._broker.call(rpc_methods.LIST_OFFSETS, broker_pb2.ListOffsetsRequest(topic=self._name))
+            return sum(one.last_stable_offset - one.log_start_offset for one in offsets.partitions)
+        described = await self._call(rpc_methods.DESCRIBE_GROUP, queue_pb2.DescribeGroupRequest())
+        return sum(one.ready + one.unseen + one.waiting for one in described.partitions)
+
+    async def purge(self) -> int:
+        return (await self._call(rpc_methods.PURGE, queue_pb2.PurgeRequest(topic_id=self.identity))).purged

@@ -1,0 +1,1 @@
+"""The mapping between AMQP messages and the records of a topic."""

@@ -1,0 +1,70 @@
+"""The record format of AMQP messages before cluster version 13. This does no IO.
+
+The first header, "amqp", holds the whole envelope. The other headers repeat the routing key, some properties, and the
+message's headers that are strings or numbers. Nodes write this format until the cluster version has risen, and read it
+for as long as such records exist.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from decimal import Decimal
+
+from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX, RECORD_HEADERS_MAX
+from raftmq.core.records.headers import LEGACY_AMQP_ENVELOPE, ROUTING_KEY, Header
+from raftmq.protocols.amqp.records.properties_header import PROPERTY_HEADERS, Layout, TableLayout, other_properties
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.errors import AmqpError
+from raftmq.protocols.amqp.wire.message_envelope import Envelope
+
+
+def legacy_headers(envelope: Envelope) -> list[Header]:
+    """Return the record headers that store an AMQP message's routing key and properties in the legacy record format."""
+    properties = envelope.properties.items()
+    return [
+        (LEGACY_AMQP_ENVELOPE, envelope.whole),
+        (ROUTING_KEY, envelope.raw_key),
+        *[(PROPERTY_HEADERS[name], value) for name, value in properties if name in PROPERTY_HEADERS],
+        *_repeated(envelope),
+    ]
+
+
+def _repeated(envelope: Envelope) -> list[Header]:
+    """Return the AMQP headers that the legacy record format duplicates as plain record headers."""
+    found = []
+    for name, value in envelope.headers.items():
+        if isinstance(value, bool):
+            value = b"true" if value else b"false"
+        elif isinstance(value, str | int | float | Decimal):
+            value = str(value).encode()
+        is_valid_name = name and name.isprintable() and name != LEGACY_AMQP_ENVELOPE
+        if is_valid_name and isinstance(value, bytes) and len(value) <= HEADER_VALUE_BYTES_MAX:
+            found.append((name, value))
+    return found[: RECORD_HEADERS_MAX - 16]
+
+
+def legacy_envelope(headers: Sequence[Header]) -> Envelope | None:
+    """Return the AMQP envelope that a legacy record stores in its first header, or None if there is no valid one."""
+    if not headers or headers[0][0] != LEGACY_AMQP_ENVELOPE:
+        return None
+    try:
+        return Envelope.parse(headers[0][1])
+    except AmqpError:
+        return None
+
+
+def legacy_layout(envelope: Envelope) -> Layout:
+    """Extract the exchange, header types and other properties from a legacy-format AMQP message. The legacy format
+    stores these only in its "amqp" record header.
+
+    They are needed to rebuild the message if the record's headers have changed.
+    """
+    table = None
+    if "headers" in envelope.properties:
+        repeated, entries = dict(_repeated(envelope)), field_tables.entries_of(envelope.properties["headers"])
+        types = {name: chr(entries[name][0]) for name in repeated}
+        unmapped = [
+            (at, field_tables.short(name) + entries[name]) for at, name in enumerate(entries) if name not in types
+        ]
+        table = TableLayout(types, tuple(unmapped))
+    return Layout(envelope.raw_exchange, other_properties(envelope.properties), table)

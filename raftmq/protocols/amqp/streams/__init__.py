@@ -1,0 +1,1 @@
+"""Streams, whose consumers read a topic from an offset of their choice."""

@@ -1,0 +1,157 @@
+"""The envelope of a message: its exchange, routing key and properties, kept in wire format. This does no IO.
+
+An envelope is validated once on arrival, so that no consumer receives something that its library cannot parse. A
+publisher usually repeats the same envelope. The same object is then reused, and nothing is computed twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+from raftmq.protocols.amqp.wire import field_tables
+from raftmq.protocols.amqp.wire.errors import malformed, precondition_failed
+from raftmq.protocols.amqp.wire.field_tables import Entries, Table
+
+_SHORT, _TABLE = 0, -1
+_PROPERTIES = (
+    ("content_type", _SHORT), ("content_encoding", _SHORT), ("headers", _TABLE), ("delivery_mode", 1), ("priority", 1),
+    ("correlation_id", _SHORT), ("reply_to", _SHORT), ("expiration", _SHORT), ("message_id", _SHORT), ("timestamp", 8),
+    ("type", _SHORT), ("user_id", _SHORT), ("app_id", _SHORT), ("cluster_id", _SHORT),
+)  # fmt: skip
+"""Each property's name, and its size if it is a number. The leading flags mark those present, from the highest bit."""
+_FLAGGED = tuple((0x8000 >> position, name, size) for position, (name, size) in enumerate(_PROPERTIES))
+SMALL_BYTES = 2_048
+"""Parsed values up to this size are cached."""
+TTL_MS_MAX = 10 * 365 * 86_400_000
+"""The same limit as RabbitMQ's."""
+
+Properties = dict[str, bytes]
+"""The properties that are present, each without its length prefix."""
+
+
+@lru_cache(256)
+def _present(flags: int) -> tuple[tuple[str, int], ...]:
+    return tuple((name, size) for flag, name, size in _FLAGGED if flags & flag)
+
+
+def read_properties(written: bytes) -> Properties:
+    """Split the encoded properties of a message. Raise AmqpError if they do not match their flags."""
+    flags, at = int.from_bytes(written[:2], "big"), 2
+    found: Properties = {}
+    for name, size in _present(flags):
+        if size == _SHORT:
+            at, size = at + 1, written[at] if at < len(written) else 0
+        elif size == _TABLE:
+            at, size = at + 4, int.from_bytes(written[at : at + 4], "big")
+        found[name] = written[at : (at := at + size)]
+    if at != len(written) or flags & 3:
+        raise malformed("the message's properties do not match its property flags")
+    return found
+
+
+@lru_cache(256)
+def small_table(table: bytes) -> Table:
+    """Parse a small header table, with a cache, because different messages often have the same headers."""
+    return field_tables.table_of(table)
+
+
+def _ttl_ms(expiration: bytes) -> int:
+    if not expiration.isdigit() or int(expiration) > TTL_MS_MAX:
+        shown = expiration.decode(errors="replace")
+        raise precondition_failed(f"invalid expiration '{shown}': must be from 0 to {TTL_MS_MAX} milliseconds")
+    return int(expiration)
+
+
+def write_properties(properties: Mapping[str, bytes]) -> bytes:
+    flags, parts = 0, []
+    for flag, name, size in _FLAGGED:
+        if (value := properties.get(name)) is not None:
+            flags |= flag
+            parts.append(
+                value if size > 0 else field_tables.short(value) if size == _SHORT else field_tables.long(value)
+            )
+    return flags.to_bytes(2, "big") + b"".join(parts)
+
+
+def route_of(exchange: str | bytes, key: str | bytes) -> bytes:
+    return field_tables.short(exchange) + field_tables.short(key)
+
+
+class Envelope:
+    """The exchange and routing key (`route`) and the properties (`written`) of a message, both in wire format.
+
+    The constructor raises AmqpError if they cannot be parsed.
+    """
+
+    __slots__ = ("as_record", "headers", "priority", "properties", "route", "size", "ttl_ms", "written")
+
+    def __init__(self, route: bytes, written: bytes) -> None:
+        self.route = route
+        self.written = written
+        self.size = len(route) + len(written)
+        self.properties = found = read_properties(written)
+        table = found.get("headers", b"")
+        self.headers: Mapping[str, Any] = (
+            small_table(table) if len(table) <= SMALL_BYTES else field_tables.table_of(table)
+        )
+        self.priority = found["priority"][0] if "priority" in found else 0
+        self.ttl_ms = _ttl_ms(found["expiration"]) if "expiration" in found else None
+        self.as_record: tuple[bool, bytes] | None = None
+        """A cache that belongs to the module ``record_mapping``."""
+
+    @classmethod
+    def parse(cls, whole: bytes) -> Envelope:
+        """Parse a message's serialized exchange, routing key and properties. Raise AmqpError if they are malformed."""
+        _, at = field_tables.read_short(whole, field_tables.read_short(whole, 0)[1])
+        return cls(whole[:at], whole[at:])
+
+    @property
+    def whole(self) -> bytes:
+        return self.route + self.written
+
+    @property
+    def raw_exchange(self) -> bytes:
+        return self.route[1 : 1 + self.route[0]]
+
+    @property
+    def exchange(self) -> str:
+        return self.raw_exchange.decode(errors="replace")
+
+    @property
+    def raw_key(self) -> bytes:
+        return self.route[2 + self.route[0] :]
+
+    @property
+    def key(self) -> str:
+        return self.raw_key.decode(errors="replace")
+
+    def further_keys(self, *names: str) -> list[str]:
+        """Return the additional routing keys that the message lists in the headers `names` ("CC", "BCC" or both)."""
+        lists = [self.headers.get(name, []) for name in names]
+        if not all(isinstance(keys, list) for keys in lists):
+            raise precondition_failed("invalid message: the headers CC and BCC must be lists of routing keys")
+        return [key for keys in lists for key in keys if isinstance(key, str)]
+
+    def changed(
+        self, route: bytes | None = None, headers: Mapping[str, Any] | None = None, **properties: bytes | None
+    ) -> Envelope:
+        """Return a copy of the envelope with the given fields replaced, and all other bytes preserved.
+
+        A value of None removes a header or property.
+        """
+        wanted: dict[str, bytes | None] = {**self.properties, **properties}
+        if headers:
+            entries: Entries = field_tables.entries_of(self.properties.get("headers", b""))
+            for name, value in headers.items():
+                if value is None:
+                    entries.pop(name, None)
+                else:
+                    entries[name] = field_tables.write(value)
+            wanted["headers"] = field_tables.joined(entries)
+        kept = {name: value for name, value in wanted.items() if value is not None}
+        return Envelope(route or self.route, write_properties(kept))
+
+
+NO_ENVELOPE = Envelope(route_of("", ""), write_properties({}))
