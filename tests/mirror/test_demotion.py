@@ -19,7 +19,7 @@ from raftmq.mirror.batch_builder import pack
 from raftmq.mirror.destination import Destination
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.sim import Cluster
-from raftmq.testing.sim.workload import until_done
+from raftmq.testing.sim.workloads.workload import until_done
 from raftmq.v1 import broker_pb2, mirrors_pb2, transactions_pb2
 from tests.support.messages import field, message
 from tests.support.mirrors import TOPIC, read, records_at, simulate, write

@@ -84,7 +84,7 @@ def commit_surely_failed(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/testing/sim/test_consumer_group_workload.py",
+    "tests/testing/sim/workloads/test_consumer_group_workload.py",
     "test_group_invariants_hold_under_member_churn_and_coordinator_failures",
 )
 def groups_never_trimmed(patch: Patch) -> None:

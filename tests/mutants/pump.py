@@ -18,8 +18,8 @@ from raftmq.node.replica.log import EntryCache
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.replication import ReadBack
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.sync_checkpoint import Marker
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "pump and disk"

@@ -614,7 +614,7 @@ def offset_of_a_deleted_topic(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/testing/sim/test_work_stream.py",
+    "tests/testing/sim/world/test_work_stream.py",
     "test_simulated_queue_workers_on_push_streams_ack_release_and_retry_without_violations",
 )
 def push_stream_hides_rejections(patch: Patch) -> None:

@@ -22,7 +22,7 @@ from raftmq.node.storage.segments.catalog import Catalog, Segment
 from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.segments.salvage import Remains
-from raftmq.testing.sim.retention_scenario import History
+from raftmq.testing.sim.scenarios.retention_scenario import History
 from tests.mutants.table import Patch, mutant, rewrite
 
 AREA = "repair"

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from raftmq.config.models import TieredStorage
 from raftmq.node.replica.replica import Replica
 from raftmq.node.tiering import layout
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 
 T = TypeVar("T")

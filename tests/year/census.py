@@ -21,9 +21,9 @@ from google.protobuf.message import Message
 
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.immutable_maps import SharedMap
-from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.node.storage.segments.memory_files import MemoryFiles
 from raftmq.testing.sim.world.event_loop import Handle
+from raftmq.testing.sim.world.memory_files import MemoryFiles
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.node import NodeProcess, ObservedCore, SimNode
 
 CONTAINERS = (dict, list, set, frozenset, tuple, deque)

@@ -14,7 +14,8 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.core.transactions import transaction
 from raftmq.node.replica import manager
-from raftmq.testing.sim import invariant_checker, retention_scenario
+from raftmq.testing.sim import invariant_checker
+from raftmq.testing.sim.scenarios import retention_scenario
 from raftmq.testing.sim.world import process
 from tests.mutants.table import instead
 

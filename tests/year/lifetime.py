@@ -15,7 +15,7 @@ import pytest
 from raftmq.errors import RaftmqError
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.wiring import NodeCore
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.segment_mover import SegmentPlan
 from tests.support.protocols.simulated import NODES, SETTINGS, FrontEndCluster, front_end_cluster
 from tests.year.bounds import CACHES, TAIL_CACHE_BYTES, leaks, lower_caps

@@ -16,9 +16,9 @@ from raftmq.core.raft.types import Role
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.io_interfaces import Frame, StorageError
 from raftmq.node.replica.replica import Replica
-from raftmq.testing.sim.client_history import Operation, Oracle
 from raftmq.testing.sim.invariants import Invariant, ReplicaObservation, all_invariants
-from raftmq.testing.sim.retention_scenario import Histories
+from raftmq.testing.sim.models.client_history import Operation, Oracle
+from raftmq.testing.sim.scenarios.retention_scenario import Histories
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 FULL_EVERY = 256

@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar
 
 from raftmq.client.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.network import Cut
 

@@ -26,11 +26,11 @@ from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
-from raftmq.testing.sim.consumer_group_scenario import Life
 from raftmq.testing.sim.pairs.feature_catalog import PAIR_STATES
-from raftmq.testing.sim.queue_workload import WorkerFault
-from raftmq.testing.sim.scenario_generator import KINDS, MEMBER_KINDS, Plan, Step, draw
+from raftmq.testing.sim.scenarios.consumer_group_scenario import Life
+from raftmq.testing.sim.scenarios.scenario_generator import KINDS, MEMBER_KINDS, Plan, Step, draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
+from raftmq.testing.sim.workloads.queue_workload import WorkerFault
 from raftmq.testing.sim.world.network import NetworkConditions
 
 PACKAGE = Path(__file__).parents[2]

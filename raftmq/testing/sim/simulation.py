@@ -26,20 +26,20 @@ from raftmq.core.raft.types import Role
 from raftmq.core.records.log_entry import CHAIN_LOST
 from raftmq.errors import OverflowDropped
 from raftmq.node.io_interfaces import StorageError
-from raftmq.testing.sim import workload
-from raftmq.testing.sim.client_history import Answer, Oracle, Partition, named
-from raftmq.testing.sim.compaction_workload import CompactionWorkload
-from raftmq.testing.sim.consumer_group_workload import Memberships
-from raftmq.testing.sim.faults import Faults
+from raftmq.testing.sim.faults.injector import Faults
+from raftmq.testing.sim.faults.membership_changes import Members
 from raftmq.testing.sim.invariants import Final, Violated
 from raftmq.testing.sim.invariants.clients import first_violation
-from raftmq.testing.sim.membership_changes import Members
+from raftmq.testing.sim.models.client_history import Answer, Oracle, Partition, named
 from raftmq.testing.sim.pairs.runner import PairRun
 from raftmq.testing.sim.progress.runner import ProgressRun
-from raftmq.testing.sim.queue_workers import QueueWorkers
-from raftmq.testing.sim.retention_scenario import records
-from raftmq.testing.sim.scenario_generator import MEMBER_KINDS, Plan, draw
-from raftmq.testing.sim.stub_clients import (
+from raftmq.testing.sim.scenarios.retention_scenario import records
+from raftmq.testing.sim.scenarios.scenario_generator import MEMBER_KINDS, Plan, draw
+from raftmq.testing.sim.workloads import workload
+from raftmq.testing.sim.workloads.compaction_workload import CompactionWorkload
+from raftmq.testing.sim.workloads.consumer_group_workload import Memberships
+from raftmq.testing.sim.workloads.queue_workers import QueueWorkers
+from raftmq.testing.sim.workloads.stub_clients import (
     StubClientPlan,
     call_anybody,
     call_under_ids,
@@ -47,8 +47,8 @@ from raftmq.testing.sim.stub_clients import (
     churn_bindings,
     publish,
 )
-from raftmq.testing.sim.transaction_workload import TransactionWorkload
-from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.workloads.transaction_workload import TransactionWorkload
+from raftmq.testing.sim.workloads.workload import Task
 from raftmq.testing.sim.world.client import SimChannel
 from raftmq.testing.sim.world.cluster import Failure, RecoveryTimeout, SimCluster
 from raftmq.testing.sim.world.process import Process

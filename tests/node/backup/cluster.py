@@ -33,9 +33,9 @@ from raftmq.node.backup.job import BackupJob
 from raftmq.node.backup.restore_writer import fill, plan_restore
 from raftmq.node.io_interfaces import SnapshotEntries
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.transport.snapshot_codec import encode_part
 from raftmq.settings import TopicSettings
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.support.replica.snapshot_transfer import Disk
 from tests.support.replica.world import GROUP, World
 

@@ -31,7 +31,7 @@ from raftmq.node.monitoring.rate_sampler import Activity
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.transfer import LogReader
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import (
     admin_pb2_grpc,
     broker_pb2,

@@ -11,10 +11,10 @@ from raftmq.core.metadata.image import MetadataImage, TopicRecord
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.node.controller.controller import Controller
 from raftmq.node.replica.replica import Replica
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.wiring import NodeCore
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import Cut, NetworkConditions
 from raftmq.testing.sim.world.node import NodeProcess
 

@@ -22,7 +22,7 @@ from raftmq.node.controller.cluster_bootstrap import (
     known_formation,
 )
 from raftmq.node.io_interfaces import StorageRefused
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.support.messages import message, says
 
 NAME, SEED = "letters", b"seed of letters"

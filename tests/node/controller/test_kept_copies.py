@@ -13,7 +13,7 @@ from raftmq.node.io_interfaces import StateKind, StorageError
 from raftmq.node.replica import replica_scan, requested_scans
 from raftmq.node.replica.membership import Configuration
 from raftmq.node.replica.requested_scans import VERIFY_REPLICA, RequestedScans
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.support.controller.operations import ask, until_over
 from tests.support.messages import says
 from tests.support.replica.host import GROUP

@@ -10,7 +10,7 @@ from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
 from raftmq.core.metadata.image import is_vacant
 from raftmq.core.raft.forced_reconfiguration import era
 from raftmq.errors import NotReady, PreconditionFailed
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.recovery import TIMEOUT_MS, plan, produce, recover, repair, values

@@ -23,7 +23,7 @@ from raftmq.common.auth.principals import NODE
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.monitoring import service
 from raftmq.settings import QUEUE_GROUP_SETTINGS
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.v1 import connections_pb2
 from raftmq.v1 import monitoring_pb2 as wire
 from tests.support.protocols.queue_applications import APPLICATIONS

@@ -24,7 +24,7 @@ from raftmq.node.partition.compaction.segment import (
     read_segment,
     read_segment_records,
 )
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import GENERATION, NODE
 from tests.support.messages import message

@@ -20,8 +20,8 @@ from raftmq.node.partition import log_maintenance
 from raftmq.node.queues import record_cache
 from raftmq.node.replica.stored_state import QueuedState
 from raftmq.node.scheduling import memory_budget
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.settings import QueueSettings
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
 from tests.support.replica.appends import append

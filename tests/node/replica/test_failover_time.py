@@ -10,7 +10,7 @@ import pytest
 
 from raftmq.common import rpc_methods
 from raftmq.errors import NoLeader
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.network import Cut
 from raftmq.v1 import broker_pb2
 from tests.protocols.sqs.speaker import Refused

@@ -30,7 +30,7 @@ from raftmq.node.replica.io_driver import Driver, DriverStats, SystemClock
 from raftmq.node.replica.io_rounds import PersistMark, ReadOrder, ReadResult, Round
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import LogBuilder, put
 from tests.support.messages import message
 

@@ -11,7 +11,7 @@ from raftmq.common.ids import StoreId
 from raftmq.node.io_interfaces import LogRowKind, PutState
 from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES, put_summary, read_log
 from raftmq.node.replica.stored_metadata import trimmed_row
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.controller.nodes import formed
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, row
 from tests.support.replica.host import GROUP, Partition

@@ -10,7 +10,7 @@ import pytest
 from raftmq.cli.commands.cluster import take_snapshot
 from raftmq.errors import PreconditionFailed
 from raftmq.health.assessment import findings
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.network import Cut
 from tests.support.messages import says
 from tests.support.protocols.simulated import FrontEndCluster, front_end_cluster

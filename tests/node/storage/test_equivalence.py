@@ -14,8 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, StoreId
 from raftmq.node.io_interfaces import DropReplica, PutState, StateKind, StorageError, Store, TruncateFrom, WriteOp
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.rocksdb_store import RocksStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import EVERYTHING, NODE, LogBuilder, held, put, put_row
 from tests.support.storage.rocks_store import abandon
 

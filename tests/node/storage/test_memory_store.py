@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import Generation, GroupId, LogIndex, StoreId, Term
 from raftmq.node.io_interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, mixed_log, put, put_row
 from tests.node.storage.conformance import Harness, StoreConformance, read_all
 

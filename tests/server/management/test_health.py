@@ -14,7 +14,7 @@ from raftmq.node.wiring import NodeCore
 from raftmq.protocols.client_context import ClientContext
 from raftmq.server.management import health
 from raftmq.server.management.cluster_view import ApiError
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.v1 import admin_pb2
 

@@ -24,9 +24,9 @@ from raftmq.common.ids import NodeId, StoreId
 from raftmq.common.rpc import AnyMethod, Method
 from raftmq.core.records.batch import decode_records
 from raftmq.errors import InvalidArgument, RaftmqError
-from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import broker_pb2, types_pb2
 
 SECOND = 1_000_000

@@ -14,7 +14,7 @@ from raftmq.core.records.batch import (
     make_batch,
     transaction_end,
 )
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, sealed
 

@@ -37,7 +37,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 
 GROUP = GroupId(1)

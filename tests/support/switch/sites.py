@@ -7,9 +7,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 
-from raftmq.testing.sim.compaction_workload import CompactionPlan
 from raftmq.testing.sim.pairs.restore import restored_cluster
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
+from raftmq.testing.sim.workloads.compaction_workload import CompactionPlan
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.support.protocols.simulated import FrontEndCluster
 

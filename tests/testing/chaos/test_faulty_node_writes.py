@@ -15,10 +15,10 @@ from raftmq.common.ids import Generation, LogIndex, StoreId, Term
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.node.io_interfaces import DropReplica, PutReplica, PutState, StateKind, WriteOp
 from raftmq.node.replica import replica
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.rocksdb_store import RocksStore
 from raftmq.testing.chaos.faulty_node import CrashInjector, group_of
 from raftmq.testing.chaos.node_faults import Count, Frames, Order, Write
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
 
 pytestmark = pytest.mark.extended

@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.client.queue_admin import QueueSettings
-from raftmq.testing.sim.exhaustive_scenarios import small_plan
-from raftmq.testing.sim.queue_workload import TENDING, QueuePlan
-from raftmq.testing.sim.scenario_generator import Plan, Step
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, Step
+from raftmq.testing.sim.workloads.queue_workload import TENDING, QueuePlan
+from tests.testing.sim.exhaustive_scenarios import small_plan
 
 SETTINGS = QueueSettings(
     ordered_by_key=True, lease_ms=100, attempts_max=2, backoff_first_ms=20, backoff_max_ms=60, retention="delete_on_ack"

@@ -15,8 +15,8 @@ import pytest
 from pamqp.commands import Basic
 
 from raftmq.node.scheduling.scheduler import Scheduler
-from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.protocols.amqp.client import Client
 from tests.support.protocols.simulated import NODES, FrontEndCluster, front_end_cluster
 from tests.support.steps import TracedCall, describe, total_steps, tracing

@@ -11,12 +11,12 @@ from functools import cache
 import pytest
 
 from raftmq.client.types import RecordReceipt
-from raftmq.testing.sim.client_history import Oracle, Send
-from raftmq.testing.sim.exhaustive_scenarios import small_plan
-from raftmq.testing.sim.queue_workers import QueueWorkers
-from raftmq.testing.sim.scenario_generator import draw
+from raftmq.testing.sim.models.client_history import Oracle, Send
+from raftmq.testing.sim.scenarios.scenario_generator import draw
 from raftmq.testing.sim.simulation import Result, run_plan, run_seed
+from raftmq.testing.sim.workloads.queue_workers import QueueWorkers
 from raftmq.testing.sim.world.event_loop import SimLoop, own_loops
+from tests.testing.sim.exhaustive_scenarios import small_plan
 
 pytestmark = pytest.mark.extended
 

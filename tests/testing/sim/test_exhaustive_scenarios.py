@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.testing.sim.exhaustive_scenarios import (
+from raftmq.testing.sim.world.network import Cut
+from tests.testing.sim.exhaustive_scenarios import (
     Happens,
     cancel,
     crash_points,
@@ -17,7 +18,6 @@ from raftmq.testing.sim.exhaustive_scenarios import (
     link_graphs,
     moves,
 )
-from raftmq.testing.sim.world.network import Cut
 
 pytestmark = pytest.mark.extended
 

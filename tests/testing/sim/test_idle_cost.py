@@ -18,7 +18,7 @@ from raftmq.server.observe.exposition import render
 from raftmq.server.observe.metric_collector import collect
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.settings import QueueSettings
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.support.steps import TracedCall, describe, total_steps, tracing
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from raftmq.core.partition.producer_state import ProducerTable
-from raftmq.testing.sim.exhaustive_scenarios import small_plan
 from raftmq.testing.sim.invariants import log
 from raftmq.testing.sim.simulation import run_plan
+from tests.testing.sim.exhaustive_scenarios import small_plan
 
 pytestmark = pytest.mark.extended
 

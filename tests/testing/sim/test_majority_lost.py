@@ -12,7 +12,7 @@ import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, StoreId
 from raftmq.errors import RaftmqError
-from raftmq.node.storage.memory_store import MemoryStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.controller.nodes import Nodes, running
 
 pytestmark = pytest.mark.extended

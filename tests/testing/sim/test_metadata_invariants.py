@@ -12,11 +12,11 @@ from raftmq.common.ids import BootCount
 from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
 from raftmq.node.partition.local_partitions import LocalPartitions
-from raftmq.node.storage import memory_store
-from raftmq.testing.sim.exhaustive_scenarios import small_plan
-from raftmq.testing.sim.scenario_generator import Step
+from raftmq.testing.sim.scenarios.scenario_generator import Step
 from raftmq.testing.sim.simulation import Result, run_plan
+from raftmq.testing.sim.world import memory_store
 from tests.testing.sim import expect_clean
+from tests.testing.sim.exhaustive_scenarios import small_plan
 
 pytestmark = pytest.mark.extended
 

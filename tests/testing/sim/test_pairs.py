@@ -10,7 +10,7 @@ from raftmq.testing.sim.pairs import feature_catalog
 from raftmq.testing.sim.pairs import runner as run
 from raftmq.testing.sim.pairs.feature_catalog import PAIR_STATES, Feature, pair_state, pairs_of
 from raftmq.testing.sim.pairs.feature_selection import PairPlan
-from raftmq.testing.sim.scenario_generator import Plan, draw
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, draw
 from raftmq.testing.sim.simulation import run_plan, run_seed
 from tests.mutants import backups, compaction, queues
 

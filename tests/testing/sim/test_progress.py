@@ -14,7 +14,7 @@ from raftmq.testing.history.connected_nodes import find_largest_component
 from raftmq.testing.sim.invariants import Violated
 from raftmq.testing.sim.progress.link_graphs import draw_cuts
 from raftmq.testing.sim.progress.runner import ProgressRun
-from raftmq.testing.sim.scenario_generator import draw_progress
+from raftmq.testing.sim.scenarios.scenario_generator import draw_progress
 from raftmq.testing.sim.simulation import Simulation, run_plan
 from raftmq.testing.sim.world.network import Cut
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftmq.node.replica.replication import Replication
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.simulation import run_seed
 from raftmq.testing.sim.world.cluster import SimCluster
 from tests.support.steps import TracedCall, describe, total_steps, tracing

@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.core.raft.replica_state import Core
 from raftmq.testing.sim import seed_runner as module
-from raftmq.testing.sim.scenario_generator import Plan, draw
+from raftmq.testing.sim.scenarios.scenario_generator import Plan, draw
 from raftmq.testing.sim.seed_runner import shrink
 from raftmq.testing.sim.simulation import Result
 from tests.support.messages import message

@@ -7,10 +7,10 @@ class docstrings state what must hold.
 
 from __future__ import annotations
 
-from raftmq.testing.sim.client_history import Oracle
 from raftmq.testing.sim.invariants import clients, compaction, consensus, groups, log, metadata, queues, transactions
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
-from raftmq.testing.sim.retention_scenario import Histories
+from raftmq.testing.sim.models.client_history import Oracle
+from raftmq.testing.sim.scenarios.retention_scenario import Histories
 from raftmq.testing.sim.world.node import SimNode
 
 

@@ -12,9 +12,9 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.replica.replica import Replica
 from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.check_result import Findings
-from raftmq.testing.sim.client_history import Operation, Oracle, Partition
-from raftmq.testing.sim.queue_model import Letter, LetterOf, QueueOutcome
-from raftmq.testing.sim.retention_scenario import DepthPlan
+from raftmq.testing.sim.models.client_history import Operation, Oracle, Partition
+from raftmq.testing.sim.models.queue_model import Letter, LetterOf, QueueOutcome
+from raftmq.testing.sim.scenarios.retention_scenario import DepthPlan
 
 if TYPE_CHECKING:
     from raftmq.testing.sim.world.node import NodeProcess, SimNode

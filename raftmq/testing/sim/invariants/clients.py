@@ -12,9 +12,9 @@ from raftmq.testing.history.history import History, Metadata, TopicLayout
 from raftmq.testing.history.properties import Check, all_checks
 from raftmq.testing.history.properties.log_integrity import delivered, read_whole
 from raftmq.testing.history.properties.recovery_limits import Bounds
-from raftmq.testing.sim.client_history import Oracle
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
-from raftmq.testing.sim.queue_workload import LETTERS
+from raftmq.testing.sim.models.client_history import Oracle
+from raftmq.testing.sim.workloads.queue_workload import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
 
 NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}

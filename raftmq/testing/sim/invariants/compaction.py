@@ -6,10 +6,10 @@
 from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, Offset
-from raftmq.testing.sim.client_history import Keyed, KeyedRead
-from raftmq.testing.sim.compaction_workload import PRICES
 from raftmq.testing.sim.invariants.base import Final, Invariant
-from raftmq.testing.sim.retention_scenario import Histories, History, stored
+from raftmq.testing.sim.models.client_history import Keyed, KeyedRead
+from raftmq.testing.sim.scenarios.retention_scenario import Histories, History, stored
+from raftmq.testing.sim.workloads.compaction_workload import PRICES
 
 
 class NewestOfEachKey(Invariant):

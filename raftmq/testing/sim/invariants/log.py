@@ -12,10 +12,10 @@ from raftmq.core.records.batch import FLAG_CONTROL, FLAG_UNNUMBERED, decode_reco
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import fits_entry
 from raftmq.errors import OverflowDropped
-from raftmq.testing.sim.client_history import Operation, OutOfRange, Partition, Send
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.invariants.tiering import EvictedRecords
-from raftmq.testing.sim.retention_scenario import DepthPlan, Histories, History, too_deep
+from raftmq.testing.sim.models.client_history import Operation, OutOfRange, Partition, Send
+from raftmq.testing.sim.scenarios.retention_scenario import DepthPlan, Histories, History, too_deep
 from raftmq.testing.sim.world.node import SimNode
 from raftmq.v1 import types_pb2
 

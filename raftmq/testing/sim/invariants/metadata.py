@@ -12,9 +12,9 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.testing.sim.client_history import Answer, Operation, TopicChange
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.retention_scenario import Histories
+from raftmq.testing.sim.models.client_history import Answer, Operation, TopicChange
+from raftmq.testing.sim.scenarios.retention_scenario import Histories
 from raftmq.testing.sim.world.node import NodeProcess
 
 

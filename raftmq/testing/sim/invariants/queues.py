@@ -28,11 +28,11 @@ from raftmq.testing.history.properties.queues import (
     queue_no_redelivery,
     queue_tokens,
 )
-from raftmq.testing.sim.ack_publish_workload import is_result
-from raftmq.testing.sim.client_history import Partition, PublishedResults, named
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.queue_model import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
-from raftmq.testing.sim.retention_scenario import stored
+from raftmq.testing.sim.models.client_history import Partition, PublishedResults, named
+from raftmq.testing.sim.models.queue_model import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
+from raftmq.testing.sim.scenarios.retention_scenario import stored
+from raftmq.testing.sim.workloads.ack_publish_workload import is_result
 
 
 class ExclusiveToken(Invariant):

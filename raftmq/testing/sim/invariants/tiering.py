@@ -9,7 +9,7 @@ from raftmq.core.records.manifest import RemoteSegment
 from raftmq.node.storage.segments.file_format import decode_index, index_bytes, split_rows
 from raftmq.node.tiering import layout
 from raftmq.testing.sim.invariants.base import ReplicaObservation
-from raftmq.testing.sim.retention_scenario import Histories, History
+from raftmq.testing.sim.scenarios.retention_scenario import Histories, History
 
 
 class EvictedRecords:

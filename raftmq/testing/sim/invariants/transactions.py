@@ -19,10 +19,10 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.testing.history.history import Outcome
-from raftmq.testing.sim.client_history import Partition, Unit
 from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
-from raftmq.testing.sim.queue_model import replay
-from raftmq.testing.sim.retention_scenario import Histories
+from raftmq.testing.sim.models.client_history import Partition, Unit
+from raftmq.testing.sim.models.queue_model import replay
+from raftmq.testing.sim.scenarios.retention_scenario import Histories
 from raftmq.v1 import types_pb2
 
 

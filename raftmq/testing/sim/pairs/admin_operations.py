@@ -29,7 +29,7 @@ from raftmq.testing.sim.pairs.feature_catalog import (
 )
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, until_done
 
 RETRY_PAUSE_S = 0.1
 

@@ -17,7 +17,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.testing.sim.pairs.client_history import Message, id_in
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
-from raftmq.testing.sim.retention_scenario import Histories, left_out
+from raftmq.testing.sim.scenarios.retention_scenario import Histories, left_out
 from raftmq.v1 import types_pb2
 
 

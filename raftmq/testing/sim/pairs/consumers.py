@@ -23,7 +23,7 @@ from raftmq.testing.sim.pairs.feature_catalog import MESSAGE_LEASES, TRANSACTION
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
 from raftmq.testing.sim.pairs.producers import RESULT_KEY, Writer
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.workloads.workload import Task
 from raftmq.v1 import queue_pb2
 
 WAIT_MS = 300

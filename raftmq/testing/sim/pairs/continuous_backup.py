@@ -16,7 +16,7 @@ from raftmq.node.backup.file_format import DamagedBackup
 from raftmq.node.object_store.interface import StoreUnavailable
 from raftmq.testing.sim.pairs.client_history import Request
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.workloads.workload import Task
 from raftmq.testing.sim.world.object_store import SimObjectStore, StoreFaults
 
 PACK_BYTES = 1_000

@@ -20,11 +20,11 @@ from raftmq.testing.sim.pairs.feature_catalog import (
     are_alternatives,
     pairs_of,
 )
-from raftmq.testing.sim.retention_scenario import RetentionPlan
+from raftmq.testing.sim.scenarios.retention_scenario import RetentionPlan
 from raftmq.testing.sim.world.network import NetworkConditions
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.scenario_generator import Plan
+    from raftmq.testing.sim.scenarios.scenario_generator import Plan
 
 TOPIC = "mixed"
 CONSUMER_GROUP_NAME = "readers"

@@ -27,8 +27,8 @@ from raftmq.testing.sim.pairs.consumers import message_of
 from raftmq.testing.sim.pairs.feature_catalog import CONSUMER_GROUP
 from raftmq.testing.sim.pairs.feature_selection import CONSUMER_GROUP_NAME, TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.retention_scenario import Histories
-from raftmq.testing.sim.workload import Task, until_done
+from raftmq.testing.sim.scenarios.retention_scenario import Histories
+from raftmq.testing.sim.workloads.workload import Task, until_done
 
 PREFIX = "copy-of-"
 COPY = PREFIX + TOPIC

@@ -17,7 +17,7 @@ from raftmq.errors import NotFound
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, until_done
 
 CHANGES = 4
 _DELIVERY_LIMIT = 5_000

@@ -17,7 +17,7 @@ from raftmq.testing.sim.pairs.client_history import Position, Request, Write
 from raftmq.testing.sim.pairs.feature_catalog import DEPTH_RECORDS, DROP_OLDEST, SCHEDULES
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.workloads.workload import Task
 
 TRANSACTION_TIMEOUT_MS = 1_000
 BATCH_RECORDS_MAX = 4

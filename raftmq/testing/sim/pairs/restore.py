@@ -9,9 +9,9 @@ from pathlib import Path
 from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.node.backup.backup_reader import open_backup
 from raftmq.node.backup.restore_writer import fill, plan_restore
-from raftmq.node.storage.memory_store import MemoryStore
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.testing.sim.world.network import NetworkConditions
 from raftmq.testing.sim.world.process import WALL_START_MS
 

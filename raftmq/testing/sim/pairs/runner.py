@@ -34,7 +34,7 @@ from raftmq.testing.sim.pairs.restore import restored_cluster
 from raftmq.testing.sim.pairs.share_consumer import ShareConsumer
 from raftmq.testing.sim.pairs.shared_state import Context
 from raftmq.testing.sim.pairs.stream_consumer import StreamConsumer
-from raftmq.testing.sim.workload import Task, until_done
+from raftmq.testing.sim.workloads.workload import Task, until_done
 from raftmq.testing.sim.world.cluster import SimCluster
 from raftmq.testing.sim.world.process import Process
 

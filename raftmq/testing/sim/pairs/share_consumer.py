@@ -17,7 +17,7 @@ from raftmq.testing.sim.pairs.client_history import Completion, Delivery, Messag
 from raftmq.testing.sim.pairs.consumers import RETRY_PAUSE_S, WAIT_MS
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.workloads.workload import Task
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from raftmq.testing.sim.world.process import Process
 from raftmq.testing.sim.world.sockets import open_connection

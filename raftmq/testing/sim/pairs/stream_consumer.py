@@ -17,7 +17,7 @@ from raftmq.testing.sim.pairs.committed_logs import TopicLogs
 from raftmq.testing.sim.pairs.feature_selection import TOPIC
 from raftmq.testing.sim.pairs.invariants import FinalRead
 from raftmq.testing.sim.pairs.shared_state import Context
-from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.workloads.workload import Task
 from raftmq.testing.sim.world.node import FRONT_END_PORTS
 from raftmq.testing.sim.world.sockets import open_connection
 

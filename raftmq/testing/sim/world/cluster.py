@@ -23,9 +23,9 @@ from raftmq.common.process_layout import ID_STEP
 from raftmq.config import ClusterConfig
 from raftmq.node.io_interfaces import Channel, Frame
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
-from raftmq.testing.sim.consumer_group_scenario import rack_of
 from raftmq.testing.sim.invariant_checker import Checker
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.consumer_group_scenario import rack_of
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.client import SimChannel, sim_client
 from raftmq.testing.sim.world.disk import SimDriver
 from raftmq.testing.sim.world.network import Network

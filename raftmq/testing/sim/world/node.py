@@ -35,12 +35,12 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
-from raftmq.node.storage.memory_store import Disk, MemoryStore
 from raftmq.node.storage.segments.store import SegmentedStore
 from raftmq.node.wiring import NodeCore
 from raftmq.protocols.front_end_factory import FrontEnds
 from raftmq.protocols.listener import FrontEnd
 from raftmq.testing.sim.world.disk import DiskSpeed, DurableState, SimDriver
+from raftmq.testing.sim.world.memory_store import Disk, MemoryStore
 from raftmq.testing.sim.world.network import Stream
 from raftmq.testing.sim.world.object_store import SimObjectStore
 from raftmq.testing.sim.world.peer_connections import Links

@@ -6,10 +6,10 @@ from collections import deque
 
 from raftmq.common.ids import StoreId
 from raftmq.node.storage.disk_store import DiskStore
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.segments.mover import Mover
 from raftmq.node.storage.segments.sizes import SegmentSizes
 from raftmq.node.storage.segments.store import SegmentedStore
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import NODE
 from tests.support.storage.rocks_store import abandon
 

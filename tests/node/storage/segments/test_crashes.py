@@ -13,8 +13,8 @@ import pytest
 
 from raftmq.common.ids import StoreId
 from raftmq.node.io_interfaces import PutNode, StorageError, StorageExhausted, StorageStalled
-from raftmq.node.storage.memory_store import MemoryStore
 from raftmq.node.storage.segments.catalog import file_name
+from raftmq.testing.sim.world.memory_store import MemoryStore
 from tests.node.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, drop, mixed_log, put, put_row
 from tests.node.storage.segments.stores import Disk
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftmq.node.transport.path_finder import PathFinder
-from raftmq.testing.sim.scenario_generator import Plan
+from raftmq.testing.sim.scenarios.scenario_generator import Plan
 from raftmq.testing.sim.world.network import Cut
 from tests.support.protocols.simulated import SETTINGS, front_end_cluster
 

@@ -1,0 +1,349 @@
+"""Records every client request and its response, which is the external view of the cluster.
+
+An operation ends as OK, FAILED (certainly not applied) or UNKNOWN. Values are unique, so every record that is read can
+be traced to the call that sent it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from hashlib import blake2b
+from typing import Literal, NamedTuple, TypeAlias
+
+from raftmq.client.types import Acks, ConsumedRecord, PartitionOffsets, RecordReceipt
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.core.records.log_entry import LogEntry
+from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError
+from raftmq.testing.clients.outcomes import outcome_of
+from raftmq.testing.history.history import NEVER, History, Latest, Queue, Replica, TopicOperation, Transaction
+from raftmq.testing.history.history import Outcome as Sure
+from raftmq.testing.history.properties.log_integrity import fingerprints
+from raftmq.testing.sim.scenarios.retention_scenario import records
+from raftmq.v1 import types_pb2
+
+
+class Partition(NamedTuple):
+    """A topic name and a partition number. It is used only for topics that are never deleted, so it is unambiguous."""
+
+    topic: str
+    number: int
+
+
+class Answer(Enum):
+    """The outcome of an operation as its client knows it."""
+
+    PENDING = "pending"
+    OK = "ok"
+    FAILED = "failed"
+    UNKNOWN = "unknown"
+
+    @classmethod
+    def of(cls, error: BaseException) -> Answer:
+        return cls.FAILED if outcome_of(error) is Sure.FAIL else cls.UNKNOWN
+
+
+@dataclass(slots=True)
+class Send:
+    value: bytes
+    partition: Partition
+    acks: Acks
+    client: str
+    """The sender. Records of one client must keep their order."""
+    invoked: int
+    returned: int = NEVER
+    answer: Answer = Answer.PENDING
+    offset: int | None = None
+    epoch: int = 0
+    log_index: int = 0
+    replicas: tuple[int, ...] = ()
+    reason: str = ""
+    is_surely_stored: bool = False
+    """Whether the send failed with an error that says that it was committed anyway."""
+
+    @property
+    def is_promised(self) -> bool:
+        """Whether the record was acknowledged at a level that survives the loss of a node."""
+        return self.answer is Answer.OK and self.acks in (Acks.ALL, Acks.QUORUM)
+
+
+@frozen
+class OutOfRange:
+    """A read below the log start offset, with the start and end offsets that its error reported."""
+
+    partition: Partition
+    offset: int
+    start: int
+    end: int
+
+
+@dataclass(slots=True, eq=False)
+class TopicChange:
+    """A client's request to create a topic, or to delete it."""
+
+    action: Literal["create", "delete"]
+    name: str
+    told: TopicOperation
+    """The corresponding operation in the history."""
+    topic_id: int = 0
+    """The id of the created topic."""
+    answer: Answer = Answer.PENDING
+
+
+@frozen
+class PublishedResults:
+    """One acknowledge-and-publish attempt: the acknowledged messages, and the output records sent with them."""
+
+    queue: str
+    partition: Partition
+    claims: tuple[tuple[int, int], ...]
+    """Lease and offset of each message."""
+    keys: tuple[bytes, ...]
+    """The deduplication key of each message, or empty if there are no keys."""
+    values: tuple[bytes, ...]
+    """The values of the results, which are unique to each attempt."""
+
+
+@dataclass(slots=True)
+class Unit:
+    """A transaction as its client sees it."""
+
+    name: str
+    producer: tuple[int, int]
+    """The producer id and epoch."""
+    outcome: Sure = Sure.FAIL
+    sends: list[tuple[Send, RecordReceipt | None]] = field(default_factory=list)
+    """The sends of the transaction, each with its receipt if it was acknowledged."""
+    acknowledged: dict[tuple[Partition, int], bool] = field(default_factory=dict)
+    """The queue messages that the transaction tried to acknowledge, each with whether that was confirmed."""
+    offsets: dict[int, bool] = field(default_factory=dict)
+    """The consumer group offsets that it tried to commit, each with whether that was confirmed."""
+
+
+class Keyed(NamedTuple):
+    """A record of a compacted topic. A `value` of None is a tombstone."""
+
+    offset: int
+    key: bytes
+    value: bytes | None
+
+    @classmethod
+    def of(cls, offset: int, record: types_pb2.Record) -> Keyed:
+        return cls(offset, record.key, record.value if record.HasField("value") else None)
+
+
+@frozen
+class KeyedRead:
+    """The records that a reader received for the offsets [first, end) of a compacted topic."""
+
+    first: int
+    end: int
+    records: tuple[Keyed, ...]
+    committed: int
+    """The last entry that any replica knew to be committed when the answer came."""
+
+
+Operation: TypeAlias = Send | OutOfRange | TopicChange
+
+
+class Oracle:
+    """Records the client operations of one run.
+
+    `heard` is called for sends, rejected reads and topic changes, so that invariants can check them immediately.
+    """
+
+    def __init__(self, heard: Callable[[Operation], None], clock: Callable[[], int] = lambda: 0) -> None:
+        self.record = History()
+        """The requests and responses of clients. Sends are added when ``history`` is called."""
+        self._clock = clock
+        self._last = 0
+        self.sends: dict[bytes, Send] = {}
+        self.ends: dict[Partition, int] = {}
+        """One more than the highest offset acknowledged, by partition."""
+        self.queues: dict[str, Queue] = {}
+        """The deliveries and worker replies of each work queue (queue group), by topic and queue name."""
+        self.left_at: dict[str, int] = {}
+        """When each worker began to close, by the name under which it held its leases."""
+        self.results: list[PublishedResults] = []
+        self.transactions: list[Unit] = []
+        self.keyed: list[Keyed] = []
+        """The acknowledged records of the compacted topic. The next two fields hold its reads and its final table."""
+        self.keyed_reads: list[KeyedRead] = []
+        self.table: dict[bytes, bytes] | None = None
+        self.counts: Counter[str] = Counter()
+        self._values: dict[bytes, int] = {}
+        self._positions: dict[tuple[str, Partition], tuple[int, int]] = {}
+        """Maps each consumer to its session and the next offset in that session."""
+        self._polled = blake2b(digest_size=8)
+        """A hash over every record that consumers received, in order."""
+        self._heard = heard
+
+    def new_time(self) -> int:
+        """Return the current time in microseconds. Each call returns a new value, so events are totally ordered."""
+        self._last = max(self._clock(), self._last + 1)
+        return self._last
+
+    # -- records -----------------------------------------------------------------------------------------------------
+
+    def sending(self, value: bytes, partition: Partition, acks: Acks, client: str = "") -> Send:
+        """Record the start of a send.
+
+        Records with the same `client` must keep their order; without one, there is no order.
+        """
+        assert value not in self.sends, "values are unique"
+        client = client or f"client of {value.decode()}"
+        send = self.sends[value] = Send(value, partition, acks, client, self.new_time())
+        return send
+
+    def sent(self, send: Send, receipt: RecordReceipt) -> None:
+        send.answer, send.offset, send.epoch = Answer.OK, receipt.offset, receipt.leader_epoch
+        send.log_index, send.replicas = receipt.batch.log_index, receipt.replicas
+        send.returned = self.new_time()
+        self.counts["records acknowledged"] += 1
+        if receipt.duplicate:
+            self.counts["duplicates answered"] += 1
+        if receipt.batch.attempts > 1:
+            self.counts["records retried"] += 1
+        self._heard(send)
+        if send.is_promised and send.offset is not None:
+            self.ends[send.partition] = max(self.ends.get(send.partition, 0), send.offset + 1)
+
+    def unsent(self, send: Send, error: BaseException) -> None:
+        """Record that a send returned an error, as either a certain failure or an unknown outcome."""
+        send.answer, send.returned = Answer.of(error), self.new_time()
+        send.is_surely_stored = isinstance(error, RaftmqError) and error.outcome is Outcome.APPLIED
+        send.reason = error.reason if isinstance(error, RaftmqError) else repr(error)
+        self.counts[f"records {send.answer.value}"] += 1
+        self.counts[f"error {send.reason}"] += 1
+        self._heard(send)
+
+    def polled(self, client: str, partition: Partition, expected: int, record: ConsumedRecord) -> None:
+        """Record that a consumer, which expected the offset `expected`, received a record."""
+        self.counts["records consumed"] += 1
+        self._polled.update(b"%b %d %b\n" % (client.encode(), record.offset, record.value or b""))
+        session, following = self._positions.get((client, partition), (0, -1))
+        while expected < record.offset and expected in self.record.given_up.get(named(partition), ()):
+            expected += 1
+        session += expected != following
+        reader = self.record.readers.of(f"{client} of {named(partition)} session {session}")
+        at, value = self.record.partitions.of(named(partition)), self._number(record.value or b"")
+        self.record.positions.setdefault((reader, at), expected)
+        self.record.polls.add(reader, at, self.new_time(), record.offset, value, 0)
+        self._positions[client, partition] = session, record.offset + 1
+
+    def _number(self, value: bytes) -> int:
+        """Return the number that stands for a value in the history."""
+        number = self._values.get(value)
+        if number is None:
+            number = self._values[value] = len(self._values)
+            self.record.texts[number] = repr(value)
+        return number
+
+    def out_of_range(self, partition: Partition, offset: int, error: OffsetOutOfRange) -> int:
+        """Record a rejected read and return the offset to continue from.
+
+        Re-raises the error unless `offset` is too low.
+        """
+        bounds = error.metadata
+        answer = OutOfRange(partition, offset, int(bounds["log_start_offset"]), int(bounds["high_watermark"]))
+        if answer.start <= offset:
+            raise error
+        self.counts["reads below the log start"] += 1
+        self._heard(answer)
+        return answer.start
+
+    def outcomes(self) -> Iterator[bytes]:
+        """Yield the outcomes of all client operations as bytes, for the hash that shows whether two runs were
+        identical.
+        """
+        for send in self.sends.values():
+            answer = send.answer.value, send.offset, send.epoch, send.log_index, send.replicas, send.reason
+            yield send.value + repr(answer).encode()
+        yield self._polled.digest()
+        yield repr(sorted(self.counts.items())).encode()
+
+    # -- questions ---------------------------------------------------------------------------------------------------
+
+    def asking(self) -> int:
+        """Record that a client requests the end offsets of partitions, and return the time of the request."""
+        return self.new_time()
+
+    def bounds(self, since: int, topic: str, answers: Sequence[PartitionOffsets], least: int = -1) -> None:
+        """Record the response to an end offset request. If any replica may answer, `least` is the lowest valid end
+        offset.
+        """
+        self.counts["bounds answered"] += len(answers)
+        now = self.new_time()
+        for found in answers:
+            partition = self.record.partitions.of(f"{topic}/{found.partition}")
+            told = Latest(since, now, partition, found.log_start_offset, found.high_watermark, least)
+            self.record.latest.append(told)
+
+    # -- topics ------------------------------------------------------------------------------------------------------
+
+    def changing(self, action: Literal["create", "delete"], name: str) -> TopicChange:
+        change = TopicChange(action, name, TopicOperation(action, name, self.new_time()))
+        self.record.topics.append(change.told)
+        self._heard(change)
+        return change
+
+    def changed(self, change: TopicChange, topic_id: int = 0) -> None:
+        change.answer, change.topic_id = Answer.OK, topic_id
+        self.counts[f"topics {change.action}d"] += 1
+        change.told.returned, change.told.outcome = self.new_time(), Sure.OK
+        change.told.topics = {change.name: topic_id} if topic_id else {}
+        self._heard(change)
+
+    def unchanged(self, change: TopicChange, error: RaftmqError) -> None:
+        """Record that a topic change failed, as far as its client knows."""
+        change.answer = Answer.of(error)
+        self.counts[f"topics {error.reason}"] += 1
+        change.told.returned, change.told.outcome = self.new_time(), outcome_of(error)
+        self._heard(change)
+
+    # -- all of it ---------------------------------------------------------------------------------------------------
+
+    def history(self) -> History:
+        """Return the history for the property checks. Nothing may be sent after this call."""
+        history = self.record
+        if len(history.sends):
+            return history
+        for send in self.sends.values():
+            # An acknowledgement with acks=LEADER guarantees nothing, and an error may state that the record is stored.
+            is_sure = send.is_promised or send.is_surely_stored
+            outcome = Sure.OK if is_sure else Sure.FAIL if send.answer is Answer.FAILED else Sure.INFO
+            offset = -1 if send.offset is None or not is_sure else send.offset
+            history.sends.add(
+                history.clients.of(send.client),
+                history.partitions.of(named(send.partition)),
+                self._number(send.value),
+                send.invoked,
+                send.returned,
+                outcome,
+                offset,
+                send.epoch,
+            )
+        for unit in self.transactions:
+            stored = [self._number(send.value) for send, receipt in unit.sends if receipt is not None]
+            in_doubt = [self._number(send.value) for send, receipt in unit.sends if receipt is None]
+            history.transactions.append(Transaction(unit.name, unit.outcome, stored, in_doubt))
+        return history
+
+    def read(self, partition: Partition, records: Sequence[tuple[int, bytes, int]]) -> None:
+        """Record the final read of a partition: the offset, value and leader epoch of each record."""
+        for offset, value, epoch in records:
+            self.record.stored(named(partition), offset, self._number(value or b""), epoch)
+
+    def replica(self, node: int, partition: Partition, entries: Sequence[LogEntry]) -> None:
+        """Record a node's copy of a partition once the cluster is idle."""
+        rows = [(offset, self._number(value or b""), term) for offset, value, term in records(entries)]
+        chain = blake2b(repr([entry.row for entry in entries]).encode(), digest_size=8).hexdigest()
+        end = entries[-1].next_offset if entries else 0
+        self.record.replicas.append(Replica(node, named(partition), len(entries), chain, end, fingerprints(rows)))
+
+
+def named(partition: Partition) -> str:
+    """Return the name of the partition in histories."""
+    return f"{partition.topic}/{partition.number}"

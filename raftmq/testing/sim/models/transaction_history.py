@@ -1,0 +1,120 @@
+"""Records the requests and responses of transactional clients.
+
+A record in a transaction has the outcome of its transaction. It counts as failed until a commit is requested, as
+unknown from then on, and as acknowledged once the client learns that the transaction is committed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftmq.client.types import RecordReceipt
+from raftmq.errors import RaftmqError
+from raftmq.testing.history.history import NEVER, Outcome
+from raftmq.testing.sim.models.client_history import Answer, Oracle, Send, Unit
+
+
+@dataclass(slots=True, eq=False)
+class Claim:
+    """An attempt by a process to take over a transactional id."""
+
+    id: str
+    invoked: int
+    returned: int = NEVER
+    may_come_again: bool = False
+    """Whether a call of this claim got no response and could still be applied again."""
+
+
+class TransactionHistory:
+    """The history of all transactions of one run."""
+
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+        self._users: dict[tuple[int, int], str] = {}
+        """The client that received each producer id and epoch."""
+        self._taken_over: dict[int, tuple[int, int]] = {}
+        """The epoch of each producer's last takeover, and the time of its response."""
+        self._claims: dict[str, list[Claim]] = {}
+        self._offset = 0
+        self.counts = oracle.counts
+
+    def new_offset(self) -> int:
+        """Return an offset to commit that is higher than all earlier ones."""
+        self._offset += 1
+        return self._offset
+
+    def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
+        """Record that `user` received this producer id and epoch, which no other process may receive."""
+        first = self._users.setdefault((producer_id, epoch), user)
+        assert first == user, (
+            f"T2 one user: {name}: {user} got the producer id and epoch {producer_id}/{epoch}, which {first} already "
+            "has"
+        )
+
+    def taking_over(self, name: str) -> Claim:
+        """Record that a process starts to take over the id `name`."""
+        claim = Claim(name, self._oracle.new_time())
+        self._claims.setdefault(name, []).append(claim)
+        return claim
+
+    def took_over(self, claim: Claim, user: str, producer_id: int, epoch: int) -> None:
+        """Record that `user` took over the id, which fences all its earlier users."""
+        claim.returned = self._oracle.new_time()
+        self.told(user, claim.id, producer_id, epoch)
+        self.counts["ids taken over"] += 1
+        self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
+
+    def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
+        """Check that the fencing of `user` is explained by a takeover of its transactional id. Its transaction must not
+        have timed out.
+
+        Another process must have tried to take over the id, or an unanswered takeover of its own may have been applied
+        late.
+        """
+        others = [other for other in self._claims[claim.id] if other is not claim and other.returned > claim.invoked]
+        assert others or claim.may_come_again, (
+            f"T3 fencing: {user} is fenced, but no other producer has used {claim.id} since {claim.invoked}: {why}"
+        )
+
+    def begins(self, name: str, producer_id: int, epoch: int) -> Unit:
+        unit = Unit(f"{name}, {producer_id}/{epoch}", (producer_id, epoch))
+        self._oracle.transactions.append(unit)
+        return unit
+
+    def sending(self, unit: Unit, send: Send) -> int:
+        """Record the start of a send, and return its index in the transaction."""
+        send.answer, send.reason = Answer.FAILED, "not committed"
+        unit.sends.append((send, None))
+        return len(unit.sends) - 1
+
+    def stored(self, unit: Unit, place: int, receipt: RecordReceipt) -> None:
+        """Record that a send was acknowledged."""
+        send, before = unit.sends[place]
+        assert before is None or before.offset == receipt.offset, f"{send}: {before}, then {receipt}"
+        producer_id, epoch = unit.producer
+        newer, since = self._taken_over.get(producer_id, (0, 0))
+        assert epoch >= newer or send.invoked < since or receipt.duplicate, (
+            f"T3 fencing: {unit.name} wrote {send.value!r} to {send.partition} after another producer took over with "
+            f"epoch {newer}"
+        )
+        unit.sends[place] = send, receipt
+
+    def committing(self, unit: Unit) -> None:
+        """Record a commit request. From now on, the transaction may be committed whatever the response is."""
+        unit.outcome = Outcome.INFO
+        for send, _ in unit.sends:
+            send.answer, send.reason = Answer.UNKNOWN, "the end is in doubt"
+
+    def committed(self, unit: Unit) -> None:
+        unit.outcome = Outcome.OK
+        self.counts["transactions committed"] += 1
+        for send, receipt in unit.sends:
+            if receipt is not None:
+                self._oracle.sent(send, receipt)
+
+    def aborted(self, unit: Unit) -> None:
+        """Record that the transaction is certainly aborted."""
+        unit.outcome = Outcome.FAIL
+        self.counts["transactions aborted"] += 1
+        for send, _ in unit.sends:
+            send.answer, send.reason = Answer.FAILED, "aborted"

@@ -1,0 +1,487 @@
+"""The consumer group workload: member processes that run the real client, and the history of their requests.
+
+A member joins, reads, commits, leaves, dies or misses its session timeout. A record is *processed* when the application
+has finished with it. After the faults, all live members stay (one joins if there is none) until every partition has one
+live owner and all offsets are committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+from raftmq.client._consume.membership import Partition as Position
+from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.types import ConsumedRecord
+from raftmq.common.rpc import AnyMethod
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.errors import (
+    DataLoss,
+    FencedMember,
+    NotFound,
+    RaftmqError,
+    UnknownGroup,
+)
+from raftmq.errors import Outcome as Applied
+from raftmq.testing.clients.group_member import OffsetCommit, RecordedCalls, oversleep, try_commit, use_member_ids
+from raftmq.testing.history.history import Commit, Given, Group, Outcome, Ownership, Read
+from raftmq.testing.sim.models.client_history import Answer, Partition, named
+from raftmq.testing.sim.scenarios.consumer_group_scenario import GroupPlan, Life, rack_of
+from raftmq.testing.sim.workloads.workload import Task, until_done
+from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.process import Process
+from raftmq.v1 import groups_pb2
+
+OUTCOMES = {Answer.OK: Outcome.OK, Answer.FAILED: Outcome.FAIL, Answer.UNKNOWN: Outcome.INFO}
+
+
+@dataclass(slots=True)
+class GroupHistory:
+    """Records the history of one consumer group, whose topics exist for the whole run."""
+
+    told: Group
+    """The history that the properties check."""
+    new_time: Callable[[], int]
+    counts: Counter[str]
+    note: Callable[[str, str], None]
+    """Adds an event to the trace."""
+    begins_at_most: Callable[[Partition], int]
+    """The highest offset at which a group that begins now may begin."""
+    is_timely: bool
+    """Whether clocks are accurate in this run, so that members and coordinators agree on when sessions end."""
+    alive: dict[str, set[str]] = field(default_factory=dict)
+    """The live processes of each instance id."""
+    rivals: set[str] = field(default_factory=set)
+    """Processes that share or shared an instance id. Each of their joins replaces the other process."""
+
+    def came(self, process: str, instance: str) -> None:
+        self.counts["members started"] += 1
+        if not instance:
+            return
+        alive = self.alive.setdefault(instance, set())
+        alive.add(process)
+        if len(alive) > 1:
+            self.rivals |= alive
+
+    def went(self, process: str, instance: str) -> None:
+        """Record that a process has left the consumer group permanently."""
+        if instance:
+            self.alive[instance].discard(process)
+
+    def owns(self, member: str, epoch: int, partition: Partition) -> None:
+        """Record that the coordinator assigned a partition to a member in `epoch`."""
+        self.counts["partitions taken up"] += 1
+        self.note(member, f"owns {named(partition)} epoch {epoch}")
+        self.told.owned.append(Ownership(self.new_time(), member, epoch, named(partition)))
+
+    def given(self, member: str, partition: Partition, offset: int) -> None:
+        """Record that the consumer returned a record to the application."""
+        is_timely = self.is_timely and member.rpartition(".")[0] not in self.rivals
+        time = self.new_time()
+        self.told.given.append(Given(time, member, named(partition), offset, offset + 1, is_timely))
+
+    def processed(self, member: str, partition: Partition, offset: int) -> None:
+        self.counts["records processed by members"] += 1
+        self.told.processed.append(Given(self.new_time(), member, named(partition), offset, offset + 1))
+
+    # -- commits -----------------------------------------------------------------------------------------------------
+
+    def committing(
+        self, member: str, epoch: int, offsets: Mapping[Partition, int], starts: Collection[Partition] = ()
+    ) -> list[Commit]:
+        """Record a commit request.
+
+        `starts` are the partitions for which it sets the group's starting offset before reading.
+        """
+        commits = []
+        for partition, offset in sorted(offsets.items()):
+            begins = partition in starts
+            most = self.begins_at_most(partition) if begins else None
+            commits.append(Commit(member, epoch, named(partition), offset, self.new_time(), begins, most))
+        self.told.commits += commits
+        return commits
+
+    def committed(self, commit: Commit, answer: Answer, reason: str = "") -> None:
+        self.counts[f"group commits {answer.value}"] += 1
+        self.note(commit.member, f"commits {commit.partition} {commit.offset}: {answer.value} {reason}")
+        commit.returned, commit.outcome = self.new_time(), OUTCOMES[answer]
+
+    # -- questions ---------------------------------------------------------------------------------------------------
+
+    def asking(self) -> int:
+        """Record that a client requests the committed offsets, and return the time of the request."""
+        return self.new_time()
+
+    def answered(self, since: int, asked: Collection[Partition], offsets: Mapping[Partition, int]) -> None:
+        """Record the response. A partition that is missing from `offsets` has no committed offset."""
+        self.counts["committed offsets answered"] += 1
+        found = {named(partition): offset for partition, offset in offsets.items()}
+        self.told.reads.append(Read(since, self.new_time(), found, frozenset(map(named, asked))))
+
+
+RETRY_S = 0.2
+
+
+class _Calls(RecordedCalls):
+    """Records every offset commit and offset fetch of one member."""
+
+    def __init__(self, consumer: GroupConsumer, history: GroupHistory) -> None:
+        super().__init__(consumer)
+        self._history = history
+
+    async def call(self, method: AnyMethod, request: Any, **options: Any) -> Any:
+        if isinstance(request, groups_pb2.FetchOffsetsRequest):
+            question = self._history.asking()
+            answer = await super().call(method, request, **options)
+            found = {Partition(committed.topic, committed.partition): committed.offset for committed in answer.offsets}
+            asked = [Partition(topic.topic, number) for topic in request.topics for number in topic.partitions]
+            self._history.answered(question, asked, found)
+            return answer
+        return await super().call(method, request, **options)
+
+    @contextmanager
+    def recording(self, commit: OffsetCommit) -> Iterator[None]:
+        offsets = {Partition(*key): offset for key, offset in commit.offsets.items()}
+        starts = {Partition(*key) for key in commit.starts}
+        commits = self._history.committing(commit.member_id, commit.epoch, offsets, starts)
+        try:
+            yield
+        except RaftmqError as error:
+            self._ended(commits, _answer_of(error), error.reason)
+            raise
+        except asyncio.CancelledError:
+            self._ended(commits, Answer.UNKNOWN, "CANCELLED")
+            raise
+        refused = {named(Partition(*key)): reason for key, reason in commit.refused.items()}
+        for one in commits:
+            if (reason := refused.get(one.partition)) is None:
+                self._history.committed(one, Answer.OK)
+            else:
+                self._history.committed(one, Answer.UNKNOWN if commit.is_doubtful else Answer.FAILED, reason)
+
+    def _ended(self, commits: Sequence[Commit], answer: Answer, reason: str) -> None:
+        for commit in commits:
+            self._history.committed(commit, answer, reason)
+
+
+def _answer_of(error: RaftmqError) -> Answer:
+    return {Applied.NOT_APPLIED: Answer.FAILED, Applied.APPLIED: Answer.OK}.get(error.outcome, Answer.UNKNOWN)
+
+
+class Member:
+    def __init__(self, group: Memberships, life: Life, name: str) -> None:
+        self.life = life
+        self.name = name
+        self.consumer: GroupConsumer | None = None
+        self.is_leaving = False
+        self._group = group
+        self._plan = group.plan
+        self._history = group.history
+        self.process, self._client = group.cluster.client(name)
+        self._rng = Random(f"member {name} {group.cluster.plan.seed}")
+        self._ids = 0
+        self._oversleeps = life.oversleeps
+        self._is_working = False
+        self._assigned = asyncio.Event()
+        self._work: asyncio.Task[None] | None = None
+        self._reading: asyncio.Task[None] | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        return self.process.is_alive and self._work is not None and not self._work.done()
+
+    def start(self) -> None:
+        self._history.came(self.name, self.life.instance)
+        self._work = self._group.cluster.spawn(self.process, self._live())
+
+    def leave(self) -> None:
+        """Finish the current record and leave the consumer group. Must be called on the member's event loop."""
+        self.is_leaving = True
+        if self._reading is not None and not self._is_working:
+            self._reading.cancel()
+
+    async def visit(self) -> None:
+        await until_done(self._client.__aenter__)
+        self.consumer = self._join()
+        async with self.consumer as consumer:
+            await self._assigned.wait()
+            await consumer.commit()
+
+    def _join(self) -> GroupConsumer:
+        plan = self._plan
+        consumer = self._client.group_consumer(
+            sorted(self._group.cluster.plan.topics),
+            plan.name,
+            commit=plan.commit,
+            commit_interval_ms=plan.commit_interval_ms,
+            assignor=plan.assignor,
+            instance_id=self.life.instance,
+            session_timeout_ms=plan.session_ms,
+            rebalance_timeout_ms=plan.rebalance_ms,
+            client_id=self.name,
+            max_bytes=plan.max_bytes,
+            max_wait_ms=self._rng.choice((100, 500)),
+            unavailable_timeout_ms=5_000,
+            on_assigned=self._took_up,
+            on_revoked=lambda partitions: None,
+            on_lost=self._lost,
+            rack=rack_of(self._group.cluster.plan, self.life.at),
+        )
+        use_member_ids(consumer, self._new_id)
+        _Calls(consumer, self._history).install()
+        return consumer
+
+    def _took_up(self, partitions: Sequence[Position]) -> None:
+        assert self.consumer is not None
+        for topic, number in partitions:
+            self._history.owns(self.consumer.member_id, self.consumer._membership.epoch, Partition(topic, number))
+        self._assigned.set()
+
+    def _lost(self, partitions: Sequence[Position]) -> None:
+        self._history.counts["partitions lost"] += len(partitions)
+
+    def _new_id(self) -> str:
+        self._ids += 1
+        return f"{self.name}.{self._ids}"
+
+    # -- life --------------------------------------------------------------------------------------------------------
+
+    async def _live(self) -> None:
+        await self._stay_in_group()
+        self._history.went(self.name, self.life.instance)
+
+    async def _stay_in_group(self) -> None:
+        """Stay in the consumer group until the member has to leave or is fenced."""
+        await until_done(self._client.__aenter__)
+        while not self.is_leaving:
+            self.consumer = self._join()
+            try:
+                async with self.consumer as consumer:
+                    await self._stay(consumer)
+            except FencedMember:
+                self._history.counts["members fenced"] += 1
+                return
+            except RaftmqError as error:
+                self._history.counts[f"member {error.reason}"] += 1
+                if not error.retriable and not isinstance(error, (NotFound, DataLoss)):
+                    raise
+                await asyncio.sleep(RETRY_S)
+            finally:
+                self.consumer = None
+
+    async def _stay(self, consumer: GroupConsumer) -> None:
+        if self.is_leaving:
+            return
+        self._is_working = False
+        self._reading = asyncio.create_task(self._read(consumer))
+        try:
+            await asyncio.wait([self._reading])
+            if not self._reading.cancelled():
+                self._reading.result()
+        finally:
+            self._reading.cancel()
+            self._reading = None
+
+    async def _read(self, consumer: GroupConsumer) -> None:
+        if self.life.by_batches:
+            async with aclosing(consumer.batches()) as batches:  # type: ignore[type-var]
+                async for batch in batches:
+                    await self._process(consumer, batch.records)
+                    if self.is_leaving:
+                        return
+        async for record in consumer:
+            await self._process(consumer, (record,))
+            if self.is_leaving:
+                return
+
+    async def _process(self, consumer: GroupConsumer, records: Sequence[ConsumedRecord]) -> None:
+        self._is_working = True
+        history, plan, rng = self._history, self._plan, self._rng
+        member = consumer.member_id
+        key = Partition(records[0].topic, records[0].partition)
+        for record in records:
+            history.given(member, key, record.offset)
+        if plan.process_ms:
+            await asyncio.sleep(rng.expovariate(1.0) * plan.process_ms / 1000)
+        for record in records:
+            history.processed(member, key, record.offset)
+        if self._oversleeps and not self._group.is_over:
+            length, self._oversleeps = self._oversleeps, 0
+            history.counts["members overslept"] += 1
+            await oversleep(consumer, lambda: asyncio.sleep(length / 1_000_000))
+        elif plan.commit == "manual" and (self._group.is_over or rng.random() < 0.5):
+            await try_commit(consumer)
+        self._is_working = False
+
+
+class Memberships:
+    """All members of the consumer group in one simulation."""
+
+    def __init__(self, cluster: SimCluster, plan: GroupPlan) -> None:
+        self.plan = plan
+        self.cluster = cluster
+        oracle = cluster.checker.oracle
+        told = oracle.record.groups[plan.name] = Group(plan.name, at_most_once=plan.commit == "before")
+        self.history = GroupHistory(
+            told, oracle.new_time, oracle.counts, cluster.note, self._begins_at_most, plan.is_timely
+        )
+        self.is_over = False
+        """Whether the faults are over."""
+        self.partitions = cluster.plan.partitions
+        self.members: list[Member] = []
+        self._asked_to_leave: set[str] = set()
+        """Members that were asked to leave. A paused member has not noticed yet."""
+        self._asking: tuple[Process, Task, asyncio.Task[None]] | None = None
+
+    def _begins_at_most(self, partition: Partition) -> int:
+        """Return the highest offset at which the consumer group may start reading a partition.
+
+        It is 0 unless queue groups have removed completed records, which they do without waiting for consumer groups
+        that start later.
+        """
+        histories = self.cluster.checker.histories
+        log = histories.of_partition(*partition)
+        return 0 if log is None or not histories.metadata().queue_groups else log.end
+
+    # -- the run -----------------------------------------------------------------------------------------------------
+
+    def prime(self, limit: int) -> None:
+        """If the scenario asks for it, join and leave the consumer group once, so that it has a coordinator before
+        faults begin."""
+        if not self.plan.is_primed:
+            return
+        first = Member(self, Life(0, 0, "leave"), "g-first")
+        visited = self.cluster.spawn(first.process, first.visit())
+        self.cluster.expect(limit, visited.done, "the first member of the consumer group did not finish")
+
+    def start(self) -> None:
+        for number, life in enumerate(self.plan.lives):
+            self.cluster.agenda.after(life.at, self._begin, life, f"g{number}")
+        process, client = self.cluster.client("g-asks")
+        task = Task("g-asks", client, self.cluster.checker.oracle, Random(f"asks {self.cluster.plan.seed}"))
+        self._asking = process, task, self.cluster.spawn(process, self._ask(task))
+
+    def _begin(self, life: Life, name: str) -> None:
+        if self.is_over:
+            return
+        member = Member(self, life, name)
+        self.members.append(member)
+        self.cluster.note("members", f"{name} begins")
+        member.start()
+        after = self.cluster.agenda.after
+        if life.nap[1]:
+            after(max(0, life.nap[0] - life.at), self._nap, member, life.nap[1])
+        if life.end != "stay":
+            after(life.length, self._end, member)
+
+    def _nap(self, member: Member, length: int) -> None:
+        if not self.is_over and member.is_alive:
+            self.history.counts["members stopped for a while"] += 1
+            member.process.pause()
+            self.cluster.agenda.after(length, member.process.resume)
+
+    def _end(self, member: Member) -> None:
+        if self.is_over or not member.is_alive:
+            return
+        self.cluster.note("members", f"{member.name} {member.life.end}")
+        if member.life.end == "kill":
+            self.history.counts["members killed"] += 1
+            member.process.kill()
+            self.history.went(member.name, member.life.instance)
+        else:
+            self._asked_to_leave.add(member.name)
+            member.process.post(member.leave)
+
+    def heal(self) -> None:
+        """Stop injecting faults into members, so that the live ones stay in the consumer group.
+
+        A new member joins unless one without an instance id stays, because members that share an id may fence each
+        other.
+        """
+        self.is_over = True
+        for member in self.members:
+            member.process.resume()
+        staying = [
+            member
+            for member in self.members
+            if member.is_alive and not member.is_leaving and member.name not in self._asked_to_leave
+        ]
+        if not any(not member.life.instance for member in staying):
+            last = Member(self, Life(0, 0, "stay"), "g-last")
+            self.members.append(last)
+            last.start()
+
+    def end(self, limit: int) -> None:
+        """Wait for the consumer group to recover, then let all members leave. Each step may take `limit`
+        microseconds."""
+        self.cluster.expect_well(limit, self.unwell, "the consumer group did not recover")
+        for member in self.members:
+            if member.is_alive:
+                member.process.post(member.leave)
+        assert self._asking is not None, "it has begun"
+        process, task, asking = self._asking
+        process.post(task.end)
+        self.cluster.expect(
+            limit,
+            lambda: asking.done() and not any(member.is_alive for member in self.members),
+            "the consumer group's members did not finish",
+        )
+
+    # -- questions ---------------------------------------------------------------------------------------------------
+
+    async def _ask(self, task: Task) -> None:
+        await until_done(task.client.__aenter__)
+        while not task.stopping():
+            await task.rest(task.rng.uniform(0.05, 0.4))
+            question = self.history.asking()
+            try:
+                found = await task.client.groups.committed(self.plan.name, timeout_ms=3_000)
+            except UnknownGroup:
+                # A node that is cut off may not know the groups topic yet, so this error is counted but allowed.
+                self.history.counts["groups denied"] += 1
+                continue
+            except RaftmqError as error:
+                self.history.counts[f"committed {error.reason}"] += 1
+                continue
+            offsets = {Partition(*key): committed.offset for key, committed in found.items()}
+            self.history.answered(question, self.partitions, offsets)
+
+    # -- the end -----------------------------------------------------------------------------------------------------
+
+    def unwell(self) -> str:
+        """Return why the consumer group has not recovered after the faults, or an empty string if it has."""
+        assemblies = self.cluster.assemblies
+        groups = [
+            group for each in assemblies for group in each.coordinator.led_groups() if group.name == self.plan.name
+        ]
+        if len(groups) != 1:
+            return f"{len(groups)} nodes coordinate the group"
+        [group] = groups
+        living = {
+            member.consumer.member_id: member.consumer
+            for member in self.members
+            if member.is_alive and member.consumer is not None
+        }
+        if unknown := sorted(group.members.keys() - living.keys()):
+            return f"{unknown} are still members, but their processes are not running"
+        image = assemblies[0].controller.image
+        for key in self.partitions:
+            topic = image.topics[key.topic]
+            position = TopicPartition(topic.topic_id, key.number)
+            owner = group.owners.get(position)
+            reads = sorted(name for name, consumer in living.items() if tuple(key) in consumer.assignment)
+            if owner is None or reads != [owner.member_id]:
+                return f"{key} is assigned to {owner}, but is read by {reads}"
+            at = topic.partitions[key.number].group
+            ends = [
+                each.replicas.groups[at].machine.next_offset for each in assemblies if each.local_partitions.leads(at)
+            ]
+            known = group.offsets.get(position)
+            if len(ends) != 1 or known is None or known.position.offset != ends[0]:
+                return f"{key}: the committed offset is {known}, but the leaders' end offsets are {ends}"
+        return ""

@@ -1,0 +1,98 @@
+"""Tests how a simulation records a consumer group's history, and how the group checks judge it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import count
+
+import pytest
+
+from raftmq.testing.history.history import Group, History
+from raftmq.testing.history.properties.groups import (
+    group_delivered,
+    group_fencing,
+    group_offsets,
+    group_owners,
+    group_progress,
+)
+from raftmq.testing.sim.models.client_history import Answer, Partition
+from raftmq.testing.sim.workloads.consumer_group_workload import GroupHistory
+from tests.support.messages import says
+
+P = Partition("t0", 0)
+
+
+@pytest.fixture
+def told() -> History:
+    return History(groups={"readers": Group("readers")})
+
+
+@pytest.fixture
+def history(told: History) -> GroupHistory:
+    """The history of a group whose start offset is at most 7."""
+    return GroupHistory(told.groups["readers"], count().__next__, Counter(), lambda *_: None, lambda _: 7, True)
+
+
+def test_simulator_offset_check_expects_the_higher_of_two_concurrent_commits(
+    history: GroupHistory, told: History
+) -> None:
+    (low,), (high,) = (history.committing("a", 1, {P: offset}) for offset in (5, 10))
+    history.committed(high, Answer.OK)
+    history.committed(low, Answer.OK)
+    history.answered(history.asking(), [P], {P: 10})
+    assert not group_offsets(told).count
+    assert not group_progress(told).count
+    history.answered(history.asking(), [P], {P: 5})
+    assert says(group_progress(told).violations[0], "offset-was", offset=5, how="read")
+
+
+def test_simulator_offset_check_flags_a_missing_offset_only_for_requested_partitions(
+    history: GroupHistory, told: History
+) -> None:
+    (commit,) = history.committing("a", 1, {P: 5})
+    history.committed(commit, Answer.OK)
+    history.answered(history.asking(), [Partition("t0", 1)], {})
+    assert not group_offsets(told).count
+    history.answered(history.asking(), [P], {})
+    assert says(group_offsets(told).violations[0], "nothing-although-offset-had-been", answer="returned")
+
+
+def test_simulator_delivery_check_flags_offset_commits_that_skip_unprocessed_records(
+    history: GroupHistory, told: History
+) -> None:
+    def violations() -> list[str]:
+        return [said.partition(" at ")[0] for said in group_delivered(told).violations]
+
+    history.committing("a", 1, {P: 8}, starts={P})
+    assert violations() == ["readers, t0/0: a requested a commit of offset 8"]
+    history.committing("a", 1, {P: 5}, starts={P})
+    history.processed("a", P, 5)
+    history.committing("a", 1, {P: 6})
+    assert len(violations()) == 1
+    history.committing("a", 1, {P: 7})
+    assert violations()[1:] == ["readers, t0/0: a requested a commit of offset 7"]
+    history.committing("b", 2, {P: 7}, starts={P})
+    assert violations()[2:] == ["readers, t0/0: b requested a commit of offset 7"]
+
+
+def test_simulator_ownership_check_flags_reads_by_a_member_with_a_stale_assignment(
+    history: GroupHistory, told: History
+) -> None:
+    history.owns("b", 3, P)
+    history.owns("a", 2, P)
+    history.given("b", P, 0)
+    assert not group_owners(told).count
+    history.given("a", P, 0)
+    assert says(group_owners(told).violations[0], "received-records-at-without-owning", member="a")
+
+
+def test_simulator_fencing_check_flags_a_stale_members_commit_but_not_a_non_members(
+    history: GroupHistory, told: History
+) -> None:
+    history.owns("a", 3, P)
+    (after_all,) = history.committing("", 0, {P: 5})
+    history.committed(after_all, Answer.OK)
+    assert not group_fencing(told).count
+    (fenced,) = history.committing("b", 2, {P: 6})
+    history.committed(fenced, Answer.OK)
+    assert says(group_fencing(told).violations[0], "although-had-owned-partition", member="a")
