@@ -93,8 +93,8 @@ class FrontEnds:
     def _kafka_address(self, node: NodeId) -> tuple[str, int] | None:
         """Return the Kafka address of `node` on the listener through which the current client connected."""
         if not (listener := current_listener.get().name):
-            return self._node_core.kafka_address(node)
-        address = self._node_core.listener_address(listener, "kafka_port", node)
+            return self._node_core.peers.kafka_address(node)
+        address = self._node_core.peers.listener_address(listener, "kafka_port", node)
         return None if address is None else (address.host, address.port)
 
     def _amqp(self, is_reachable: Callable[[NodeId], Awaitable[bool]]) -> AmqpFrontEnd:

@@ -7,11 +7,10 @@ from typing import Any
 
 from raftmq.node.controller import reconciler
 from raftmq.node.partition import clock_checkpoints
-from raftmq.node.partition.compaction import policy
+from raftmq.node.partition.compaction import policy, steps
 from raftmq.node.partition.compaction.segment import CompactionStep
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions
 from raftmq.node.replica.log import LogEnd
-from raftmq.node.replica.tiers.compaction_state import CompactionState
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 from tests.mutants.table import Patch, instead, mutant
 
@@ -30,7 +29,7 @@ def deletions_go_at_once(patch: Patch) -> None:
 def aborted_records_replace(patch: Patch) -> None:
     """Records of an aborted transaction count as the latest values of their keys"""
 
-    @instead(patch, CompactionState, "_moving")
+    @instead(patch, steps, "_plan_move")
     def moving(order: Any, *rest: Any) -> CompactionStep:
         return replace(order(*rest), aborted=())
 

@@ -15,6 +15,7 @@ from raftmq.node.controller.proposal_batching import Decisions
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.liveness.leader_tracking import LeaderTable
+from raftmq.node.replica.local_replicas import LocalReplicas
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "controller"
@@ -62,7 +63,7 @@ def deleted_replicas_stay(patch: Patch) -> None:
 def two_leaders_told(patch: Patch) -> None:
     """A candidate says that it leads."""
 
-    @instead(patch, LocalPartitions, "leader_of")
+    @instead(patch, LocalReplicas, "leader_of")
     def telling(leader_of: Any, self: LocalPartitions, group_id: Any) -> Any:
         group = self.replicas.group(group_id)
         if group is not None and group.node.role is Role.CANDIDATE:

@@ -32,9 +32,9 @@ SUSPICION = "tests/node/storage/test_lost_write_detection.py"
 def acknowledge_on_append(patch: Patch) -> None:
     """A record is acknowledged as soon as the leader's disk has it, whatever was asked for."""
 
-    @instead(patch, PartitionLeader, "progressed")
+    @instead(patch, PartitionLeader, "note_progress")
     def progressing(progressed: Any, self: PartitionLeader, now: Any) -> None:
-        if self.current:
+        if self.is_current:
             for acks in (Acks.QUORUM, Acks.ALL):
                 self._end(acks, self.group.node.persisted_index, now)
         progressed(self, now)

@@ -8,12 +8,13 @@ from typing import Any
 from raftmq.common.ids import LogIndex, Tick
 from raftmq.errors import LeadershipLost, OffsetOutOfRange, Outcome
 from raftmq.node.io_interfaces import BatchRow
-from raftmq.node.partition.leader.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
+from raftmq.node.partition.leader.append import Ack, Acks, PendingAck, PendingAppend
 from raftmq.node.partition.leader.depth_limits import DepthLimiter
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.log_maintenance import LogMaintenance, Retention
 from raftmq.node.partition.partition_reader import OffsetBounds
+from raftmq.node.replica.in_sync import InSyncSet
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.manager import ReplicaManager
@@ -201,7 +202,7 @@ def unknown_told_as_applied(patch: Patch) -> None:
 def quorum_means_leader(patch: Patch) -> None:
     """QUORUM is answered when the leader's own disk holds the record."""
 
-    @instead(patch, PartitionLeader, "progressed")
+    @instead(patch, PartitionLeader, "note_progress")
     def progressing(progressed: Any, self: PartitionLeader, now: Any) -> None:
         self._end(Acks.QUORUM, self.group.node.persisted_index, now)
         progressed(self, now)

@@ -13,7 +13,7 @@ from raftmq.core.raft.progress import ProgressTracker
 from raftmq.core.raft.replica_state import Core
 from raftmq.core.raft.types import HardState, Role
 from raftmq.node.controller import disk_rollback_detection
-from raftmq.node.partition.leader.append import GroupFollowers
+from raftmq.node.replica.in_sync import GroupFollowers
 from raftmq.node.storage import lost_write_detection
 from raftmq.testing.sim.world import memory_store
 from tests.mutants.table import Patch, instead, mutant

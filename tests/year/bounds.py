@@ -29,7 +29,7 @@ def lower_caps(patch: pytest.MonkeyPatch) -> None:
         "raftmq.node.broker.queues.receive.TURNS_MAX",
         "raftmq.node.partition.leader.append.PERSISTED_NOTES",
         "raftmq.node.replica.liveness.pauses.PAUSES_KEPT",
-        "raftmq.node.wiring.REMOTE_FLOWS_MAX",
+        "raftmq.node.forwarding.REMOTE_FLOWS_MAX",
         "raftmq.protocols.amqp.connections.queue_set.PRUNE_FROM",
         "raftmq.protocols.kafka.groups.consumer_protocol.PATTERNS_MAX",
         "raftmq.protocols.log_limiter.KEYS_MAX",
@@ -48,7 +48,7 @@ CACHES = {
     "LoadHistory._seconds": KEPT_S,
     "LogLimiter._logged_at": 3 * CAP,
     "MemberHandlers._patterns": CAP,
-    "ObservedCore._remote_flow": 3 * CAP + 2,
+    "ForwardedCalls._remote_flow": 3 * CAP + 2,
     "PendingAcks._persisted": GROUPS * CAP,
     "ProduceMethod._checked_producers": CAP,
     "QueueSet._queues": 4 * (CAP + 2),  # two connections and their channels

@@ -303,8 +303,8 @@ class Churn:
         return [
             core.replicas.group(group).node.status().term
             for core in cores
-            for group in core.local_partitions.led_groups()
-            if core.partition_of(group) == (GROUPS_TOPIC, 0)
+            for group in core.replicas.led_groups()
+            if core.lookup.partition_of(group) == (GROUPS_TOPIC, 0)
         ]
 
     async def kafka_classic_group(self, name: str) -> None:

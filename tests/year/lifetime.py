@@ -46,7 +46,7 @@ class SmallLogs(Plan):
     def tune(self, node_core: NodeCore) -> None:
         super().tune(node_core)
         node_core.controller.internal_partitions = 1
-        node_core.replicas.maintenance.tune(trim_interval=1_000, reclaim_bytes=500)
+        node_core.maintenance.tune(trim_interval=1_000, reclaim_bytes=500)
         node_core.scrubber.rest_s = 3_600
 
 
@@ -138,10 +138,10 @@ class _Lifetime:
         node = self._sim.nodes[self._rng.choice(NODES)]
 
         async def transfer() -> None:
-            partitions = node.core.local_partitions
-            for group in list(partitions.led_groups()):
+            replicas = node.core.replicas
+            for group in list(replicas.led_groups()):
                 try:
-                    partitions.transfer(group, None)
+                    replicas.transfer(group, None)
                 except RaftmqError:
                     continue  # no follower is in sync yet
                 self._outcome.leader_changes += 1

@@ -155,6 +155,10 @@ class PartitionMachine(StateMachine):
             else max(self.log_start_offset, self.compaction_target.before)
         )
 
+    @property
+    def offloaded(self) -> Manifest | None:
+        return self.manifest if self.manifest.next_index else None
+
     def _note_start(self) -> None:
         self.queues.log_start, self.queues.whole_from = self.log_start_offset, self.whole_from
 
@@ -270,7 +274,7 @@ class PartitionMachine(StateMachine):
         self._dirty_aborted.clear()
         rows += self.message_ids.pages.take_rows()
         if self.manifest.changed:
-            rows += self.manifest.take_rows()
+            rows += [(StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.take_rows()]
         if self.comparison != self._taken_comparison:
             self._taken_comparison = self.comparison
             rows.append((StateKind.MIRROR_COMPARISON, b"", self.comparison or None))
@@ -287,7 +291,7 @@ class PartitionMachine(StateMachine):
             *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
             *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
             *self.message_ids.pages.rows(),
-            *self.manifest.rows(),
+            *((StateKind.REMOTE_SEGMENT, key, row) for key, row in self.manifest.rows()),
             *([(StateKind.MIRROR_COMPARISON, b"", self.comparison)] if self.comparison else []),
             *self.queues.all_rows(),
         ]

@@ -29,7 +29,6 @@ from typing import NamedTuple
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import LogIndex, Offset, Term
 from raftmq.common.protobuf_conversion import from_message, to_fields
-from raftmq.core.records.state_machine import StateKind
 from raftmq.internal.v1 import storage_pb2
 
 NONCE_BYTES = 8
@@ -254,12 +253,12 @@ class Manifest:
             raise ValueError(f"the remote segment {segment.name} is out of place in the manifest")
         self._append(segment, row)
 
-    def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
+    def take_rows(self) -> list[tuple[bytes, bytes | None]]:
         changed, self.changed = self.changed, {}
-        return [(StateKind.REMOTE_SEGMENT, _KEY.pack(index), changed[index]) for index in sorted(changed)]
+        return [(_KEY.pack(index), changed[index]) for index in sorted(changed)]
 
-    def rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        return [(StateKind.REMOTE_SEGMENT, _KEY.pack(_first_index(row)), row) for row in self._rows]
+    def rows(self) -> list[tuple[bytes, bytes]]:
+        return [(_KEY.pack(_first_index(row)), row) for row in self._rows]
 
 
 def _first_index(row: bytes) -> LogIndex:

@@ -5,17 +5,18 @@ for a committed entry that cannot be applied (PoisonEntry).
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from operator import itemgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from raftmq.common.ids import LogIndex, Offset, WallMs
 from raftmq.core.records.log_entry import LogEntry
+from raftmq.core.records.manifest import Manifest
 
 
 class StateKind(IntEnum):
@@ -123,13 +124,33 @@ def poison(entry: LogEntry, reason: str) -> PoisonEntry:
     return PoisonEntry(f"entry {entry.index} of term {entry.term} {reason}")
 
 
+class CompactionTarget(Protocol):
+    """How far every replica is to move its log into its compacted segment."""
+
+    @property
+    def before(self) -> Offset:
+        """Before this offset, only the latest record of each key has to be kept."""
+
+    @property
+    def index(self) -> LogIndex:
+        """The entry that holds `before`. Earlier entries may leave the log."""
+
+    @property
+    def deletions_before(self) -> Offset:
+        """Before this offset, tombstones are removed too."""
+
+
 class StateMachine:
-    """The base class of the state that a replica derives from its applied log. It does no I/O and is not
-    thread-safe.
+    """The state that a replica derives from its applied log. It does no I/O and is not thread-safe.
+
+    This class is all that a replica knows of its state machine. The replica passes it each committed entry (`apply`),
+    stores what has changed (`take_rows`), and loads that again (`load`). In return, the state machine says which
+    entries may leave the log: those before `raft_start` are deleted, and those before `compaction_target` move into the
+    compacted segment. Records that are still readable then have to be in that segment, or `offloaded`.
     """
 
-    compaction_target: object = None
-    """How far the log is to be compacted. Only a partition has one."""
+    compaction_target: CompactionTarget | None = None
+    """How far the log is to be compacted, or None if it never was."""
 
     def __init__(self) -> None:
         self.applied_index = LogIndex(0)
@@ -157,6 +178,26 @@ class StateMachine:
     def whole_from(self) -> Offset:
         """The offset from which the log has every record. Retention or log compaction may have removed earlier ones."""
         return self.log_start_offset
+
+    @property
+    def offloaded(self) -> Manifest | None:
+        """The segments of the log that are in the object store, or None if none was ever uploaded."""
+        return None
+
+    def apply(self, entry: LogEntry) -> object:
+        """Apply the next committed entry, and return the result for its proposer. Raises PoisonEntry."""
+        raise NotImplementedError
+
+    def take_rows(self) -> Sequence[tuple[StateKind, bytes, bytes | None]]:
+        """Return the rows that have changed since the last call. They must be written atomically."""
+        raise NotImplementedError
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Return the state that is in memory as rows, sorted by kind and key."""
+        raise NotImplementedError
+
+    def log_begins(self, offset: Offset) -> None:
+        """Record that compaction has moved the start of this replica's log to `offset`."""
 
     def _check_next(self, entry: LogEntry) -> None:
         """Raise PoisonEntry if no kind of state machine may apply `entry` next. Every ``apply`` begins with this."""

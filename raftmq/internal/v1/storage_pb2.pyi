@@ -786,7 +786,7 @@ class PartitionCommand(_message.Message):
 
     @_builtins.property
     def offload(self) -> Global___OffloadCommand:
-        """Version 13: the commands of tiered storage. See raftmq/core/partition/manifest.py."""
+        """Version 13: the commands of tiered storage. See raftmq/core/records/manifest.py."""
 
     @_builtins.property
     def evict(self) -> Global___EvictCommand: ...
@@ -3029,7 +3029,7 @@ Global___BindingHeader: _TypeAlias = BindingHeader  # noqa: Y015
 
 @_typing.final
 class RemoteSegment(_message.Message):
-    """A row of a partition's manifest. See raftmq/core/partition/manifest.py."""
+    """A row of a partition's manifest. See raftmq/core/records/manifest.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
@@ -58,7 +59,7 @@ class MetadataLog:
         self.end: LogEntry | None = None
         self.state_ops: list[WriteOp] = []
         """The writes that restore the state of `snapshot`."""
-        self.snapshot: IncomingSnapshot | None = None
+        self.snapshot: IncomingSnapshot[AnyMachine] | None = None
         """The snapshot that the file starts with, if any."""
         self._snapshot_end: SnapshotEnd | None = None
 
@@ -79,11 +80,11 @@ class MetadataLog:
         elif isinstance(part, SnapshotEntries):
             self._replay(part.entries)
         elif isinstance(part, SnapshotHead) and self.end is None:
-            self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, None)
+            self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, MetadataMachine)
         else:
             raise CorruptEntry("expected a log entry, but found another kind of data")
 
-    def _continue_snapshot(self, snapshot: IncomingSnapshot, part: SnapshotPart) -> None:
+    def _continue_snapshot(self, snapshot: IncomingSnapshot[AnyMachine], part: SnapshotPart) -> None:
         if isinstance(part, SnapshotHead):
             raise CorruptEntry("the snapshot has a second header")
         if isinstance(part, SnapshotEnd):
@@ -227,7 +228,7 @@ class PartitionParts:
             raise DamagedBackup(f"{self._name} has no complete snapshot")
         self._head = head
         with _naming(self._name):
-            self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
+            self.snapshot = IncomingSnapshot(generation, head, partial(new_machine, held.topic.kind))
 
     def final_machine(self) -> AnyMachine:
         """Return the state machine as of the backup's last entry. Call this after ``entries`` is exhausted."""

@@ -29,6 +29,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.state_machine import VERSION_14_KINDS, PoisonEntry, TopicKind
 from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
@@ -350,7 +351,7 @@ class BackupJob:
             earlier = earlier if earlier is not None and _can_extend(earlier, head) else None
             file = self._out.create(one.group) if earlier is None else earlier.extend()
             # A compacted partition arrives whole, with its log.
-            log = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS) if head.base and not earlier else None
+            log = IncomingSnapshot(Generation(1), head, PartitionMachine) if head.base and not earlier else None
             await file.add(head)
             self._read_bytes(len(first))
             async for data in stream:
@@ -543,7 +544,7 @@ def _decoded(data: bytes) -> SnapshotPart:
         raise DataLoss(f"a node sent unreadable data: {error}") from error
 
 
-def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
+def _checked(log: IncomingSnapshot[PartitionMachine], part: SnapshotPart) -> None:
     """Add a chunk of entries to the copy of a partition's log. Raises DataLoss if the entries do not continue that
     log.
     """

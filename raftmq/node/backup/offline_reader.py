@@ -16,7 +16,7 @@ from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.core.raft.types import SnapshotMeta
 from raftmq.core.records.compacted_segment import ROW
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.state_machine_factory import AnyMachine, machine_of
 from raftmq.errors import PreconditionFailed, UnknownPartition
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
 from raftmq.node.io_interfaces import (
@@ -27,11 +27,11 @@ from raftmq.node.io_interfaces import (
     StorageRefused,
     StoreReader,
 )
-from raftmq.node.partition.compaction.segment import read_part
 from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
+from raftmq.node.replica.tiers.stored_segment import read_part
 from raftmq.node.storage.data_directory import DataDirectory
 from raftmq.node.storage.keys import Family, node_key
 from raftmq.node.storage.log_reader import StoredLogs
@@ -81,7 +81,7 @@ class DiskSource:
         """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
         For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
         row = self._row(group_id)
-        end, machine = self._end(row), load_machine(row, self._logs)
+        end, machine = self._end(row), load_machine(machine_of, row, self._logs)
         for entry in self._logs.scan_headers(row.generation, LogIndex(machine.applied_index + 1)):
             machine.apply(entry)
         _, membership = row.memberships[-1]

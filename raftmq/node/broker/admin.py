@@ -90,7 +90,7 @@ class AdminService:
         return admin_pb2.CreateTopicResponse(
             header=self._view.controller_header(),
             topic=self._view.topic_info(topic),
-            metadata_version=self._view.controller.image.version,
+            metadata_version=self._view.image.version,
         )
 
     async def create_topics(
@@ -146,7 +146,7 @@ class AdminService:
         return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
 
     def _keeps_topic(self, request: admin_pb2.DeleteTopicRequest) -> bool:
-        image = self._view.controller.image
+        image = self._view.image
         return request.name in image.topics and keeps_topic(image, image.topics[request.name], request.protocol)
 
     async def delete_topic(
@@ -155,7 +155,7 @@ class AdminService:
         if request.topic_id:
             self._view.topic(request.name, topic_id=request.topic_id)
         await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS), request.protocol)
-        version = self._view.controller.image.version
+        version = self._view.image.version
         return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
 
     async def list_topics(
@@ -173,7 +173,7 @@ class AdminService:
         """Route a DescribeTopic request to the controller leader if it must reset the idle timer of a topic that is
         deleted when unused. Return None if this node can answer it.
         """
-        topic = self._view.controller.image.topics.get(request.name) if request.touch else None
+        topic = self._view.image.topics.get(request.name) if request.touch else None
         if topic is None or not topic.unused_ms or self._view.controller.controller() is None:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
@@ -186,9 +186,9 @@ class AdminService:
         """
         readers = self._dispatcher.readers
         readers.used(name)
-        if name in readers.last_ms and self._view.local_partitions.leads(CONTROLLER_GROUP):
+        if name in readers.last_ms and self._view.replicas.leads(CONTROLLER_GROUP):
             await self._view.decide(lambda _: (), context)
-            await self._view.local_partitions.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
+            await self._view.replicas.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
 
     async def describe_topic(
         self, request: admin_pb2.DescribeTopicRequest, context: CallContext
@@ -234,7 +234,7 @@ class AdminService:
         self, _request: admin_pb2.ListQuotasRequest, context: CallContext
     ) -> admin_pb2.ListQuotasResponse:
         await self._view.until_replayed(context)
-        quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.controller.image.quotas.items())]
+        quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
 
 

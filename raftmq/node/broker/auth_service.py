@@ -136,7 +136,7 @@ class AccessService:
         name, until_s = check_assertion(
             shown, authorities, challenge, listener.user_name_from, listener.certificate_watch
         )
-        if not self._view.controller.image.users.secret:  # no user was ever added
+        if not self._view.image.users.secret:  # no user was ever added
             await self._view.controller.ensure_secret(DECISION_LIMIT_MS)
         return b"", self._authenticator.sign_in(SessionKind.CERTIFICATE, name, until_s=until_s)
 
@@ -184,7 +184,7 @@ class AccessService:
         self, request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.until_replayed(context)
-        known = self._view.controller.image.users
+        known = self._view.image.users
         users = [access_pb2.User(name=name, scram_credentials=_credentials(known, name)) for name in known.names()]
         for user in users:
             if request.include_verifiers and user.name in known.by_name:
@@ -240,7 +240,7 @@ class AccessService:
     ) -> access_pb2.ListAccessKeysResponse:
         await self._view.until_replayed(context)
         seeds = list(await self._authenticator.seeds.by_name())
-        keys = (key for key in self._view.controller.image.users.keys.values() if request.user in ("", key.user))
+        keys = (key for key in self._view.image.users.keys.values() if request.user in ("", key.user))
         listed = [_key_info(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
         return access_pb2.ListAccessKeysResponse(header=self._view.controller_header(), keys=listed)
 
@@ -261,7 +261,7 @@ class AccessService:
 
     def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
         """Return the existing ACL rules that have the same users and resource names as the rules in `wanted`."""
-        users = self._view.controller.image.rules
+        users = self._view.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
         found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
         return [rule_to_proto(rule) for rule in found if rule is not None]
@@ -270,7 +270,7 @@ class AccessService:
         self, request: rules_pb2.ListRulesRequest, context: CallContext
     ) -> rules_pb2.ListRulesResponse:
         await self._view.until_replayed(context)
-        authorizer, rules = self._authorizer, all_rules(self._view.controller.image.rules)
+        authorizer, rules = self._authorizer, all_rules(self._view.image.rules)
         if not request.include_bindings:
             rules = [rule for rule in rules if rule.resource in BASIC_RESOURCES]
         return rules_pb2.ListRulesResponse(

@@ -241,7 +241,7 @@ class Producers:
         One extra producer is included to show whether another page follows.
         """
         bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
-        replica = self._view.local_partitions.replicas.group(partition.group)
+        replica = self._view.replicas.group(partition.group)
         if replica is None:
             raise NotLeader("this node no longer has a replica of the partition")
         assert isinstance(replica.machine, PartitionMachine), "a topic's partitions hold records"
@@ -377,7 +377,7 @@ class BrokerService:
     ) -> broker_pb2.GetMetadataResponse:
         """Return cluster metadata, omitting requested topics that this node does not know."""
         await self._view.until_replayed(context)
-        image = self._view.controller.image
+        image = self._view.image
         if request.topics:
             names = sorted({name for name in request.topics if name in image.topics})
         else:

@@ -115,7 +115,7 @@ class OperationService:
     async def list_operations(
         self, _request: cluster_pb2.ListOperationsRequest, _context: CallContext
     ) -> cluster_pb2.ListOperationsResponse:
-        known = [self._described(operation) for _, operation in sorted(self._view.controller.image.operations.items())]
+        known = [self._described(operation) for _, operation in sorted(self._view.image.operations.items())]
         return cluster_pb2.ListOperationsResponse(header=self._view.controller_header(), operations=known)
 
     async def get_operation(
@@ -160,7 +160,7 @@ class OperationService:
         partition = self._view.partition(self._view.topic(request.topic), request.partition)
         if not request.first_offset <= request.last_offset < NUMBER_MAX:
             raise InvalidArgument("must be an offset, and not below first_offset", field="last_offset")
-        if (version := self._view.controller.image.cluster_version) < PLACEHOLDERS:
+        if (version := self._view.image.cluster_version) < PLACEHOLDERS:
             raise ClusterTooOld(f"giving up records needs cluster version {PLACEHOLDERS}, not {version}")
         offsets = range(request.first_offset, request.last_offset + 1)
         if not (given_up := await self._repairer.give_up(partition.group, _nodes_of(partition), offsets)):
@@ -172,7 +172,7 @@ class OperationService:
     # -- conversion to API messages ----------------------------------------------------------------------------------
 
     def _described(self, operation: OperationRecord) -> cluster_pb2.Operation:
-        image = self._view.controller.image
+        image = self._view.image
         is_resize = operation.kind is OperationKind.CHANGE_REPLICATION_FACTOR
         kind = OperationKind.MOVE_REPLICA if is_resize else operation.kind.written  # older clients know no more kinds
         is_move = kind is OperationKind.MOVE_REPLICA
@@ -198,7 +198,7 @@ class OperationService:
         return described
 
     def _group(self, lost: LostGroup) -> cluster_pb2.GroupRecovery:
-        topic, partition = self._view.controller.image.groups.get(lost.group, ("", 0))
+        topic, partition = self._view.image.groups.get(lost.group, ("", 0))
         best = lost.best
         described = cluster_pb2.GroupRecovery(
             topic=topic,
@@ -279,9 +279,9 @@ class BackupService:
         self, request: backup_pb2.GetLogEndRequest, context: CallContext
     ) -> backup_pb2.GetLogEndResponse:
         """Return the last applied index of a Raft group. The read is linearizable."""
-        group_id, local_partitions = GroupId(request.group_id), self._view.local_partitions
-        bounds = await local_partitions.bounds(group_id, context.within(LIMIT_MS))
-        replica = local_partitions.replicas.group(group_id)
+        group_id = GroupId(request.group_id)
+        bounds = await self._view.local_partitions.bounds(group_id, context.within(LIMIT_MS))
+        replica = self._view.replicas.group(group_id)
         if replica is None:
             raise NotReady("the replica has just been removed from this node")
         header = self._view.header(group_id, bounds.term)
@@ -292,9 +292,7 @@ class BackupService:
             raise InvalidArgument(f"group_ids must have at most {LOG_ENDS_MAX} elements", field="group_ids")
         led: dict[NodeId, list[GroupId]] = {}
         for group_id in map(GroupId, sorted(set(request.group_ids))):
-            if group_id in self._view.controller.image.groups and (
-                leader := self._view.local_partitions.leader_of(group_id)
-            ):
+            if group_id in self._view.image.groups and (leader := self._view.replicas.leader_of(group_id)):
                 led.setdefault(leader[0], []).append(group_id)
         parts = [
             SubRequest(backup_pb2.ListLogEndsRequest(group_ids=groups), target=Target(groups[0], LOG_ENDS_LIMIT_MS))
@@ -311,11 +309,10 @@ class BackupService:
         self, request: backup_pb2.ListLogEndsRequest, context: CallContext
     ) -> backup_pb2.ListLogEndsResponse:
         """Return the ends of those requested logs that this node leads. Each read is linearizable."""
-        local_partitions = self._view.local_partitions
 
         async def end_of(group_id: GroupId) -> backup_pb2.LogEnd:
-            await local_partitions.bounds(group_id, context.within(QUORUM_LIMIT_MS))
-            replica = local_partitions.replicas.group(group_id)
+            await self._view.local_partitions.bounds(group_id, context.within(QUORUM_LIMIT_MS))
+            replica = self._view.replicas.group(group_id)
             if replica is None:
                 raise NotReady("the replica has just been removed from this node")
             try:
@@ -369,7 +366,7 @@ class BackupService:
     def _group(self, number: int) -> GroupId:
         """Validate a Raft group id. Raises UnknownPartition, or NotReady if this node's metadata is not current."""
         group_id = GroupId(number)
-        if group_id != CONTROLLER_GROUP and self._view.controller.image.partition(group_id) is None:
+        if group_id != CONTROLLER_GROUP and self._view.image.partition(group_id) is None:
             if not self._view.controller.is_current():
                 raise NotReady("this node has not yet received the current topics from the controller")
             raise UnknownPartition(f"no partition has the Raft group id {number}", field="group_id")

@@ -237,11 +237,11 @@ class ClusterService:
         view = self._view
         controller, controller_epoch = view.controller.controller() or NOBODY
         led, held = self._loads()
-        controllers = view.local_partitions.replicas.group(CONTROLLER_GROUP)
+        controllers = view.replicas.group(CONTROLLER_GROUP)
         voters = set() if controllers is None else {voter.node for voter in controllers.voters()}
         nodes = [
             self._node(node, led[node_id], held[node_id], node_id in voters)
-            for node_id, node in sorted(view.controller.image.nodes.items())
+            for node_id, node in sorted(view.image.nodes.items())
         ]
         return cluster_pb2.DescribeClusterResponse(
             header=view.controller_header(),
@@ -252,7 +252,7 @@ class ClusterService:
             topics=() if request.without_topics else view.topics(include_internal=True),
             version=self._version(),
             view=self._local_node_view(),
-            removed_node_ids=removed_nodes(view.controller.image),
+            removed_node_ids=removed_nodes(view.image),
         )
 
     def _local_node_view(self) -> cluster_pb2.NodeView:
@@ -282,7 +282,7 @@ class ClusterService:
             accepts_both=security.tls.accepts_both,
             plain_text_clients=security.plain_text_clients(),
             enforces_permissions=security.enforces_permissions,
-            suspect=any(replica.row.suspect for replica in self._view.local_partitions.replicas.groups.values()),
+            suspect=any(replica.row.suspect for replica in self._view.replicas.groups.values()),
             missing_rules=() if acl_dry_run is None else map(rule_to_proto, acl_dry_run.missing_rules()),
             nameless_clients=() if acl_dry_run is None else acl_dry_run.nameless(),
             slow_sync_ms=health.slow_sync_ms(),
@@ -323,10 +323,10 @@ class ClusterService:
         """Count, for each node, the partitions that it leads and the replicas that it stores."""
         led: Counter[NodeId] = Counter()
         held: Counter[NodeId] = Counter()
-        for topic in self._view.controller.image.topics.values():
+        for topic in self._view.image.topics.values():
             for partition in topic.partitions:
                 held.update(replica.node for replica in partition.replicas)
-                leader = self._view.local_partitions.leader_of(partition.group)
+                leader = self._view.replicas.leader_of(partition.group)
                 if leader is not None:
                     led[leader[0]] += 1
         return led, held
@@ -343,7 +343,7 @@ class ClusterService:
         )
         silence_ms = self._view.controller.node_silence_ms(node.id.node)
         if silence_ms < SILENCE_MAX_MS:
-            described.disk_level = _DISK_LEVELS[self._view.local_partitions.disk_of(node.id.node)]
+            described.disk_level = _DISK_LEVELS[self._view.replicas.disk_of(node.id.node)]
             described.last_heard.FromMilliseconds(silence_ms)
         return described
 
@@ -356,8 +356,8 @@ class ClusterService:
         return cluster_pb2.ListReplicasResponse(header=self._view.controller_header(), replicas=states)
 
     def _wanted(self, request: cluster_pb2.ListReplicasRequest) -> list[Replica]:
-        image = self._view.controller.image
-        groups = [group for _, group in sorted(self._view.local_partitions.replicas.groups.items())]
+        image = self._view.image
+        groups = [group for _, group in sorted(self._view.replicas.groups.items())]
         if not request.topics:
             return groups
         wanted = {group_id for name in request.topics for group_id in _groups_of(name, image)}
@@ -368,8 +368,8 @@ class ClusterService:
         status, peers = replica.node.status(), {}
         if status.role is Role.LEADER:
             peers = {member.node: peer for member, peer in sorted(status.peers.items())}
-        topic, partition = self._view.controller.image.groups.get(replica.id, ("", 0))
-        leadership = self._view.local_partitions.replicas.leadership(replica.id)
+        topic, partition = self._view.image.groups.get(replica.id, ("", 0))
+        leadership = self._view.replicas.leadership(replica.id)
         in_sync = () if leadership is None else leadership.announced or ()
         state = cluster_pb2.ReplicaState(
             topic=topic,
@@ -399,7 +399,7 @@ class ClusterService:
     # -- TransferLeader --------------------------------------------------------------------------------------------
 
     def _transfer_target(self, request: cluster_pb2.TransferLeaderRequest) -> Target:
-        if request.to_node_id and NodeId(request.to_node_id) not in self._view.controller.image.nodes:
+        if request.to_node_id and NodeId(request.to_node_id) not in self._view.image.nodes:
             raise UnknownNode(f"there is no node {request.to_node_id}", field="to_node_id")
         return Target(self._group_of(request), TRANSFER_LIMIT_MS)
 
@@ -415,7 +415,7 @@ class ClusterService:
     ) -> cluster_pb2.TransferLeaderResponse:
         """Start a leadership transfer. It is complete only when the new leader reports that it leads."""
         group = self._group_of(request)
-        self._view.local_partitions.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
+        self._view.replicas.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
         return cluster_pb2.TransferLeaderResponse(header=self._view.header(group))
 
 

@@ -117,7 +117,7 @@ class PublishMethod:
         self._view = view
         self._dispatcher = dispatcher
         self._counts = counts
-        self._turns = RoundRobin(view.local_partitions)
+        self._turns = RoundRobin(view.replicas)
         """Chooses partitions for batches that have neither a key nor a message id."""
 
     async def publish(
@@ -167,14 +167,14 @@ class PublishMethod:
         headers = [(header.name, header.value) for header in request.headers]
         leader_retry = self._dispatcher.leader_retry(context)
         while True:
-            image = self._view.controller.image
+            image = self._view.image
             try:
                 route, transient = self._view.routing.route(
                     image.exchanges, request.exchange, request.routing_key, headers
                 )
             except UnknownExchange as error:
                 # It may have been declared through another node a moment ago.
-                if self._view.local_partitions.leads(CONTROLLER_GROUP):
+                if self._view.replicas.leads(CONTROLLER_GROUP):
                     raise
                 await leader_retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
             else:
@@ -182,8 +182,8 @@ class PublishMethod:
 
     async def _until_version(self, version: int, context: CallContext) -> None:
         leader_retry = self._dispatcher.leader_retry(context)
-        while self._view.controller.image.version < version:
-            known = self._view.controller.image.version
+        while self._view.image.version < version:
+            known = self._view.image.version
             error = NotReady(f"this node's metadata has only reached version {known}", field="min_metadata_version")
             await leader_retry.wait_after(error, VERSION_WAIT_MS)
 
@@ -415,7 +415,7 @@ class ExchangeService:
         self, request: exchanges_pb2.ListExchangesRequest, context: CallContext
     ) -> exchanges_pb2.ListExchangesResponse:
         await self._view.until_replayed(context)
-        image = self._view.controller.image
+        image = self._view.image
         names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
         header = self._view.controller_header()
         response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
@@ -445,7 +445,7 @@ class ExchangeService:
         if validate_only:
             return self._view.controller.preview(decide)
         await self._view.decide(decide, context)
-        return self._view.controller.image
+        return self._view.image
 
 
 def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:

@@ -104,7 +104,7 @@ class FetchMethod:
         sight = _SIGHTS[request.isolation]
         if request.with_aborted and sight is Visibility.COMMITTED:
             sight = Visibility.DECIDED
-        if request.any_replica and not local_partitions.leads(group):
+        if request.any_replica and not self._view.replicas.leads(group):
             fetched = await local_partitions.fetch_replica(
                 group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), least, sight, memory
             )

@@ -266,7 +266,7 @@ class GroupAdminService:
         at = self._groups.coordinator_of(request.group, create=False)
         await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         group = self._coordinator.group(at, request.group)
-        image = self._view.controller.image
+        image = self._view.image
         response = groups_pb2.DescribeConsumerGroupResponse(
             header=self._view.header(at),
             group=group.name,
@@ -370,7 +370,7 @@ class GroupAdminService:
         keys = tuple(TopicPartition(topic.topic_id, number) for number in self._numbers(request.topic, topic))
         machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         group, unread_in = machine.groups.get(request.group), 0
-        if group is not None and group.size and self._view.controller.image.cluster_version >= OFFSETS_LEFT:
+        if group is not None and group.size and self._view.image.cluster_version >= OFFSETS_LEFT:
             if group.reads(topic.topic_id, topic.name):
                 raise GroupNotEmpty(
                     f"members of consumer group {group.name} read topic {topic.name}: stop them first", field="group"

@@ -269,7 +269,7 @@ class GroupService:
         are none and `create` is false. Calls from members set `create`, because a member knows better than a lagging
         node that its group exists.
         """
-        topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
+        topic = self._view.image.topics.get(GROUPS_TOPIC)
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if create:
@@ -291,7 +291,7 @@ class GroupService:
 
     def names(self) -> Mapping[int, str]:
         """Return all topic names by id."""
-        return self._view.controller.image.topic_names
+        return self._view.image.topic_names
 
     # -- Heartbeat -------------------------------------------------------------------------------------------------
 
@@ -329,7 +329,7 @@ class GroupService:
 
         Ids stored in the group take precedence over possibly stale metadata.
         """
-        topics = self._view.controller.image.topics
+        topics = self._view.image.topics
         ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
         group = self._coordinator.machine(at).groups.get(request.group)
         return ids if group is None else ids | {topic.name: topic.topic_id for topic in group.facts.values()}
@@ -367,10 +367,10 @@ class GroupService:
         context: CallContext,
     ) -> list[RaftmqError | None]:
         """Commit the offsets and return an error or None for each."""
-        rewind = request.rewind and self._view.controller.image.cluster_version >= REWIND
+        rewind = request.rewind and self._view.image.cluster_version >= REWIND
         commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
         if not request.HasField("transaction"):
-            if request.member_id and not rewind and self._view.controller.image.cluster_version >= FORWARDED_COMMITS:
+            if request.member_id and not rewind and self._view.image.cluster_version >= FORWARDED_COMMITS:
                 group = self._coordinator.machine(at).groups.get(request.group)
                 commit = replace(commit, forbids_rewind=group is not None and group.classic is not None)
             return await self._coordinator.change(at, request.group, commit, context.within(LIMIT_MS))
@@ -423,7 +423,7 @@ class GroupService:
         response.in_doubt.extend(partitions_of(doubtful, names))
         for key, committed in sorted(group.offsets.items()):
             if _is_among(key, wanted):
-                if not self._view.controller.image.has_heard_of(key.topic_id):
+                if not self._view.image.has_heard_of(key.topic_id):
                     raise NotReady(
                         f"the consumer group has offsets for topic id {key.topic_id}, which is not in this node's "
                         "metadata yet"
@@ -454,7 +454,7 @@ class GroupService:
     # -- ListConsumerGroups ------------------------------------------------------------------------------------
 
     def _list_target(self, request: groups_pb2.ListConsumerGroupsRequest) -> Responders:
-        topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
+        topic = self._view.image.topics.get(GROUPS_TOPIC)
         if topic is None:
             return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
@@ -475,7 +475,7 @@ class GroupService:
     async def list_groups(
         self, request: groups_pb2.ListConsumerGroupsRequest, context: CallContext
     ) -> groups_pb2.ListConsumerGroupsResponse:
-        topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
+        topic = self._view.image.topics.get(GROUPS_TOPIC)
         response = groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header())
         if topic is None or not request.HasField("coordinator"):
             return response

@@ -13,7 +13,7 @@ from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.core.metadata.cross_protocol_queues import limiting_groups
 from raftmq.core.metadata.feature_gates import raised_to
-from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
+from raftmq.core.metadata.image import MetadataImage, NodeRecord, PartitionRecord, TopicRecord
 from raftmq.core.partition.message_deduplication import DEFAULT_WINDOW
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
@@ -35,6 +35,7 @@ from raftmq.node.controller.proposal_batching import Decide
 from raftmq.node.partition.leader.append import Ack, AppendRequest, TopicLimits
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.queues.leader_lookup import LocalQueues
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.settings import TOPIC_SETTINGS, TopicSettings
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
@@ -87,11 +88,13 @@ class MetadataView:
 
     def __init__(
         self,
+        replicas: LocalReplicas,
         local_partitions: LocalPartitions,
         controller: Controller,
         queues: LocalQueues,
         transactions: TransactionParts | None = None,
     ) -> None:
+        self.replicas = replicas
         self.local_partitions = local_partitions
         self.controller = controller
         self.queues = queues
@@ -102,6 +105,11 @@ class MetadataView:
         self._limits: dict[int, tuple[TopicRecord, TopicLimits]] = {}
         """The results of ``append_limits`` by topic id, which are valid while the metadata is `_limits_image`."""
         self._limits_image: object = None
+
+    @property
+    def image(self) -> MetadataImage:
+        """The metadata as this node has applied it so far."""
+        return self.controller.image
 
     # -- lookups ---------------------------------------------------------------------------------------------------
 
@@ -164,7 +172,7 @@ class MetadataView:
         """Group `partitions` by leader. Each partition without a known leader is returned separately."""
         found: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
         for partition in partitions:
-            leader = self.local_partitions.leader_of(partition.group)
+            leader = self.replicas.leader_of(partition.group)
             key = (None, partition.partition) if leader is None else (leader[0], 0)
             found.setdefault(key, []).append(partition)
         return list(found.values())
@@ -197,7 +205,7 @@ class MetadataView:
         """
         if not topic.mirror_source:
             return
-        replicas = (self.local_partitions.replicas.group(partition.group) for partition in topic.partitions)
+        replicas = (self.replicas.group(partition.group) for partition in topic.partitions)
         machines = (replica.machine for replica in replicas if replica is not None)
         if any(isinstance(machine, PartitionMachine) and machine.mirror.is_fenced for machine in machines):
             raise NotReady(
@@ -261,7 +269,7 @@ class MetadataView:
         """Build a response header with the cluster id, this node's id and, if `group` is given, that Raft group's
         leader. `epoch` overrides the known leader epoch.
         """
-        leader, known_epoch = (None if group is None else self.local_partitions.leader_of(group)) or NOBODY
+        leader, known_epoch = (None if group is None else self.replicas.leader_of(group)) or NOBODY
         image = self.controller.image
         found = None if group is None else image.groups.get(group)
         return types_pb2.ResponseHeader(
@@ -286,7 +294,7 @@ class MetadataView:
         """Return the first offset that consumers cannot see yet, or 0 if this node holds no replica of the
         partition.
         """
-        replica = self.local_partitions.replicas.group(group_id)
+        replica = self.replicas.group(group_id)
         return Offset(0) if replica is None else replica.machine.next_offset
 
     def topic_info(self, topic: TopicRecord) -> broker_pb2.TopicInfo:
@@ -313,14 +321,14 @@ class MetadataView:
         return [node_info(node) for _, node in sorted(self.controller.image.nodes.items())]
 
     def _partition_info(self, partition: PartitionRecord) -> broker_pb2.PartitionInfo:
-        leader, epoch = self.local_partitions.leader_of(partition.group) or NOBODY
+        leader, epoch = self.replicas.leader_of(partition.group) or NOBODY
         return broker_pb2.PartitionInfo(
             partition=partition.partition,
             group_id=partition.group,
             leader_node_id=leader,
             leader_epoch=epoch,
             replicas=[replica.node for replica in partition.replicas],
-            in_sync=self.local_partitions.in_sync(partition.group),
+            in_sync=self.replicas.in_sync(partition.group),
             is_added=bool(partition.added_ms),
         )
 
@@ -374,8 +382,8 @@ class RoundRobin:
     With a shared counter, each topic of an exchange would get the same partition every time.
     """
 
-    def __init__(self, local_partitions: LocalPartitions) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas) -> None:
+        self._replicas = replicas
         self._taken = Counter[str]()
 
     def next(self, topic: TopicRecord) -> PartitionId:
@@ -383,5 +391,5 @@ class RoundRobin:
         turn, count = self._taken[topic.name], len(topic.partitions)
         self._taken[topic.name] += 1
         order = [topic.partitions[(turn + step) % count] for step in range(count)]
-        led = (partition for partition in order if self._local_partitions.leader_of(partition.group) is not None)
+        led = (partition for partition in order if self._replicas.leader_of(partition.group) is not None)
         return next(led, order[0]).partition

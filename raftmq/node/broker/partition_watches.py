@@ -16,7 +16,7 @@ from typing import Any
 from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 WATCH_MS = 50_000
 """How long one call of a watch waits. It is repeated if a poll has relied on the watch meanwhile."""
@@ -36,8 +36,8 @@ class _Watch:
 class PartitionWatches:
     """The watches of one node. A key names what is awaited in the partition, such as a queue group or an offset."""
 
-    def __init__(self, local_partitions: LocalPartitions) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas) -> None:
+        self._replicas = replicas
         self._watches: dict[tuple[GroupId, Hashable], _Watch] = {}
         self._tasks = BackgroundTasks("partition-watch", log_bug)
 
@@ -46,7 +46,7 @@ class PartitionWatches:
         watch = self._watches.get((partition, key))
         if watch is None or watch.task.done():
             return None
-        if watch.leader != self._local_partitions.leader_of(partition):
+        if watch.leader != self._replicas.leader_of(partition):
             del self._watches[partition, key]  # a hung leader would keep the call until it times out
             return None
         watch.is_used = True
@@ -64,7 +64,7 @@ class PartitionWatches:
 
     def claim(self, partition: GroupId, key: Hashable, task: asyncio.Task[Any]) -> None:
         """Make other polls wait for `task` before they ask the partition. The task may end by starting a watch."""
-        watch = self._watches[partition, key] = _Watch(task, self._local_partitions.leader_of(partition))
+        watch = self._watches[partition, key] = _Watch(task, self._replicas.leader_of(partition))
 
         def forget(_: object) -> None:
             if self._watches.get((partition, key)) is watch:

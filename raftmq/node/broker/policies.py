@@ -60,7 +60,7 @@ class PolicyMethods:
         self, request: admin_pb2.ListPoliciesRequest, context: CallContext
     ) -> admin_pb2.ListPoliciesResponse:
         await self._view.until_replayed(context)
-        ranked = self._view.controller.image.ranked_policies
+        ranked = self._view.image.ranked_policies
         found = (policy for _, some in sorted(ranked.items()) for policy in some if request.vhost in ("", policy.vhost))
         return admin_pb2.ListPoliciesResponse(
             header=self._view.controller_header(), policies=[admin_pb2.Policy(**asdict(policy)) for policy in found]

@@ -146,11 +146,11 @@ class PollMethod:
 
     def _held_offsets(self, position: ReadPosition) -> range | None:
         """Return the offsets that a member can read from this node's replica, or None if it has none in sync."""
-        partitions = self._view.local_partitions
+        replicas = self._view.replicas
         group = position.raft_group(self._view)
-        if group is None or not (partitions.leads(group) or partitions.follows(group)):
+        if group is None or not (replicas.leads(group) or self._view.local_partitions.follows(group)):
             return None
-        replica = partitions.replicas.group(group)
+        replica = replicas.group(group)
         return None if replica is None else range(replica.machine.log_start_offset, replica.machine.last_stable_offset)
 
     async def _begin(
@@ -197,7 +197,7 @@ class PollMethod:
                 continue  # just deleted, or just created and not yet known to this node
 
         # older nodes do not report the last stable offset
-        is_told = self._view.controller.image.cluster_version >= TRANSACTIONS
+        is_told = self._view.image.cluster_version >= TRANSACTIONS
 
         def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> list[ReadPosition]:
             positions = []

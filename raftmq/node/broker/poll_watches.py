@@ -32,7 +32,7 @@ class ReadPosition:
 
     def raft_group(self, view: MetadataView) -> GroupId | None:
         """Return the partition's Raft group, or None if this node does not know it."""
-        topic = view.controller.image.topics.get(self.topic)
+        topic = view.image.topics.get(self.topic)
         if topic is None or topic.topic_id != self.topic_id or self.partition >= len(topic.partitions):
             return None
         return topic.partitions[self.partition].group
@@ -56,7 +56,7 @@ class PollWatches:
     def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._dispatcher = dispatcher
-        self._watches = PartitionWatches(view.local_partitions)
+        self._watches = PartitionWatches(view.replicas)
 
     def is_at_end(self, position: ReadPosition) -> bool:
         """Return whether a watch knows that there are no records at `position`."""

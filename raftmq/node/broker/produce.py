@@ -80,7 +80,7 @@ class ProduceMethod:
     def __init__(self, view: MetadataView, default_timeout_ms: int) -> None:
         self._view = view
         self._timeout_ms = partial(duration_ms, field="timeout", default=default_timeout_ms, low=1, high=TIMEOUT_MAX_MS)
-        self._turns = RoundRobin(view.local_partitions)
+        self._turns = RoundRobin(view.replicas)
         """Chooses partitions for requests that have neither a key nor a partition."""
         self._checked_producers: set[int] = set()
 
@@ -152,7 +152,7 @@ class ProduceMethod:
         try:
             topic = self._view.topic(append.topic, topic_id=append.topic_id)
             partition = topic.partitions[append.partition] if 0 <= append.partition < len(topic.partitions) else None
-            if partition is None or not self._view.local_partitions.leads(partition.group):
+            if partition is None or not self._view.replicas.leads(partition.group):
                 return False
             limits = self._view.append_limits(topic)
         except (UnknownTopic, NotReady):
@@ -179,7 +179,7 @@ class ProduceMethod:
         if records is None:
             records = _batch_of(request, topic)
             if request.batch.header.codec == types_pb2.CODEC_KAFKA:
-                cluster_version = self._view.controller.image.cluster_version
+                cluster_version = self._view.image.cluster_version
                 records = with_kafka_sequences(records, cluster_version, resumes=request.resume_sequence)
             elif records.producer_id not in self._checked_producers and not records.transaction:
                 self._check_producer(records.producer_id)

@@ -76,7 +76,7 @@ class TransactionService:
 
         Raises UnknownTransaction if there are no coordinators, or NotReady if this node's metadata is not current.
         """
-        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if not self._view.controller.is_current():
@@ -86,7 +86,7 @@ class TransactionService:
     def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
         transaction_id(request.id)
         _open_ms(request, self._timeout_max_ms)
-        if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
+        if TRANSACTIONS_TOPIC not in self._view.image.topics:
             return None  # this node creates the topic first and reports any error
         return Target(self.coordinator_of(request.id), LIMIT_MS)
 
@@ -116,10 +116,10 @@ class TransactionService:
     async def begin(
         self, request: transactions_pb2.BeginTransactionRequest, context: CallContext
     ) -> transactions_pb2.BeginTransactionResponse:
-        if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
+        if TRANSACTIONS_TOPIC not in self._view.image.topics:
             await self._view.controller.ensure_transactions_topic(context.within(CREATE_WITHIN_MS))
             await self._view.controller.catch_up(context.within(CREATE_WITHIN_MS))
-            if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
+            if TRANSACTIONS_TOPIC not in self._view.image.topics:
                 raise NotReady(
                     "the transaction coordinators were just created, and are not in this node's metadata yet"
                 )
@@ -166,7 +166,7 @@ class TransactionService:
             self._view.partition(topic, named.partition, f"partitions[{position}].partition")
             self._view.expect_writable(topic)  # the transaction's marker would take an offset
             partitions.append(TopicPartition(topic.topic_id, named.partition))
-        if request.groups and GROUPS_TOPIC not in self._view.controller.image.topics:
+        if request.groups and GROUPS_TOPIC not in self._view.image.topics:
             # The outcome is resent until these groups' coordinators acknowledge it, so they must exist.
             await self._view.controller.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
         enlist = self._coordinator.expect_enlisted if transaction.enlisted else self._coordinator.enlist
@@ -188,7 +188,7 @@ class TransactionService:
         known = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
         if known is None:
             raise UnknownTransaction(f"there is no transactional id {request.id}", field="id")
-        names = self._view.controller.image.topic_names
+        names = self._view.image.topic_names
         response = transactions_pb2.DescribeTransactionResponse(
             header=self._view.header(at),
             transaction=_listing(request.id, known, self._coordinator.log_tick(at)),
@@ -205,7 +205,7 @@ class TransactionService:
     # -- listing ---------------------------------------------------------------------------------------------------
 
     def _list_target(self, request: transactions_pb2.ListTransactionsRequest) -> Responders:
-        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
         if topic is None:
             return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
@@ -227,7 +227,7 @@ class TransactionService:
     async def list(
         self, request: transactions_pb2.ListTransactionsRequest, context: CallContext
     ) -> transactions_pb2.ListTransactionsResponse:
-        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
         response = transactions_pb2.ListTransactionsResponse(header=self._view.controller_header())
         if topic is None or not request.HasField("coordinator"):
             return response

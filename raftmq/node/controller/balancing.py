@@ -22,7 +22,7 @@ from raftmq.core.metadata.host_grouping import on_same_host
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 
 @dataclass(slots=True)
@@ -38,8 +38,8 @@ class Balancer:
     across the whole cluster.
     """
 
-    def __init__(self, local_partitions: LocalPartitions, measuring: LoadMeter, clock: Clock, bytes_per_s: int) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas, measuring: LoadMeter, clock: Clock, bytes_per_s: int) -> None:
+        self._replicas = replicas
         self._measuring = measuring
         self._clock = clock
         self._bytes_per_s = bytes_per_s
@@ -48,7 +48,7 @@ class Balancer:
     async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measurements]:
         """Measure the load on each node, and plan the replica moves that rebalance the cluster."""
         measured = await self._measuring.survey(image)
-        in_sync = {group: self._local_partitions.in_sync(group) for group in image.groups}
+        in_sync = {group: self._replicas.in_sync(group) for group in image.groups}
         # With thousands of partitions this would block the event loop long enough to delay heartbeats.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
@@ -86,7 +86,7 @@ class Balancer:
                 continue
             found = image.partition(move.group)
             assert found is not None, "the move is due"
-            if move.group not in begun and move.source in movable(found[1], self._local_partitions.in_sync(move.group)):
+            if move.group not in begun and move.source in movable(found[1], self._replicas.in_sync(move.group)):
                 begun[move.group] = MoveBegun(operation.id, move.group, move.source, move.target)
                 slots.take(move.group)
                 size += course.size.get(move.group, 0)
@@ -124,7 +124,7 @@ class Balancer:
             found = image.partition(group)
             if found is None or found[1].move is not None or set(found[1].replicas) != set(replicas):
                 continue
-            if {replica.node for replica in replicas} <= set(self._local_partitions.in_sync(group)):
+            if {replica.node for replica in replicas} <= set(self._replicas.in_sync(group)):
                 changes.append(AssignmentChanged(group, replicas))
         return changes
 

@@ -26,8 +26,8 @@ from raftmq.core.raft.types import Membership
 from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica import membership
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
@@ -59,7 +59,7 @@ class ControlLoop:
     def __init__(
         self,
         controller: Controller,
-        local_partitions: LocalPartitions,
+        replicas: LocalReplicas,
         me: NodeRegistered,
         forward: Forward,
         clock: Clock,
@@ -68,7 +68,7 @@ class ControlLoop:
     ) -> None:
         self._controller = controller
         self._is_saturated = is_saturated
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._me = me
         self._forward = forward
         self._session_timeout_ms = session_timeout_ms
@@ -87,7 +87,7 @@ class ControlLoop:
         self.rejection = ""
         """Why the controller rejects this node's registration. The node stays outside until an operator acts."""
         self.metadata_group = MetadataGroup(
-            local_partitions.replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
+            replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
         )
 
     async def run(self) -> None:
@@ -123,7 +123,7 @@ class ControlLoop:
     @property
     def admission_advice(self) -> str:
         """How to add this node to the cluster, if it has never received the cluster's metadata, and otherwise ""."""
-        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        group = self._replicas.group(CONTROLLER_GROUP)
         has_entries = group is not None and group.node.last_index > 0  # they are applied only once there is a leader
         is_halted = group is not None and group.halted is not None  # its log could not be opened
         if has_entries or is_halted or self._controller.image.nodes or self._me.parent:
@@ -163,7 +163,7 @@ class ControlLoop:
 
     def _leave_bad_disks(self) -> None:
         """Move leaderships off this node while its disk is low on space or too slow."""
-        now, replicas = self._clock.tick(), self._local_partitions.replicas
+        now, replicas = self._clock.tick(), self._replicas
         is_short = replicas.heartbeats.disk is not DiskLevel.AMPLE
         bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
         if not bad:
@@ -174,7 +174,7 @@ class ControlLoop:
             self._yielded[group] = now + REST_AFTER_YIELD_MS
             disk = "low" if is_short else "slow"
             try:
-                target = self._local_partitions.transfer(group, None)
+                target = self._replicas.transfer(group, None)
             except RaftmqError as error:
                 _log.info("leadership stays on a bad disk", group=group, disk=disk, reason=error.message)
             else:
@@ -186,7 +186,7 @@ class ControlLoop:
         A node that cannot keep up harms its clients more than a second failover would. A process that has passed a
         partition on again, as it does with a slow disk, gets it back only after the usual rest.
         """
-        image, me, replicas = self._controller.image, self._controller.node_id, self._local_partitions.replicas
+        image, me, replicas = self._controller.image, self._controller.node_id, self._replicas
         now = self._clock.tick()
         self._returned = {key: until for key, until in self._returned.items() if until > now}
         boots = {node_id: node.boot_count for node_id, node in image.nodes.items()}
@@ -194,21 +194,21 @@ class ControlLoop:
         due = [group for group, to in preferred.items() if to != me and (group, boots.get(to)) not in self._returned]
         if not due or replicas.elections.has_waiting:
             return
-        in_sync = {group: self._local_partitions.in_sync(group) for group in due}
+        in_sync = {group: self._replicas.in_sync(group) for group in due}
         for transfer in plan_transfers(image, dict.fromkeys(due, me), in_sync, None, limit=TRANSFERS_AT_ONCE):
             with suppress(RaftmqError):  # the replica has just fallen behind
-                self._local_partitions.transfer(transfer.group, transfer.target)
+                self._replicas.transfer(transfer.group, transfer.target)
                 self._returned[transfer.group, boots[transfer.target]] = now + REST_AFTER_TRANSFER_MS
                 _log.info("moving leadership off a saturated node", group=transfer.group, to=transfer.target)
 
     def _lags(self, replica: Replica, now: Tick) -> bool:
         if not replica.is_leader:
             return False  # a newer leader was just heard, and this leadership is about to end
-        leadership = self._local_partitions.replicas.leadership(replica.id)
+        leadership = self._replicas.leadership(replica.id)
         return leadership is not None and leadership.in_sync.leader_lags(now)
 
     def _leads(self) -> bool:
-        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        group = self._replicas.group(CONTROLLER_GROUP)
         if group is None or not group.can_serve():
             self._term = None
             return False
@@ -223,7 +223,7 @@ class ControlLoop:
         A node that runs with another disk counts as silent, because it does not have the replicas that were placed on
         the old disk.
         """
-        replicas = self._local_partitions.replicas
+        replicas = self._replicas
         strange = member.node != replicas.me.node and replicas.heartbeats.peer(member.node).store != member.store
         return self._session_timeout_ms if strange else replicas.silence(member.node)
 
@@ -238,11 +238,11 @@ class ControlLoop:
         """Move some leaderships back to their preferred replicas, unless partitions are waiting to elect a leader."""
         assert self._sessions is not None
         self._is_returning = False
-        if self._local_partitions.replicas.elections.has_waiting:
+        if self._replicas.elections.has_waiting:
             return
         now = self._clock.tick()
         self._resting = {group: until for group, until in self._resting.items() if until > now}
-        image, news = self._controller.image, self._local_partitions.replicas.leader_news
+        image, news = self._controller.image, self._replicas.leader_news
         if self._balanced[0] is image.topics and self._balanced[1] == news:
             return
         leaders = self._controller.leaders()
@@ -252,7 +252,7 @@ class ControlLoop:
         planned = plan_transfers(
             image,
             leaders,
-            {group: self._local_partitions.in_sync(group) for group in leaders},
+            {group: self._replicas.in_sync(group) for group in leaders},
             {node: self._sessions.age(node, now) for node in image.nodes},
             limit=RETURNED_AT_ONCE,
             resting=self._resting,
@@ -271,7 +271,7 @@ class ControlLoop:
         topic, partition = found
         _log.info("moving leader back", topic=topic.name, partition=partition.partition, to=transfer.target)
         if transfer.source == self._controller.node_id:
-            self._local_partitions.transfer(transfer.group, transfer.target)
+            self._replicas.transfer(transfer.group, transfer.target)
             return
         request = cluster_pb2.TransferLeaderRequest(
             topic=topic.name, partition=partition.partition, to_node_id=transfer.target

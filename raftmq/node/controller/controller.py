@@ -54,8 +54,9 @@ from raftmq.node.controller.share_groups import SET_SHARE_GROUP, handle_set_shar
 from raftmq.node.io_interfaces import Forward
 from raftmq.node.object_store.interface import ObjectStore, ObjectStoreError
 from raftmq.node.object_store.opening import probe
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.replica import Replica
 
@@ -100,7 +101,8 @@ class Controller:
         self,
         config: ClusterConfig,
         cluster_id: str,
-        local_partitions: LocalPartitions,
+        replicas: LocalReplicas,
+        maintenance: LogMaintenance,
         forward: Forward,
         object_store: ObjectStore | None = None,
     ) -> None:
@@ -108,10 +110,10 @@ class Controller:
         self.cluster_id = cluster_id
         self._object_store = object_store
         self.cluster_name = config.cluster
-        self._local_partitions = local_partitions
-        self._replica_of = local_partitions.replicas.group
+        self._replicas = replicas
+        self._replica_of = replicas.group
         self._forward = forward
-        self._started_ms = local_partitions.wall_ms()
+        self._started_ms = replicas.local_wall_ms()
         self._configured_policy = TopicPolicy(
             partitions=config.defaults.partitions,
             replication_factor=config.replication_factor,
@@ -121,18 +123,16 @@ class Controller:
             topics_total_max=config.limits.max_topics,
             partitions_total_max=config.limits.max_partitions,
         )
-        self._replay = ReplayProgress(local_partitions.replicas)
+        self._replay = ReplayProgress(replicas)
         self._is_reported_removed = False
         self._kept_image: MetadataImage | None = None
-        self._capacity = Capacity(
-            local_partitions.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms
-        )
+        self._capacity = Capacity(replicas.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms)
         self.queue_groups = QueueGroups(self)
         self.producer_ids = ProducerIds(self)
-        self.upgrade = Upgrade(self, local_partitions.replicas.heartbeats)
-        self.truncation = MetadataTruncation(local_partitions)
+        self.upgrade = Upgrade(self, replicas.heartbeats)
+        self.truncation = MetadataTruncation(replicas, maintenance)
         self.internal_partitions = INTERNAL_PARTITIONS
-        self._decisions = Decisions(local_partitions, self._replayed)
+        self._decisions = Decisions(replicas, self._replayed)
         self._changed = asyncio.Event()
         self.peer_methods = PeerMethods.joined(
             REGISTER_NODE.handled_by(self._handle_register_node),
@@ -157,8 +157,8 @@ class Controller:
         if replica is None:
             return _EMPTY
         if self._kept_image is None:
-            return replica.machine.image  # type: ignore[union-attr]  # this group has a MetadataMachine
-        image: MetadataImage = replica.machine.image  # type: ignore[union-attr]
+            return replica.machine.image  # type: ignore[attr-defined, no-any-return]  # it is a MetadataMachine
+        image: MetadataImage = replica.machine.image  # type: ignore[attr-defined]
         is_rebuilding = replica.row.suspect or replica.machine.applied_index < replica.node.commit_index
         if is_rebuilding and image.version < self._kept_image.version:
             return self._kept_image
@@ -181,7 +181,7 @@ class Controller:
     @property
     def is_removed(self) -> bool:
         """Whether an operator has removed this node from the cluster, according to its metadata or to another node."""
-        return self._is_reported_removed or self._local_partitions.replicas.me in self.image.removed
+        return self._is_reported_removed or self._replicas.me in self.image.removed
 
     def report_removed(self, is_removed: bool) -> None:
         """Record what the other nodes say. A removed node may never receive the commit of its removal."""
@@ -202,18 +202,18 @@ class Controller:
 
     @property
     def node_id(self) -> NodeId:
-        return self._local_partitions.replicas.me.node
+        return self._replicas.me.node
 
     def controller(self) -> tuple[NodeId, Term] | None:
         """Return the leader of the metadata Raft group, as far as this node knows."""
-        return self._local_partitions.leader_of(CONTROLLER_GROUP)
+        return self._replicas.leader_of(CONTROLLER_GROUP)
 
     def hears_controller(self, now: Tick) -> bool:
         """Return whether this node leads the metadata Raft group, or the leader's heartbeats list it as a member.
 
         Knowing the leader is not enough, because a learner remembers its leader after it was dropped from the group.
         """
-        replicas = self._local_partitions.replicas
+        replicas = self._replicas
         group = replicas.group(CONTROLLER_GROUP)
         if group is None or group.halted is not None or group.is_leader or group.node.leader is None:
             return self.controller() is not None
@@ -221,7 +221,7 @@ class Controller:
         return now - contact < self._config.timeouts.session_timeout_ms
 
     def node_silence_ms(self, node: NodeId) -> int:
-        return self._local_partitions.replicas.silence(node)
+        return self._replicas.silence(node)
 
     def wake_waiting(self) -> None:
         """Wake all tasks that are waiting for the metadata or a partition leader to change."""
@@ -244,7 +244,7 @@ class Controller:
         return await self._decisions.make(decide, timeout_ms)
 
     def _leading(self) -> Replica:
-        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        group = self._replicas.group(CONTROLLER_GROUP)
         if group is None or not group.is_leader:
             raise NotLeader("this node is not the controller leader")
         return group
@@ -305,7 +305,7 @@ class Controller:
 
         def alter(image: MetadataImage) -> Sequence[Event]:
             return topics.alter_topic(
-                image, request, self._policy, self._local_partitions.wall_ms(), self._unreachable(image)
+                image, request, self._policy, self._replicas.local_wall_ms(), self._unreachable(image)
             )
 
         more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
@@ -355,7 +355,7 @@ class Controller:
         """Return the nodes that seem to be down, which includes those that the metadata does not mark as down (fenced)
         yet.
         """
-        replicas, timeout_ms = self._local_partitions.replicas, self._config.timeouts.election_timeout_ms
+        replicas, timeout_ms = self._replicas, self._config.timeouts.election_timeout_ms
         return [
             number
             for number, node in image.nodes.items()
@@ -380,7 +380,7 @@ class Controller:
         awaited = [node.id for node in self._config.nodes if node.id not in known]
         hosts = sum(not node.parent for node in image.nodes.values())
         if not hosts < wanted <= hosts + len(awaited):
-            is_new = not image.topics and self._local_partitions.wall_ms() < self._started_ms + PROCESSES_AWAITED_MS
+            is_new = not image.topics and self._replicas.local_wall_ms() < self._started_ms + PROCESSES_AWAITED_MS
             additional = (number for node in self._config.nodes for number in node.process_ids[1:])
             awaited = [number for number in additional if number not in known] if is_new else []
         if awaited:
@@ -406,7 +406,7 @@ class Controller:
 
     def members(self) -> list[ReplicaId]:
         """Return the replicas of the metadata Raft group. Each of their nodes applies every metadata change."""
-        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        group = self._replicas.group(CONTROLLER_GROUP)
         return [] if group is None else sorted(group.node.membership.all)
 
     def version_standing(self) -> feature_gates.VersionStatus:
@@ -417,7 +417,7 @@ class Controller:
         """Return whether a partition no longer needs waiting for: it has a leader that has announced its in-sync
         replicas, or it was deleted.
         """
-        return bool(self._local_partitions.in_sync(group)) or group not in self.image.groups
+        return bool(self._replicas.in_sync(group)) or group not in self.image.groups
 
     async def _led(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:
         """Wait until each of the partitions `new`, which were just created, has a leader."""
@@ -467,9 +467,9 @@ class Controller:
         """Call a peer method on the controller leader, which may be this node. Raises NoLeader if none is known."""
         leader = self.controller()
         if leader is None:
-            group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+            group = self._replicas.group(CONTROLLER_GROUP)
             voters = () if group is None else group.voters()
-            raise no_leader("the controller", (voter.node for voter in voters), self._local_partitions.replicas.silence)
+            raise no_leader("the controller", (voter.node for voter in voters), self._replicas.silence)
         send = self.peer_methods.call if leader[0] == self.node_id else partial(self._forward, leader[0])
         return await method.call(send, request, timeout_ms)
 
@@ -561,7 +561,7 @@ class Controller:
 
     def leaders(self) -> dict[GroupId, NodeId]:
         """Return the leader of each partition, as far as this node knows."""
-        known = {group: self._local_partitions.leader_of(group) for group in self.image.groups}
+        known = {group: self._replicas.leader_of(group) for group in self.image.groups}
         return {group: leader[0] for group, leader in known.items() if leader is not None}
 
 

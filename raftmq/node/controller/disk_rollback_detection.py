@@ -56,8 +56,8 @@ from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.controller.cluster_bootstrap import PAUSE_S, Formation, Identify, ask_all
 from raftmq.node.io_interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
-from raftmq.node.partition.partition_reader import complete_future
 from raftmq.node.peer_rpc_registry import PeerMethod
+from raftmq.node.replica.local_replicas import complete_future
 
 _log = structlog.get_logger(__name__)
 

@@ -18,6 +18,7 @@ from raftmq.core.records.state_machine import PoisonEntry
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.cluster_bootstrap import FORMATION_KEY, Formation
 from raftmq.node.io_interfaces import Clock, PutNode, StorageError
+from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 
@@ -34,10 +35,18 @@ AskPeers = Callable[[], Awaitable[Mapping[NodeId, peer_pb2.IdentifyResponse | No
 class FirstStart:
     """Keeps records from aging until the restored cluster has started. Create it before the replicas run."""
 
-    def __init__(self, formation: Formation, replicas: ReplicaManager, clock: Clock, ask_peers: AskPeers) -> None:
+    def __init__(
+        self,
+        formation: Formation,
+        replicas: ReplicaManager,
+        local_partitions: LocalPartitions,
+        clock: Clock,
+        ask_peers: AskPeers,
+    ) -> None:
         self.formation = formation
         """The cluster's identity, with the time of the first start once that is known."""
         self._replicas = replicas
+        self._local_partitions = local_partitions
         self._clock = clock
         self._ask_peers = ask_peers
         self._aging_from_ms = formation.restored_ms
@@ -73,7 +82,7 @@ class FirstStart:
         self.formation = replace(self.formation, restored_ms=started_ms)
         self._replicas.write_node(PutNode(FORMATION_KEY, self.formation.encode()), lambda: None)
         self._replicas.restored_ms = started_ms
-        self._replicas.restore_gap = RestoreGap(self.formation.backup_ms, started_ms)
+        self._local_partitions.restore_gap = RestoreGap(self.formation.backup_ms, started_ms)
         self._age_from(started_ms)
 
     def _age_from(self, wall_ms: int) -> None:

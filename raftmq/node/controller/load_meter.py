@@ -16,8 +16,9 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, DiskLevel, Forward
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.leader.append import Traffic
 from raftmq.node.peer_rpc_registry import PeerMethod
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 _log = structlog.get_logger(__name__)
 
@@ -35,9 +36,10 @@ class LoadMeter:
     """
 
     def __init__(
-        self, local_partitions: LocalPartitions, forward: Forward, clock: Clock, free_bytes: Callable[[], int]
+        self, replicas: LocalReplicas, traffic: Traffic, forward: Forward, clock: Clock, free_bytes: Callable[[], int]
     ) -> None:
-        self._local_partitions = local_partitions
+        self._replicas = replicas
+        self._traffic = traffic
         self._forward = forward
         self._clock = clock
         self._free_bytes = free_bytes
@@ -46,9 +48,9 @@ class LoadMeter:
 
     async def handle(self, _request: Empty, _timeout_ms: int) -> peer_pb2.MeasureNodeResponse:
         """Report the free disk space, and the size and traffic of each local replica."""
-        traffic, uptime_s = self._local_partitions.traffic, (self._clock.tick() - self._began) // 1000
+        traffic, uptime_s = self._traffic, (self._clock.tick() - self._began) // 1000
         answer = peer_pb2.MeasureNodeResponse(free_bytes=self._free_bytes())
-        for group_id, replica in sorted(self._local_partitions.replicas.groups.items()):
+        for group_id, replica in sorted(self._replicas.groups.items()):
             moved = sum(flows[group_id].bytes for flows in (traffic.produced, traffic.fetched) if group_id in flows)
             per_s = moved // max(uptime_s, UPTIME_LEAST_S)
             answer.replicas.add(group=group_id, size=replica.stored_bytes, traffic_bytes_per_s=per_s)
@@ -65,11 +67,11 @@ class LoadMeter:
                 size[group] = max(size.get(group, 0), replica.size)
                 traffic[group] += replica.traffic_bytes_per_s
         free = {node: answer.free_bytes for node, answer in answers.items()}
-        short = [node for node in live if self._local_partitions.disk_of(node) is not DiskLevel.AMPLE]
+        short = [node for node in live if self._replicas.disk_of(node) is not DiskLevel.AMPLE]
         return Measurements(size, traffic, free, short)
 
     async def _ask(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:
-        if node == self._local_partitions.replicas.me.node:
+        if node == self._replicas.me.node:
             return await self.handle(Empty(), ASK_WITHIN_MS)
         try:
             return await MEASURE_NODE.call(partial(self._forward, node), Empty(), ASK_WITHIN_MS)

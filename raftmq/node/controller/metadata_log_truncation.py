@@ -14,7 +14,8 @@ from __future__ import annotations
 from raftmq.common.ids import CONTROLLER_GROUP, Tick
 from raftmq.core.metadata import events
 from raftmq.core.metadata.state_machine import MetadataMachine
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.log_maintenance import LogMaintenance
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.log import Proposal
 
 LOG_BYTES_MAX = 256 * 1024
@@ -24,12 +25,13 @@ HELD_BYTES_MAX = 64 * 1024 * 1024
 class MetadataTruncation:
     """Proposes truncations of the metadata log while this node leads the controller."""
 
-    def __init__(self, local_partitions: LocalPartitions) -> None:
+    def __init__(self, replicas: LocalReplicas, maintenance: LogMaintenance) -> None:
         self.log_bytes_max = LOG_BYTES_MAX
         """The log is truncated once this many bytes can be removed. This must be more than the size of the command."""
         self.held_bytes_max = HELD_BYTES_MAX
         """Maximum number of bytes to keep for a reachable node that is behind."""
-        self._local_partitions = local_partitions
+        self._replicas = replicas
+        self._maintenance = maintenance
         self._is_in_flight = False
 
     def propose_if_due(self, now: Tick) -> None:
@@ -37,17 +39,16 @@ class MetadataTruncation:
 
         Call this regularly on the leader. Raises NotLeader or Overloaded if the proposal is rejected.
         """
-        replicas = self._local_partitions.replicas
-        replica = replicas.group(CONTROLLER_GROUP)
+        replica = self._replicas.group(CONTROLLER_GROUP)
         if self._is_in_flight or replica is None or replica.extents.size < self.log_bytes_max:
             return
         assert isinstance(replica.machine, MetadataMachine)
         if not replica.can_serve() or not replica.machine.has_snapshots:
             return
-        start, size = replicas.maintenance.removable(replica, now, self.held_bytes_max)
+        start, size = self._maintenance.removable(replica, now, self.held_bytes_max)
         if size >= self.log_bytes_max and start > replica.machine.raft_start:
             proposal = Proposal(events.VERSION, 0, events.encode_truncation(start))
-            self._local_partitions.begin_command(CONTROLLER_GROUP, proposal, self._ended)
+            self._replicas.begin_command(CONTROLLER_GROUP, proposal, self._ended)
             self._is_in_flight = True
 
     def _ended(self, _answer: object) -> None:

@@ -25,7 +25,7 @@ from raftmq.core.metadata.events import Event
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.state_machine import MetadataMachine
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 
@@ -63,8 +63,8 @@ class Decisions:
     Call ``wake`` whenever the metadata group makes progress or changes leader.
     """
 
-    def __init__(self, local_partitions: LocalPartitions, replay: Replay) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas, replay: Replay) -> None:
+        self._replicas = replicas
         self._replay = replay
         self._waiting: deque[_Request] = deque()
         self._is_due = False
@@ -98,7 +98,7 @@ class Decisions:
         """Compute and propose the pending metadata changes, if that is possible now."""
         self._is_due = False
         while self._waiting:
-            group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+            group = self._replicas.group(CONTROLLER_GROUP)
             if self._waiting[0].answer.done():
                 self._waiting.popleft()
             elif group is None or not group.is_leader:
@@ -137,7 +137,7 @@ class Decisions:
         if made:
             draft = Proposal(events.VERSION, 0, body)
             try:
-                self._local_partitions.begin_command(CONTROLLER_GROUP, draft, partial(self._ended, made))
+                self._replicas.begin_command(CONTROLLER_GROUP, draft, partial(self._ended, made))
             except RaftmqError as rejection:
                 self._ended(made, rejection)
 

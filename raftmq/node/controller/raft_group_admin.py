@@ -13,9 +13,9 @@ from raftmq.core.records.raft_membership_codec import membership_from_proto, mem
 from raftmq.errors import NoLeader, NotLeader, NotReady
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.io_interfaces import Clock, Forward
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
 from raftmq.node.replica import membership
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.membership import Configuration
 
 INSPECT_GROUP = PeerMethod(
@@ -31,8 +31,8 @@ class RaftGroupAdmin:
     Methods raise RaftmqError.
     """
 
-    def __init__(self, local_partitions: LocalPartitions, forward: Forward, clock: Clock) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas, forward: Forward, clock: Clock) -> None:
+        self._replicas = replicas
         self._forward = forward
         self._clock = clock
         self.peer_methods = PeerMethods.joined(
@@ -59,8 +59,8 @@ class RaftGroupAdmin:
         self, request: peer_pb2.InspectGroupRequest, timeout_ms: int
     ) -> peer_pb2.InspectGroupResponse:
         group_id = GroupId(request.group)
-        await self._local_partitions.barrier(group_id, timeout_ms)
-        found = membership.configuration(self._local_partitions.replicas, group_id, self._clock.tick())
+        await self._replicas.barrier(group_id, timeout_ms)
+        found = membership.configuration(self._replicas, group_id, self._clock.tick())
         return _to_proto(found)
 
     async def _handle_change(
@@ -69,9 +69,7 @@ class RaftGroupAdmin:
         target = membership_from_proto(change.target)
         expected = LogIndex(change.expected_index)
         await self._expect_answers(GroupId(change.group), target.voters, timeout_ms)
-        membership.propose_membership(
-            self._local_partitions.replicas, GroupId(change.group), expected, target, self._clock.tick()
-        )
+        membership.propose_membership(self._replicas, GroupId(change.group), expected, target, self._clock.tick())
         return peer_pb2.ChangeGroupResponse()
 
     async def _expect_answers(self, group_id: GroupId, voters: frozenset[ReplicaId], timeout_ms: int) -> None:
@@ -81,7 +79,7 @@ class RaftGroupAdmin:
         A configuration takes effect when it is appended, and only its own quorum can revoke it. So a change that needs
         a host which has just vanished would stop the group, and in an idle log that host still looks caught up.
         """
-        replicas = self._local_partitions.replicas
+        replicas = self._replicas
         replica = replicas.group(group_id)
         if replica is None or not replica.is_leader:
             raise NotLeader("this node is not the leader of the Raft group")
@@ -92,7 +90,7 @@ class RaftGroupAdmin:
         term = replica.node.term
         round_number = replica.node.next_round()
         deadline = self._clock.tick() + timeout_ms // 2  # The caller should get the reason, and not a timeout.
-        await self._local_partitions.barrier(group_id, timeout_ms)
+        await self._replicas.barrier(group_id, timeout_ms)
         while replicas.group(group_id) is replica and replica.is_leader and replica.node.term == term:
             silent = sorted(voter.node for voter in voters if not replica.node.has_answered(voter, round_number))
             if len(voters) - len(silent) >= needed:
@@ -108,7 +106,7 @@ class RaftGroupAdmin:
         leader = self._leader(group_id)
         if leader is None:
             raise NoLeader(f"no leader of Raft group {group_id} is known")
-        if leader == self._local_partitions.replicas.me.node:
+        if leader == self._replicas.me.node:
             return await method.call(self.peer_methods.call, request, timeout_ms)
         return await method.call(partial(self._forward, leader), request, timeout_ms)
 
@@ -117,11 +115,11 @@ class RaftGroupAdmin:
 
         The fallback is needed because a replica that was removed from the group gets no more messages.
         """
-        leader = self._local_partitions.leader_of(group_id)
+        leader = self._replicas.leader_of(group_id)
         if leader is not None:
             return leader[0]
-        notice = self._local_partitions.replicas.leaders.get(group_id)
-        return None if notice is None or notice.leader == self._local_partitions.replicas.me.node else notice.leader
+        notice = self._replicas.leaders.get(group_id)
+        return None if notice is None or notice.leader == self._replicas.me.node else notice.leader
 
 
 def _to_proto(found: Configuration) -> peer_pb2.InspectGroupResponse:

@@ -42,7 +42,7 @@ from raftmq.node.controller.kept_copies import KeptCopies
 from raftmq.node.controller.load_meter import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.membership import Configuration, listed, missing
 
 _log = structlog.get_logger(__name__)
@@ -64,7 +64,7 @@ class Operations:
     def __init__(
         self,
         controller: Controller,
-        local_partitions: LocalPartitions,
+        replicas: LocalReplicas,
         groups: RaftGroupAdmin,
         kept_copies: KeptCopies,
         metadata_group: MetadataGroup,
@@ -74,7 +74,7 @@ class Operations:
         snapshot_bytes_per_s: int,
     ) -> None:
         self._controller = controller
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._groups = groups
         self._kept_copies = kept_copies
         self._metadata_group = metadata_group
@@ -82,7 +82,7 @@ class Operations:
         self._clock = clock
         self._measuring = measuring
         self._foresee = partial(outlook, bytes_per_s=snapshot_bytes_per_s, verify_bytes_per_s=kept_copies.bytes_per_s)
-        self._balancing = Balancer(local_partitions, measuring, clock, snapshot_bytes_per_s)
+        self._balancing = Balancer(replicas, measuring, clock, snapshot_bytes_per_s)
         self._waits: dict[int, str] = {}
         self._stepped = False
         self._outdated: dict[tuple[int, GroupId], LogIndex] = {}
@@ -224,7 +224,7 @@ class Operations:
 
     async def _who(self, host: str, port: int, field: str) -> ReplicaId:
         """Return the node and disk that answer at an address. Raises PreconditionFailed."""
-        me = self._local_partitions.replicas.me
+        me = self._replicas.me
         try:
             request = question(self._controller.cluster_name, me)
             answer = await self._identify(host, port, request, IDENTIFY_WITHIN_S)
@@ -259,9 +259,9 @@ class Operations:
 
     def _in_sync(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
         return {
-            group: self._local_partitions.in_sync(group)
+            group: self._replicas.in_sync(group)
             for group in image.groups
-            if self._local_partitions.leader_of(group) is not None
+            if self._replicas.leader_of(group) is not None
         }
 
     async def _in_sync_after_elections(self) -> Callable[[MetadataImage], cluster_operations.InSync]:
@@ -289,14 +289,14 @@ class Operations:
     @property
     def _timeout_ms(self) -> int:
         """The time allowed for one step. It grows with the delays of overloaded nodes, or no step would ever end."""
-        replicas = self._local_partitions.replicas
+        replicas = self._replicas
         return int(CALL_TIMEOUT_MS * replicas.adaptive_timeout.slack(replicas.me.node))
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
             self._stepped = False
-            while not self._local_partitions.leads(CONTROLLER_GROUP) or not self._controller.image.running():
+            while not self._replicas.leads(CONTROLLER_GROUP) or not self._controller.image.running():
                 self._waits.clear()
                 self._outdated.clear()
                 self._sizes = None
@@ -308,7 +308,7 @@ class Operations:
                 _log.info("operations wait", reason=error.reason, detail=error.message)
 
     async def _round(self) -> None:
-        await self._local_partitions.barrier(CONTROLLER_GROUP, self._timeout_ms)
+        await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
         image = self._controller.image
         running = image.running()
         waits = await asyncio.gather(*(self._reason_of(self._drive(image, operation)) for operation in running))
@@ -321,7 +321,7 @@ class Operations:
         try:
             return await work
         except NotLeader:
-            if not self._local_partitions.leads(CONTROLLER_GROUP):
+            if not self._replicas.leads(CONTROLLER_GROUP):
                 raise
             return "a leader is being elected"
         except RaftmqError as error:
@@ -468,7 +468,7 @@ class Operations:
         The configuration then belongs to this move, even if this process was paused for long. Otherwise a stale command
         could remove the voters that a later move has added.
         """
-        await self._local_partitions.barrier(CONTROLLER_GROUP, self._timeout_ms)
+        await self._replicas.barrier(CONTROLLER_GROUP, self._timeout_ms)
         image = self._controller.image
         found, current = image.partition(partition.group), image.operations.get(operation.id)
         if found is None or current is None or found[1] != partition:
@@ -675,9 +675,9 @@ class VoterRestorer:
     instance, which acts while the node leads the controller.
     """
 
-    def __init__(self, controller: Controller, local_partitions: LocalPartitions, groups: RaftGroupAdmin) -> None:
+    def __init__(self, controller: Controller, replicas: LocalReplicas, groups: RaftGroupAdmin) -> None:
         self._controller = controller
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._groups = groups
         self._looked_at: MetadataImage | None = None
         self._vacant: dict[GroupId, PartitionRecord] = {}
@@ -688,7 +688,7 @@ class VoterRestorer:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(REFILL_INTERVAL_S)
-            if not self._local_partitions.leads(CONTROLLER_GROUP):
+            if not self._replicas.leads(CONTROLLER_GROUP):
                 self._looked_at = None
                 await self._controller.change()
                 continue
@@ -709,7 +709,7 @@ class VoterRestorer:
             return
         # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
         # configuration before each step.
-        await self._local_partitions.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        await self._replicas.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
         if self._controller.image is not image:
             return
         await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
@@ -717,7 +717,7 @@ class VoterRestorer:
     def _led_alone(self) -> dict[GroupId, PartitionRecord]:
         """Return the recovered partitions whose leader may be their only voter. If their other replicas were damaged
         and not lost, the metadata does not show that."""
-        image, notices = self._controller.image, self._local_partitions.replicas.leaders.values()
+        image, notices = self._controller.image, self._replicas.leaders.values()
         found = (image.partition(notice.group) for notice in notices if len(notice.in_sync) == 1 and era(notice.term))
         partitions = (partition for _, partition in filter(None, found))
         return {each.group: each for each in partitions if each.move is None and len(taken(each.replicas)) > 1}

@@ -18,7 +18,7 @@ from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.partition.compaction.policy import Compaction
-from raftmq.node.partition.log_maintenance import Retention
+from raftmq.node.partition.log_maintenance import LogMaintenance, Retention
 from raftmq.node.replica.manager import ReplicaManager
 
 
@@ -130,8 +130,9 @@ class Reconciler:
     appears in a current image is new, so even a disk that once lost writes cannot have lost any state of *that* group.
     """
 
-    def __init__(self, replicas: ReplicaManager, is_current: Callable[[], bool]) -> None:
+    def __init__(self, replicas: ReplicaManager, maintenance: LogMaintenance, is_current: Callable[[], bool]) -> None:
         self._replicas = replicas
+        self._maintenance = maintenance
         self._is_current = is_current
         self._done: MetadataImage | None = None
         self._newest: MetadataImage | None = None
@@ -185,12 +186,12 @@ class Reconciler:
             if found is not None and replicas.me in (*found[1].replicas, *found[1].replicas_after):
                 topic = found[0]
                 compacts = compaction(topic, image.cluster_version)
-                replicas.maintenance.apply_to(group_id, retention(topic), _window(topic), compacts)
+                self._maintenance.apply_to(group_id, retention(topic), _window(topic), compacts)
                 if not runs:
                     self._missing[group_id] = found
                 continue
             self._missing.pop(group_id, None)
-            replicas.maintenance.clear_settings(group_id)
+            self._maintenance.clear_settings(group_id)
             if _is_gone(group_id, image):
                 if runs:
                     _log.info("removing replica", group=group_id)

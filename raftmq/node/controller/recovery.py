@@ -39,8 +39,8 @@ from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.controller.cluster_bootstrap import Identify, ask_all, question
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Clock, Forward, PeerInfo
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods, RequestT, ResponseT
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.recovery import SurvivingReplica
 
 
@@ -221,7 +221,7 @@ class Recovery:
     def __init__(
         self,
         controller: Controller,
-        local_partitions: LocalPartitions,
+        replicas: LocalReplicas,
         forward: Forward,
         identify: Identify,
         addresses: Callable[[], Mapping[NodeId, Address]],
@@ -238,7 +238,7 @@ class Recovery:
         self._stop_deletion = stop_deletion
         """Stops the deletion of tiered storage's objects, which a majority that still runs may need."""
         self._controller = controller
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._forward = forward
         self._identify = identify
         self._addresses = addresses
@@ -257,7 +257,7 @@ class Recovery:
 
     @property
     def _me(self) -> ReplicaId:
-        return self._local_partitions.replicas.me
+        return self._replicas.me
 
     # -- planning ----------------------------------------------------------------------------------------------------
 
@@ -279,7 +279,7 @@ class Recovery:
             survey.there,
             survey.held,
             {partition.group: partition.replicas_after for _, partition in self._controller.image.partitions()},
-            {group: notice.term for group, notice in self._local_partitions.replicas.leaders.items()},
+            {group: notice.term for group, notice in self._replicas.leaders.items()},
         )
         for disk in plan.given_up:
             if disk in survey.heard and disk.node not in survey.replaced:
@@ -392,7 +392,7 @@ class Recovery:
     # -- peer methods ------------------------------------------------------------------------------------------------
 
     async def _handle_survey(self, _request: Empty, _timeout_ms: int) -> peer_pb2.SurveyReplicasResponse:
-        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        replicas, now = self._replicas, self._clock.tick()
         known = [replicas.recovering.held(replica) for replica in replicas.groups.values()]
         heartbeats = replicas.heartbeats
         heard = [
@@ -407,7 +407,7 @@ class Recovery:
     ) -> peer_pb2.RecoveryStepResponse:
         if self._stop_deletion is not None:
             await self._stop_deletion()
-        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        replicas, now = self._replicas, self._clock.tick()
         terms = terms_from(request.groups)
         back = {group: term for group, (term, _) in terms.items()}
         await self._wait_for_replicas(back, timeout_ms)
@@ -417,7 +417,7 @@ class Recovery:
     async def _handle_lead_alone(
         self, request: peer_pb2.LeadAloneRequest, timeout_ms: int
     ) -> peer_pb2.RecoveryStepResponse:
-        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        replicas, now = self._replicas, self._clock.tick()
         alone = terms_from(request.groups)
         await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
         _log.warning("leading without a majority", groups=sorted(alone))
@@ -442,7 +442,7 @@ class Recovery:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 2000):
-                while any(self._local_partitions.replicas.group(group) is None for group in groups):
+                while any(self._replicas.group(group) is None for group in groups):
                     await self._controller.change()
 
     async def _durably(self, step: Callable[[Callable[[], None]], None], timeout_ms: int) -> None:
@@ -486,5 +486,5 @@ class Recovery:
             f"empty data directory, and run 'raftmq cluster repair-node {disk.node}'"
         )
         _log.error("this disk was given up: no replica here takes part any more", disk=str(disk))
-        for group in self._local_partitions.replicas.groups.values():
+        for group in self._replicas.groups.values():
             group.halt("this disk was abandoned in a recovery")

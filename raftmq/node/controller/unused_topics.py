@@ -33,8 +33,8 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.io_interfaces import Forward
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethods
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)
@@ -99,11 +99,9 @@ class UnusedTopics:
     Call ``follow`` for every change of the metadata, and ``progressed`` for every change of a local replica.
     """
 
-    def __init__(
-        self, controller: Controller, local_partitions: LocalPartitions, forward: Forward, readers: Readers
-    ) -> None:
+    def __init__(self, controller: Controller, replicas: LocalReplicas, forward: Forward, readers: Readers) -> None:
         self._controller = controller
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._forward = forward
         self._readers = readers
         self._partitions: dict[GroupId, str] = {}
@@ -149,11 +147,11 @@ class UnusedTopics:
             (self._leased.add if self._has_leases(replica.id) else self._leased.discard)(replica.id)
 
     def _has_new_leader(self, group_id: GroupId) -> bool:
-        before, self._leaders[group_id] = self._leaders.get(group_id), self._local_partitions.leader_of(group_id)
+        before, self._leaders[group_id] = self._leaders.get(group_id), self._replicas.leader_of(group_id)
         return before != self._leaders[group_id]
 
     def _has_leases(self, group_id: GroupId) -> bool:
-        replica = self._local_partitions.replicas.group(group_id)
+        replica = self._replicas.group(group_id)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             return False
         return any(queue.leases.outstanding for queue in replica.machine.queues.groups.values())
@@ -163,7 +161,7 @@ class UnusedTopics:
         if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
             return 0
         groups = [partition.group for partition in topic.partitions]
-        if any(group in self._leased or self._local_partitions.leader_of(group) is None for group in groups):
+        if any(group in self._leased or self._replicas.leader_of(group) is None for group in groups):
             return 0
         return _now_ms() - max(self._readers.last_ms[topic.name], self._reset_ms)
 
@@ -180,7 +178,7 @@ class UnusedTopics:
         """Delete expired topics while this node leads the controller, until cancelled."""
         while True:
             self._news.clear()
-            due = self._due() if self._local_partitions.leads(CONTROLLER_GROUP) else []
+            due = self._due() if self._replicas.leads(CONTROLLER_GROUP) else []
             over = [topic for at_ms, topic in due if at_ms <= _now_ms()][:AT_ONCE]
             if over:
                 try:
@@ -213,7 +211,7 @@ class UnusedTopics:
         down_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
         unused: list[TopicRecord] = []
         for topic, *for_ms in zip(topics, *answers, strict=True):
-            leaders = (self._local_partitions.leader_of(partition.group) for partition in topic.partitions)
+            leaders = (self._replicas.leader_of(partition.group) for partition in topic.partitions)
             is_led = all(leader is not None and leader[0] in there for leader in leaders)
             left_ms = _span_ms(topic) - (min(for_ms + down_ms) if is_led else 0)
             if left_ms <= 0:

@@ -35,9 +35,9 @@ from raftmq.errors import NoLeader, NotEnoughReplicas, NotLeader, RaftmqError
 from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.group_coordinator import Coordinator
 from raftmq.node.io_interfaces import Clock, Forward
-from raftmq.node.partition.leader.depth_limits import Starts
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Starts
 from raftmq.node.peer_rpc_registry import PeerMethod
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 _log = structlog.get_logger(__name__)
 
@@ -77,17 +77,18 @@ class GroupPositions:
     def __init__(
         self,
         coordinator: Coordinator,
-        local_partitions: LocalPartitions,
+        replicas: LocalReplicas,
+        consumed: ConsumedPositions,
         forward: Forward,
         metadata: Metadata,
         clock: Clock,
     ) -> None:
         self._coordinator = coordinator
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._forward = forward
         self._metadata = metadata
         self._clock = clock
-        self._consumed = local_partitions.replicas.maintenance.consumed_positions
+        self._consumed = consumed
         self._answers: dict[GroupId, _Answer] = {}
         self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
         self.peer_methods = READ_POSITIONS.handled_by(self.handle)
@@ -162,16 +163,15 @@ class GroupPositions:
             for topic in image.topics.values()
             if topic.settings.depth or topic.topic_id in kept
             for partition in topic.partitions
-            if self._local_partitions.replicas.me in partition.replicas
-            or self._local_partitions.replicas.me in partition.replicas_after
+            if self._replicas.me in partition.replicas or self._replicas.me in partition.replicas_after
         }
 
     async def _ask(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, Consumers]:
-        leader = self._local_partitions.leader_of(at)
+        leader = self._replicas.leader_of(at)
         if leader is None:
             raise NoLeader(f"no leader of Raft group {at} is known")
         request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids)
-        if leader[0] == self._local_partitions.replicas.me.node:
+        if leader[0] == self._replicas.me.node:
             answer = await self.handle(request, ASK_WITHIN_MS)
         else:
             answer = await READ_POSITIONS.call(partial(self._forward, leader[0]), request, ASK_WITHIN_MS)
@@ -186,7 +186,7 @@ class GroupPositions:
         Raises NotLeader, NoLeader, and NotReady if there may be readers that are not visible yet.
         """
         at = GroupId(asked.coordinator)
-        replica = self._local_partitions.replicas.group(at)
+        replica = self._replicas.group(at)
         if replica is None or not isinstance(replica.machine, GroupsMachine):
             raise NotLeader(f"this node is not the group coordinator for Raft group {at}")
         machine = await self._coordinator.confirmed(at, timeout_ms)

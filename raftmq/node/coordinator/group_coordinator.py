@@ -33,8 +33,8 @@ from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Propos
 from raftmq.node.coordinator.sessions import GRACE_MS, Sessions
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.leader.transactions import Enlistments, TransactionEnd
-from raftmq.node.partition.local_partitions import LocalPartitions
-from raftmq.node.scheduling.scheduler import current_user
+from raftmq.node.replica.local_replicas import LocalReplicas
+from raftmq.node.scheduling.scheduler import Scheduler, current_user
 
 _log = structlog.get_logger(__name__)
 
@@ -88,16 +88,18 @@ class Coordinator:
 
     def __init__(
         self,
-        local_partitions: LocalPartitions,
+        replicas: LocalReplicas,
+        scheduler: Scheduler,
         image: Callable[[], MetadataImage],
         is_current: Callable[[], bool],
         clock: Clock,
         offsets_retention_ms: int = 0,
     ) -> None:
-        self.proposals = Proposals[Change, list[RaftmqError | None] | None](local_partitions, clock, _encode)
+        self.proposals = Proposals[Change, list[RaftmqError | None] | None](replicas, clock, _encode)
         self.grace_ms = GRACE_MS
         """The extra time that a newly elected coordinator adds to each member's session."""
-        self._local_partitions = local_partitions
+        self._replicas = replicas
+        self._scheduler = scheduler
         self._image = image
         self._is_current = is_current
         self._clock = clock
@@ -124,7 +126,7 @@ class Coordinator:
         """Return the consumer group state machine of the Raft group `at`, after a read barrier that makes the read
         linearizable.
         """
-        await self._local_partitions.barrier(at, timeout_ms)
+        await self._replicas.barrier(at, timeout_ms)
         return self.machine(at)
 
     def group(self, at: GroupId, name: str) -> ConsumerGroup:
@@ -324,7 +326,7 @@ class Coordinator:
                 await next_turn(INTERVAL_S)
                 self.look()
                 if not (self._sessions or self._changes or self._tending):
-                    await self._local_partitions.until_coordinating(GroupsMachine)
+                    await self._replicas.until_coordinating(GroupsMachine)
         finally:
             for task in self._tending.values():
                 task.cancel()
@@ -354,7 +356,7 @@ class Coordinator:
 
     def _due(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
         due: list[tuple[str, Change]] = []
-        for name, member_id, why in self._session(at).lapsed(now, self._local_partitions.scheduler.extension_s):
+        for name, member_id, why in self._session(at).lapsed(now, self._scheduler.extension_s):
             _log.info("group member expired", group=name, member=member_id, reason=why)
             due.append((name, commands.Expire(member_id, why)))
         return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)
@@ -370,7 +372,7 @@ class Coordinator:
                 sessions.decided(name, change.member_id)
 
     def _led(self) -> list[GroupId]:
-        led = self._local_partitions.replicas.coordinated.items()
+        led = self._replicas.coordinated.items()
         return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:

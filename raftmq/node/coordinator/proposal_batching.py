@@ -11,7 +11,7 @@ from raftmq.common.ids import GroupId
 from raftmq.errors import DeadlineExceeded, NoLeader, NotLeader, Outcome, RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 
@@ -39,8 +39,8 @@ class Proposals(Generic[ChangeT, ResultT]):
     caller.
     """
 
-    def __init__(self, local_partitions: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas, clock: Clock, encode: Encode[ChangeT]) -> None:
+        self._replicas = replicas
         self._clock = clock
         self._encode = encode
         self._waiting: dict[GroupId, list[_PendingProposal[ChangeT, ResultT]]] = {}
@@ -54,7 +54,7 @@ class Proposals(Generic[ChangeT, ResultT]):
 
         Raises NotLeader if it is not, and NoLeader until it has applied the first entry of its term.
         """
-        group = self._local_partitions.replicas.group(at)
+        group = self._replicas.group(at)
         if group is None or not group.is_leader:
             raise NotLeader("this node is not the coordinator of this consumer group or transactional id")
         if not group.can_serve():
@@ -106,9 +106,7 @@ class Proposals(Generic[ChangeT, ResultT]):
             version, body = self._encode([(waiting.name, waiting.change) for waiting in part])
             self.entries += 1
             self.changes += len(part)
-            answer = await self._local_partitions.command(
-                at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS
-            )
+            answer = await self._replicas.command(at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS)
         except RaftmqError as error:
             for waiting in part:
                 if not waiting.answer.done():

@@ -28,6 +28,7 @@ from raftmq.node.io_interfaces import Forward
 from raftmq.node.partition.leader.transactions import TransactionEnd
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 END_TRANSACTIONS = PeerMethod(
     "raftmq.coordinator/EndTransactions",
@@ -53,8 +54,14 @@ class TransactionEnds:
     """
 
     def __init__(
-        self, local_partitions: LocalPartitions, groups: Coordinator, forward: Forward, metadata: Metadata
+        self,
+        replicas: LocalReplicas,
+        local_partitions: LocalPartitions,
+        groups: Coordinator,
+        forward: Forward,
+        metadata: Metadata,
     ) -> None:
+        self._replicas = replicas
         self._local_partitions = local_partitions
         self._groups = groups
         self._forward = forward
@@ -107,7 +114,7 @@ class TransactionEnds:
             return "it is not in this node's metadata yet"
         if at is None:
             return ""
-        leader = self._local_partitions.leader_of(at)
+        leader = self._replicas.leader_of(at)
         if leader is None:
             return "no leader is known"
         message.raft_group = at
@@ -132,7 +139,7 @@ class TransactionEnds:
 
     async def _send(self, node: NodeId, message: transactions_pb2.TransactionEnd) -> str:
         """Send a commit or abort decision to `node`. Return "" on success, and otherwise why it failed."""
-        if node == self._local_partitions.replicas.me.node:
+        if node == self._replicas.me.node:
             return await self._end(message, WITHIN_MS)
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault(node, [])
@@ -180,7 +187,7 @@ class TransactionEnds:
             message.number,
         )
         try:
-            replica = self._local_partitions.replicas.group(at)
+            replica = self._replicas.group(at)
             if replica is None:
                 raise NotLeader("this node does not lead the partition")
             if isinstance(replica.machine, GroupsMachine):

@@ -35,7 +35,7 @@ from raftmq.node.background_tasks import supervised
 from raftmq.node.coordinator.proposal_batching import COMMAND_TIMEOUT_MS, Proposals
 from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.io_interfaces import Clock
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 _log = structlog.get_logger(__name__)
 
@@ -71,15 +71,15 @@ class TransactionCoordinator:
     Every call may raise NotLeader or NoLeader, and DeadlineExceeded or LeadershipLost with an unknown outcome.
     """
 
-    def __init__(self, local_partitions: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
+    def __init__(self, replicas: LocalReplicas, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
         """Create the coordinator. `new_id` allocates a base producer id, to which the bits that identify the owning
         user are added later.
         """
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._ends = ends
         self._new_id = new_id
         self._clock = clock
-        self._proposals = Proposals[Change, Transaction | None](local_partitions, clock, _encode)
+        self._proposals = Proposals[Change, Transaction | None](replicas, clock, _encode)
         self._telling: dict[tuple[GroupId, str], _EndNotification] = {}
         self._next_forget: dict[GroupId, Tick] = {}
         self._tending: dict[GroupId, asyncio.Task[None]] = {}
@@ -94,7 +94,7 @@ class TransactionCoordinator:
         """Return the transaction state machine of the Raft group `at`, after a read barrier that makes the read
         linearizable.
         """
-        await self._local_partitions.barrier(at, timeout_ms)
+        await self._replicas.barrier(at, timeout_ms)
         return self.machine(at)
 
     def log_tick(self, at: GroupId) -> int:
@@ -271,7 +271,7 @@ class TransactionCoordinator:
         A leader that was just elected reports the ages as of the last entry that it has applied.
         """
         found: list[int] = []
-        for at, replica in self._local_partitions.replicas.coordinated.items():
+        for at, replica in self._replicas.coordinated.items():
             machine = replica.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
                 log_tick = self.log_tick(at) if replica.can_serve() else machine.log_tick
@@ -287,7 +287,7 @@ class TransactionCoordinator:
                 await next_turn(INTERVAL_S)
                 self.look()
                 if not self._tending:
-                    await self._local_partitions.until_coordinating(TransactionsMachine)
+                    await self._replicas.until_coordinating(TransactionsMachine)
         finally:
             for task in (*self._tending.values(), *(telling.task for telling in self._telling.values())):
                 if task is not None:
@@ -303,7 +303,7 @@ class TransactionCoordinator:
             if task.done():
                 del self._tending[at]
                 task.result()
-        for at, replica in sorted(self._local_partitions.replicas.coordinated.items()):
+        for at, replica in sorted(self._replicas.coordinated.items()):
             machine = replica.machine
             if not isinstance(machine, TransactionsMachine) or not replica.can_serve() or at in self._tending:
                 continue

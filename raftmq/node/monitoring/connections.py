@@ -163,7 +163,7 @@ class ConnectionService:
         )
 
     def _consumer(self, state: ConsumerState) -> Consumer:
-        topic = self._view.controller.image.topics.get(state.topic)
+        topic = self._view.image.topics.get(state.topic)
         known_as = queue_name(topic, state.group) if state.is_queue and topic is not None else ""
         return Consumer(
             topic=state.topic,

@@ -15,6 +15,7 @@ from raftmq.node.monitoring.queue_trends import Key
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.queues.record_cache import is_scheduled_at
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.scheduling.scheduler import pause
 
 READERS = 4
@@ -31,7 +32,8 @@ class _Oldest(NamedTuple):
 class QueueAges:
     """Reads when each queue's oldest message was appended. A message is read once, however long it stays the oldest."""
 
-    def __init__(self, local_partitions: LocalPartitions) -> None:
+    def __init__(self, replicas: LocalReplicas, local_partitions: LocalPartitions) -> None:
+        self._replicas = replicas
         self._local_partitions = local_partitions
         self._known: dict[Key, _Oldest] = {}
 
@@ -78,7 +80,7 @@ class QueueAges:
 
         Also return whether the message is unread and scheduled.
         """
-        replica = self._local_partitions.replicas.led.get(group)
+        replica = self._replicas.led.get(group)
         if replica is None:
             return 0, False
         first = Offset(max(offset, replica.machine.log_start_offset))

@@ -33,6 +33,7 @@ from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.queues.driver import log_tick_now
 from raftmq.node.queues.leader_lookup import LocalQueues
 from raftmq.node.queues.read_ahead import STEP_AHEAD, has_room
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import connections_pb2, monitoring_pb2
 
@@ -62,6 +63,7 @@ class QueueSampler:
 
     def __init__(
         self,
+        replicas: LocalReplicas,
         local_partitions: LocalPartitions,
         controller: Controller,
         clock: Clock,
@@ -74,7 +76,7 @@ class QueueSampler:
         self._deserted: set[tuple[str, str]] = set()
         """The queues with several partitions that, according to the whole cluster, have no consumer."""
         self._local_queues = local_queues
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._controller = controller
         self._clock = clock
         self.history = QueueHistory()
@@ -86,7 +88,7 @@ class QueueSampler:
         self._read_in: MetadataImage | None = None
         self._trends = QueueTrends()
         self._progress = QueueProgress[Key]()
-        self._ages = QueueAges(local_partitions)
+        self._ages = QueueAges(replicas, local_partitions)
         self._sampled: Mapping[tuple[int, int], _QueueReading] = {}
         self._backlogs: Mapping[tuple[int, int], Backlog] = {}
 
@@ -129,7 +131,7 @@ class QueueSampler:
             while unread:
                 key = unread.pop()
                 record, topic = image.queue_groups.get(key[0]), image.topics.get(self._sampled[key].topic)
-                replica = self._local_partitions.replicas.led.get(GroupId(key[1]))
+                replica = self._replicas.led.get(GroupId(key[1]))
                 if record is None or topic is None or topic.mirror_source or replica is None:
                     continue
                 with suppress(RaftmqError):  # The unread messages then count as ready.
@@ -164,7 +166,7 @@ class QueueSampler:
         before = self._readings if image is self._read_in else {}
         self._readings, self._read_in = {}, image
         found: list[_QueueReading] = []
-        for group_id, replica in self._local_partitions.replicas.led.items():
+        for group_id, replica in self._replicas.led.items():
             known = before.get(group_id)
             if known is None or known[0] != replica.machine.applied_index:
                 known = replica.machine.applied_index, [self._read(*one) for one in self._queues_of(replica)]
@@ -209,7 +211,7 @@ class QueueSampler:
         """
         queues, led, wall_ms = (
             self._controller.image.queue_groups,
-            self._local_partitions.replicas.led,
+            self._replicas.led,
             self._clock.wall_ms(),
         )
         ages_ms: dict[tuple[str, str], int] = {}
@@ -336,7 +338,7 @@ class QueueSampler:
         """Yield each work queue (queue group) in each partition that this node leads, keyed by (queue group id, Raft
         group id).
         """
-        for replica in self._local_partitions.replicas.groups.values():
+        for replica in self._replicas.groups.values():
             if replica.is_leader:
                 yield from self._queues_of(replica)
 

@@ -32,6 +32,7 @@ from raftmq.node.monitoring.queue_sampler import QueueSampler
 from raftmq.node.partition.leader.append import Flow, Traffic
 from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.queues.leader_lookup import LocalQueues
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.scheduler import Scheduler
 from raftmq.v1 import monitoring_pb2
@@ -72,6 +73,7 @@ class Activity:
 
     def __init__(
         self,
+        replicas: LocalReplicas,
         local_partitions: LocalPartitions,
         controller: Controller,
         coordinator: Coordinator,
@@ -84,9 +86,9 @@ class Activity:
     ) -> None:
         self.history = History()
         self._connections = connections or ConnectionTable(Scheduler())
-        self.queues = QueueSampler(local_partitions, controller, clock, self._connections, local_queues)
+        self.queues = QueueSampler(replicas, local_partitions, controller, clock, self._connections, local_queues)
         self.measure = measure
-        self._local_partitions = local_partitions
+        self._replicas = replicas
         self._controller = controller
         self._coordinator = coordinator
         self._traffic = traffic or Traffic()
@@ -185,9 +187,7 @@ class Activity:
                 bytes_in_per_s=rates.bytes_in,
                 records_out_per_s=rates.records_out,
                 bytes_out_per_s=rates.bytes_out,
-                under_replicated=sum(
-                    len(self._local_partitions.in_sync(group.id)) < len(group.voters()) for group in led
-                ),
+                under_replicated=sum(len(self._replicas.in_sync(group.id)) < len(group.voters()) for group in led),
             )
             if name in behind:
                 message.slowest_group, message.lag, lag_ms = behind[name]
@@ -221,9 +221,9 @@ class Activity:
         accept writes.
         """
         image, found = self._controller.image, monitoring_pb2.ShortPartitions()
-        for group_id, replica in self._local_partitions.replicas.groups.items():
+        for group_id, replica in self._replicas.groups.items():
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:
-                in_sync = len(self._local_partitions.in_sync(group_id))
+                in_sync = len(self._replicas.in_sync(group_id))
                 if 0 < in_sync < image.topics[place[0]].settings.min_in_sync_replicas:
                     note(found.unwritable, *place)
                 elif 0 < in_sync < len(replica.voters()):
@@ -231,7 +231,7 @@ class Activity:
         return found
 
     def _led(self, group_id: GroupId) -> Replica | None:
-        group = self._local_partitions.replicas.group(group_id)
+        group = self._replicas.group(group_id)
         return group if group is not None and group.is_leader else None
 
 
@@ -270,8 +270,8 @@ def stream_lags(positions: Iterable[StreamPosition], view: MetadataView) -> list
     """Return the lag of each stream's slowest consumer on this node, in the form of `KnownLags`."""
     lags, now_ms = {}, view.local_partitions.wall_ms()
     for position in sorted(positions, key=lambda position: -position.offset):
-        if (topic := view.controller.image.topics.get(position.topic)) is not None:
-            replica = view.local_partitions.replicas.group(topic.partitions[0].group)
+        if (topic := view.image.topics.get(position.topic)) is not None:
+            replica = view.replicas.group(topic.partitions[0].group)
             end = max(position.end_offset, 0 if replica is None else replica.machine.next_offset)
             if end > position.offset:
                 lags[topic.name] = Lag(end, end - position.offset, max(0, now_ms - position.since_ms))

@@ -197,7 +197,7 @@ class SearchMethods:
         context, sees = replace(context.narrowed(SEARCH_MS), forwarded=False), self._dispatcher.sees(context.caller)
         waiting = [
             topic
-            for name, topic in sorted(self._view.controller.image.topics.items(), reverse=True)
+            for name, topic in sorted(self._view.image.topics.items(), reverse=True)
             if topic.kind is TopicKind.RECORDS and sees(Resource.TOPIC, name)
         ]
         response = monitoring_pb2.FindKeyResponse(header=self._view.controller_header())

@@ -164,7 +164,7 @@ class MonitoringService:
             self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
             self._open_transactions(context),
         )
-        for topic in self._view.controller.image.topics.values():
+        for topic in self._view.image.topics.values():
             if topic.kind is TopicKind.RECORDS:
                 response.topics += 1
                 response.partitions += len(topic.partitions)
@@ -189,8 +189,8 @@ class MonitoringService:
         """
         snapshot = await self._node_snapshots.get()
         leaderless, led, down = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
-        for group, place in self._view.controller.image.groups.items():
-            if (leader := self._view.local_partitions.leader_of(group)) is None or leader[0] in down:
+        for group, place in self._view.image.groups.items():
+            if (leader := self._view.replicas.leader_of(group)) is None or leader[0] in down:
                 alerts.note(leaderless, *place)
             else:
                 led[leader[0]] += 1
@@ -238,7 +238,7 @@ class MonitoringService:
             response.topics.extend(self._activity.topics(request.topics, sees))
             return response
         paging.check(request, monitoring_pb2.TopicActivity)
-        image, wanted, only = self._view.controller.image, request.name_contains.lower(), set(request.topics)
+        image, wanted, only = self._view.image, request.name_contains.lower(), set(request.topics)
         names = [
             name
             for name, topic in sorted(image.topics.items())
@@ -277,9 +277,7 @@ class MonitoringService:
             replication_factor=topic.replicas,
             declared_name=declared_name(topic),
             is_stream=is_stream(topic.settings),
-            leaderless=sum(
-                self._view.local_partitions.leader_of(partition.group) is None for partition in topic.partitions
-            ),
+            leaderless=sum(self._view.replicas.leader_of(partition.group) is None for partition in topic.partitions),
         )
 
     async def list_groups(
@@ -329,7 +327,7 @@ class MonitoringService:
         the nodes that did not respond.
         """
         wanted, sees = request.name_contains.lower(), self._dispatcher.sees(context.caller)
-        image = self._view.controller.image
+        image = self._view.image
         topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         allowed_ms: dict[tuple[str, str], int] = {}
@@ -371,7 +369,7 @@ class MonitoringService:
         """Return the first few work queues (queue groups) that send their dead letters to `topic`, among those that the
         caller may see.
         """
-        image = self._view.controller.image
+        image = self._view.image
         if self._dead_letter_queues is None or self._dead_letter_queues.image is not image:
             self._dead_letter_queues = DeadLetterQueues(image)
         sources = (
@@ -529,16 +527,14 @@ class MonitoringService:
         local_partitions, offset = self._view.local_partitions, Offset(request.offset)
         fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
         row = record_trace.found_row(fetched.batches, offset, fetched.bounds)
-        replica = local_partitions.replicas.group(partition.group)
+        replica = self._view.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             raise UnknownPartition(
                 f"partition {topic.name}/{partition.partition} has just moved off this node: try again",
                 field="partition",
             )
         queues = {
-            queue: group
-            for queue, group in self._view.controller.image.queue_groups.items()
-            if group.topic_id == topic.topic_id
+            queue: group for queue, group in self._view.image.queue_groups.items() if group.topic_id == topic.topic_id
         }
         moving = {queue for queue, group in queues.items() if group.settings.dead_letter_remove}
         trace = record_trace.RecordTrace(

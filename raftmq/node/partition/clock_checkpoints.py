@@ -20,7 +20,7 @@ from __future__ import annotations
 from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.partition import commands
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
@@ -49,7 +49,7 @@ def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> b
     )
 
 
-def has_timers(machine: AnyMachine) -> bool:
+def has_timers(machine: StateMachine) -> bool:
     """Return whether the state machine has pending timers, such as lease or transaction timeouts, which advance with
     the timestamps of log entries.
     """

@@ -7,18 +7,16 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from raftmq.common.ids import GroupId, LogIndex, NodeId, Offset, ProducerId, QueueId, ReplicaId, Term, Tick
+from raftmq.common.ids import GroupId, Offset, ProducerId, QueueId, Tick
 from raftmq.core.partition.producer_state import needs_marker
+from raftmq.core.partition.queues.restore_gap import NEVER_RESTORED
 from raftmq.core.partition.state_machine import PartitionMachine
-from raftmq.core.raft import errors as raft
-from raftmq.core.raft.types import Role
 from raftmq.core.records.batch import PlainRecords
 from raftmq.errors import (
     DeadlineExceeded,
+    InvalidArgument,
     NoLeader,
-    NotLeader,
     Overloaded,
-    PreconditionFailed,
     QueueFull,
     RaftmqError,
     StorageFull,
@@ -26,21 +24,15 @@ from raftmq.errors import (
 from raftmq.node.io_interfaces import Clock, DiskLevel
 from raftmq.node.partition.leader.append import Ack, AppendRequest, Done, PendingAppend
 from raftmq.node.partition.leader.backpressure import Backpressure, PartitionOf
-from raftmq.node.partition.leader.partition_leader import OVERLOAD_RETRY_MS, PartitionLeader
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.leader.transactions import Enlistment, TransactionEnd
-from raftmq.node.partition.log_maintenance import trim_draft
-from raftmq.node.partition.partition_reader import (
-    OffsetBounds,
-    PartitionReader,
-    RemoteLog,
-    complete_future,
-    until_serving,
-)
-from raftmq.node.replica.log import Proposal
-from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.partition.log_maintenance import LogMaintenance, trim_draft
+from raftmq.node.partition.partition_reader import OffsetBounds, PartitionReader
+from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS, LocalReplicas, complete_future
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.replica.tiers.remote_log import RemoteLog
 from raftmq.node.scheduling.memory_budget import COPIES, MemoryBudget, Purpose
 from raftmq.node.scheduling.scheduler import Flow, Scheduler, current_flow
 from raftmq.settings import Overflow
@@ -55,24 +47,13 @@ InTurn = Callable[[Propose], Awaitable[None]]
 it."""
 
 
-def propose_command(replica: Replica, draft: Proposal, done: Callable[[object], None]) -> LogIndex:
-    """Call ``Replica.propose_command``, and raise its errors as NotLeader or Overloaded."""
-    try:
-        return replica.propose_command(draft, done)
-    except raft.NotLeader:
-        raise NotLeader("leadership is being handed over to another node: try again") from None
-    except raft.TooMuchUncommitted:
-        raise Overloaded(
-            "too much uncommitted data is waiting for replication: try again", retry_after_ms=OVERLOAD_RETRY_MS
-        ) from None
-
-
 class LocalPartitions(PartitionReader):
-    """Extends ``PartitionReader`` with appends, commands, transactions, record deletion and leadership transfer."""
+    """Extends ``PartitionReader`` with appends, transactions and record deletion."""
 
     def __init__(
         self,
-        replicas: ReplicaManager,
+        replicas: LocalReplicas,
+        maintenance: LogMaintenance,
         reader: LogReader,
         clock: Clock,
         memory_bytes: int,
@@ -84,83 +65,20 @@ class LocalPartitions(PartitionReader):
     ) -> None:
         budget = MemoryBudget(limit_bytes, lambda: max(self.held_bytes, replicas.write_backlog.size))
         budget.ceilings = {Purpose.PUBLISHES: COPIES * memory_bytes, Purpose.TRANSACTIONS: memory_bytes}
-        super().__init__(replicas, reader, clock, budget, remote)
+        super().__init__(replicas, maintenance, reader, clock, budget, remote)
         self.scheduler = scheduler or Scheduler()
         replicas.heartbeats.waiting_ms = self.scheduler.waiting_ms
         self.scheduler.paused_s = replicas.paused_s
         replicas.write_backlog.fit(budget.capacity)
-        self.backpressure = Backpressure(replicas.maintenance, clock, partition_of, name_of_queue)
+        self.backpressure = Backpressure(maintenance, clock, partition_of, name_of_queue)
+        self.restore_gap = NEVER_RESTORED
+        """The time that this cluster lost when it was restored from a backup."""
         self.held_bytes = 0
         """Size of the records that are blocked on a full partition or waiting for their acknowledgement."""
         self.memory_bytes = memory_bytes
         """The limit on `held_bytes`, across all partitions."""
         self._early_appends: dict[tuple[GroupId, Flow | None], int] = {}
         """How many appends of each connection are in ``_until_serving_in_order``."""
-
-    # -- leader lookup ---------------------------------------------------------------------------------------------
-
-    async def until_coordinating(self, kind: type) -> None:
-        """Wait until this node leads an internal Raft group whose state machine has type `kind`. A coordinator's
-        background task has no work until then."""
-        replicas, began = self.replicas, asyncio.Event()
-        replicas.on_coordinating.append(began.set)
-        try:
-            while not any(isinstance(replica.machine, kind) for replica in replicas.coordinated.values()):
-                began.clear()
-                await began.wait()
-        finally:
-            replicas.on_coordinating.remove(began.set)
-
-    def leads(self, group_id: GroupId) -> bool:
-        """Return whether this node leads the Raft group. The first entry of its term may still be uncommitted."""
-        group = self.replicas.group(group_id)
-        return group is not None and group.is_leader
-
-    def led_term(self, group_id: GroupId) -> Term | None:
-        """Return the term in which this node ``leads`` the Raft group, or None if it does not."""
-        group = self.replicas.group(group_id)
-        return group.node.term if group is not None and group.is_leader else None
-
-    def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
-        """Return the Raft group's leader according to the local replica or to a leader announcement, whichever has the
-        newer term. A replica that was removed from its group, or only partly added, hears nothing from the leader.
-        """
-        group = self.replicas.group(group_id)
-        notice = self.replicas.leaders.get(group_id)
-        if group is not None and group.halted is None and (notice is None or notice.term <= group.node.term):
-            leader = group.node.leader
-            return None if leader is None else (leader.node, group.node.term)
-        return None if notice is None else (notice.leader, notice.term)
-
-    def in_sync(self, group_id: GroupId) -> tuple[NodeId, ...]:
-        """Return the in-sync set that the leader last announced, or an empty tuple if it has announced none."""
-        notice = self.replicas.leaders.get(group_id)
-        return () if notice is None else notice.in_sync
-
-    def disk_of(self, node: NodeId) -> DiskLevel:
-        """Return the last known free-space level of a node's disk."""
-        heartbeats = self.replicas.heartbeats
-        return heartbeats.disk if node == self.replicas.me.node else heartbeats.peer(node).disk
-
-    def lateness_of(self, node: NodeId) -> int:
-        """Return the last known event loop delay of a node, in milliseconds."""
-        heartbeats = self.replicas.heartbeats
-        return heartbeats.lateness if node == self.replicas.me.node else heartbeats.peer(node).lateness
-
-    # -- commands --------------------------------------------------------------------------------------------------
-
-    async def command(self, group_id: GroupId, draft: Proposal, timeout_ms: int) -> object:
-        """Replicate a command and return the state machine's result."""
-        answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        self.begin_command(group_id, draft, partial(complete_future, answer))
-        return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
-
-    def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
-        """Propose a state machine command without waiting for it to commit. ``done`` receives the result or
-        LeadershipLost. Raises NotLeader or Overloaded.
-        """
-        propose_command(self._led(group_id), draft, done)
-        self.replicas.touch(group_id)
 
     # -- appending -------------------------------------------------------------------------------------------------
 
@@ -184,8 +102,10 @@ class LocalPartitions(PartitionReader):
 
         Return False, without any effect, if the append might first have to wait.
         """
-        group = self.replicas.group(group_id)
-        if group is None or group.leadership is None or not group.can_serve() or request.limits.may_block:
+        group = self._replicas.group(group_id)
+        if group is None or not isinstance(group.leadership, PartitionLeader):
+            return False
+        if not group.can_serve() or request.limits.may_block:
             return False
         if self._early_appends and (group_id, current_flow()) in self._early_appends:
             return False
@@ -231,7 +151,7 @@ class LocalPartitions(PartitionReader):
         try:
             if early[key] > 1 and self._led(group_id).can_serve():
                 await asyncio.sleep(0)
-            await until_serving(self.replicas, self._clock, group_id, deadline)
+            await self._replicas.until_serving(group_id, deadline)
         finally:
             early[key] -= 1
             if not early[key]:
@@ -257,25 +177,27 @@ class LocalPartitions(PartitionReader):
     def _abandon(self, group_id: GroupId, request: AppendRequest) -> None:
         """Release the memory of a request that was not proposed."""
         self.held_bytes -= request.records.size
-        self.replicas.touch(group_id)  # records that were accumulated before these were appended all the same
+        self._replicas.touch(group_id)  # records that were accumulated before these were appended all the same
 
     def _propose(self, group_id: GroupId, leader: PartitionLeader, append: PendingAppend, now: Tick) -> None:
         if self.budget.is_full:
             self.budget.check_state(leader.growing_state_bytes(append.request, now, self._clock.wall_ms()))
         room = self.backpressure.room(group_id, append.request, now) if append.request.limits.is_bounded else None
         if leader.append(append, now, self._clock.wall_ms(), room):
-            self.replicas.touch(group_id)
+            self._replicas.touch(group_id)
 
     def _leader(self, group_id: GroupId) -> PartitionLeader:
         leader = self._led(group_id).leadership
         if leader is None:
             raise NoLeader("this node has only just been elected leader: try again")
+        if not isinstance(leader, PartitionLeader):
+            raise InvalidArgument("records cannot be appended to the controller's Raft group", field="topic")
         return leader
 
     def _expect_memory(self, size: int) -> None:
         """Raise an error if this node lacks disk space or memory for `size` more bytes."""
-        if self.replicas.heartbeats.disk is not DiskLevel.AMPLE:
-            node = self.replicas.me.node
+        if self._replicas.heartbeats.disk is not DiskLevel.AMPLE:
+            node = self._replicas.me.node
             raise StorageFull(
                 f"the disk of node {node} is almost full: it rejects records until space is freed",
                 retry_after_ms=LOOK_EVERY_MS,
@@ -343,15 +265,15 @@ class LocalPartitions(PartitionReader):
         flight. So a quorum first confirms the leadership, and only the applied state counts after that.
         """
         deadline = Tick(self._clock.tick() + timeout_ms)
-        await until_serving(self.replicas, self._clock, group_id, deadline)
+        await self._replicas.until_serving(group_id, deadline)
         while (now := self._clock.tick()) < deadline:
             written: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
             leader, done = self._leader(group_id), partial(complete_future, written)
             if leader.end_transaction(end, now, self._clock.wall_ms(), deadline, done):
-                self.replicas.touch(group_id)
+                self._replicas.touch(group_id)
                 await written
                 return
-            await self.barrier(group_id, deadline - now)
+            await self._replicas.barrier(group_id, deadline - now)
             machine = self._led(group_id).machine
             assert isinstance(machine, PartitionMachine), "only partitions of users have records of transactions"
             known, demoted = machine.producers.get(end.producer_id, machine.log_tick), machine.mirror.is_demoted
@@ -381,51 +303,18 @@ class LocalPartitions(PartitionReader):
                     "the records are not all deleted yet, because work queues (queue groups) are still saving copies "
                     "of their in-flight messages or discarding the others: try again"
                 )
-            trim = self.replicas.maintenance.deletion(group_id, before, now)
+            trim = self.maintenance.deletion(group_id, before, now)
             if trim is None:
                 await asyncio.sleep(ROOM_LOOK_MS / 1000)
                 continue
             replica = self._led(group_id)
-            await self.command(group_id, trim_draft(replica.machine, trim, self._stamp(replica)), deadline - now)
+            await self._replicas.command(
+                group_id, trim_draft(replica.machine, trim, self._stamp(replica)), deadline - now
+            )
         return bounds
 
     def _stamp(self, replica: Replica) -> tuple[int, int]:
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
-
-    # -- leadership ------------------------------------------------------------------------------------------------
-
-    def transfer(self, group_id: GroupId, to: NodeId | None) -> NodeId:
-        """Transfer leadership to an in-sync replica: the one on `to`, or else the most up-to-date. Return the target
-        node. A node on probation is chosen only as a last resort, and cannot be named.
-
-        Raises NotLeader, or PreconditionFailed if no replica qualifies.
-        """
-        group = self._led(group_id)
-        if to == group.me.node:
-            raise PreconditionFailed(f"node {to} is already the leader", field="to_node_id")
-        on_probation = self.replicas.probation.nodes
-        if to in on_probation:
-            raise PreconditionFailed(
-                f"node {to} keeps falling behind, so it gets no leadership until it is steady", field="to_node_id"
-            )
-        leadership = self.replicas.leadership(group_id)
-        members = [] if leadership is None else leadership.in_sync.caught_up(self._clock.tick())
-        fit = [member for member in members if member != group.me and to in (None, member.node)]
-        if not fit:
-            which = "no other replica" if to is None else f"node {to} has no replica that"
-            raise PreconditionFailed(f"{which} is in sync, so leadership cannot be transferred", field="to_node_id")
-        steady = [member for member in fit if member.node not in on_probation]
-        target: ReplicaId = max(steady or fit, key=lambda member: (group.node.match_index(member), -member.node))
-        self.replicas.maintenance.checkpoint_clock(group, self._clock.tick(), self._clock.wall_ms(), hands_over=True)
-        self.replicas.touch(group_id)
-        try:
-            group.node.transfer_leadership(target, self._clock.tick())
-        except raft.RaftError as error:
-            raise PreconditionFailed(str(error), field="to_node_id") from None
-        return target.node
-
-    def led_groups(self) -> list[GroupId]:
-        return [group_id for group_id, group in self.replicas.groups.items() if group.node.role is Role.LEADER]
 
 
 async def _at_once(propose: Propose) -> None:

@@ -1,4 +1,4 @@
-"""Periodic work for every replica: writing the state machine's state to disk and removing old records.
+"""Periodic work for every partition that this node leads: removing old records, and starting log compaction.
 
 The leader of a partition decides which records to remove, with a pure function of the log. The log is summarized as
 *extents*, which are runs of applied entries. Retention drops whole extents, oldest first:
@@ -26,7 +26,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from itertools import takewhile
 from typing import TypeVar
 
 from raftmq.common.aligned_timers import turn_after
@@ -41,18 +40,16 @@ from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues.state_machine import Queues
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.core.transactions import commands as transaction_commands
 from raftmq.core.transactions.state_machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed
-from raftmq.node.io_interfaces import WriteOp
 from raftmq.node.partition.clock_checkpoints import has_timers, is_checkpoint_due, tick_draft
 from raftmq.node.partition.compaction.policy import Compaction, Compactor
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Overflows
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.maintenance_schedule import Deadlines
-from raftmq.node.replica.io_rounds import RoundOutput
-from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.log import EntryCacheBudget, Extents, Proposal
+from raftmq.node.replica.log import Extents, Proposal
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
 
@@ -154,17 +151,13 @@ def _worth_removing(replica: Replica, done_below: Offset) -> Offset:
 
 
 class LogMaintenance:
-    """Flushes state, applies retention and starts compaction for the logs of a node. ``hosted`` is the replica
-    manager's live mapping of all local replicas."""
+    """Applies retention and starts compaction for the logs of a node. ``hosted`` is a live mapping of all local
+    replicas."""
 
-    def __init__(
-        self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, now: Tick, settings: ReplicaSettings
-    ) -> None:
+    def __init__(self, hosted: Mapping[GroupId, Replica], now: Tick, settings: ReplicaSettings) -> None:
         self._retention: dict[GroupId, Retention] = {}
         self.changed_queues: set[GroupId] = set()
         """Partitions with queue groups that have made progress. ``QueueMaintenance`` empties this set."""
-        self.changed_states: set[GroupId] = set()
-        """Groups whose state has changed or was removed. ``StateUpkeep`` empties this set."""
         self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self.compactor = Compactor(lambda group, below: self._hold(group, below))
         self.overflows = Overflows()
@@ -174,11 +167,8 @@ class LogMaintenance:
         they have acknowledged: a trim removes a prefix, and would take the latest value of a key with it. A node that
         has just started can lead a partition before it knows the topic's settings, and removes nothing then."""
         self.consumed_positions = ConsumedPositions(hosted.get, self._removes_acked.__contains__)
-        self.tails = EntryCacheBudget(settings.tail_bytes)
         self._hosted = hosted
-        self._heartbeats = heartbeats
-        self._flush_interval = settings.flush_interval
-        self._flush_delay_max = settings.flush_delay_max
+        self._windows_interval = settings.flush_interval
         self._trim_interval = TRIM_INTERVAL * settings.raft.election_timeout
         self._waited_for = WAITED_FOR * settings.raft.election_timeout
         self.held_bytes_max = settings.held_bytes_max
@@ -188,10 +178,6 @@ class LogMaintenance:
         self._windows: dict[GroupId, Window] = {}
         self._unset: set[GroupId] = set()
         """Partitions whose deduplication window may differ from the configured one."""
-        self._unflushed: set[GroupId] = set()
-        """Groups that have applied entries since the last check for state to flush."""
-        self._flush_deadlines: dict[GroupId, Tick] = {}
-        """The partitions whose flush was put off, earliest deadline first."""
         self._changed: set[GroupId] = set()
         """Groups whose log, settings or leader may have changed since the last check for records to remove."""
         self._deadlines = Deadlines()
@@ -199,7 +185,7 @@ class LogMaintenance:
         """Partitions with a trim that was proposed here, and is not decided yet."""
         self._unfinished: set[GroupId] = set()
         """Partitions whose last trim was only one step of a larger one. The next step follows at once."""
-        self._next_flush = self._next_trim = self._next_windows = now
+        self._next_trim = self._next_windows = now
 
     def apply_settings(
         self,
@@ -236,11 +222,9 @@ class LogMaintenance:
         return self._retention.get(group_id)
 
     def progressed(self, replica: Replica) -> None:
-        """Schedule a flush if the replica's state machine is ahead of its stored state."""
+        """Schedule a check of a replica whose log or state has changed."""
         machine = replica.machine
         self._changed.add(replica.id)
-        if machine.applied_index != replica.flushed:
-            self._unflushed.add(replica.id)
         if isinstance(machine, PartitionMachine) and machine.queues.groups:
             self.changed_queues.add(replica.id)
 
@@ -258,12 +242,9 @@ class LogMaintenance:
             self._unset.add(group_id)
 
     def dropped(self, group_id: GroupId) -> None:
-        for known in (self._unflushed, self._unset, self.changed_queues):
-            known.discard(group_id)
-        self.changed_states.add(group_id)
-        self._flush_deadlines.pop(group_id, None)
+        self._unset.discard(group_id)
+        self.changed_queues.discard(group_id)
         self._prepared.pop(group_id, None)
-        self.tails.forget(group_id)
 
     def tune(
         self,
@@ -283,42 +264,7 @@ class LogMaintenance:
 
     def deadline(self) -> Tick:
         """Return when the next periodic task is due."""
-        return Tick(0) if self._unfinished else min(self._next_flush, self._next_trim, self._next_windows)
-
-    # -- derived state -----------------------------------------------------------------------------------------------
-
-    def flush(self, now: Tick) -> list[WriteOp]:
-        """Return the writes that save the derived state of the replicas that are due. They need no sync, because lost
-        state is rebuilt from the log.
-
-        A partition is due when a restart would replay too much of its log, or after ``flush_delay_max``. A node has few
-        internal groups, and they are due at every check, so that it restarts with recent metadata.
-        """
-        if now < self._next_flush:
-            return []
-        self._next_flush = turn_after(now, self._flush_interval)
-        deadlines = self._flush_deadlines
-        due = set(takewhile(lambda group_id: deadlines[group_id] <= now, deadlines))
-        for group_id in sorted(self._unflushed):
-            replica = self._hosted[group_id]
-            if replica.needs_flush or not isinstance(replica.machine, PartitionMachine):
-                due.add(group_id)
-            else:
-                deadlines.setdefault(group_id, Tick(now + self._flush_delay_max - self._flush_interval))
-        return self._flush(due)
-
-    def flush_all(self) -> list[WriteOp]:
-        """Return the writes that save all derived state, whether or not it is due."""
-        return self._flush(self._unflushed.union(self._flush_deadlines))
-
-    def _flush(self, due: set[GroupId]) -> list[WriteOp]:
-        outbox = RoundOutput(0)
-        for group_id in sorted(due):
-            self._flush_deadlines.pop(group_id, None)
-            self._hosted[group_id].flush(outbox)
-        self.changed_states |= self._unflushed
-        self._unflushed.clear()
-        return outbox.round.ops
+        return Tick(0) if self._unfinished else min(self._next_trim, self._next_windows)
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
@@ -327,7 +273,7 @@ class LogMaintenance:
         this node leads. Return the Raft groups with a proposal."""
         proposed: list[GroupId] = []
         if now >= self._next_windows:
-            self._next_windows = turn_after(now, self._flush_interval)
+            self._next_windows = turn_after(now, self._windows_interval)
             proposed += [group_id for group_id in sorted(self._unset) if self._set(group_id, now, wall_ms)]
         if now >= self._next_trim:
             proposed += self._trim(now, wall_ms)
@@ -345,7 +291,7 @@ class LogMaintenance:
         """
         group, window = self._hosted.get(group_id), self._windows[group_id]
         leadership = None if group is None else group.leadership
-        if leadership is None or leadership.remembers(window):
+        if not isinstance(leadership, PartitionLeader) or leadership.remembers(window):
             self._unset.discard(group_id)
             return False
         return leadership.remember_ids(window, now, wall_ms)
@@ -536,13 +482,7 @@ class LogMaintenance:
         return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
 
     def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
-        """Return the first entry that is missing on a replica that may need it soon. A replica that has not responded
-        in this term counts as having no entries. One that has long been silent is ignored, and will need a snapshot."""
-        node = replica.node
-        others = sorted(node.membership.all - {replica.me})
-        gone = self._heartbeats.is_gone
-        waited_for = [node.match_index(member) for member in others if not gone(member, now, self._waited_for)]
-        return LogIndex(min(waited_for, default=node.applied_index) + 1)
+        return replica.first_needed_index(now, self._waited_for)
 
 
 def _first_step(replica: Replica, command: TrimCommand) -> TrimCommand:
@@ -562,7 +502,7 @@ def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None
         settings[group_id] = value
 
 
-def trim_draft(machine: AnyMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:
+def trim_draft(machine: StateMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:
     """Return the Raft proposal for a command that removes old log entries, encoded for the type of `machine`."""
     if isinstance(machine, GroupsMachine):
         return Proposal(group_commands.VERSION, 0, group_commands.encode(Trim(command.raft_start)), stamp=stamp)

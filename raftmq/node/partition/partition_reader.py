@@ -8,72 +8,36 @@ from enum import IntEnum
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import NoReturn, Protocol, TypeVar
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from raftmq.common.frozen_dataclass import frozen
-from raftmq.common.ids import GroupId, LogIndex, Offset, Term, Tick
+from raftmq.common.ids import GroupId, Offset, Term, Tick
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.partition.transactions import Aborted, AbortedHistory, BatchFilter, Transactions
 from raftmq.core.records.batch import FLAG_CONTROL, open_records
-from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.manifest import RemoteSegment
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import (
     DataLoss,
-    DeadlineExceeded,
-    NoLeader,
     NotLeader,
     NotReady,
     OffsetOutOfRange,
-    Outcome,
-    RaftmqError,
 )
 from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.partition.compaction.segment import first_since, read_records
 from raftmq.node.partition.leader.append import Traffic
+from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.partition.lost_markers import with_abort_markers
-from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.local_replicas import LocalReplicas, complete_future
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.replica.tiers.remote_log import RemoteLog, no_remote_log
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose, Reservation
 from raftmq.node.scheduling.scheduler import Flow, current_flow, must_pause, pause, promptly
 from raftmq.v1 import types_pb2
 
 T = TypeVar("T")
-
-
-def complete_future(future: asyncio.Future[T], answer: T | RaftmqError) -> None:
-    """Complete `future` with a result or an error, unless it is already done or cancelled."""
-    if future.done():
-        return
-    if isinstance(answer, RaftmqError):
-        future.set_exception(answer)
-    else:
-        future.set_result(answer)
-
-
-def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
-    """Return the local replica if it leads the Raft group. Raises NotLeader otherwise."""
-    group = replicas.group(group_id)
-    if group is None or not group.is_leader:
-        raise NotLeader("this node does not lead the partition")
-    return group
-
-
-async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupId, deadline: Tick) -> Replica:
-    """Return the local replica if it leads the Raft group, after waiting until a new leader can serve requests. Raises
-    NoLeader after `deadline`.
-    """
-    while not (group := led(replicas, group_id)).can_serve():
-        serving: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        replicas.barriers.when_serving(group, partial(complete_future, serving))
-        try:
-            async with asyncio.timeout(max(1, deadline - clock.tick()) / 1000):
-                await serving
-        except TimeoutError:
-            raise NoLeader("the new leader has not committed its first entry yet: try again") from None
-    return group
 
 
 class Visibility(IntEnum):
@@ -130,25 +94,6 @@ DISK_READS_MAX = 2
 """How many of one connection's reads the reader threads get at a time, because they serve them in order of arrival."""
 
 
-class RemoteLog(Protocol):
-    """Reads segments from the object store. Every failure is NotReady, which is retriable."""
-
-    async def batches(
-        self, group: GroupId, segments: Sequence[RemoteSegment], offset: Offset, end: Offset, max_bytes: int
-    ) -> list[BatchRow]: ...
-
-    async def entries(self, group: GroupId, segments: Sequence[RemoteSegment], first: LogIndex) -> list[LogEntry]: ...
-
-    async def offset_at(self, group: GroupId, segment: RemoteSegment, wall_ms: int) -> Offset: ...
-
-    def lost_offsets(self, group: GroupId, start: int) -> list[range]:
-        """Return the offsets from `start` on that are known to be in missing or damaged objects."""
-
-
-def no_remote_log() -> NoReturn:
-    raise NotReady("the records are in the object store, but this node's cluster.yml has no tiered_storage")
-
-
 class PartitionReader:
     """Fetches records and offsets from local replicas.
 
@@ -158,13 +103,15 @@ class PartitionReader:
 
     def __init__(
         self,
-        replicas: ReplicaManager,
+        replicas: LocalReplicas,
+        maintenance: LogMaintenance,
         reader: LogReader,
         clock: Clock,
         budget: MemoryBudget,
         remote: RemoteLog | None = None,
     ) -> None:
-        self.replicas = replicas
+        self._replicas = replicas
+        self.maintenance = maintenance
         self.budget = budget
         """The memory budget of the whole node."""
         self.traffic = Traffic()
@@ -176,7 +123,7 @@ class PartitionReader:
         self._disk_reads: WeakValueDictionary[Flow, asyncio.Semaphore] = WeakValueDictionary()
 
     def _led(self, group_id: GroupId) -> Replica:
-        return led(self.replicas, group_id)
+        return self._replicas.expect_leader(group_id)
 
     # -- reading ---------------------------------------------------------------------------------------------------
 
@@ -197,7 +144,7 @@ class PartitionReader:
         When memory is short, the read is smaller or later. `memory` is left with the size of the batches.
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
-        await until_serving(self.replicas, self._clock, group_id, Tick(max(deadline, self._clock.tick() + 1000)))
+        await self._replicas.until_serving(group_id, Tick(max(deadline, self._clock.tick() + 1000)))
         with Reservation(self.budget, Purpose.READS) as own:
             fetched = await self._gather(
                 self._led, group_id, offset, max_bytes, min_bytes, deadline, sight, memory or own
@@ -240,7 +187,7 @@ class PartitionReader:
 
     def offsets(self, group_id: GroupId) -> Offsets | None:
         """Return a partition's offsets without waiting, or None unless this node can serve it as the leader."""
-        replica = self.replicas.group(group_id)
+        replica = self._replicas.group(group_id)
         if replica is None or not replica.can_serve():
             return None
         machine = replica.machine
@@ -267,16 +214,16 @@ class PartitionReader:
         """Call ``done`` with True when the record at `offset` becomes visible, or with False when this node stops
         leading. It is called in the middle of a round. Return the number to pass to ``unwatch``.
         """
-        return self.replicas.barriers.watch(self._led(group_id), offset, done, stable=sight is not Visibility.ALL)
+        return self._replicas.barriers.watch(self._led(group_id), offset, done, stable=sight is not Visibility.ALL)
 
     def unwatch(self, group_id: GroupId, number: int) -> None:
-        self.replicas.barriers.unwatch(group_id, number)
+        self._replicas.barriers.unwatch(group_id, number)
 
     def follows(self, group_id: GroupId) -> bool:
         """Return whether the local replica follows a leader, and is in sync according to that leader's last
         announcement."""
-        replica = self.replicas.group(group_id)
-        notice = self.replicas.leaders.get(group_id)
+        replica = self._replicas.group(group_id)
+        notice = self._replicas.leaders.get(group_id)
         return (
             replica is not None
             and not replica.is_out_of_service
@@ -287,7 +234,7 @@ class PartitionReader:
         )
 
     def _followed(self, group_id: GroupId) -> Replica:
-        group = self.replicas.group(group_id)
+        group = self._replicas.group(group_id)
         if group is None or not (self.follows(group_id) or group.can_serve()):
             raise NotLeader("the replica on this node is not in sync")
         return group
@@ -358,7 +305,7 @@ class PartitionReader:
         knowing it would otherwise stop readers that have read further elsewhere.
         """
         if offset > replica.machine.next_offset:
-            await self.barrier(replica.id, CONFIRM_MS)
+            await self._replicas.barrier(replica.id, CONFIRM_MS)
         bounds = self._bounds(replica)
         if not bounds.log_start_offset <= offset <= bounds.high_watermark:
             text = f"offset {offset} is outside [{bounds.log_start_offset}, {bounds.high_watermark}]"
@@ -366,7 +313,7 @@ class PartitionReader:
 
     async def reached(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
         """Wait until the high watermark reaches `offset`. Raises NotReady if it does not within `wait_ms`."""
-        replica = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + wait_ms))
+        replica = await self._replicas.until_serving(group_id, Tick(self._clock.tick() + wait_ms))
         if offset > replica.machine.next_offset and not await self._visible(
             replica, Offset(offset - 1), wait_ms, stable=False
         ):
@@ -401,7 +348,7 @@ class PartitionReader:
                     if not batches and _evicted(replica, offset):
                         return await self._read(replica, offset, max_bytes, hold, sight)
                     return _Part.of(batches, offset, began, aborted)
-                compaction = self.replicas.maintenance.compactor.settings.get(replica.id)
+                compaction = self.maintenance.compactor.settings.get(replica.id)
                 work = partial(
                     read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
                     term=replica.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
@@ -418,9 +365,9 @@ class PartitionReader:
                 if _evicted(replica, offset):
                     return await self._read(replica, offset, max_bytes, hold, sight)
                 if is_last:
-                    if self.replicas.group(replica.id) is replica:
-                        self.replicas.damage_found(replica, loss.message)
-                    if self.replicas.damage.unlocated_in(replica) and len(replica.voters()) > 1:
+                    if self._replicas.group(replica.id) is replica:
+                        self._replicas.damage_found(replica, loss.message)
+                    if self._replicas.damage.unlocated_in(replica) and len(replica.voters()) > 1:
                         raise NotReady("the records are damaged here: another replica will serve them") from loss
                     raise
         raise AssertionError("unreachable: the last attempt must return or raise")
@@ -454,7 +401,7 @@ class PartitionReader:
         """Wait until the record at `offset` is committed and, with `stable`, no transaction before it is open. Return
         False on timeout. Raises NotLeader."""
         seen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        number = self.replicas.barriers.watch(replica, offset, partial(complete_future, seen), stable=stable)
+        number = self._replicas.barriers.watch(replica, offset, partial(complete_future, seen), stable=stable)
         wait = asyncio.timeout(wait_ms / 1000)
         try:
             async with wait:
@@ -465,7 +412,7 @@ class PartitionReader:
             return False
         finally:
             del self._waits[wait]
-            self.replicas.barriers.unwatch(replica.id, number)
+            self._replicas.barriers.unwatch(replica.id, number)
         return True
 
     def end_waits(self, group_ids: Collection[GroupId]) -> None:
@@ -478,13 +425,13 @@ class PartitionReader:
     def _bounds(self, replica: Replica) -> OffsetBounds:
         machine, term = replica.machine, replica.node.term
         start = machine.log_start_offset
-        begin = max(start, self.replicas.maintenance.consumed_positions.start(replica.id, term))
+        begin = max(start, self.maintenance.consumed_positions.start(replica.id, term))
         return OffsetBounds(start, machine.next_offset, term, begin, machine.last_stable_offset)
 
     async def bounds(self, group_id: GroupId, timeout_ms: int) -> OffsetBounds:
         """Return the partition's bounds. The read is linearizable: it covers everything acknowledged before the
         call."""
-        await self.barrier(group_id, timeout_ms)
+        await self._replicas.barrier(group_id, timeout_ms)
         return self._bounds(self._led(group_id))
 
     async def offset_at(self, group_id: GroupId, wall_ms: int) -> Offset:
@@ -535,27 +482,6 @@ class PartitionReader:
     def wall_ms(self) -> int:
         """Return this node's wall-clock time, in milliseconds since the Unix epoch."""
         return self._clock.wall_ms()
-
-    async def barrier(self, group_id: GroupId, timeout_ms: int) -> None:
-        """Wait until a quorum has confirmed that this node still leads, and it has applied every write acknowledged
-        before the call. Reads after this are linearizable."""
-        group = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + timeout_ms))
-        confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self.replicas.barriers.barrier(group, self._clock.tick(), partial(complete_future, confirmed))
-        self.replicas.touch(group_id)
-        if not await self._within(confirmed, timeout_ms, "no quorum confirmed the read in time", Outcome.NOT_APPLIED):
-            raise NotLeader("leadership was lost before a quorum confirmed the read")
-
-    # -- waiting ---------------------------------------------------------------------------------------------------
-
-    async def _within(
-        self, answer: asyncio.Future[T], timeout_ms: int, late: str, outcome: Outcome = Outcome.UNKNOWN
-    ) -> T:
-        try:
-            async with asyncio.timeout(timeout_ms / 1000):
-                return await answer
-        except TimeoutError:
-            raise DeadlineExceeded(late, outcome=outcome) from None
 
 
 def _evicted(replica: Replica, offset: Offset) -> list[RemoteSegment]:

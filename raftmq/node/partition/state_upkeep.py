@@ -56,8 +56,8 @@ class StateUpkeep:
 
     def run_once(self) -> None:
         """Visit the partitions that have changed, or all if the cluster version has or the memory is full."""
-        maintenance = self._replicas.maintenance
-        changed, maintenance.changed_states = maintenance.changed_states, set()
+        flusher = self._replicas.flusher
+        changed, flusher.changed_states = flusher.changed_states, set()
         if self._version_seen != self._cluster_version() or self._budget.is_full:
             self._version_seen = self._cluster_version()
             changed.update(self._replicas.groups)
@@ -99,7 +99,7 @@ class StateUpkeep:
         try:
             replica.propose_command(draft, done)
         except RaftError:
-            self._replicas.maintenance.changed_states.add(group_id)  # retry in the next run
+            self._replicas.flusher.changed_states.add(group_id)  # retry in the next run
             return
         self._in_flight.add(group_id)
         self._replicas.touch(group_id)

@@ -45,8 +45,8 @@ from raftmq.node.io_interfaces import BatchRow, Clock
 from raftmq.node.partition.clock_checkpoints import tick_draft
 from raftmq.node.partition.leader.partition_leader import AlreadyProcessed, PartitionLeader
 from raftmq.node.partition.leader.transactions import Enlistment
-from raftmq.node.partition.local_partitions import LocalPartitions, propose_command
-from raftmq.node.partition.partition_reader import Visibility, complete_future
+from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.partition_reader import Visibility
 from raftmq.node.queues.held_reader import HeldReader
 from raftmq.node.queues.outputs import ReadAges, ReadRecords, Submitted, leadership_over
 from raftmq.node.queues.queue_leader import QueueLeader
@@ -60,6 +60,7 @@ from raftmq.node.queues.record_cache import (
     without_messages,
 )
 from raftmq.node.queues.settings import SettingsContext
+from raftmq.node.replica.local_replicas import LocalReplicas, complete_future, propose_command
 from raftmq.node.replica.log import Extents, Proposal
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.scheduler import WorkClass, current_flow
@@ -92,6 +93,7 @@ class QueueDriver:
     def __init__(
         self,
         replica: Replica,
+        replicas: LocalReplicas,
         partitions: LocalPartitions,
         clock: Clock,
         cache: RecordCache,
@@ -103,9 +105,10 @@ class QueueDriver:
         machine = replica.machine
         assert isinstance(machine, PartitionMachine)
         self.id, self.term, self.machine = replica.id, replica.node.term, machine
+        self.replicas = replicas
         self.partitions = partitions
         self.tick, self.entropy, self.settings_context = clock.tick, entropy, settings_context
-        self.held = HeldReader(machine.queues.held, replica, partitions.replicas, partitions.reader)
+        self.held = HeldReader(machine.queues.held, replica, replicas, partitions.reader)
         self.records = Records(self._read, self.held.get, cache, lambda: replica.compaction_state.readable_before)
         self.leader = QueueLeader(self, self.wake)
         self.is_closed = False
@@ -113,7 +116,7 @@ class QueueDriver:
         """The number of the leader's reads that are waiting for the object store."""
         self._replica, self._clock = replica, clock
         self._on_parked, self._on_closed = on_parked, on_closed
-        self._barriers = partitions.replicas.barriers
+        self._barriers = replicas.barriers
         self._loop = asyncio.get_running_loop()
         self._flow = partitions.scheduler.background
         """The flow that passes and reads are charged to: that of the latest client."""
@@ -158,7 +161,7 @@ class QueueDriver:
 
     @property
     def restore_gap(self) -> RestoreGap:
-        return self.partitions.replicas.restore_gap
+        return self.partitions.restore_gap
 
     def cached_until(self, offset: Offset) -> Offset:
         batch = self.records.known(offset)
@@ -189,7 +192,7 @@ class QueueDriver:
         self._on_parked(self.id, queue)
 
     def overflowed(self, name: str, records: int) -> None:
-        self.partitions.replicas.maintenance.overflows.passed_over(self.id, Overflow.DROP_OLDEST, name, records)
+        self.partitions.maintenance.overflows.passed_over(self.id, Overflow.DROP_OLDEST, name, records)
 
     # -- for tasks ---------------------------------------------------------------------------------------------------
 
@@ -274,7 +277,7 @@ class QueueDriver:
         if not self._replica.is_leader or self._replica.node.term != self.term:
             self.close()
         elif self._pass():
-            self.partitions.replicas.touch(self.id)
+            self.replicas.touch(self.id)
 
     def _on_appended(self) -> None:
         """This runs within the replica's round, which takes what is proposed here along."""
@@ -324,7 +327,7 @@ class QueueDriver:
 
     def _partition_leader(self) -> PartitionLeader:
         leader = self._replica.leadership
-        if leader is None or leader.term != self.term:
+        if not isinstance(leader, PartitionLeader) or leader.term != self.term:
             raise leadership_over()
         return leader
 

@@ -46,7 +46,6 @@ from raftmq.errors import (
 )
 from raftmq.node.partition.leader.append import Ack
 from raftmq.node.partition.leader.partition_leader import AlreadyProcessed
-from raftmq.node.partition.partition_reader import complete_future
 from raftmq.node.queues.acknowledgements import repeat_answers, statuses_of
 from raftmq.node.queues.deliveries import quarter_of_lease, read_deliveries
 from raftmq.node.queues.driver import QueueDriver
@@ -63,6 +62,7 @@ from raftmq.node.queues.request_types import (
     SettleRequest,
     by_lease,
 )
+from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.scheduling.memory_budget import UNCOUNTED_BYTES, Purpose, Reservation
 
 CATCH_UP_MS = 1_000
@@ -312,7 +312,7 @@ class GroupCalls:
         """Look up which of the idempotency `keys` are marked as processed, and return the position in `keys` and the
         stored details of each. The read is linearizable.
         """
-        await self.driver.partitions.barrier(self.driver.id, timeout_ms)
+        await self.driver.replicas.barrier(self.driver.id, timeout_ms)
         state = self.state
         if state is None:
             return []
@@ -339,7 +339,7 @@ class GroupCalls:
 
     async def counted(self, timeout_ms: int) -> GroupDepth:
         """Return ``depth`` after all earlier acknowledgements and all timers that are due have been applied."""
-        await self.driver.partitions.barrier(self.driver.id, timeout_ms)
+        await self.driver.replicas.barrier(self.driver.id, timeout_ms)
         await self.catch_up()
         return self.depth()
 

@@ -11,12 +11,12 @@ from raftmq.common.ids import GroupId, Tick
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.local_partitions import LocalPartitions
-from raftmq.node.partition.partition_reader import led, until_serving
 from raftmq.node.queues.driver import OnParked, QueueDriver
 from raftmq.node.queues.group_calls import GroupCalls
 from raftmq.node.queues.group_leader import GroupLeader
 from raftmq.node.queues.record_cache import CACHE_BYTES, RecordCache
 from raftmq.node.queues.settings import SettingsContext
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 SERVING_MS = 5_000
 """How long a call waits for a newly elected leader to start serving."""
@@ -32,12 +32,14 @@ class LocalQueues:
 
     def __init__(
         self,
+        replicas: LocalReplicas,
         partitions: LocalPartitions,
         clock: Clock,
         entropy: Callable[[int], bytes],
         settings_context: Callable[[GroupId], SettingsContext],
         cache_bytes: int = CACHE_BYTES,
     ) -> None:
+        self._replicas = replicas
         self._partitions = partitions
         self.flow = partitions.scheduler.background
         """The flow of background work on queues."""
@@ -58,19 +60,19 @@ class LocalQueues:
         """Return the object that serves a queue group's calls in a partition, waiting briefly if this node has only
         just been elected leader.
         """
-        await until_serving(self._partitions.replicas, self.clock, partition, Tick(self.clock.tick() + SERVING_MS))
+        await self._replicas.until_serving(partition, Tick(self.clock.tick() + SERVING_MS))
         return GroupCalls(self.driver(partition), record)
 
     def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
         """Return the number of a queue group's messages in a partition that are ready for delivery or not yet read from
         the log, or 0 if this node does not serve the partition.
         """
-        replica = self._partitions.replicas.led.get(partition)
+        replica = self._replicas.led.get(partition)
         return self.driver(partition).leader.group(record).ready if replica is not None and replica.can_serve() else 0
 
     def idle(self, partition: GroupId, record: QueueGroupRecord) -> GroupLeader | None:
         """Return a queue group's leader if this node serves the partition and the group is idle, and otherwise None."""
-        replica = self._partitions.replicas.led.get(partition)
+        replica = self._replicas.led.get(partition)
         group = self.driver(partition).leader.group(record) if replica is not None and replica.can_serve() else None
         return group if group is not None and group.is_idle else None
 
@@ -78,13 +80,13 @@ class LocalQueues:
         """Return the object that serves a partition's queue groups in the current term, creating it if necessary.
         Raises NotLeader.
         """
-        replica = led(self._partitions.replicas, partition)
+        replica = self._replicas.expect_leader(partition)
         driver = self._drivers.get(partition)
         if driver is None or not driver.leads(replica):
             if driver is not None:
                 driver.close()
             driver = self._drivers[partition] = QueueDriver(
-                replica, self._partitions, self.clock, self.cache, self._entropy,
+                replica, self._replicas, self._partitions, self.clock, self.cache, self._entropy,
                 partial(self._settings_context, partition), self.on_parked, self._drivers.pop,
             )  # fmt: skip
         return driver

@@ -34,6 +34,7 @@ from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import supervised
 from raftmq.node.partition.leader.depth_limits import QueueGroupDepth, rooms
+from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.partition.maintenance_schedule import Deadlines
 from raftmq.node.queues.driver import QueueDriver
 from raftmq.node.queues.group_calls import STEP_TIMEOUT_MS, GroupCalls
@@ -86,12 +87,14 @@ class QueueMaintenance:
         self,
         queues: LocalQueues,
         replicas: ReplicaManager,
+        maintenance: LogMaintenance,
         groups_of: Callable[[GroupId], TopicGroups | None],
         held_bytes_max: int = HELD_BYTES_MAX,
     ) -> None:
         self.held_bytes_max = held_bytes_max
         self._queues = queues
         self._replicas = replicas
+        self._maintenance = maintenance
         self._groups_of = groups_of
         self._deadlines = Deadlines()
         self._too_many_waiting: set[tuple[GroupId, int]] = set()
@@ -103,7 +106,7 @@ class QueueMaintenance:
         """The bytes kept outside the log when a record last did not fit, and the offset of that record."""
         self._unreadable: dict[GroupId, Offset] = {}
         """The record that could not be read when it was to be copied out of the log."""
-        replicas.maintenance.hold_before_trim(self.hold)
+        maintenance.hold_before_trim(self.hold)
 
     async def run(self) -> None:
         """Run every second until cancelled."""
@@ -116,7 +119,7 @@ class QueueMaintenance:
     def _take_due(self) -> list[GroupId]:
         """Return the partitions that have changed or whose deadline has passed."""
         replicas, clock = self._replicas, self._queues.clock
-        changed, replicas.maintenance.changed_queues = replicas.maintenance.changed_queues, set()
+        changed, self._maintenance.changed_queues = self._maintenance.changed_queues, set()
         changed.update(self._deadlines.take_due(clock.tick(), clock.wall_ms()))
         return sorted(replicas.led.keys() & changed)
 
@@ -130,7 +133,7 @@ class QueueMaintenance:
         # A group's stored settings also depend on the number of partitions and on the cluster version.
         topics = [new for _, new in differences(before.topics, image.topics)]
         topics += [image.topic_by_id(old.topic_id) for old, new in groups if old and not new]
-        changed = self._replicas.maintenance.changed_queues
+        changed = self._maintenance.changed_queues
         changed.update(partition.group for topic in topics if topic for partition in topic.partitions)
         if image.cluster_version != before.cluster_version:
             changed.update(self._replicas.led)
@@ -244,9 +247,7 @@ class QueueMaintenance:
                 (answer,) = [None] if op is None else await driver.execute([op], STEP_TIMEOUT_MS)
                 if not isinstance(answer, Overflowed) or not answer.records:
                     return
-                self._replicas.maintenance.overflows.passed_over(
-                    partition, room.limit.overflow, room.name, answer.records
-                )
+                self._maintenance.overflows.passed_over(partition, room.limit.overflow, room.name, answer.records)
         except RaftmqError:
             return  # retry in the next run
         finally:

@@ -11,7 +11,7 @@ from typing import Protocol
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, ReplicaId, Term, Tick
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import RaftmqError
 from raftmq.node.io_interfaces import ReplicaRow, WriteOp
 from raftmq.node.replica.log import Extents, Proposal
@@ -23,7 +23,7 @@ class ReplicaState(Protocol):
     id: GroupId
     me: ReplicaId
     node: RaftNode
-    machine: AnyMachine
+    machine: StateMachine
     row: ReplicaRow
     extents: Extents
     halted: str | None

@@ -14,10 +14,9 @@ from itertools import islice
 from random import Random
 
 from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.queues.restore_gap import RestoreGap
 from raftmq.core.raft.messages import Heartbeat, HeartbeatReply, Message
 from raftmq.core.raft.types import Membership
-from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.records.state_machine import StateMachine, TopicKind
 from raftmq.node.io_interfaces import (
     Channel,
     Clock,
@@ -38,14 +37,15 @@ from raftmq.node.io_interfaces import (
     Transport,
     WriteOp,
 )
-from raftmq.node.partition.leader.partition_leader import PartitionLeader
-from raftmq.node.partition.log_maintenance import LogMaintenance
+from raftmq.node.replica.application import Application
 from raftmq.node.replica.io_rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
+from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, SenderStatus
 from raftmq.node.replica.liveness.leader_tracking import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.liveness.pending_message_buffer import EarlyMessages
 from raftmq.node.replica.liveness.replica_timers import ReplicaTimers
+from raftmq.node.replica.log import EntryCacheBudget
 from raftmq.node.replica.log_summary import SUMMARY_EVERY_ENTRIES
 from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaTombstones
 from raftmq.node.replica.repair.damage import DamageLog
@@ -54,6 +54,7 @@ from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import carries_records
 from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.installer import SnapshotInstaller
+from raftmq.node.replica.state_flusher import StateFlusher
 from raftmq.node.replica.stored_metadata import fresh_row, next_generation
 from raftmq.node.replica.write_backlog import WriteBacklog
 
@@ -115,6 +116,7 @@ class ReplicaManager:
         rng: Random,
         wake: Callable[[], None],
         events: ReplicaEvents,
+        application: Application,
         *,
         rearm: Callable[[], None],
     ) -> None:
@@ -130,7 +132,6 @@ class ReplicaManager:
             listener_addresses=settings.listener_addresses,
         )
         self.restored_ms, self.cluster_id = settings.restored_ms, settings.cluster_id
-        self.restore_gap = RestoreGap(settings.backup_ms, settings.restored_ms)
         self.summary_every = SUMMARY_EVERY_ENTRIES
         """The least number of entries between two stored summaries of a log. Simulations lower it."""
         self._settings, self._store, self._transport = settings, store, transport
@@ -139,7 +140,11 @@ class ReplicaManager:
         self._clock, self._rng = clock, rng
         self._wake, self.events = wake, events
         self._rearm = rearm
-        self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
+        self._application = application
+        self.create_machine: Callable[[GroupId, TopicKind], StateMachine] = application.create_machine
+        self._leading = LeaderTable(
+            me.node, clock, self.heartbeats, self.barriers, events, application, settings.replica_lag_max
+        )
         self.probation = self._leading.probation
         self.leaders: dict[GroupId, LeaderNotice] = self._leading.known
         """The newest leader announcement that this node has received for each Raft group."""
@@ -157,7 +162,8 @@ class ReplicaManager:
         """Groups that have had a round since ``unwritten`` last found all their entries on disk."""
         self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
-        self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
+        self.flusher = StateFlusher(self._hosted, clock.tick(), settings)
+        self.tails = EntryCacheBudget(settings.tail_bytes)
         self._outbox = RoundOutput(1, self._links)
         """The next round, with the writes queued for it. They stay in order, because each row is derived from the one
         before."""
@@ -213,7 +219,7 @@ class ReplicaManager:
         self._written_to = {group.id for group in behind}
         return behind
 
-    def leadership(self, group_id: GroupId) -> PartitionLeader | None:
+    def leadership(self, group_id: GroupId) -> Leadership | None:
         """Return the leader state of a Raft group, or None if this node does not lead it."""
         return group.leadership if (group := self._hosted.get(group_id)) else None
 
@@ -264,7 +270,9 @@ class ReplicaManager:
         self.elections.forget(group_id)
         for known in (self._dirty, self._watched, self._written_to):
             known.discard(group_id)
-        self.maintenance.dropped(group_id)
+        self.flusher.forget(group_id)
+        self.tails.forget(group_id)
+        self._application.remove_replica(group_id)
         self._deadlines.forget(group_id)
         self.heartbeats.term_changed(group_id)
         self.installer.dropped(group_id)
@@ -279,6 +287,7 @@ class ReplicaManager:
         opening = ReplicaOpener(self, self._store, settings, rng, now, is_starting)
         group = opening.create(row) if is_new else opening.open(row)
         self._hosted[group.id] = group
+        self._application.add_replica(group)
         if group.halted is not None:
             self._leading.changed(group)
         self.heartbeats.term_changed(group.id)
@@ -312,7 +321,7 @@ class ReplicaManager:
 
     def flush_state(self) -> None:
         """Add all derived state that is not stored yet to the next disk write, and have that synced."""
-        if ops := self.maintenance.flush_all():
+        if ops := self.flusher.flush_all():
             self.write(ops, must_sync=True)
 
     def queued_ops(self) -> list[WriteOp]:
@@ -349,7 +358,7 @@ class ReplicaManager:
                 self._leader_progressed(group)
                 self.barriers.progressed(group)
             self._written_to.add(group.id)
-            self.maintenance.tails.used(group)
+            self.tails.used(group)
             self._deadlines.reschedule(group)
         if self._leading.untold:
             notices = self._leading.take_notices()
@@ -432,19 +441,20 @@ class ReplicaManager:
 
     def next_deadline(self) -> Tick:
         """Return when ``tick`` must be called next."""
-        return self._deadlines.nearest(min(self.adaptive_timeout.next_beat, self.maintenance.deadline()))
+        periodic = min(self.adaptive_timeout.next_beat, self.flusher.next_flush, self._application.next_deadline())
+        return self._deadlines.nearest(periodic)
 
     def tick(self) -> None:
-        """Run the timers, heartbeats and log maintenance that are due."""
+        """Run the timers, heartbeats, flushes and periodic commands that are due."""
         now = self._clock.tick()
         is_beat = self.adaptive_timeout.beats(now)  # first, so that a late node does not think its peers silent
         self._deadlines.tick(now)
         if is_beat:
             self._beat(now)
-        if ops := self.maintenance.flush(now):
+        if ops := self.flusher.flush(now):
             self.write(ops)
         self.installer.sweep()
-        self._dirty.extend(self.maintenance.propose(now, self._clock.wall_ms()))
+        self._dirty.extend(self._application.propose_due(now, self._clock.wall_ms()))
 
     def _beat(self, now: Tick) -> None:
         wall_ms = self._clock.wall_ms()
@@ -461,7 +471,7 @@ class ReplicaManager:
         self._early.expire()
         for group_id in sorted(self._watched):
             group = self._hosted[group_id]
-            if group.leadership is None or group.leadership.settled():
+            if group.leadership is None or group.leadership.is_settled():
                 self._watched.discard(group_id)
             self._refresh(group, now)
         self._dirty.extend(self.elections.ask_again(now))
@@ -574,10 +584,10 @@ class ReplicaManager:
         or update the entry cache and the timers.
         """
         self.progressed(replica)
-        if replica.leadership is not None and replica.leadership.accumulator.deadline is not None:
+        if replica.leadership is not None and replica.leadership.has_accumulated():
             self._touch(replica.id)  # the next shared entry has waited for this commit
             return
-        self.maintenance.tails.used(replica)
+        self.tails.used(replica)
         self._deadlines.reschedule(replica)
         self._rearm()
 
@@ -628,7 +638,6 @@ class ReplicaManager:
             self._deadlines.forget(replica.id)  # the round that follows schedules the timer of the new role
             if self._leading.changed(replica):
                 self._watched.add(replica.id)
-                self.maintenance.leads(replica.id)
             self.events.group_progressed(replica)
 
     def history_conflict(self, replica: Replica, conflict: str) -> None:
@@ -649,14 +658,15 @@ class ReplicaManager:
             return
         if replica.leadership is not None:
             self._leader_progressed(replica)
-        self.maintenance.progressed(replica)
+        self.flusher.note_progress(replica)
+        self._application.note_progress(replica)
         self.barriers.progressed(replica)
         self.events.group_progressed(replica)
 
     def _leader_progressed(self, replica: Replica) -> None:
         """Acknowledge the producers that can be, and watch the in-sync set for as long as a follower is behind."""
         self._leading.progressed(replica)
-        if replica.id not in self._watched and replica.leadership is not None and not replica.leadership.settled():
+        if replica.id not in self._watched and replica.leadership is not None and not replica.leadership.is_settled():
             self._watched.add(replica.id)
 
     def campaign_allowed(self, replica: Replica) -> bool:
@@ -680,6 +690,10 @@ class ReplicaManager:
     def takes_records(self, node: NodeId) -> bool:
         """Return whether the disk of `node` has space for records, as far as is known."""
         return self.heartbeats.peer(node).disk is not DiskLevel.FULL
+
+    def is_gone(self, member: ReplicaId, now: Tick, for_ms: int) -> bool:
+        """Return whether the process of `member` is dead, or has been silent for `for_ms`."""
+        return self.heartbeats.is_gone(member, now, for_ms)
 
     def _is_backlogged(self, node: NodeId) -> bool:
         return self.heartbeats.peer(node).is_backlogged

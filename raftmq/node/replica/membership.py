@@ -1,7 +1,7 @@
 """Reads and changes a Raft group's configuration on its leader.
 
 A change names the configuration that it is based on, and is rejected if the configuration has changed since. A read
-begins with a read barrier (``LocalPartitions.barrier``), so that a deposed leader cannot respond.
+begins with a read barrier (``LocalReplicas.barrier``), so that a deposed leader cannot respond.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Con
     """Return the configuration of a Raft group that this node leads. Raises NotLeader."""
     group = replicas.group(group_id)
     leadership = replicas.leadership(group_id)
-    if group is None or leadership is None or not group.is_leader or not leadership.current:
+    if group is None or leadership is None or not group.is_leader or not leadership.is_current:
         raise NotLeader("this node is not the leader of the Raft group")
     status = group.node.status()
     match = {member: group.node.match_index(member) for member in sorted(status.membership.all)}

@@ -14,17 +14,15 @@ from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import HardState, InitialState, Membership
 from raftmq.core.records.compacted_segment import SegmentRow
-from raftmq.core.state_machine_factory import AnyMachine, machine_of
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.io_interfaces import Anchor, DropReplica, PutNode, PutReplica, ReplicaRow, StorageError, Store
-from raftmq.node.partition.compaction.segment import read_segment
 from raftmq.node.replica.interfaces import Rounds
 from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
@@ -35,9 +33,10 @@ from raftmq.node.replica.repair.set_aside import known_end, set_aside_row
 from raftmq.node.replica.replica import Replica, ReplicaHost, ReplicaOwner
 from raftmq.node.replica.state_loading import load_machine
 from raftmq.node.replica.stored_metadata import not_installing_row
+from raftmq.node.replica.tiers.stored_segment import read_segment
 
 
-class _OpeningOwner(ReplicaOwner, Protocol):
+class _OpeningOwner(ReplicaOwner, ReplicaHost, Protocol):
     """The owner of a replica, with what the replica's Raft core asks about the other nodes."""
 
     damage: DamageLog
@@ -80,7 +79,7 @@ class ReplicaOpener:
             return replica
 
     def _load(self, row: ReplicaRow) -> Replica:
-        machine = load_machine(row, self.store)
+        machine = load_machine(self.owner.create_machine, row, self.store)
         scan_headers = partial(self.owner.damage.scan_headers, self.store)
         log = read_log(self.store, row, machine.applied_index, _offloaded_from(row, machine), scan_headers)
         replica = self._assemble(row, machine, log, _compacted_segment(row, self.store))
@@ -98,7 +97,7 @@ class ReplicaOpener:
         if not self.is_starting or empty.damaged is None or not empty.suspect or replica.node.last_index:
             return None
         with suppress(StorageError):
-            if (row := set_aside_row(self.store, empty)) is not None:
+            if (row := set_aside_row(self.owner.create_machine, self.store, empty)) is not None:
                 taken_back = self._load(row)
                 self.owner.write([PutReplica(row), DropReplica(row.group, empty.generation)], must_sync=True)
                 return taken_back
@@ -106,9 +105,9 @@ class ReplicaOpener:
 
     def create(self, row: ReplicaRow) -> Replica:
         """Create a new, empty replica from its metadata `row`, without reading from disk."""
-        return self._assemble(row, machine_of(row.group, row.kind), LogSummary([], Extents()), None)
+        return self._assemble(row, self.owner.create_machine(row.group, row.kind), LogSummary([], Extents()), None)
 
-    def _assemble(self, row: ReplicaRow, machine: AnyMachine, log: LogSummary, segment: SegmentRow | None) -> Replica:
+    def _assemble(self, row: ReplicaRow, machine: StateMachine, log: LogSummary, segment: SegmentRow | None) -> Replica:
         last = LogIndex(row.raft_start - 1) if log.last is None else log.last.index
         if machine.applied_index > last:
             raise StorageError(
@@ -152,11 +151,12 @@ class ReplicaOpener:
         return opened
 
 
-def _offloaded_from(row: ReplicaRow, machine: AnyMachine) -> Offset | None:
+def _offloaded_from(row: ReplicaRow, machine: StateMachine) -> Offset | None:
     """Return the log start of a partition that has uploaded segments. Raises StorageError if its manifest has a gap."""
-    if not isinstance(machine, PartitionMachine) or not machine.manifest.next_index:
+    manifest = machine.offloaded
+    if manifest is None:
         return None
-    if not machine.manifest.covers(machine.log_start_offset, row.anchor.offset):
+    if not manifest.covers(machine.log_start_offset, row.anchor.offset):
         raise StorageError(f"Raft group {row.group}: the manifest lacks records before offset {row.anchor.offset}")
     return machine.log_start_offset
 
@@ -274,7 +274,7 @@ class RecoveryParticipant:
         node, row = replica.node, replica.row
         last_term = node.term_at(node.last_index)
         damaged = [row.generation] * replica.is_damaged + ([] if row.damaged is None else [row.damaged])
-        damaged_ends = [known_end(self._store, row, generation) for generation in damaged]
+        damaged_ends = [known_end(self._owner.create_machine, self._store, row, generation) for generation in damaged]
         return SurvivingReplica(
             replica.me,
             replica.id,

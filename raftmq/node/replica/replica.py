@@ -25,7 +25,6 @@ from operator import attrgetter
 from typing import Protocol
 
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
@@ -33,8 +32,7 @@ from raftmq.core.raft.types import EntryKind, Role, earlier
 from raftmq.core.records.compacted_segment import ROW, SegmentRow
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry
 from raftmq.core.records.manifest import Manifest
-from raftmq.core.records.state_machine import PoisonEntry
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.records.state_machine import PoisonEntry, StateMachine, TopicKind
 from raftmq.errors import LeadershipLost, RaftmqError
 from raftmq.node.io_interfaces import (
     GroupMessage,
@@ -48,10 +46,9 @@ from raftmq.node.io_interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.partition.compaction.segment import Slice
-from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.interfaces import Rounds
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
+from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.log import EntryCache, LogEnd, Proposal
 from raftmq.node.replica.log_summary import LogSummary, put_summary
 from raftmq.node.replica.replication import ReadBack, Replication
@@ -65,7 +62,7 @@ from raftmq.node.replica.stored_metadata import (
     trimmed_row,
 )
 from raftmq.node.replica.stored_state import QueuedState, StateRow, take_state_ops
-from raftmq.node.replica.tiers.compaction_state import CompactionState
+from raftmq.node.replica.tiers.compaction_state import CompactionState, Slice
 
 ROWS_EVERY_MS, ROWS_EVERY_ENTRIES = 50, 64
 """The minimum time and number of entries between writes of derived state along with entries. The state can be replayed
@@ -86,6 +83,7 @@ class ReplicaOwner(Rounds, Protocol):
     def wall_ms(self, now: Tick) -> int: ...
     def before_pauses(self, contact: Tick) -> Tick: ...
     def takes_records(self, node: NodeId) -> bool: ...
+    def is_gone(self, member: ReplicaId, now: Tick, for_ms: int) -> bool: ...
     def leadership_changed(self, replica: Replica) -> None: ...
     def damage_found(self, replica: Replica, damage: StorageError | str) -> None: ...
     def history_conflict(self, replica: Replica, conflict: str) -> None: ...
@@ -98,16 +96,21 @@ class ReplicaHost(Rounds, Protocol):
     """What the manager's other parts need of it."""
 
     group: Callable[[GroupId], Replica | None]
+    create_machine: Callable[[GroupId, TopicKind], StateMachine]
 
 
 class Replica:
-    """One replica of a Raft group on this node. It connects the Raft core to the log and the state machine."""
+    """One replica of a Raft group on this node. It connects the Raft core to the log and the state machine.
+
+    The state machine is a parameter, and the replica calls only what ``StateMachine`` declares. While it leads, it also
+    drives a ``Leadership``.
+    """
 
     def __init__(
         self,
         row: ReplicaRow,
         node: RaftNode,
-        machine: AnyMachine,
+        machine: StateMachine,
         store: Store,
         log: LogSummary,
         segment: SegmentRow | None,
@@ -119,7 +122,7 @@ class Replica:
         self.node = node
         self.machine = machine
         self.row = row
-        self.leadership: PartitionLeader | None = None
+        self.leadership: Leadership | None = None
         """The leader state while this replica leads its group, and otherwise None."""
         self.on_appended: Callable[[], None] | None = None
         """Called when a leader has sealed new records. What it proposes is written and replicated with them."""
@@ -151,7 +154,7 @@ class Replica:
         self.commands: dict[LogIndex, tuple[Term, Callable[[object | RaftmqError], None]]] = {}
         self._drafted = 0
         self.compaction_state = CompactionState(segment)
-        self._snapshot: IncomingSnapshot | None = None
+        self._snapshot: IncomingSnapshot[StateMachine] | None = None
         self._is_switching = False
         self._is_apply_deferred = False
         """Whether this follower has put off applying entries until its last write is durable."""
@@ -179,7 +182,7 @@ class Replica:
         leadership = self.leadership
         if leadership is not None:
             leadership.tick(now)
-        is_settled = leadership is None or (leadership.settled() and not self.node.append_targets())
+        is_settled = leadership is None or (leadership.is_settled() and not self.node.append_targets())
         return self.node.has_ready() or not is_settled
 
     def propose(self, kind: EntryKind, draft: Proposal) -> LogIndex:
@@ -243,10 +246,14 @@ class Replica:
         return sorted(generation for generation in known if generation is not None)
 
     @property
+    def is_internal(self) -> bool:
+        """Whether the group holds the cluster's own state: its metadata, consumer groups or transactions."""
+        return self.id == CONTROLLER_GROUP or self.row.kind is not TopicKind.RECORDS
+
+    @property
     def is_compacted(self) -> bool:
         """Whether records have moved into a compacted segment, or may do so at any moment."""
-        has_target = isinstance(self.machine, PartitionMachine) and self.machine.compaction_target is not None
-        return has_target or self.compaction_state.segment is not None
+        return self.machine.compaction_target is not None or self.compaction_state.segment is not None
 
     @property
     def stored_bytes(self) -> int:
@@ -295,6 +302,16 @@ class Replica:
     def voters(self) -> tuple[ReplicaId, ...]:
         return self.node.membership.voters_in_order
 
+    def first_needed_index(self, now: Tick, silence_max_ms: int) -> LogIndex:
+        """As the leader, return the first entry that is missing on a replica that may need it soon.
+
+        A replica that has not responded in this term counts as having no entries. One that is down or has been silent
+        for `silence_max_ms` is ignored, and will need a snapshot.
+        """
+        others = sorted(self.node.membership.all - {self.me})
+        present = [member for member in others if not self._owner.is_gone(member, now, silence_max_ms)]
+        return LogIndex(min(map(self.node.match_index, present), default=self.node.applied_index) + 1)
+
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
         own = None if self.is_out_of_service else self.node.deadline()
@@ -341,7 +358,7 @@ class Replica:
         Return whether those who wait for the state machine must be notified. They need not be if the replica has only
         extended its log, or if it does nothing because it is switching to a snapshot.
         """
-        if self.leadership is not None and self.leadership.accumulator.deadline is not None:
+        if self.leadership is not None and self.leadership.has_accumulated():
             self.leadership.flush_due(now, self._owner.wall_ms(now))
         if self._is_switching:
             return False
@@ -571,7 +588,7 @@ class Replica:
         self._remove(last, outbox)
 
     def _compact(self, made: Slice, outbox: RoundOutput) -> None:
-        """Write the result of a compaction step that the log cleaner has finished (``compaction.cleaner``)."""
+        """Write the result of a compaction step that the log cleaner has finished."""
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
@@ -582,7 +599,7 @@ class Replica:
         state machine may drop its information about the removed entries only now that readers find their records in the
         compacted segment."""
         compaction_state.written()
-        if compaction_state is self.compaction_state and isinstance(self.machine, PartitionMachine):
+        if compaction_state is self.compaction_state:
             self.machine.log_begins(log_begins)
             self._owner.log_compacted(self)
 
@@ -603,9 +620,8 @@ class Replica:
 
     @property
     def manifest(self) -> Manifest | None:
-        """The segments in the object store, or None if the partition has never uploaded one."""
-        machine = self.machine
-        return machine.manifest if isinstance(machine, PartitionMachine) and machine.manifest.next_index else None
+        """The segments in the object store, or None if none was ever uploaded."""
+        return self.machine.offloaded
 
     @property
     def evicted_below(self) -> Offset:
@@ -614,7 +630,7 @@ class Replica:
 
     @property
     def remote_bytes(self) -> int:
-        """The size of the partition's segments in the object store."""
+        """The size of the log's segments in the object store."""
         return 0 if self.manifest is None else self.manifest.object_bytes
 
     def _add_offloaded_extents(self) -> None:
@@ -663,7 +679,7 @@ class Replica:
         self.row, ops = not_installing_row(row) if generation is None else installing_row(row, generation)
         return ops
 
-    def install(self, snapshot: IncomingSnapshot) -> None:
+    def install(self, snapshot: IncomingSnapshot[StateMachine]) -> None:
         """Schedule the replacement of this replica's data with `snapshot`, if it is still needed. The snapshot's log
         and state must already be written.
         """

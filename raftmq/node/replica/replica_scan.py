@@ -13,10 +13,10 @@ from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import chain_follows
 from raftmq.errors import Unavailable
 from raftmq.node.io_interfaces import SegmentDamaged, StateKind, StorageError, Store
-from raftmq.node.partition.compaction.segment import read_part
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.replica.tiers.stored_segment import read_part
 
 T = TypeVar("T")
 

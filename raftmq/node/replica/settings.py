@@ -29,8 +29,6 @@ class ReplicaSettings:
     cluster_id: str = ""
     restored_ms: int = 0
     """Wall time at which the cluster was restored from a backup, or 0 if it never was. See ``Extents.age_ms``."""
-    backup_ms: int = 0
-    """Wall time at which that backup began, or 0 if that is not known."""
     downgrade_window_ms: int = 0
     listener_addresses: ListenerAddresses = ()
     kafka_address: tuple[str, int] | None = None

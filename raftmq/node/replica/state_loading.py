@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from raftmq.core.records.state_machine import CorruptState
-from raftmq.core.state_machine_factory import AnyMachine, machine_of
+from collections.abc import Callable
+from typing import TypeVar
+
+from raftmq.common.ids import GroupId
+from raftmq.core.records.state_machine import CorruptState, StateMachine, TopicKind
 from raftmq.node.io_interfaces import ReplicaRow, StateKind, StorageError
 from raftmq.node.replica.stored_state import StateSource
 
+Machine = TypeVar("Machine", bound=StateMachine)
+CreateMachine = Callable[[GroupId, TopicKind], Machine]
+"""Returns an empty state machine for a Raft group."""
 
-def load_machine(row: ReplicaRow, store: StateSource) -> AnyMachine:
+
+def load_machine(create_machine: CreateMachine[Machine], row: ReplicaRow, store: StateSource) -> Machine:
     """Load the state, except the rows that the machine leaves on disk. Raises StorageError if it is damaged."""
-    machine = machine_of(row.group, row.kind)
+    machine = create_machine(row.group, row.kind)
     try:
         for kind in StateKind:
             stored = store.state(row.generation, kind, machine.loaded_from(kind))

@@ -9,7 +9,7 @@ from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Term
 from raftmq.core.raft.messages import Ready
 from raftmq.core.raft.types import HardState, Membership
 from raftmq.core.records.log_entry import LogEntry
-from raftmq.core.records.state_machine import TopicKind
+from raftmq.core.records.state_machine import StateMachine, TopicKind
 from raftmq.node.io_interfaces import (
     Anchor,
     DropReplica,
@@ -124,7 +124,7 @@ def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
     return new, [DropReplica(row.group, row.installing), PutReplica(new)]
 
 
-def installed_row(row: ReplicaRow, snapshot: IncomingSnapshot) -> tuple[ReplicaRow, list[WriteOp]]:
+def installed_row(row: ReplicaRow, snapshot: IncomingSnapshot[StateMachine]) -> tuple[ReplicaRow, list[WriteOp]]:
     """Return the replica's new metadata and the single batch of writes that replaces its data with `snapshot`."""
     new = snapshot.row(row)
     return new, [*snapshot.last_ops(), PutReplica(new), DropReplica(row.group, row.generation)]

@@ -17,7 +17,7 @@ from heapq import merge
 from typing import Protocol
 
 from raftmq.common.ids import Generation
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.node.io_interfaces import DropState, PutState, StateKind, WriteOp
 
 StateRow = tuple[StateKind, bytes, bytes]
@@ -32,7 +32,7 @@ class StateSource(Protocol):
     ) -> Iterator[tuple[bytes, bytes]]: ...
 
 
-def take_state_ops(machine: AnyMachine, generation: Generation) -> list[WriteOp]:
+def take_state_ops(machine: StateMachine, generation: Generation) -> list[WriteOp]:
     """Return the writes that bring the stored state up to the machine's applied index. They belong in one batch."""
     ops: list[WriteOp] = [DropState(generation, *keys) for keys in machine.take_ranges()]
     ops += [PutState(generation, kind, key, value) for kind, key, value in machine.take_rows()]

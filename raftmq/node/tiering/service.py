@@ -11,6 +11,7 @@ from raftmq.core.records.manifest import NONCE_BYTES
 from raftmq.node.io_interfaces import Clock, StoreIdentity
 from raftmq.node.object_store.interface import ObjectStore
 from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.tiering.auditor import Auditor
 from raftmq.node.tiering.bucket import Bucket, Compute
 from raftmq.node.tiering.layout import Claim
@@ -29,6 +30,7 @@ class Tiering:
         store: ObjectStore,
         bucket: Bucket,
         disk: StoreIdentity,
+        replicas: LocalReplicas,
         partitions: LocalPartitions,
         image: Callable[[], MetadataImage],
         clock: Clock,
@@ -38,11 +40,20 @@ class Tiering:
         self.bucket, cluster_id = bucket, bucket.cluster_id
         claim = Claim(disk.store_id, disk.boot_count, entropy(NONCE_BYTES).hex())
         self.ownership = Ownership(store, cluster_id, claim, GRACE_SWEEPS * config.sweep_interval_ms / 1000)
-        self.uploader = Uploader(config, self.bucket, self.ownership, partitions, image, clock, compute, entropy)
-        auditor = Auditor(self.bucket, partitions.replicas, entropy)
-        self.sweeper = Sweeper(
-            config, store, cluster_id, self.ownership, partitions.replicas, image, clock, compute, auditor
+        self.uploader = Uploader(
+            config,
+            self.bucket,
+            self.ownership,
+            replicas,
+            partitions.reader,
+            partitions.maintenance,
+            image,
+            clock,
+            compute,
+            entropy,
         )
+        auditor = Auditor(self.bucket, replicas, entropy)
+        self.sweeper = Sweeper(config, store, cluster_id, self.ownership, replicas, image, clock, compute, auditor)
 
     async def run(self) -> None:
         """Run until cancelled."""

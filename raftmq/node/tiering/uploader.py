@@ -26,9 +26,11 @@ from raftmq.core.records.manifest import NONCE_BYTES, HiddenRange, RemoteSegment
 from raftmq.errors import DataLoss, RaftmqError
 from raftmq.node.io_interfaces import Anchor, Clock, StorageError
 from raftmq.node.object_store.interface import ObjectStoreError, StoreMisconfigured
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.partition.log_maintenance import LogMaintenance
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.tiering import segment_object
 from raftmq.node.tiering.bucket import Bucket, Compute
 from raftmq.node.tiering.losses import MISSING
@@ -56,13 +58,18 @@ class Uploader:
         config: TieredStorage,
         bucket: Bucket,
         ownership: Ownership,
-        partitions: LocalPartitions,
+        replicas: LocalReplicas,
+        reader: LogReader,
+        maintenance: LogMaintenance,
         image: Callable[[], MetadataImage],
         clock: Clock,
         compute: Compute,
         entropy: Callable[[int], bytes],
     ) -> None:
-        self._config, self._bucket, self._ownership, self._partitions = config, bucket, ownership, partitions
+        self._config, self._bucket, self._ownership = config, bucket, ownership
+        self._replicas = replicas
+        self._reader = reader
+        self._maintenance = maintenance
         self._image, self._clock, self._compute, self._entropy = image, clock, compute, entropy
         self._working: set[GroupId] = set()
         self._uploads = asyncio.Semaphore(AT_ONCE)
@@ -79,7 +86,7 @@ class Uploader:
         async with asyncio.TaskGroup() as tasks:
             for turn in count():
                 await asyncio.sleep(self.interval_s)
-                before, visited, led = visited, {}, self._partitions.replicas.led
+                before, visited, led = visited, {}, self._replicas.led
                 self.compacted &= led.keys()
                 for group in sorted(led.keys() - self._working):
                     if (found := self._led(group)) is not None:
@@ -90,7 +97,7 @@ class Uploader:
 
     def _led(self, group: GroupId) -> tuple[Replica, PartitionMachine, TopicSettings] | None:
         """Return a partition that this node leads, if it is or was tiered."""
-        replica, found = self._partitions.replicas.led.get(group), self._image().partition(group)
+        replica, found = self._replicas.led.get(group), self._image().partition(group)
         if replica is None or found is None or not (found[0].settings.tiered or found[0].was_tiered):
             return None
         if not replica.can_serve() or not isinstance(machine := replica.machine, PartitionMachine):
@@ -150,7 +157,7 @@ class Uploader:
 
     def _evictable(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> list[RemoteSegment]:
         """Return the listed segments that exceed local retention and that no follower waits for."""
-        extents, wall_ms, maintenance = replica.extents, self._clock.wall_ms(), self._partitions.replicas.maintenance
+        extents, wall_ms, maintenance = replica.extents, self._clock.wall_ms(), self._maintenance
 
         def is_due(one: RemoteSegment) -> bool:
             return _exceeds(settings, wall_ms - one.last_wall_ms, extents.size_from(LogIndex(one.last_index + 1)))
@@ -169,7 +176,7 @@ class Uploader:
         Raises StoreMisconfigured if it has none of a sample of the segments that this and other partitions evicted
         earlier. It is then another store, or one that loses everything. Raises DataLoss if an object cannot be rebuilt.
         """
-        others = (self._witnesses(other) for other in self._partitions.replicas.groups.values() if other is not replica)
+        others = (self._witnesses(other) for other in self._replicas.groups.values() if other is not replica)
         witnesses = self._witnesses(replica) + [
             one for found in islice(filter(None, others), WITNESSES_MAX) for one in found
         ]
@@ -210,7 +217,7 @@ class Uploader:
             )
         entries, index = list[LogEntry](), segment.first_index
         while index <= segment.last_index:
-            entries += await self._partitions.reader.read_entries(
+            entries += await self._reader.read_entries(
                 replica.generation, index, segment.last_index, segment_object.BLOCK_BYTES
             )
             index = LogIndex(entries[-1].index + 1)
@@ -244,7 +251,7 @@ class Uploader:
         try:
             previous, entries = await self._read(replica, machine, first)
         except DataLoss:
-            if self._partitions.replicas.led.get(group) is replica and replica.row.raft_start <= first:
+            if self._replicas.led.get(group) is replica and replica.row.raft_start <= first:
                 raise
             return None  # the entries were trimmed or deleted during the read
         if not entries:
@@ -266,7 +273,7 @@ class Uploader:
         """Return the entries of the segment that begins at `index` or, if retention has overtaken the manifest, at the
         log start. Also return what precedes them. The reads are small, so that they do not hold up consumers.
         """
-        read = partial(self._partitions.reader.read_entries, replica.generation)
+        read = partial(self._reader.read_entries, replica.generation)
         last, stable = LogIndex(min(machine.applied_index, replica.node.persisted_index)), machine.last_stable_offset
         start = machine.log_start_offset if machine.manifest.next_offset <= machine.log_start_offset else None
         previous, entries, room = replica.row.anchor, list[LogEntry](), self._config.segment_bytes
@@ -290,9 +297,9 @@ class Uploader:
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
     async def _propose(self, replica: Replica, command: commands.TierCommand) -> None:
-        if self._partitions.replicas.led.get(replica.id) is replica and replica.can_serve():
+        if self._replicas.led.get(replica.id) is replica and replica.can_serve():
             draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=self._stamp(replica))
-            await self._partitions.command(replica.id, draft, COMMAND_MS)
+            await self._replicas.command(replica.id, draft, COMMAND_MS)
 
 
 def _exceeds(settings: TopicSettings, age_ms: int, newer_bytes: int) -> bool:

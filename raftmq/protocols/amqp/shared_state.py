@@ -56,7 +56,7 @@ class AmqpContext:
         self.cluster = view.controller
         self.calls = calls
         self.call_counts = counts
-        self.leaders = LeaderWatch(view.local_partitions)
+        self.leaders = LeaderWatch(view.replicas)
         self.forward = forward
         self.is_reachable = is_reachable
         self.messages = dict.fromkeys(EVENTS, 0)

@@ -72,7 +72,7 @@ class KafkaHandlers:
         self._share_members = share_members = ShareMemberHandlers(view, coordinators, groups, store)
         retention_ms = config.cluster.timeouts.offsets_retention_ms
         self._share_expiry = ShareGroupExpiry(share_members, store, node, retention_ms)
-        self.share_sessions = ShareSessions(view.local_partitions, node.calls.budget)
+        self.share_sessions = ShareSessions(view.replicas, node.calls.budget)
         share_fetches = ShareFetchHandlers(view, self.share_sessions)
         share_admin = ShareAdminHandlers(view, share_members, store)
         offsets = OffsetHandlers(coordinators, groups)

@@ -223,7 +223,7 @@ class Mover:
             return None
         return (
             (source, source.label.running)
-            if self._context.view.local_partitions.leads(source.topic.partitions[0].group)
+            if self._context.view.replicas.leads(source.topic.partitions[0].group)
             else None
         )
 

@@ -105,7 +105,7 @@ def _give_back(context: SqsContext, queue: Queue, request: queue_pb2.ReceiveRequ
 
     The leader normally does this, unless its response was already on the way from another node or delayed by a quota.
     """
-    if context.calls.quotas.active or not context.view.local_partitions.leads(queue.topic.partitions[0].group):
+    if context.calls.quotas.active or not context.view.replicas.leads(queue.topic.partitions[0].group):
         release_unused(context.calls, request, None)
 
 

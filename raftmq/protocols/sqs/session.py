@@ -60,7 +60,7 @@ class Session(ClientContext):
 
     def is_restored(self, append_time_ms: int) -> bool:
         """Return whether a record with this append time comes from a backup from which the cluster was restored."""
-        return append_time_ms < self.context.view.local_partitions.replicas.restored_ms
+        return append_time_ms < self.context.view.replicas.restored_ms
 
     def url(self, queue: str) -> str:
         return f"{self.address}/{ACCOUNT}/{queue}"
@@ -85,7 +85,7 @@ class Session(ClientContext):
         """Make one attempt at a broker call. A call to a remote partition leader is watched for a leader change, but a
         call to this node is not.
         """
-        is_local = group is not None and self.context.view.local_partitions.leads(group)
+        is_local = group is not None and self.context.view.replicas.leads(group)
         return super()._attempt(method, request, context, None if is_local else group, on_routed)
 
     # -- queues ------------------------------------------------------------------------------------------------------

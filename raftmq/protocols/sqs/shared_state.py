@@ -24,7 +24,7 @@ class SqsContext:
         self.cluster = view.controller
         self.calls = calls
         self.call_counts = counts
-        self.leaders = LeaderWatch(view.local_partitions)
+        self.leaders = LeaderWatch(view.replicas)
         self.polls: set[asyncio.Timeout] = set()
         self.is_closing = False
         self.requests: Counter[tuple[str, str]] = Counter({("SendMessage", "OK"): 0, ("ReceiveMessage", "OK"): 0})

@@ -53,7 +53,7 @@ class ClusterView:
         return prefix_of(key) in self.vhosts and local_name(key) != DELAYED_MESSAGES
 
     def has_disk_alarm(self, node: NodeId) -> bool:
-        return not self.image.nodes[node].fenced and self.core.local_partitions.disk_of(node) is not DiskLevel.AMPLE
+        return not self.image.nodes[node].fenced and self.core.replicas.disk_of(node) is not DiskLevel.AMPLE
 
     def node_name(self, node: int) -> str:
         return f"{self.parts.config.cluster.cluster}@node-{node}"

@@ -53,13 +53,13 @@ async def quorum_critical(view: ClusterView) -> Row:
     """Check that the metadata and every replicated partition would keep an in-sync majority if this host stopped, with
     all its processes. As in RabbitMQ, a cluster of one host passes.
     """
-    image, partitions = view.image, view.core.local_partitions
+    image, replicas = view.image, view.core.replicas
     host = host_of(image, view.parts.config.node_id)
     stopping = {node for node in image.nodes if host_of(image, node) == host}
     staying = {number for number, node in image.nodes.items() if not node.fenced} - stopping
 
     def needs_host(group: GroupId, voters: Collection[NodeId]) -> bool:
-        left = staying.intersection(voters, partitions.in_sync(group))
+        left = staying.intersection(voters, replicas.in_sync(group))
         return not stopping.isdisjoint(voters) and len(left) < majority(len(voters))
 
     is_needed = any(
@@ -68,7 +68,7 @@ async def quorum_critical(view: ClusterView) -> Row:
         if len(partition.replicas) > 1
     )
     _check(not is_needed, "a queue would lose its quorum if this node stopped")
-    metadata = partitions.replicas.group(CONTROLLER_GROUP)
+    metadata = replicas.group(CONTROLLER_GROUP)
     voters = [] if metadata is None or stopping == image.nodes.keys() else [voter.node for voter in metadata.voters()]
     return _check(not needs_host(CONTROLLER_GROUP, voters), "the metadata would lose its quorum if this node stopped")
 

@@ -114,7 +114,7 @@ def _counts(ready: int, unacknowledged: int, consumers: int) -> Row:
 
 def _declared_row(view: ClusterView, topic: TopicRecord) -> Row:
     declared, policy = declared_of(topic).original, topic.policy
-    leader = view.core.local_partitions.leader_of(topic.partitions[0].group)
+    leader = view.core.replicas.leader_of(topic.partitions[0].group)
     return {
         "name": declared.name,
         "vhost": view.vhosts[prefix_of(topic.name)].name,
@@ -134,7 +134,7 @@ def _durable_row(
     view: ClusterView, topic: TopicRecord, group: monitoring_pb2.QueueActivity, silent: Collection[int]
 ) -> Row:
     row = _declared_row(view, topic)
-    leaders = [view.core.local_partitions.leader_of(partition.group) for partition in topic.partitions]
+    leaders = [view.core.replicas.leader_of(partition.group) for partition in topic.partitions]
     if any(leader is None or leader[0] in silent for leader in leaders):
         return row | {"state": DOWN}
     rates = {"publish_details": {"rate": group.published_per_s}, "ack_details": {"rate": group.acknowledged_per_s}}

@@ -15,6 +15,7 @@ from raftmq.node.monitoring.saturation import is_saturated
 from raftmq.node.partition.leader.depth_limits import Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.io_driver import Driver
+from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.replica import Replica
 from raftmq.node.transport.server import InboundStats
 from raftmq.node.transport.transport import GrpcTransport
@@ -214,7 +215,7 @@ def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounte
     terms_refused = counters.terms_refused.read({group.id: group.node.terms_refused for group in groups})
     readings.put(metrics.TERMS_REFUSED, terms_refused)
     readings.put(metrics.CLOCK_JUMPS, counters.clock_jumps.read({group.id: group.clock_jumps for group in groups}))
-    seen = node_core.elections
+    seen = node_core.events.elections
     readings.put(metrics.CAMPAIGNS, seen.campaigns)
     readings.put(metrics.ELECTIONS_WON, seen.won)
     readings.put(metrics.LEADERSHIPS_ENDED, seen.leaderships_ended)
@@ -241,16 +242,17 @@ def _led(readings: Readings, node_core: NodeCore) -> None:
     under_replicated = refusing = waiting = 0
     for replica in node_core.replicas.groups.values():
         leadership = node_core.replicas.leadership(replica.id)
-        if leadership is None or not leadership.current or (described := _place(replica.id, image)) is None:
+        if leadership is None or not leadership.is_current or (described := _place(replica.id, image)) is None:
             continue
         topic, partition, min_in_sync = described
         in_sync = len(leadership.announced or ())
         under_replicated += in_sync < len(replica.voters())
         refusing += in_sync < min_in_sync
-        waiting += len(leadership.pending_acks)
+        if isinstance(leadership, PartitionLeader):
+            waiting += len(leadership.pending_acks)
         _partition(readings, replica, leadership, topic, partition)
         if replica.id in image.groups and image.topics[topic].settings.depth:
-            read = node_core.local_partitions.replicas.maintenance.consumed_positions.lowest_unconsumed(replica.id) or 0
+            read = node_core.maintenance.consumed_positions.lowest_unconsumed(replica.id) or 0
             low = max(read, replica.machine.whole_from)
             readings.put(metrics.PARTITION_DEPTH, max(0, replica.end_offset - low), topic, partition)
     readings.put(metrics.PARTITIONS_UNDER_REPLICATED, under_replicated)
@@ -268,7 +270,7 @@ def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
     return None if found is None else (found[0].name, found[1].partition, found[0].settings.min_in_sync_replicas)
 
 
-def _partition(readings: Readings, replica: Replica, leadership: PartitionLeader, topic: str, partition: int) -> None:
+def _partition(readings: Readings, replica: Replica, leadership: Leadership, topic: str, partition: int) -> None:
     node, machine = replica.node, replica.machine
     readings.put(metrics.PARTITION_REPLICAS, len(replica.voters()), topic, partition)
     readings.put(metrics.PARTITION_IN_SYNC, len(leadership.announced or ()), topic, partition)
@@ -290,7 +292,7 @@ def _partition(readings: Readings, replica: Replica, leadership: PartitionLeader
 def _cluster(readings: Readings, node_core: NodeCore) -> None:
     image, leader = node_core.controller.image, node_core.controller.controller()
     readings.put(metrics.CONTROLLER_KNOWN, leader is not None)
-    readings.put(metrics.CONTROLLER_LEADER, node_core.local_partitions.leads(CONTROLLER_GROUP))
+    readings.put(metrics.CONTROLLER_LEADER, node_core.replicas.leads(CONTROLLER_GROUP))
     readings.put(metrics.METADATA_INDEX, image.version)
     fenced = sum(node.fenced for node in image.nodes.values())
     readings.put(metrics.CLUSTER_NODES, len(image.nodes) - fenced, "live")
@@ -299,7 +301,7 @@ def _cluster(readings: Readings, node_core: NodeCore) -> None:
     readings.put(metrics.CLUSTER_VERSION, standing.version)
     readings.put(metrics.CLUSTER_VERSION_NEWEST, standing.newest)
     readings.put(metrics.CLUSTER_PARTITIONS, len(image.groups))
-    leaderless = sum(node_core.local_partitions.leader_of(group) is None for group in image.groups)
+    leaderless = sum(node_core.replicas.leader_of(group) is None for group in image.groups)
     readings.put(metrics.CLUSTER_LEADERLESS, leaderless)
     for node in sorted(image.nodes):
         silence_ms = node_core.replicas.silence(node)

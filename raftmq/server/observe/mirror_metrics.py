@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.wiring import NodeCore
 from raftmq.server.observe import metrics
 from raftmq.server.observe.metrics import Readings
@@ -15,15 +16,15 @@ def collect(readings: Readings, node_core: NodeCore) -> None:
     for topic in node_core.controller.image.topics.values():
         if not topic.mirror_source:
             continue
-        replicas = [led[partition.group] for partition in topic.partitions if partition.group in led]
-        lags = [one.leadership.mirror.lag(clock.tick(), clock.wall_ms()) for one in replicas if one.leadership]
+        leaders = [led[partition.group].leadership for partition in topic.partitions if partition.group in led]
+        mirrors = [leader.mirror for leader in leaders if isinstance(leader, PartitionLeader)]
+        lags = [mirror.lag(clock.tick(), clock.wall_ms()) for mirror in mirrors]
         if lags:
             readings.put(metrics.MIRROR_LAG, sum(lag.offsets for lag in lags), topic.name)
             ages_s = [float("inf") if lag.report_age_ms is None else lag.report_age_ms / 1000 for lag in lags]
             readings.put(metrics.MIRROR_REPORT_AGE, max(ages_s), topic.name)
-        for replica in replicas:
-            mirror = replica.leadership.mirror if replica.leadership else None
-            if mirror and (comparison := mirror.comparison or mirror.inherited_comparison):
+        for mirror in mirrors:
+            if comparison := mirror.comparison or mirror.inherited_comparison:
                 differences |= {(one.kind, one.topic, one.text) for one in comparison.findings if not one.is_limit}
     for kind, count in sorted(Counter(kind for kind, _, _ in differences).items()):
         readings.put(metrics.MIRROR_DIFFERENCES, count, kind)

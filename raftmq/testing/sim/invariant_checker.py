@@ -300,5 +300,5 @@ def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
         machine.applied_index,
         machine.log_start_offset,
         machine.next_offset,
-        process.core.local_partitions.leader_of(replica.id),
+        process.core.replicas.leader_of(replica.id),
     )

@@ -29,7 +29,7 @@ def compacted() -> tuple[Running, Table]:
     source = running()
     world = source.world
     for node in world.nodes.values():
-        node.replicas.maintenance.compactor.little_ms = 0
+        node.maintenance.compactor.little_ms = 0
     table = Table(world)
     world.compact(COMPACTION)
     fill(table, world.elect(), Random(1), 60, keys=50)

@@ -67,7 +67,7 @@ async def test_parquet_export_of_a_compacted_topic_has_compacted_and_newer_recor
         assert world.run(5_000, lambda: bool(answers))
 
     for node in world.nodes.values():
-        node.replicas.maintenance.compactor.little_ms = 0
+        node.maintenance.compactor.little_ms = 0
     for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
         write(key, value)
     world.compact(Compaction(includes_newest=True))

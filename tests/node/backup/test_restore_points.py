@@ -74,7 +74,7 @@ async def test_compacted_segment_is_backed_up_again_only_after_a_compaction(buck
     source = running()
     world, backup = source.world, bucket.process(source)
     for node in world.nodes.values():
-        node.replicas.maintenance.compactor.little_ms = 0
+        node.maintenance.compactor.little_ms = 0
     table, sizes = Table(world), []
     for seed, compacts in enumerate((True, False, True)):
         world.compact(Compaction(delete_retention_ms=60_000, min_lag_ms=0 if compacts else 10**9))

@@ -17,7 +17,7 @@ from raftmq.common.ids import BootCount, NodeId, StoreId
 from raftmq.common.tls.certificate_watch import CertificateWatch
 from raftmq.common.tls.node_credentials import Security
 from raftmq.errors import RaftmqError, Unavailable
-from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingCounts, ServerFacts, register_services
+from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingCounts, ServerFacts
 from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
 from raftmq.node.broker.metadata_view import MetadataView
@@ -31,6 +31,7 @@ from raftmq.node.monitoring.rate_sampler import Activity
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.services import register_services
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import (
     admin_pb2_grpc,
@@ -132,8 +133,8 @@ def services(
 ) -> tuple[CallDispatcher, MetadataView]:
     """Build the real dispatcher and services on top of fake partitions and a fake controller."""
     authenticator = Authenticator(lambda: cluster.image.users, cluster.cluster_id)
-    dispatcher = CallDispatcher(host, cluster, forwarder, rng, Admission(), authenticator)
-    view = MetadataView(host, cluster, FakeQueues(), TransactionClient(host, cluster, dispatcher))
+    dispatcher = CallDispatcher(host.replicas, host, cluster, forwarder, rng, Admission(), authenticator)
+    view = MetadataView(host.replicas, host, cluster, FakeQueues(), TransactionClient(host, cluster, dispatcher))
     register_services(
         dispatcher,
         view,
@@ -145,7 +146,7 @@ def services(
         rollout=PolicyRollout(cluster),
         coordinator=coordinator,
         transactions=transactions_of(host, coordinator, cluster, clock),
-        activity=Activity(host, cluster, coordinator, clock),
+        activity=Activity(host.replicas, host, cluster, coordinator, clock),
         routed=RoutingCounts(),
         nodes=nodes,
         queue_watches=QueueWatches(view, forwarder),
@@ -170,7 +171,7 @@ async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], a
 
     store = MemoryStore(node=NodeId(number), store_id=StoreId(100 + number))
     groups, clock = GroupsHost(host.leads), ManualClock()
-    coordinator = Coordinator(groups, lambda: cluster.image, lambda: cluster.current, clock)
+    coordinator = Coordinator(groups, groups.scheduler, lambda: cluster.image, lambda: cluster.current, clock)
     watch = CertificateWatch()
     tls = SimpleNamespace(authorities=lambda: authorities, expires_s=int, accepts_both=False, certificate_watch=watch)
     calls, view = services(

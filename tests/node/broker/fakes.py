@@ -38,9 +38,9 @@ from raftmq.node.coordinator.transaction_markers import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.io_interfaces import BatchRow, DiskLevel
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, Done
-from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.leader.transactions import Enlistment
 from raftmq.node.partition.partition_reader import Fetched, OffsetBounds, Visibility
+from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.repair.repairer import Repairer
 from raftmq.node.replica.replica import Replica
@@ -117,7 +117,7 @@ class FakeReplicas:
     def group(self, group_id: GroupId) -> Replica | None:
         return self.held.get(group_id)
 
-    def leadership(self, group_id: GroupId) -> PartitionLeader | None:
+    def leadership(self, group_id: GroupId) -> Leadership | None:
         return None
 
     def has_lost(self, node: NodeId, for_ms: int) -> bool:
@@ -144,16 +144,17 @@ class RecordedFetch:
     max_wait_ms: int
 
 
-class FakeHost:
-    """A host whose leaders are given by `leaders`.
+class FakeHost(FakeReplicas):
+    """The replicas and the partitions of a node, whose leaders are given by `leaders`.
 
     It responds immediately, raises the next of `errors`, or hangs if `stuck` is set.
     """
 
     def __init__(self, me: int, leaders: dict[int, int]) -> None:
+        super().__init__()
         self.me = NodeId(me)
         self.leaders: dict[GroupId, NodeId] = {GroupId(g): NodeId(n) for g, n in leaders.items()}
-        self.replicas = FakeReplicas()
+        self.replicas: Any = self
         self.budget = MemoryBudget(0)
         self.scheduler = Scheduler()
         self.logs: dict[GroupId, list[BatchRow]] = {}
@@ -586,4 +587,4 @@ def transactions_of(host: Any, groups: Coordinator, cluster: Any, clock: Any) ->
     async def ask(node: NodeId, method: str, request: bytes, timeout_ms: int) -> bytes:
         raise NoLeader(f"node {node} is asked for {method}")
 
-    return TransactionCoordinator(host, TransactionEnds(host, groups, ask, cluster), new_id, clock)
+    return TransactionCoordinator(host, TransactionEnds(host, host, groups, ask, cluster), new_id, clock)

@@ -315,7 +315,9 @@ async def test_topic_stats_name_the_slowest_consumer_group_among_those_the_calle
         ("seen", "single", 0, Lag(9, 1, 10)),
         ("seen", "orders", 0, Lag(9, 5, 50)),
     ]
-    activity = Activity(guarded.host, guarded.cluster, guarded.coordinator, guarded.clock, lags=lambda: lags)
+    activity = Activity(
+        guarded.host.replicas, guarded.host, guarded.cluster, guarded.coordinator, guarded.clock, lags=lambda: lags
+    )
     assert [row.slowest_group for row in activity.topics(["single"])] == ["hidden"]
     (row,) = activity.topics(["single"], lambda _, name: name == "seen")
     assert (row.slowest_group, row.lag, row.lag_time.ToMilliseconds()) == ("seen", 1, 10)

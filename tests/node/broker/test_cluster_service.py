@@ -61,7 +61,7 @@ def dispatcher_of(world: World, number: int) -> CallDispatcher:
     cluster = FakeCluster(number, image_of(topic_record("things", [1])), controller_node=None)
     store = world.nodes[NodeId(number)].store
     clock = ManualClock()
-    coordinator = Coordinator(GroupsHost(host.leads), lambda: cluster.image, lambda: True, clock)
+    coordinator = Coordinator(GroupsHost(host.leads), host.scheduler, lambda: cluster.image, lambda: True, clock)
     dispatcher, _ = services(
         host,
         cluster,

@@ -75,7 +75,7 @@ async def test_topics_with_the_delete_or_compact_delete_cleanup_policy_accept_ke
 @pytest.mark.parametrize("count", [2, 100])
 async def test_kafka_produce_error_gives_the_index_of_the_keyless_record(node: Node, count: int) -> None:
     """A small batch is unpacked into records, and a large one stays a batch."""
-    handlers = ProduceHandler(MetadataView(node.host, node.cluster, FakeQueues()))
+    handlers = ProduceHandler(MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues()))
     records = [*((b"k", b"v", []) for _ in range(count - 1)), (None, b"v", [])]
     partition = SimpleNamespace(index=0, records=batch_of(records=records))
     data = [SimpleNamespace(name="orders", partition_data=[partition])]

@@ -64,7 +64,7 @@ class Node:
         self.was_routed = asyncio.Event()
         self.is_leader = True
         self.looked: list[int] = []
-        view: Any = SimpleNamespace(controller=self, local_partitions=self, queues=self)
+        view: Any = SimpleNamespace(controller=self, replicas=self, image=self.image, queues=self)
         self.letters = DeadLetters(view, self)
 
     async def look(self) -> None:

@@ -58,7 +58,7 @@ def expect_settled(cluster: Nodes) -> None:
 
 
 def in_sync(cluster: Nodes, group: GroupId) -> tuple[NodeId, ...]:
-    return cluster.node_core(cluster.leader()).local_partitions.in_sync(group)
+    return cluster.node_core(cluster.leader()).replicas.in_sync(group)
 
 
 def test_balance_spreads_replicas_and_leaders_evenly_and_is_idempotent(cluster: Nodes) -> None:
@@ -105,7 +105,7 @@ def test_balance_survives_a_controller_restart_and_topic_changes(cluster: Nodes)
 def test_balance_finishes_without_a_target_node_that_dies(cluster: Nodes) -> None:
     controller = cluster.leader()
     if controller == 4:
-        cluster.node_core(4).local_partitions.transfer(GroupId(0), None)
+        cluster.node_core(4).replicas.transfer(GroupId(0), None)
         cluster.until(lambda: cluster.leader() != 4)
     cluster.pass_time(2)
     operation = ask(cluster, "balance")

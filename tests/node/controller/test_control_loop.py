@@ -105,7 +105,7 @@ def test_only_a_saturated_leader_returns_leadership_to_a_restarted_node_at_once(
     monkeypatch.setattr(history, "longest_wait_s", lambda _: 0.3)
     cluster.pass_time(1)
     assert cluster.leader(group) == 2
-    cluster.node_core(2).local_partitions.transfer(group, NodeId(substitute))
+    cluster.node_core(2).replicas.transfer(group, NodeId(substitute))
     cluster.pass_time(12)
     assert cluster.leader(group) == substitute, "a partition that was passed on again must not bounce"
 
@@ -116,10 +116,10 @@ def test_stopping_node_does_not_get_leaderships_back(cluster: Nodes) -> None:
     cluster.pass_time(SESSION_MIN_MS / 1000 + 5)
     stopping = cluster.others(cluster.leader())[0]
     node_core = cluster.node_core(stopping)
-    assert node_core.local_partitions.led_groups(), "each node leads one"
+    assert node_core.replicas.led_groups(), "each node leads one"
     cluster.do(stopping, node_core.hand_over())
     cluster.pass_time(5)
-    assert node_core.local_partitions.led_groups() == []
+    assert node_core.replicas.led_groups() == []
 
 
 def test_moving_leaders_off_a_slow_disk_does_not_raise_if_a_leadership_was_just_lost(cluster: Nodes) -> None:

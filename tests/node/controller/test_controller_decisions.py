@@ -153,7 +153,7 @@ def test_rejected_metadata_change_appends_no_raft_entry_and_does_not_block_the_n
 def test_create_topic_returns_once_its_partitions_have_leaders(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders", partitions=3)
     leader = cluster.leader()
-    assert all(cluster.node_core(leader).local_partitions.in_sync(partition.group) for partition in topic.partitions)
+    assert all(cluster.node_core(leader).replicas.in_sync(partition.group) for partition in topic.partitions)
     led = {cluster.leader(partition.group) for partition in topic.partitions}
     assert led == {1, 2, 3}, "each first replica leads at once"
 

@@ -128,7 +128,7 @@ def test_node_behind_the_truncated_metadata_log_installs_a_snapshot_and_updates_
         assert group != deleted.partitions[0].group
         assert list(cluster.node_core(down).replicas.groups) == [CONTROLLER_GROUP, group]
         assert (cluster.image(down).users.names(), cluster.image(down).rules) == ([], {})
-        cluster.until(lambda: down in cluster.node_core(cluster.leader(group)).local_partitions.in_sync(group))
+        cluster.until(lambda: down in cluster.node_core(cluster.leader(group)).replicas.in_sync(group))
         cluster.restart(down)
         catch_up(cluster, down)
         assert cluster.node_core(down).received.stats.begun == 0, "the installed snapshot is on the disk"
@@ -185,7 +185,7 @@ def test_node_whose_stored_metadata_was_deleted_rebuilds_it_from_its_peers(clust
     cluster.restart(damaged)
     cluster.nodes[damaged].store.corrupted = 1  # the checker accepts a halted replica only after injected damage
     catch_up(cluster, damaged)
-    assert cluster.node_core(damaged).elections.started_over == 1
+    assert cluster.node_core(damaged).events.elections.started_over == 1
 
 
 def test_metadata_snapshot_is_transferred_despite_a_full_disk_and_the_concurrent_transfer_limit(cluster: Nodes) -> None:

@@ -38,7 +38,7 @@ def wait_until_in_sync(cluster: Nodes) -> None:
     def is_in_sync() -> bool:
         cores = [cluster.node_core(number) for number in cluster.up()]
         return all(
-            len(core.local_partitions.in_sync(group)) == 3 and not any(one.fenced for one in image.nodes.values())
+            len(core.replicas.in_sync(group)) == 3 and not any(one.fenced for one in image.nodes.values())
             for core in cores
             for image in [core.controller.image]
             for group in image.groups

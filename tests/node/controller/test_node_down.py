@@ -38,10 +38,8 @@ def test_topic_created_with_a_node_down_gets_leaders_now_and_replicas_later():
         assert sorted(partition.replicas[0].node for partition in topic.partitions) == [1, 2, 3]
         produce(cluster, 30)
         cluster.nodes[down].boot()
-        local_partitions = cluster.node_core(leader).local_partitions
-        cluster.until(
-            lambda: all(local_partitions.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions)
-        )
+        replicas = cluster.node_core(leader).replicas
+        cluster.until(lambda: all(replicas.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions))
         cluster.stop(leader)
         assert values(cluster) == list(range(30))
 
@@ -64,10 +62,8 @@ def test_topic_can_be_created_between_node_repairs_after_a_recovery():
         topic = cluster.create_topic("orders", partitions=3)
         produce(cluster, 30)
         repair(cluster, 3)
-        local_partitions = cluster.node_core(1).local_partitions
-        cluster.until(
-            lambda: all(local_partitions.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions)
-        )
+        replicas = cluster.node_core(1).replicas
+        cluster.until(lambda: all(replicas.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions))
         cluster.stop(1)
         assert values(cluster) == list(range(30))
 

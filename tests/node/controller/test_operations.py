@@ -50,7 +50,7 @@ def test_replica_move_adds_the_target_and_deletes_the_source(cluster: Nodes, whi
     assert not configuration.is_joint
     assert not configuration.learners
     cluster.until(lambda: cluster.node_core(source).replicas.group(group) is None)
-    told = cluster.node_core(source).local_partitions.leader_of(group)
+    told = cluster.node_core(source).replicas.leader_of(group)
     assert told is not None, "calls for the group still come here"
     assert told[0] == new
     cluster.restart(target)
@@ -140,7 +140,7 @@ def test_moved_replica_catches_up_by_snapshot_if_the_log_was_trimmed(cluster: No
 
 
 async def _transfer(cluster: Nodes, number: int) -> None:
-    cluster.node_core(number).local_partitions.transfer(CONTROLLER_GROUP, None)
+    cluster.node_core(number).replicas.transfer(CONTROLLER_GROUP, None)
 
 
 @pytest.mark.parametrize(

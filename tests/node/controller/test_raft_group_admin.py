@@ -26,9 +26,8 @@ def ask(*, own: tuple[NodeId, Term] | None, told: int | None, error: type[Unavai
         raise Unavailable("enough")
 
     notices = {} if told is None else {GROUP: LeaderNotice(GROUP, Term(2), NodeId(told), ())}
-    replicas = SimpleNamespace(leaders=notices, me=ReplicaId(NodeId(1), StoreId(7)))
-    host = SimpleNamespace(replicas=replicas, leader_of=lambda group: own)
-    groups = RaftGroupAdmin(cast(Any, host), forward, SystemClock())
+    replicas = SimpleNamespace(leaders=notices, me=ReplicaId(NodeId(1), StoreId(7)), leader_of=lambda group: own)
+    groups = RaftGroupAdmin(cast(Any, replicas), forward, SystemClock())
     with pytest.raises(error):
         asyncio.run(groups.configuration(GROUP, 1_000))
     return asked

@@ -184,9 +184,7 @@ def test_returning_node_creates_the_replicas_assigned_while_it_was_offline(clust
     cluster.until(lambda: len(cluster.up()) == 3 and running_groups(cluster, 3) == [1, 2, 3])
     for partition in topic.partitions:
         leader = cluster.leader(partition.group)
-        cluster.until(
-            lambda group=partition.group, at=leader: len(cluster.node_core(at).local_partitions.in_sync(group)) == 3
-        )  # type: ignore[misc]
+        cluster.until(lambda group=partition.group, at=leader: len(cluster.node_core(at).replicas.in_sync(group)) == 3)  # type: ignore[misc]
 
 
 def test_node_does_not_delete_a_replica_whose_raft_group_id_the_controller_never_assigned(cluster: Nodes) -> None:

@@ -44,7 +44,7 @@ def test_cluster_recovers_from_one_surviving_disk_of_three(cluster: Nodes) -> No
     image = cluster.image(1)
     for partition in image.topics["orders"].partitions:
         assert not any(map(is_vacant, partition.replicas))
-        assert cluster.node_core(1).local_partitions.in_sync(partition.group) == (1, 2, 3)
+        assert cluster.node_core(1).replicas.in_sync(partition.group) == (1, 2, 3)
     cluster.until(lambda: len(cluster.group(1).node.membership.voters) == 3)
 
 
@@ -129,7 +129,7 @@ def test_node_that_returns_with_its_old_disk_after_a_forced_quorum_recovery_halt
         cluster.replace_disk(number, 900 + number)
         cluster.until(lambda number=number: "was abandoned" in cluster.process(number).waiting_for)  # type: ignore[misc]
         repair(cluster, number)
-    assert cluster.node_core(1).local_partitions.in_sync(topic.partitions[0].group) == (1, 2, 3)
+    assert cluster.node_core(1).replicas.in_sync(topic.partitions[0].group) == (1, 2, 3)
 
 
 @pytest.fixture
@@ -164,7 +164,7 @@ def test_recovery_from_two_of_five_nodes_elects_the_more_complete_log(five: Node
         five.nodes[lost].boot()
         five.until(lambda lost=lost: "repair-node" in five.process(lost).waiting_for)  # type: ignore[misc]
         repair(five, lost)
-    five.until(lambda: len(five.node_core(2).local_partitions.in_sync(group)) == 5)
+    five.until(lambda: len(five.node_core(2).replicas.in_sync(group)) == 5)
 
 
 def test_recovery_refuses_to_abandon_a_node_that_a_peer_can_reach(five: Nodes) -> None:
@@ -222,6 +222,6 @@ def test_recovery_recreates_a_completely_lost_partition_empty(five: Nodes) -> No
         five.nodes[number].boot()
         five.until(lambda number=number: "repair-node" in five.process(number).waiting_for)  # type: ignore[misc]
         repair(five, number)
-    five.until(lambda: len(five.node_core(asked).local_partitions.in_sync(group)) == 3)
+    five.until(lambda: len(five.node_core(asked).replicas.in_sync(group)) == 3)
     produce(five, 2)
     assert values(five) == [0, 1]

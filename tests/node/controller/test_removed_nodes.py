@@ -91,7 +91,9 @@ def test_node_that_missed_a_removed_peer_being_added_again_accepts_it_as_leader_
         cluster.until(lambda: lead(cluster, first), seconds=120)
         cluster.restart(down)
         cluster.until(lambda: cluster.nodes[down].node_core is not None)
-        assert cluster.node_core(down).has_removed(NodeId(first)), "it goes by its log before it has read the metadata"
+        assert cluster.node_core(down).gate.has_removed(NodeId(first)), (
+            "it goes by its log before it has read the metadata"
+        )
         cluster.until(cluster.at(down).has_read)
         assert cluster.image(down).has_removed(NodeId(first)), "all that it knows"
         cluster.network.heal_all()

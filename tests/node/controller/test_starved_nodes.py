@@ -65,7 +65,7 @@ def led_by(cluster: Nodes, number: int) -> int:
 
 
 def leaderships_ended(cluster: Nodes) -> int:
-    return sum(cluster.node_core(number).elections.leaderships_ended for number in cluster.up())
+    return sum(cluster.node_core(number).events.elections.leaderships_ended for number in cluster.up())
 
 
 @pytest.mark.parametrize("crash_after_s", [0, 0.9, 2.2])

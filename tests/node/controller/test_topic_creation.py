@@ -34,8 +34,8 @@ def test_new_topic_is_in_sync_without_waiting_for_a_heartbeat(cluster: Nodes) ->
     for number in range(12):
         began = cluster.agenda.now
         (partition,) = cluster.create_topic(f"t{number}").partitions
-        local_partitions = cluster.node_core(cluster.leader(partition.group)).local_partitions
-        cluster.until(lambda host=local_partitions, group=partition.group: len(host.in_sync(group)) == 3)  # type: ignore[misc]
+        replicas = cluster.node_core(cluster.leader(partition.group)).replicas
+        cluster.until(lambda host=replicas, group=partition.group: len(host.in_sync(group)) == 3)  # type: ignore[misc]
         assert cluster.agenda.now - began < HEARTBEAT / 2
 
 

@@ -76,7 +76,6 @@ class GroupsHost:
     """A host that creates each Raft group on first use. `leads` says which of them it leads."""
 
     def __init__(self, leads: Callable[[GroupId], bool] = lambda _: True) -> None:
-        self.replicas = self
         self.scheduler = Scheduler()
         self.held: dict[GroupId, FakeRaftGroup] = {}
         self.entries = 0

@@ -120,7 +120,7 @@ def test_partition_leader_cut_off_from_the_controller_trims_no_consumed_records_
 
 
 async def transfer(cluster: Cluster, source: int, target: int) -> None:
-    cluster.node_core(source).local_partitions.transfer(GROUP, NodeId(target))
+    cluster.node_core(source).replicas.transfer(GROUP, NodeId(target))
 
 
 @pytest.mark.quick

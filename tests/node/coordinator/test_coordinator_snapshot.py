@@ -32,7 +32,7 @@ class Coordinators(Cluster):
         self.begin(DepthLimit())
         self.place = self.coordinator_of(NAME)
         for number in self.nodes:
-            upkeep = self.node_core(number).replicas.maintenance
+            upkeep = self.node_core(number).maintenance
             upkeep.tune(trim_interval=100, waited_for=100, reclaim_bytes=0, held_bytes_max=0)
 
     def machine(self, number: int) -> GroupsMachine:
@@ -96,8 +96,8 @@ def test_lagging_coordinator_replica_restores_groups_from_a_snapshot(cluster: Co
     cluster.until(lambda: cluster.machine(down).applied_index == cluster.machine(lead).applied_index)
     assert cluster.machine(down).all_rows() == cluster.machine(lead).all_rows()
 
-    local_partitions = cluster.node_core(lead).local_partitions
-    cluster.until(lambda: down in local_partitions.in_sync(cluster.place))
+    replicas = cluster.node_core(lead).replicas
+    cluster.until(lambda: down in replicas.in_sync(cluster.place))
     cluster.do(lead, _transfer(cluster, lead, down))
     cluster.until(lambda: cluster.group(down, cluster.place).can_serve())
     assert sorted(cluster.known(down).members) == ["a", "b"]
@@ -114,4 +114,4 @@ def test_lagging_coordinator_replica_restores_groups_from_a_snapshot(cluster: Co
 
 
 async def _transfer(cluster: Coordinators, source: int, target: int) -> None:
-    cluster.node_core(source).local_partitions.transfer(cluster.place, NodeId(target))
+    cluster.node_core(source).replicas.transfer(cluster.place, NodeId(target))

@@ -49,7 +49,7 @@ class MarkerRecordingCluster(Groups, Queues):
     def tell_again(self) -> None:
         """Redeliver every recorded marker, to new leaders that did not receive it themselves."""
         for at in sorted({GroupId(end.raft_group) for end in self.told}):
-            self.node_core(self.leader(at)).local_partitions.transfer(at, None)
+            self.node_core(self.leader(at)).replicas.transfer(at, None)
         self.pass_time(SETTLES_S)
         for end in self.told:
             leader = self.leader(GroupId(end.raft_group))

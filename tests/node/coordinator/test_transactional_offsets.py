@@ -48,7 +48,7 @@ def test_pending_transactional_offsets_survive_a_coordinator_change(cluster: Gro
     partitions = cluster.image(cluster.leader()).topics[GROUPS_TOPIC].partitions
     at = partitions[partition_for_key(GROUP.encode(), len(partitions))].group
     lead = cluster.leader(at)
-    cluster.node_core(lead).local_partitions.transfer(at, None)
+    cluster.node_core(lead).replicas.transfer(at, None)
     cluster.pass_time(SETTLES_S)
     assert cluster.leader(at) != lead
     assert cluster.committed(despite=True) == [1]

@@ -57,7 +57,7 @@ def test_transactionally_acked_messages_stay_reserved_after_a_leader_change(clus
     transaction = cluster.take_over()
     cluster.ack(messages, transaction)
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
-    cluster.node_core(cluster.leader(group)).local_partitions.transfer(group, None)
+    cluster.node_core(cluster.leader(group)).replicas.transfer(group, None)
     cluster.pass_time(40)
     assert cluster.receive() == []
     cluster.end(transaction, commit=False)

@@ -221,7 +221,7 @@ def test_new_coordinator_completes_a_decided_transaction(cluster: Cluster, monke
     cluster.end(transaction, commit=True)
     cluster.pass_time(SETTLES_S)
     assert cluster.read() == [], "decided, and not told"
-    cluster.node_core(node).local_partitions.transfer(at, None)
+    cluster.node_core(node).replicas.transfer(at, None)
     cluster.pass_time(2 * SETTLES_S)
     assert cluster.coordinator()[1] != node
     assert (cluster.read(0), cluster.read(1)) == (["one"], ["two"])
@@ -236,7 +236,7 @@ def test_leadership_transfer_cancels_a_pending_request_to_add_the_partition_to_a
     lead = cluster.leader(group)
     local_partitions = cluster.node_core(lead).local_partitions
     with local_partitions.enlisting(group, transaction.producer_id) as enlistment:  # type: ignore[arg-type]
-        local_partitions.transfer(group, None)
+        cluster.node_core(lead).replicas.transfer(group, None)
         cluster.pass_time(SETTLES_S)
         assert enlistment.is_void
     with pytest.raises(NotLeader), local_partitions.enlisting(group, transaction.producer_id):  # type: ignore[arg-type]

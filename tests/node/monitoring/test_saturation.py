@@ -248,7 +248,7 @@ def test_metrics_report_memory_use_by_purpose_and_total_capacity_when_no_memory_
             "state": 11,
             "waiting_entries": 22,
             "sessions": 33,
-            "tail_cache": node_core.replicas.maintenance.tails.total,
+            "tail_cache": node_core.replicas.tails.total,
         }
         assert not budget.limit
         assert read(cluster, 1, metrics.MEMORY_CAPACITY) == read(cluster, 1, metrics.MEMORY_ALLOWED) == 100 * MB

@@ -22,6 +22,7 @@ def test_append_does_not_overtake_those_that_waited_for_the_new_leaders_first_en
     old = partition.lead
     new = partition.others(old)[0]
     host, sent = partition.host(new), []
+    replicas = partition.node_core(new).replicas
     flow = Flow(host.scheduler, "ann", "connection")
 
     def send():
@@ -35,18 +36,18 @@ def test_append_does_not_overtake_those_that_waited_for_the_new_leaders_first_en
             asyncio.get_running_loop().call_soon(keep_sending)
 
     async def scenario():
-        while not host.leads(GROUP):  # noqa: ASYNC110
+        while not replicas.leads(GROUP):  # noqa: ASYNC110
             await asyncio.sleep(0.0001)
-        replica = host.replicas.group(GROUP)
+        replica = replicas.group(GROUP)
         assert not replica.can_serve()
-        host.replicas.barriers.when_serving(replica, keep_sending)
+        replicas.barriers.when_serving(replica, keep_sending)
         send()
         send()
         await sent[0]
         return [ack.base_offset for ack in await asyncio.gather(*sent)]
 
     async def transfer():
-        partition.host(old).transfer(GROUP, new)
+        partition.node_core(old).replicas.transfer(GROUP, new)
 
     partition.run(1_000_000)
     partition.do(old, transfer())

@@ -21,9 +21,9 @@ from raftmq.node.partition.compaction.segment import (
     first_since,
     make_slice,
     read_records,
-    read_segment,
     read_segment_records,
 )
+from raftmq.node.replica.tiers.stored_segment import read_segment
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 from tests.node.storage.build import GENERATION, NODE

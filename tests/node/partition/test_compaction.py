@@ -11,6 +11,7 @@ from raftmq.node.io_interfaces import SnapshotEnd, SnapshotEntries, SnapshotPart
 from raftmq.node.partition.compaction import policy, segment
 from raftmq.node.partition.compaction.policy import Compaction
 from raftmq.node.partition.compaction.segment import make_slice
+from raftmq.node.partition.compaction.steps import begin_step
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
 from tests.support.replica.folding import Table, fill, settled
 from tests.support.replica.trimming import TRIM_INTERVAL, WAITED_FOR
@@ -55,7 +56,7 @@ def test_compaction_result_is_still_applied_if_records_were_appended_meanwhile(w
     fill(table, leader, Random(1), 30)
     assert world.run(4 * TRIM_INTERVAL, lambda: world.group(leader).compaction_state.is_due(world.group(leader)))
     group, store = world.group(leader), world.nodes[NodeId(leader)].store
-    while (order := group.compaction_state.order(group)) is None:
+    while (order := begin_step(group)) is None:
         world.run(1)
     made = make_slice(store, order)
     table.put(leader, (b"1", b"another"))
@@ -134,7 +135,7 @@ def test_compacted_segments_stay_correct_under_random_crashes_and_link_failures(
     world.compact(Compaction(delete_retention_ms=rng.choice((0, 20_000)), min_dirty_percent=rng.choice((0, 50))))
     world.part_bytes, world.fold_delay = 300, 300
     for node in world.nodes.values():
-        node.replicas.maintenance.tune(trim_interval=500, waited_for=3_000)
+        node.maintenance.tune(trim_interval=500, waited_for=3_000)
     leader, table = world.elect(), Table(world)
     for _ in range(12):
         fill(table, leader, rng, rng.randint(1, 12))
@@ -147,7 +148,7 @@ def test_compacted_segments_stay_correct_under_random_crashes_and_link_failures(
             fill(table, leader, rng, rng.randint(0, 12))
             world.run(rng.randint(0, 6_000))
             world.restart(victim)
-            world.nodes[victim].replicas.maintenance.tune(trim_interval=500, waited_for=3_000)
+            world.nodes[victim].maintenance.tune(trim_interval=500, waited_for=3_000)
         else:
             world.cut_off(victim)
             world.run(rng.randint(0, 6_000))

@@ -280,9 +280,7 @@ def produce(partition: Partition, limit: DepthLimit, asked: CheckedBatch, timeou
 def is_known(partition: Partition) -> bool:
     """Return whether the leader knows the consumers' positions."""
     lead = partition.lead
-    return partition.host(lead).replicas.maintenance.consumed_positions.is_known(
-        GROUP, partition.process(lead).clock.tick()
-    )
+    return partition.host(lead).maintenance.consumed_positions.is_known(GROUP, partition.process(lead).clock.tick())
 
 
 def bounds(partition: Partition, number: int) -> tuple[int, int]:
@@ -294,7 +292,7 @@ def trim(partition: Partition, to: int) -> None:
     """Trim the log as retention does."""
     body = commands.encode(commands.TrimCommand(Offset(to)))
     lead = partition.lead
-    partition.do(lead, partition.host(lead).command(GROUP, Proposal(commands.VERSION, 0, body), 5_000))
+    partition.do(lead, partition.node_core(lead).replicas.command(GROUP, Proposal(commands.VERSION, 0, body), 5_000))
 
 
 @pytest.mark.quick
@@ -384,7 +382,7 @@ def test_drop_oldest_drops_nothing_if_the_append_fails(partition: Partition) -> 
     for _ in range(3):
         produce(partition, limit, batch())
     partition.hang_followers()
-    host.transfer(GROUP, None)
+    partition.node_core(lead).replicas.transfer(GROUP, None)
     with pytest.raises(NoLeader):
         produce(partition, limit, batch(), timeout_ms=50)
     assert not host.backpressure.overflows.dropped

@@ -390,18 +390,18 @@ def test_leadership_transfers_only_to_an_in_sync_replica(partition: Partition) -
     partition.stop(gone)
     partition.run(100_000)
     with pytest.raises(PreconditionFailed):
-        partition.host(lead).transfer(GROUP, NodeId(gone))
+        partition.node_core(lead).replicas.transfer(GROUP, NodeId(gone))
     with pytest.raises(PreconditionFailed, match=message("node-is-already-leader", to=lead)):
-        partition.host(lead).transfer(GROUP, NodeId(lead))
-    assert partition.host(lead).transfer(GROUP, None) == other
+        partition.node_core(lead).replicas.transfer(GROUP, NodeId(lead))
+    assert partition.node_core(lead).replicas.transfer(GROUP, None) == other
     partition.until(lambda: partition.group(other, GROUP).can_serve(), seconds=2)
     with pytest.raises(NotLeader):
-        partition.host(lead).transfer(GROUP, None)
+        partition.node_core(lead).replicas.transfer(GROUP, None)
 
 
 def test_produce_during_a_leadership_transfer_fails_retriably(partition: Partition) -> None:
     lead = partition.lead
-    target = partition.host(lead).transfer(GROUP, None)
+    target = partition.node_core(lead).replicas.transfer(GROUP, None)
     with pytest.raises(RaftmqError) as refused:
         partition.produce(lead, b"a")
     assert refused.value.retriable
@@ -413,5 +413,5 @@ def test_produce_during_a_leadership_transfer_fails_retriably(partition: Partiti
 def test_stopping_node_transfers_all_its_leaderships(partition: Partition) -> None:
     lead = partition.lead
     partition.do(lead, partition.node_core(lead).hand_over())
-    assert partition.host(lead).led_groups() == []
+    assert partition.node_core(lead).replicas.led_groups() == []
     assert partition.lead != lead

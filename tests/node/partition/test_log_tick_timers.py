@@ -31,7 +31,7 @@ class LeaseQueue(Queue):
 
     def hand_over(self, to: int | None = None) -> None:
         old = self.lead
-        self.host(old).transfer(GROUP, NodeId(to or self.others(old)[0]))
+        self.node_core(old).replicas.transfer(GROUP, NodeId(to or self.others(old)[0]))
         self.until(lambda: self.lead != old)
 
     def kill_leader(self) -> None:
@@ -146,7 +146,7 @@ def test_transaction_times_out_despite_repeated_coordinator_leadership_transfers
         for _ in range(3):
             cluster.pass_time(3)
             at, leader = cluster.coordinator("slow")
-            cluster.node_core(leader).local_partitions.transfer(at, None)
+            cluster.node_core(leader).replicas.transfer(at, None)
         assert cluster.read() == []
         cluster.pass_time(2)
         assert cluster.read() == ["last"]

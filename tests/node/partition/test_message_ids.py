@@ -30,7 +30,7 @@ def set_window(world: World, window: Window) -> None:
     """Apply the window on every running node, as the controller's image does, also after a node starts."""
     for node in world.nodes.values():
         if node.up:
-            node.replicas.maintenance.apply_settings({}, {GROUP: window})
+            node.maintenance.apply_settings({}, {GROUP: window})
     assert world.run(5_000, lambda: all(machine(world, n).message_ids.window == window for n in (1, 2, 3)))
 
 

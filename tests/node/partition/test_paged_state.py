@@ -74,9 +74,9 @@ def test_replica_rebuilt_from_a_snapshot_delivers_dead_letters_kept_past_log_ret
     cluster.until_equal()
     assert cluster.node_core(away).received.stats.done == 1
     cluster.restart(away)
-    cluster.until(lambda: away in cluster.host(lead).in_sync(GROUP) and away in cluster.up())
+    cluster.until(lambda: away in cluster.node_core(lead).replicas.in_sync(GROUP) and away in cluster.up())
     cluster.until_equal()
-    cluster.host(lead).transfer(GROUP, NodeId(away))
+    cluster.node_core(lead).replicas.transfer(GROUP, NodeId(away))
     cluster.until(cluster.group(away, GROUP).can_serve)
     assert not cluster.machine.queues.held.records
     assert redriven_values(cluster) == [b"id-%d" % number for number in range(COUNT)]
@@ -171,7 +171,7 @@ def test_memory_pressure_rejects_new_message_ids_until_old_ones_expire(
 ) -> None:
     monkeypatch.setattr(memory_budget, "SMALL_STATE_BYTES", 10_000)
     lead = cluster.lead
-    cluster.node_core(lead).replicas.maintenance.apply_to(GROUP, None, Window(10_000, 4_000), None)
+    cluster.node_core(lead).maintenance.apply_to(GROUP, None, Window(10_000, 4_000), None)
     cluster.send_ids(range(1_000))
     budget = cluster.host(lead).budget
     cluster.until(lambda: budget.state_bytes == cluster.machine.memory_bytes > 0 and cluster.machine.is_paged)

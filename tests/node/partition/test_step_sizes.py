@@ -16,6 +16,7 @@ from raftmq.core.partition.message_deduplication import Window
 from raftmq.core.partition.queues import state_machine as queues
 from raftmq.core.partition.queues.delivery_state import QueueCounter
 from raftmq.core.records.batch import check_batch, make_batch
+from raftmq.core.state_machine_factory import machine_of
 from raftmq.node.partition.log_maintenance import Retention
 from raftmq.node.replica.log import EXTENTS_MAX
 from raftmq.node.replica.snapshots import capture, install
@@ -70,7 +71,7 @@ def measure_pages(size: int, run: Run) -> None:
         cluster.delay(size)
         cluster.until_trimmed()
         cluster.until(lambda: cluster.group(lead, GROUP).row.anchor.offset >= 2 * size, 60)
-        cluster.node_core(lead).replicas.maintenance.tune(trim_interval=10**9)  # no trim falls into a measurement
+        cluster.node_core(lead).maintenance.tune(trim_interval=10**9)  # no trim falls into a measurement
         cluster.pass_time(TRIMMED_S)
         machine = cluster.machine
         assert len(machine.message_ids) == len(cluster.state.parked.offsets) == len(cluster.state.delayed) == size
@@ -88,9 +89,9 @@ def measure_pages(size: int, run: Run) -> None:
         run("snapshot", cluster.until_equal)
         assert cluster.node_core(away).received.stats.done == 1
 
-        run("start", lambda: load_machine(cluster.group(lead, GROUP).row, cluster.nodes[lead].store))
+        run("start", lambda: load_machine(machine_of, cluster.group(lead, GROUP).row, cluster.nodes[lead].store))
 
-        cluster.node_core(lead).replicas.maintenance.apply_to(GROUP, None, Window(size, age_ms=1), None)
+        cluster.node_core(lead).maintenance.apply_to(GROUP, None, Window(size, age_ms=1), None)
         run("expiry of ids", lambda: cluster.pass_time(2))
         assert len(machine.message_ids) == 0
 
@@ -106,7 +107,7 @@ def measure_pages(size: int, run: Run) -> None:
 
 def retain_nothing(cluster: LargeState) -> None:
     """Let retention remove all records, which must take one check of the leader however many trims it needs."""
-    maintenance, machine = cluster.node_core(cluster.lead).replicas.maintenance, cluster.machine
+    maintenance, machine = cluster.node_core(cluster.lead).maintenance, cluster.machine
     start = machine.log_start_offset
     maintenance.apply_to(GROUP, Retention(age_ms=1), None, None)
     cluster.until(lambda: machine.log_start_offset > start)

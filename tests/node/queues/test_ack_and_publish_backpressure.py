@@ -120,7 +120,7 @@ def test_ack_and_publish_counts_the_bytes_of_its_acks_toward_the_backlog_byte_li
     accepted = full.hand_over(claims[2], limit=DepthLimit(max_bytes=needed, overflow=Overflow.REJECT))
     full.until(accepted.done)
     assert isinstance(accepted.result(), Ack)
-    assert full.host(full.lead).replicas.groups[GROUP].extents.record_bytes == needed
+    assert full.node_core(full.lead).replicas.groups[GROUP].extents.record_bytes == needed
 
 
 def test_blocked_ack_and_publish_appends_nothing_if_its_lease_expires(full: FullQueue) -> None:

@@ -71,6 +71,6 @@ def test_enabling_compaction_later_keeps_acked_keys_for_new_consumer_groups(pric
 def test_delete_on_ack_removes_nothing_while_topic_settings_are_unknown(prices: Prices) -> None:
     prices.add_group(QueueSettings(retention="delete_on_ack"))
     prices.pass_time(1)
-    prices.node_core(prices.lead).replicas.maintenance.clear_settings(GROUP)
+    prices.node_core(prices.lead).maintenance.clear_settings(GROUP)
     prices.write_and_acknowledge()
     assert prices.read(0) == PRICES

@@ -159,7 +159,7 @@ def test_failed_receive_can_be_retried_with_the_same_attempt_id(queue: RetryQueu
 
 def change_leader(queue: RetryQueue) -> None:
     before = queue.lead
-    queue.host(before).transfer(GROUP, None)
+    queue.node_core(before).replicas.transfer(GROUP, None)
     queue.until(lambda: queue.lead != before)
 
 

@@ -12,6 +12,7 @@ import pytest
 from raftmq.common.ids import LeaseId, NodeId, ProducerId
 from raftmq.core.metadata.feature_gates import CLUSTER_VERSION
 from raftmq.core.partition.queues.commands import QueueAnswer, Reserve, Settled, Status
+from raftmq.core.partition.queues.restore_gap import NEVER_RESTORED
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
@@ -34,10 +35,9 @@ class LeasedPartition:
         self.world = leased(3, QueueSettings(lease_ms=100_000))
         self.world.run(1_000)  # the others apply it, too
         self.number = self.world.elect()
-        log: Any = SimpleNamespace(
-            replicas=self.world.nodes[NodeId(self.number)].replicas, reader=None, scheduler=Scheduler(lambda: 0.0)
-        )
-        queues = LocalQueues(log, self.world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
+        replicas = self.world.nodes[NodeId(self.number)].replicas
+        log: Any = SimpleNamespace(restore_gap=NEVER_RESTORED, reader=None, scheduler=Scheduler(lambda: 0.0))
+        queues = LocalQueues(replicas, log, self.world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
         self.queues: Outputs = queues.driver(PARTITION).leader.outputs
         self.leader: PartitionLeader = self.world.leadership(self.number)
 

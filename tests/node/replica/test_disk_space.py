@@ -186,13 +186,13 @@ def test_leadership_moves_off_a_node_low_on_disk_space_and_stays_away(partition:
     set_disk(partition, LOW, before)
     partition.until(lambda: partition.lead != before)
     after = partition.lead
-    partition.until(lambda: len(partition.node_core(after).local_partitions.in_sync(GROUP)) == 2)
+    partition.until(lambda: len(partition.node_core(after).replicas.in_sync(GROUP)) == 2)
     assert partition.produce(after, b"a").base_offset == 0
-    partition.until(lambda: before not in partition.node_core(after).local_partitions.in_sync(GROUP))
+    partition.until(lambda: before not in partition.node_core(after).replicas.in_sync(GROUP))
     partition.pass_time(60)
     assert partition.lead == after, "nothing is given back to a low disk"
     set_disk(partition, AMPLE, before)
-    partition.until(lambda: before in partition.node_core(after).local_partitions.in_sync(GROUP))
+    partition.until(lambda: before in partition.node_core(after).replicas.in_sync(GROUP))
 
 
 def test_leadership_moves_off_a_node_with_a_hung_disk(partition: Partition) -> None:
@@ -202,20 +202,20 @@ def test_leadership_moves_off_a_node_with_a_hung_disk(partition: Partition) -> N
     waiting = partition.begin(before, b"a", acks=Acks.ALL)
     partition.until(lambda: partition.lead != before)
     assert waiting.done()
-    partition.until(lambda: before not in partition.node_core(partition.lead).local_partitions.in_sync(GROUP))
+    partition.until(lambda: before not in partition.node_core(partition.lead).replicas.in_sync(GROUP))
     assert partition.produce(partition.lead, b"b").base_offset == 1
     partition.nodes[before].speed.hung = False
-    partition.until(lambda: before in partition.node_core(partition.lead).local_partitions.in_sync(GROUP))
+    partition.until(lambda: before in partition.node_core(partition.lead).replicas.in_sync(GROUP))
 
 
 def test_produce_is_rejected_while_a_majority_is_low_on_disk_space(partition: Partition) -> None:
     lead = partition.lead
     set_disk(partition, LOW, *partition.others(lead))
-    partition.until(lambda: partition.node_core(lead).local_partitions.in_sync(GROUP) == (lead,))
+    partition.until(lambda: partition.node_core(lead).replicas.in_sync(GROUP) == (lead,))
     with pytest.raises(NotEnoughReplicas):
         partition.produce(lead, b"a")
     set_disk(partition, AMPLE, partition.others(lead)[0])
-    partition.until(lambda: len(partition.node_core(lead).local_partitions.in_sync(GROUP)) == 2)
+    partition.until(lambda: len(partition.node_core(lead).replicas.in_sync(GROUP)) == 2)
     assert partition.produce(lead, b"a").base_offset == 0
 
 

@@ -31,7 +31,7 @@ def isolate_leader(cluster: FrontEndCluster, how: Cut) -> int:
     (leader,) = (
         core.controller.node_id
         for core in cluster.sim.assemblies
-        if core.local_partitions.leads(core.controller.image.topics["orders"].partitions[0].group)
+        if core.replicas.leads(core.controller.image.topics["orders"].partitions[0].group)
     )
     for other in set(NODES) - {leader}:
         cluster.sim.network.cut(leader, other, how)

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 
 from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Tick
-from raftmq.node.partition.leader.append import InSyncSet
+from raftmq.node.replica.in_sync import InSyncSet
 
 ME, B, C = (ReplicaId(NodeId(n), StoreId(10 * n)) for n in (1, 2, 3))
 LAG = 2_000

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import cast
 
 from raftmq.common.ids import GroupId, NodeId, Term, Tick
 from raftmq.node.io_interfaces import Frame, LeaderNotice
+from raftmq.node.replica.application import Application
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.leader_tracking import Barriers, LeaderTable, ReplicaEvents
 from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
 from tests.node.transport.nodes import replica
 
 GROUP = GroupId(7)
+NO_APPLICATION = cast(Application, None)
 
 
 class FrozenClock:
@@ -28,7 +31,7 @@ def notice(term: int, leader: int, *in_sync: int) -> LeaderNotice:
 
 def test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_announcement() -> None:
     leading = LeaderTable(
-        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100
+        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), NO_APPLICATION, 100
     )
     leading.learn(notice(3, 2, 1, 2))
     leading.learn(notice(2, 3, 1, 3))
@@ -43,7 +46,7 @@ def test_cached_in_sync_set_is_not_overwritten_by_an_older_term_or_empty_leader_
 def test_leader_table_ignores_a_replayed_announcement_with_a_lower_sequence_number() -> None:
     """Otherwise a follower would consider itself out of sync forever and serve no reads."""
     leading = LeaderTable(
-        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100
+        NodeId(1), FrozenClock(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), NO_APPLICATION, 100
     )
     first, second = replace(notice(3, 2, 2, 3), sequence=7), replace(notice(3, 2, 1, 2, 3), sequence=8)
     for each in (first, second, first):

@@ -56,7 +56,7 @@ def test_leader_with_a_wrong_wall_clock_does_not_affect_timestamps_or_retention(
         partition.produce(right, b"a")
         partition.nodes[wrong].clock.jump_wall(days * DAY_MS)
         partition.pass_time(5)
-        partition.host(right).transfer(GROUP, NodeId(wrong))
+        partition.node_core(right).replicas.transfer(GROUP, NodeId(wrong))
         partition.until(lambda: partition.lead == wrong)
         partition.pass_time(10)
         assert partition.group(wrong, GROUP).machine.log_start_offset == 0

@@ -71,7 +71,7 @@ class Orders:
             self.sim.run(SECOND // 20)
 
     def in_sync(self) -> set[tuple[int, ...]]:
-        return {self.leader.local_partitions.in_sync(group) for group in self.groups}
+        return {self.leader.replicas.in_sync(group) for group in self.groups}
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ def test_node_on_probation_is_admitted_when_another_node_dies(orders: Orders) ->
     orders.sim.nodes[2].kill()
     assert orders.write() < 1
     assert orders.in_sync() == {(1, 3)}
-    assert orders.leader.local_partitions.transfer(orders.groups[0], None) == 3
+    assert orders.leader.replicas.transfer(orders.groups[0], None) == 3
 
 
 def test_node_on_probation_is_admitted_when_an_idle_topic_begins_to_need_it(orders: Orders) -> None:
@@ -134,7 +134,7 @@ def test_node_on_probation_is_admitted_when_an_idle_topic_begins_to_need_it(orde
     orders.sim.run(SECOND)
     assert orders.in_sync() == {(1, 2, 3)}
     with pytest.raises(PreconditionFailed):
-        orders.leader.local_partitions.transfer(orders.groups[0], 3)
+        orders.leader.replicas.transfer(orders.groups[0], 3)
 
 
 def test_restart_ends_probation_and_excuses_the_node_while_it_catches_up(orders: Orders) -> None:

@@ -237,7 +237,7 @@ def test_isolated_leader_steps_down_and_stays_a_follower_after_the_network_heals
     leadership = world.leadership(leader)
     world.cut_off(leader)
     assert world.run(10_000, lambda: not world.group(leader).is_leader)
-    assert not leadership.current
+    assert not leadership.is_current
     other = world.elect()
     world.heal()
     assert world.leaders() == [other]

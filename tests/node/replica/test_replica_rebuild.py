@@ -188,7 +188,7 @@ def test_fetch_from_a_damaged_leader_fails_retriably_and_a_new_leader_serves_it(
     partition.until(lambda: partition.lead != lead, seconds=60)
     assert [b.base_offset for b in partition.fetch(partition.lead, 0).batches] == [0, 1, 2]
     partition.until(lambda: partition.group(lead, GROUP).row.damaged is None)
-    assert partition.node_core(lead).elections.started_over == 1
+    assert partition.node_core(lead).events.elections.started_over == 1
 
 
 def test_damaged_leader_is_rebuilt_only_after_a_lagging_follower_catches_up(partition):

@@ -9,11 +9,11 @@ import pytest
 
 from raftmq.common.ids import Generation, LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.partition.producer_state import ProducerState
+from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.messages import RequestVote
 from raftmq.core.raft.types import EntryKind, HardState, Membership, Role
 from raftmq.core.records.log_entry import CorruptEntry
 from raftmq.core.records.raft_membership_codec import encode_membership
-from raftmq.core.records.state_machine import TopicKind
 from raftmq.node.io_interfaces import (
     Channel,
     DiskLevel,
@@ -98,7 +98,7 @@ def test_snapshot_install_keeps_the_raft_term_the_vote_and_the_possible_data_los
     assert isinstance(head, SnapshotHead)
     voted = HardState(Term(7), world.nodes[NodeId(3)].replica)
     old = replace(world.group(leader).row, hard_state=voted, suspect=suspect, installing=Generation(9))
-    new = IncomingSnapshot(Generation(9), head, TopicKind.RECORDS).row(old)
+    new = IncomingSnapshot(Generation(9), head, PartitionMachine).row(old)
     assert (new.hard_state, new.suspect, new.generation, new.installing) == (voted, suspect, 9, None)
 
 
@@ -109,7 +109,7 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
     old = world.group(leader).row
     meta, last = head.meta, parts[-3]
     assert isinstance(last, SnapshotEntries)
-    assert IncomingSnapshot(Generation(9), head, TopicKind.RECORDS).row(old).memberships == (
+    assert IncomingSnapshot(Generation(9), head, PartitionMachine).row(old).memberships == (
         (head.raft_start - 1, meta.membership),
     )
     changed = Membership(meta.membership.voters, learners=frozenset({ReplicaId(NodeId(7), StoreId(7))}))
@@ -123,7 +123,7 @@ def test_snapshot_membership_comes_from_its_last_membership_entry() -> None:
     )  # fmt: skip
     for members, fits in ((changed, True), (meta.membership, False)):
         other = replace(head, meta=replace(meta, membership=members), chain=entry.chain)
-        snapshot = IncomingSnapshot(Generation(9), other, TopicKind.RECORDS)
+        snapshot = IncomingSnapshot(Generation(9), other, PartitionMachine)
         for part in [*parts[:-3], SnapshotEntries((entry,))]:
             snapshot.take(part)
         assert snapshot.row(old).memberships == ((entry.index, members),)
@@ -225,7 +225,7 @@ def test_single_voter_leader_resends_install_snapshot_after_its_learner_crashes_
     """It is the only voter, and has no other deadline."""
     world = World(nodes=2, seed=4, held_bytes_max=0)
     one, two = (world.nodes[NodeId(number)] for number in (1, 2))
-    one.replicas.maintenance.tune(reclaim_bytes=1)
+    one.maintenance.tune(reclaim_bytes=1)
     one.replicas.create(GROUP, Membership(frozenset({one.replica})), eager=True)
     world.run(1_000)
     world.retain(Retention(size_bytes=5 * BATCH))
@@ -399,7 +399,7 @@ def test_concurrent_state_flush_does_not_erase_the_stored_snapshot_in_progress_m
     node = world.nodes[NodeId(follower)]
     applied = world.group(follower).machine.applied_index
     world.group(follower).row = replace(world.group(follower).row, commit_index=LogIndex(applied - 1))
-    node.replicas.maintenance._unflushed.add(GROUP)
+    node.replicas.flusher._unflushed.add(GROUP)
     node.replicas.flush_state()
     node.replicas.installer.take(GROUP, parts[0], lambda: None)
     world.run(20)
@@ -431,10 +431,10 @@ def switching() -> tuple[World, int, int]:
 def test_follower_installing_a_snapshot_skips_its_state_flush_and_still_catches_up() -> None:
     world, _leader, follower = switching()
     replicas = world.nodes[NodeId(follower)].replicas
-    replicas.maintenance._unflushed.add(GROUP)
+    replicas.flusher._unflushed.add(GROUP)
     machine = world.group(follower).machine
     machine._taken_index = LogIndex(0)  # type: ignore[attr-defined]
-    assert replicas.maintenance.flush_all() == []
+    assert replicas.flusher.flush_all() == []
     world.heal()
     assert_replicas_converge(world)
 

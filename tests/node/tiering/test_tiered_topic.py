@@ -29,7 +29,7 @@ def test_evicted_records_are_read_from_the_bucket_after_a_restart(three: TieredC
     three.restart()
     assert [replica.extents.record_bytes for replica in three.replicas] == sizes
     assert three.read() == VALUES
-    assert not any(core.elections.started_over for core in three.cluster.assemblies)
+    assert not any(core.events.elections.started_over for core in three.cluster.assemblies)
     size = three.do(three.client.monitoring.topic_size("t"))
     assert size.remote_bytes == sum(len(data) for key, data in three.store.objects.items() if key[-37:] in three.listed)
     assert 0 < size.local_bytes < sizes[0]
@@ -104,7 +104,7 @@ def test_consumer_waits_at_a_missing_or_corrupt_object_and_skips_nothing(one: Ti
     assert core.tiering.bucket.failures[cause]
     one.store.objects[key] = intact
     one.until(reading.done)
-    assert (reading.result(), core.elections.started_over) == (VALUES, 0)
+    assert (reading.result(), core.events.elections.started_over) == (VALUES, 0)
 
 
 def test_new_replica_of_a_tiered_topic_does_not_copy_evicted_records(start) -> None:

@@ -24,6 +24,6 @@ def lead(cluster: Nodes, wanted: int) -> bool:
     """Return whether `wanted` is the controller. If it is not, request a leadership transfer to it."""
     leader = cluster.leader()
     if leader != wanted:
-        cluster.node_core(leader).local_partitions.transfer(CONTROLLER_GROUP, NodeId(wanted))
+        cluster.node_core(leader).replicas.transfer(CONTROLLER_GROUP, NodeId(wanted))
         cluster.pass_time(1)
     return leader == wanted

@@ -46,7 +46,9 @@ class Setting:
         self.host, self.clock = StuckHost(), ManualClock()
         self.image: MetadataImage = image_of(ORDERS)
         self.is_current = True
-        self.coordinator = Coordinator(self.host, lambda: self.image, lambda: self.is_current, self.clock, RETENTION_MS)
+        self.coordinator = Coordinator(
+            self.host, self.host.scheduler, lambda: self.image, lambda: self.is_current, self.clock, RETENTION_MS
+        )
 
     async def beat(
         self, at: GroupId, member_id: str, epoch: int = 0, *owned: int, wait_ms: int = 0, leave: bool = False

@@ -91,9 +91,9 @@ class Cluster(Nodes):
 
     def silence(self, coordinator: GroupId, monkeypatch: pytest.MonkeyPatch) -> None:
         """Make a coordinator unreachable for the topic's leader."""
-        local_partitions = self.node_core(self.leader(GROUP)).local_partitions
-        asked = local_partitions.leader_of
-        monkeypatch.setattr(local_partitions, "leader_of", lambda group: None if group == coordinator else asked(group))
+        replicas = self.node_core(self.leader(GROUP)).replicas
+        asked = replicas.leader_of
+        monkeypatch.setattr(replicas, "leader_of", lambda group: None if group == coordinator else asked(group))
 
     def group_start(self) -> int:
         """Return the offset at which a new group starts."""

@@ -10,9 +10,10 @@ from raftmq.core.partition.transactions import BatchFilter
 from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
 from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.errors import RaftmqError
-from raftmq.node.partition.compaction.segment import read_records, read_segment
+from raftmq.node.partition.compaction.segment import read_records
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
 from raftmq.node.partition.leader.transactions import TransactionEnd
+from raftmq.node.replica.tiers.stored_segment import read_segment
 from raftmq.v1 import types_pb2
 from tests.support.replica.world import GROUP, World
 

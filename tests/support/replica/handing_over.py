@@ -14,11 +14,11 @@ from tests.support.replica.world import World
 
 
 def host_of(world: World) -> LocalQueues:
-    replicas = world.nodes[NodeId(world.elect())].replicas
+    node = world.nodes[NodeId(world.elect())]
 
     reader: Any = None
-    log = LocalPartitions(replicas, reader, world.time, 1 << 20)
-    return LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
+    log = LocalPartitions(node.replicas, node.maintenance, reader, world.time, 1 << 20)
+    return LocalQueues(node.replicas, log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
 
 
 async def drive(world: World, *tasks: asyncio.Task[Any]) -> None:

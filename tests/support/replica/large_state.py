@@ -52,7 +52,7 @@ class LargeState(Queue):
     def page_from(self, count: int) -> None:
         for number in self.up():
             self.node_core(number).state_upkeep.paged_from = count
-            self.node_core(number).replicas.maintenance.changed_states.add(GROUP)
+            self.node_core(number).replicas.flusher.changed_states.add(GROUP)
 
     def send_ids(self, numbers: range) -> Ack:
         ids = [f"id-{number}" for number in numbers]

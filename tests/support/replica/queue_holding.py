@@ -69,4 +69,4 @@ class Queue(Partition):
 
     def limit(self, size: int) -> None:
         for number in self.nodes:
-            self.node_core(number)._queue_maintenance.held_bytes_max = size
+            self.node_core(number).queue_maintenance.held_bytes_max = size

@@ -94,7 +94,7 @@ class Files(Partition, Queues):
 
     def alerts(self, number):
         core = self.node_core(number)
-        return damage_alerts(core.replicas, core.repairer.obstacles, core.partition_of)
+        return damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of)
 
     def known_lost(self, number):
         files = self.node_core(number).replicas.damage.files

@@ -25,18 +25,22 @@ from raftmq.node.io_interfaces import (
     SnapshotSegment,
     StorageError,
 )
+from raftmq.node.partition.application import BrokerApplication
 from raftmq.node.partition.compaction.policy import Compaction
-from raftmq.node.partition.compaction.segment import Slice, make_slice, read_part
+from raftmq.node.partition.compaction.segment import make_slice
+from raftmq.node.partition.compaction.steps import begin_step
 from raftmq.node.partition.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
-from raftmq.node.partition.log_maintenance import Retention
+from raftmq.node.partition.log_maintenance import LogMaintenance, Retention
 from raftmq.node.replica.io_rounds import ReadOrder, ReadResult, Round
 from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
-from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
 from raftmq.node.replica.snapshots.capture import OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
+from raftmq.node.replica.tiers.compaction_state import Slice
+from raftmq.node.replica.tiers.stored_segment import read_part
 from raftmq.testing.sim.world.memory_store import MemoryStore
 from raftmq.v1 import types_pb2
 
@@ -62,7 +66,8 @@ class Node:
 
     number: NodeId
     store: MemoryStore
-    replicas: ReplicaManager = field(init=False)
+    replicas: LocalReplicas = field(init=False)
+    maintenance: LogMaintenance = field(init=False)
     up: bool = True
     epoch: int = 0
     wake: bool = False
@@ -165,13 +170,15 @@ class World:
                 node.wake = True
                 self._at(0, node, lambda: self._round(node))
 
-        node.replicas = ReplicaManager(
+        application = BrokerApplication(self._settings, self.time.tick())
+        node.maintenance = application.maintenance
+        node.replicas = LocalReplicas(
             node.replica, self._settings, node.store, Link(self, node.number), self.time,
-            Random(self.rng.getrandbits(64)), wake, Events(self, node),
+            Random(self.rng.getrandbits(64)), wake, Events(self, node), application,
             rearm=lambda: None,  # the world asks for the next deadline in every step
         )  # fmt: skip
         node.replicas.set_nodes(list(self.nodes))
-        node.replicas.maintenance.apply_settings({GROUP: self._retention}, {}, self._compaction)
+        node.maintenance.apply_settings({GROUP: self._retention}, {}, self._compaction)
         node.wake = False
         wake()
         self._tick_later(node)
@@ -199,7 +206,7 @@ class World:
         """Set the group's retention."""
         self._retention = retention
         for node in self.nodes.values():
-            node.replicas.maintenance.apply_settings({GROUP: retention}, {}, self._compaction)
+            node.maintenance.apply_settings({GROUP: retention}, {}, self._compaction)
 
     def compact(self, compaction: Compaction) -> None:
         """Turn on log compaction for the group."""
@@ -293,7 +300,7 @@ class World:
         """Compact one slice as a node does in the background. Other events may overtake it."""
 
         def begin() -> None:
-            order = replica.compaction_state.order(replica)
+            order = begin_step(replica)
             if order is None:
                 return
             try:

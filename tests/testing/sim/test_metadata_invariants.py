@@ -12,6 +12,7 @@ from raftmq.common.ids import BootCount
 from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
 from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.testing.sim.scenarios.scenario_generator import Step
 from raftmq.testing.sim.simulation import Result, run_plan
 from raftmq.testing.sim.world import memory_store
@@ -62,7 +63,7 @@ def report_older_terms(patch: Patch) -> None:
         older.setdefault((id(self), group_id), told)
         return told
 
-    patch.setattr(LocalPartitions, "leader_of", telling)
+    patch.setattr(LocalReplicas, "leader_of", telling)
 
 
 def freeze_boot_count(patch: Patch) -> None:

@@ -62,6 +62,7 @@ from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.unused_topics import Readers
 from raftmq.node.partition.leader.append import Done
 from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.membership import SILENT_AFTER_MS, missing, no_leader
 from raftmq.node.scheduling.memory_budget import MemoryBudget
 from raftmq.node.scheduling.scheduler import Scheduler
@@ -82,6 +83,7 @@ class CallDispatcher:
 
     def __init__(
         self,
+        replicas: LocalReplicas,
         local_partitions: LocalPartitions,
         controller: Controller,
         forwarder: Forwarder,
@@ -91,6 +93,7 @@ class CallDispatcher:
     ) -> None:
         self.methods: Mapping[str, MethodHandler] = {}
         self.streams: Mapping[str, StreamHandler] = {}
+        self._replicas = replicas
         self._local_partitions = local_partitions
         self._controller = controller
         self._forwarder = forwarder
@@ -229,7 +232,7 @@ class CallDispatcher:
         self, method: AnyMethod, request: Message, data: bytes | None, target: Target, context: CallContext
     ) -> Answer:
         """Make one attempt to handle or forward the request, using the currently known leader."""
-        if self._local_partitions.leads(target.group):
+        if self._replicas.leads(target.group):
             return await self._handle(method, request, context)
         if target.any_replica and self._local_partitions.follows(target.group):
             try:
@@ -281,14 +284,14 @@ class CallDispatcher:
             raise
 
     def _voters(self, group: GroupId) -> list[NodeId]:
-        if (held := self._local_partitions.replicas.group(group)) is not None:
+        if (held := self._replicas.group(group)) is not None:
             return [voter.node for voter in held.voters()]
         found = self._controller.image.partition(group)
         return [] if found is None else [voter.node for voter in found[1].replicas]
 
     def has_lost_quorum(self, group: GroupId) -> bool:
         """Return whether this node has not heard a majority of `group` for longer than an election takes."""
-        has_lost = self._local_partitions.replicas.has_lost
+        has_lost = self._replicas.has_lost
         return bool(missing(self._voters(group), lambda node: has_lost(node, SILENT_AFTER_MS)))
 
     def _leaderless(self, group: GroupId) -> NoLeader:
@@ -301,7 +304,7 @@ class CallDispatcher:
     def _leader(self, target: Target) -> tuple[NodeId, Term] | None:
         if target.group == CONTROLLER_GROUP:
             return self._controller.controller()
-        return self._local_partitions.leader_of(target.group)
+        return self._replicas.leader_of(target.group)
 
     # -- authorization and routing -----------------------------------------------------------------------------------
 
@@ -380,7 +383,7 @@ class CallDispatcher:
                     allowed = True
                 return self._responders(method, request)
             except (UnknownTopic, UnknownQueueGroup) as error:
-                if not allowed or self._local_partitions.leads(CONTROLLER_GROUP):
+                if not allowed or self._replicas.leads(CONTROLLER_GROUP):
                     raise
                 retry = retry or self.leader_retry(context)
                 await retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
@@ -489,7 +492,7 @@ class CallDispatcher:
         Returns False if this node cannot handle it that way; call ``answer`` then. Raises RaftmqError.
         """
         begin = self.methods[method.path].begin
-        if begin is None or not isinstance(responders, Target) or not self._local_partitions.leads(responders.group):
+        if begin is None or not isinstance(responders, Target) or not self._replicas.leads(responders.group):
             return False
         if self.authorizer is not None:
             settle = retelling(settle, self.sees(context.caller))

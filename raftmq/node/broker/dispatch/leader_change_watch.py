@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from raftmq.common.ids import GroupId, NodeId, Term
 from raftmq.errors import Outcome, Unavailable
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 
 T = TypeVar("T")
 FORMER_LEADER_S = 0.5
@@ -19,8 +19,8 @@ FORMER_LEADER_S = 0.5
 
 
 class LeaderWatch:
-    def __init__(self, local_partitions: LocalPartitions) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas) -> None:
+        self._replicas = replicas
         self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
     async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
@@ -29,7 +29,7 @@ class LeaderWatch:
         """
         try:
             async with asyncio.timeout(None) as waiting:
-                self._waiting[waiting] = group, self._local_partitions.leader_of(group)
+                self._waiting[waiting] = group, self._replicas.leader_of(group)
                 try:
                     return await answer
                 finally:
@@ -40,7 +40,7 @@ class LeaderWatch:
     def look(self) -> None:
         """Time out the calls that wait for a replaced leader. Call this whenever leaders may have changed."""
         for waiting, (group, asked) in list(self._waiting.items()):
-            leader = self._local_partitions.leader_of(group)
+            leader = self._replicas.leader_of(group)
             if asked is None:
                 self._waiting[waiting] = group, leader
             elif leader is not None and leader[0] != asked[0]:

@@ -63,7 +63,7 @@ class FailbackMethods:
     async def describe(
         self, request: mirrors_pb2.DescribeLineageRequest, context: CallContext
     ) -> mirrors_pb2.DescribeLineageResponse:
-        await self._view.local_partitions.barrier(CONTROLLER_GROUP, context.within(LIMIT_MS))
+        await self._view.replicas.barrier(CONTROLLER_GROUP, context.within(LIMIT_MS))
         topic = self._view.topic(request.topic)
         return mirrors_pb2.DescribeLineageResponse(
             header=self._view.controller_header(),

@@ -12,7 +12,8 @@ from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.leader.mirror import MirrorLeader
-from raftmq.node.partition.partition_reader import complete_future, led, until_serving
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.log import Proposal
 
 LIMIT_MS = 30_000
@@ -33,20 +34,20 @@ class MirroredPartitions:
         """Return the object that manages mirroring for a partition that this node leads. Raises NoLeader if this node
         was only just elected.
         """
-        replica = led(self._view.local_partitions.replicas, group)
-        if replica.leadership is None or not replica.can_serve():
+        replica = self._view.replicas.expect_leader(group)
+        if not isinstance(replica.leadership, PartitionLeader) or not replica.can_serve():
             raise NoLeader("this node has only just been elected leader: try again")
         return replica.leadership.mirror
 
     async def until_serving(self, group: GroupId, context: CallContext) -> None:
         deadline = Tick(self._clock.tick() + context.within(LIMIT_MS))
-        await until_serving(self._view.local_partitions.replicas, self._clock, group, deadline)
+        await self._view.replicas.until_serving(group, deadline)
 
     def propose(self, group: GroupId, command: commands.PartitionCommand) -> asyncio.Future[object]:
         """Append a command to the log at once, and return a future that completes when it is applied."""
-        partitions = self._view.local_partitions
-        stamp = led(partitions.replicas, group).stamp(self._clock.tick(), self._clock.wall_ms())
+        replicas = self._view.replicas
+        stamp = replicas.expect_leader(group).stamp(self._clock.tick(), self._clock.wall_ms())
         applied: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
-        partitions.begin_command(group, draft, lambda answer: complete_future(applied, answer))
+        replicas.begin_command(group, draft, lambda answer: complete_future(applied, answer))
         return applied

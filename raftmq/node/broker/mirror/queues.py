@@ -74,7 +74,7 @@ class MirroredQueueMethods:
 
     async def _current(self, group: GroupCalls, context: CallContext) -> QueueGroup:
         """Return a group's state, with everything that was committed before this call. A deposed leader raises."""
-        await self._view.local_partitions.barrier(group.driver.id, context.within(LIMIT_MS))
+        await self._view.replicas.barrier(group.driver.id, context.within(LIMIT_MS))
         if (state := group.state) is None:
             raise UnknownQueueGroup("the group was deleted", field="group")
         return state

@@ -140,7 +140,7 @@ class MirrorService:
     async def _store_comparison(self, group: GroupId, comparison: mirrors_pb2.Comparison) -> None:
         """Replicate a comparison that has changed, because nobody can repeat it once the source is lost."""
         leader, encoded = self._partitions.leader(group), comparison.SerializeToString(deterministic=True)
-        if encoded != leader.stored_comparison and self._view.controller.image.cluster_version >= FAILBACK:
+        if encoded != leader.stored_comparison and self._view.image.cluster_version >= FAILBACK:
             leader.admit()
             await self._partitions.propose(group, commands.ComparisonCommand(encoded))
 
@@ -186,7 +186,7 @@ class MirrorService:
         """Report the mirroring progress of one partition. The read is linearizable."""
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, request.partitions[0])
-        await self._view.local_partitions.barrier(partition.group, context.within(LIMIT_MS))
+        await self._view.replicas.barrier(partition.group, context.within(LIMIT_MS))
         leader, response = self._partitions.leader(partition.group), self._description(topic)
         lag = leader.lag(self._clock.tick(), self._clock.wall_ms())
         described = response.partitions.add(
@@ -228,7 +228,7 @@ class MirrorService:
     ) -> mirrors_pb2.PromoteTopicResponse:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         if topic.mirror_source:
-            epoch, records_lineage = topic.mirror_epoch, self._view.controller.image.cluster_version >= FAILBACK
+            epoch, records_lineage = topic.mirror_epoch, self._view.image.cluster_version >= FAILBACK
             fences = [
                 SubRequest(
                     mirrors_pb2.FenceMirrorRequest(

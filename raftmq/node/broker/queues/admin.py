@@ -226,7 +226,7 @@ class QueueAdminMethods:
             _filter(request.filter),
             0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
             context.within(REDRIVE_LIMIT_MS),
-            names_parkings=self._view.controller.image.cluster_version >= PARKINGS_NAMED,
+            names_parkings=self._view.image.cluster_version >= PARKINGS_NAMED,
         )
         response = queue_pb2.DropParkedResponse(header=self._view.header(partition.group))
         response.partitions.add(partition=partition.partition, matched=matched, dropped=dropped)
@@ -338,7 +338,7 @@ class QueueAdminMethods:
         partition, topic = self._partition(request), self._topic(request)
         records = [
             record
-            for _, record in sorted(self._view.controller.image.queue_groups.items())
+            for _, record in sorted(self._view.image.queue_groups.items())
             if record.topic_id == topic.topic_id and request.group in ("", record.name)
         ]
         response = queue_pb2.CancelScheduledResponse(header=self._view.header(partition.group))

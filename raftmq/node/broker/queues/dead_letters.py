@@ -124,11 +124,9 @@ class DeadLetters:
         promotion.
         """
         while True:
-            image = self._view.controller.image
+            image = self._view.image
             group, found = image.queue_groups.get(queue), image.partition(partition)
-            if not (
-                group and found and group.settings.has_dead_letters and self._view.local_partitions.leads(partition)
-            ):
+            if not (group and found and group.settings.has_dead_letters and self._view.replicas.leads(partition)):
                 return None
             if found[0].mirror_source:
                 return False
@@ -160,7 +158,7 @@ class DeadLetters:
             stuck.add(offset)
         if copied:
             # A message that was redriven and parked again meanwhile needs another copy. The ticks detect that.
-            has_ticks = self._view.controller.image.cluster_version >= PARKINGS_NAMED
+            has_ticks = self._view.image.cluster_version >= PARKINGS_NAMED
             ticks = [letter.parked_tick for letter in copied] if has_ticks else []
             await leader.execute(Routed(leader.queue, offsets, group.settings.dead_letter_remove, ticks), self.limit_ms)
         else:
@@ -176,7 +174,7 @@ class DeadLetters:
         This is skipped at cluster versions whose nodes do not compare the time of parking, because a message that is
         parked again at this moment would be removed without a copy.
         """
-        if self._view.controller.image.cluster_version < PARKINGS_NAMED:
+        if self._view.image.cluster_version < PARKINGS_NAMED:
             return
         while copied := routed(leader, REMOVE_STEP):
             offsets, ticks = [parked.offset for parked in copied], [parked.parked_tick for parked in copied]
@@ -201,7 +199,7 @@ class DeadLetters:
         return safe
 
     async def _produce(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> list[bool]:
-        image = self._view.controller.image
+        image = self._view.image
         if group.settings.dead_letter_exchange and image.exchanges is not self._router.exchanges:
             self._router = Router(image.exchanges, self._router)
         copies = Copies(topic, group, self._router, image.users.seals)
@@ -223,7 +221,7 @@ class DeadLetters:
         Runs are sent in order, and none overtakes one that may succeed on retry. Single-message copies are sent
         concurrently, except for messages with the same key in a group ordered by key.
         """
-        topics, safe = self._view.controller.image.topics, set[int]()
+        topics, safe = self._view.image.topics, set[int]()
         limit = min((topics[name].settings.max_batch_bytes for name in names if name in topics), default=0)
         for in_order, together in groupby(copies.runs(letters, limit), lambda run: copies.shares(run[0])):
             for at_once in _steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
@@ -239,7 +237,7 @@ class DeadLetters:
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
         """Send one batch of dead-letter copies to a topic. Return the error, or None if all were acknowledged."""
-        for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
+        for request in copies.requests(name, self._view.image.topics.get(name), run):
             try:
                 await self._dispatcher.call(rpc_methods.PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
             except RaftmqError as error:

@@ -56,7 +56,7 @@ class QueueGroupMethods:
         )
         if group.overridden is not None:
             info.effective_settings.CopyFrom(settings_to_proto(group.settings))
-        if (record := self._view.controller.image.topics.get(topic)) is not None and record.policy is not None:
+        if (record := self._view.image.topics.get(topic)) is not None and record.policy is not None:
             info.policy, info.operator_policy = record.policy.name, record.policy.operator_name
         return info
 
@@ -86,7 +86,7 @@ class QueueGroupMethods:
         self, request: queue_pb2.ListGroupsRequest, context: CallContext
     ) -> queue_pb2.ListGroupsResponse:
         await self._view.until_replayed(context)
-        image = self._view.controller.image
+        image = self._view.image
         wanted = (
             [self._view.topic(request.topic)] if request.topic else [topic for _, topic in sorted(image.topics.items())]
         )

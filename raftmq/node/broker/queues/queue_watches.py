@@ -11,8 +11,8 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.node.broker.dispatch.routing import Forwarder
 from raftmq.node.broker.metadata_view import MetadataView
 from raftmq.node.broker.partition_watches import WATCH_MS, PartitionWatches
-from raftmq.node.partition.partition_reader import complete_future
 from raftmq.node.peer_rpc_registry import PeerMethod
+from raftmq.node.replica.local_replicas import complete_future
 from raftmq.v1 import queue_pb2
 
 WATCH_QUEUE = PeerMethod("raftmq.queues/Watch", queue_pb2.ReceiveRequest, queue_pb2.ReceiveResponse)
@@ -23,7 +23,7 @@ MARGIN_MS = 5_000
 
 class QueueWatches(PartitionWatches):
     def __init__(self, view: MetadataView, forwarder: Forwarder) -> None:
-        super().__init__(view.local_partitions)
+        super().__init__(view.replicas)
         self._view = view
         self._forwarder = forwarder
         self.peer_methods = WATCH_QUEUE.handled_by(self._handle)
@@ -36,7 +36,7 @@ class QueueWatches(PartitionWatches):
         self.start(partition.group, group.id, partial(self._has_messages, partition.group, request))
 
     async def _has_messages(self, partition: GroupId, request: queue_pb2.ReceiveRequest) -> bool:
-        leader = self._view.local_partitions.leader_of(partition)
+        leader = self._view.replicas.leader_of(partition)
         if leader is None:
             return True
         node = leader[0]

@@ -205,7 +205,7 @@ class ReceiveMethod:
         received = await leader.receive(asked, acks)
         if not (received.deliveries or asked.wait_ms or asked.leaves or acks):
             # A deposed leader that does not know it yet would wrongly report an empty queue.
-            await self._view.local_partitions.barrier(partition.group, limit_ms)
+            await self._view.replicas.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
         # Quotas delay the messages of a stream, whereas they reject a unary call.

@@ -127,7 +127,7 @@ class _Move:
         self._dispatcher = dispatcher
         self._request = request
         self._context = context
-        image = view.controller.image
+        image = view.image
         origins = origins_of(image, request.topic)
         check_duplicates(image, origins, dispatcher.sees(context.caller), allow=request.allow_duplicates)
         self._seals = image.users.seals

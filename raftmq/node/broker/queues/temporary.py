@@ -33,7 +33,7 @@ class TemporaryQueueMethod:
         node = NodeId(request.node_id)
         if node in (0, self._view.controller.node_id):
             return None
-        if node not in self._view.controller.image.nodes:
+        if node not in self._view.image.nodes:
             raise UnknownNode(f"there is no node {node}", field="node_id")
         return AtNode(node)
 
@@ -48,7 +48,7 @@ class TemporaryQueueMethod:
             if request.name_contains in queue.name and sees(Resource.TOPIC, topic)
         ]
         response.total = len(found)
-        others = [] if request.node_id else sorted(self._view.controller.image.nodes.keys() - {response.header.node_id})
+        others = [] if request.node_id else sorted(self._view.image.nodes.keys() - {response.header.node_id})
         answers = await asyncio.gather(*(self._ask(node, request.name_contains, context) for node in others))
         for node, answer in zip(others, answers, strict=True):
             if answer is None:

@@ -234,7 +234,7 @@ async def drop(planning: PlanContext, change: plans_pb2.LettersChange) -> Draft:
 
 async def move_back(planning: PlanContext, request: queue_pb2.MoveBackRequest) -> Draft:
     await planning.authorize(rpc_methods.MOVE_BACK, request)
-    group, image = _group(planning, request.topic, request.group), planning.view.controller.image
+    group, image = _group(planning, request.topic, request.group), planning.view.image
     origins = origins_of(image, request.topic)
     warning = check_duplicates(image, origins, planning.sees, allow=request.allow_duplicates)
     request.allow_duplicates = bool(warning)  # a plan accepts duplicates only if it has warned of them

@@ -95,7 +95,7 @@ async def delete_topic(planning: PlanContext, name: str) -> Draft:
     records = sum(part.high_watermark - part.log_start_offset for part in bounds)
     groups = sorted(
         group.name
-        for group in planning.view.controller.image.queue_groups.values()
+        for group in planning.view.image.queue_groups.values()
         if group.topic_id == topic.topic_id and planning.sees(Resource.GROUP, group.name)
     )
     return Draft(

@@ -32,6 +32,7 @@ import structlog
 from raftmq.common.ids import GroupId
 from raftmq.errors import DataLoss, Unavailable
 from raftmq.node.partition.compaction.segment import CompactionStep, make_slice
+from raftmq.node.partition.compaction.steps import begin_step
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -82,10 +83,9 @@ class LogCleaner:
         """Run one compaction step for a Raft group, and return whether there was one to run. The group is scheduled
         again when the result is written to disk."""
         replica = self._replicas.group(group_id)
-        compaction_state = None if replica is None else replica.compaction_state
-        order = None if replica is None or compaction_state is None else compaction_state.order(replica)
-        if replica is None or compaction_state is None or order is None:
+        if replica is None or (order := begin_step(replica)) is None:
             return False
+        compaction_state = replica.compaction_state
         try:
             made = await self._reader.read(
                 partial(make_slice, order=order, breathe=breathe), order.generation, "the compacted segment"

@@ -12,6 +12,7 @@ from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
 from raftmq.node.io_interfaces import Clock
 from raftmq.node.partition.compaction.segment import expired_before, oldest_record
+from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -24,8 +25,9 @@ class Expiry:
 
     INTERVAL_S = 5.0
 
-    def __init__(self, replicas: ReplicaManager, reader: LogReader, clock: Clock) -> None:
+    def __init__(self, replicas: ReplicaManager, maintenance: LogMaintenance, reader: LogReader, clock: Clock) -> None:
         self._replicas = replicas
+        self._maintenance = maintenance
         self._reader = reader
         self._clock = clock
         self._oldest: dict[Generation, Offset] = {}
@@ -48,7 +50,7 @@ class Expiry:
     async def expire(self, group_id: GroupId) -> bool:
         """Propose to advance the log start offset past the expired records of a partition's compacted segment, if there
         are any. Return whether a proposal was made."""
-        replica, retention = self._replicas.group(group_id), self._replicas.maintenance.retention(group_id)
+        replica, retention = self._replicas.group(group_id), self._maintenance.retention(group_id)
         segment = None if replica is None else replica.compaction_state.segment
         if replica is None or not retention or segment is None or not segment.records or not replica.can_serve():
             return False
@@ -67,7 +69,7 @@ class Expiry:
             return False  # the log cleaner or a reader will run into the same error
         if self._replicas.group(group_id) is not replica or not replica.can_serve():
             return False
-        kept_from = self._replicas.maintenance.consumed_positions.kept_from(group_id, self._clock.tick())
+        kept_from = self._maintenance.consumed_positions.kept_from(group_id, self._clock.tick())
         start = start if kept_from is None else min(start, kept_from)
         if start <= replica.machine.log_start_offset:
             return False

@@ -29,13 +29,10 @@ slice, provided that the segment and the log start have not changed meanwhile (`
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, Protocol
-
-from google.protobuf.message import DecodeError
+from typing import NamedTuple
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import Generation, LogIndex, Offset, Term
@@ -62,10 +59,12 @@ from raftmq.core.records.compacted_segment import (
     record_key,
     sparse_batches,
 )
-from raftmq.core.records.log_entry import CorruptEntry, LogEntry
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.mirrored_batch import record_offsets
 from raftmq.errors import RaftmqError
 from raftmq.node.io_interfaces import BatchRow, StorageError, Store
+from raftmq.node.replica.tiers.compaction_state import Slice
+from raftmq.node.replica.tiers.stored_segment import parse_record, read_segment
 from raftmq.v1 import types_pb2
 
 SLICE_BYTES = 512 * 1024
@@ -101,31 +100,6 @@ class CompactionStep:
     """When F rises, the aborted transactions that have records in the moved entries."""
     deletions_before: Offset = Offset(0)
     log_start: Offset = Offset(0)
-
-
-@frozen
-class Slice:
-    """The changes that a compaction step makes to the compacted segment. They cover the whole step, or only its first
-    part if the step is large."""
-
-    order: CompactionStep
-    segment: SegmentRow
-    rows: tuple[tuple[bytes, bytes | None], ...]
-    """Changes to the segment, including its own row."""
-    last: LogEntry | None = None
-    """The last entry whose records have all moved. It is removed from the log with all earlier entries."""
-
-
-def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
-    """Return the stored summary of a replica's compacted segment, or None if it has no such segment. Raises
-    StorageError."""
-    (row,) = store.held_values(generation, [ROW])
-    try:
-        return None if row is None else SegmentRow.decode(row)
-    except CorruptSegment as error:
-        raise StorageError(
-            f"a replica's compacted log is corrupt (storage generation {generation}): {error}"
-        ) from error
 
 
 def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
@@ -257,7 +231,7 @@ class _SliceBuilder:
             self._count(-kept.count, -len(value), hash_of_record(offset, value))
             self._rows.append((record_key(offset), None))
             if not isinstance(kept.content, WholeBatch):
-                record = _record(kept.content)
+                record = parse_record(kept.content)
                 if record.HasField("key"):
                     self._rows.append((KEY + hash_of_key(record.key), None))
                     if not record.HasField("value"):
@@ -511,97 +485,3 @@ def expired_before(store: Store, generation: Generation, until_ms: int, spare: i
 
 EXPIRED_MAX = 100_000
 """Maximum number of records that one trim removes from a segment. Later trims remove the rest."""
-
-
-# -- transfer to another replica -------------------------------------------------------------------------------------
-
-
-class SegmentStore(Protocol):
-    """The storage interface for reading compacted segments."""
-
-    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
-
-
-def read_part(
-    store: SegmentStore, generation: Generation, offset: Offset, max_bytes: int, max_records: int | None = None
-) -> tuple[tuple[Offset, bytes], ...]:
-    """Return the compacted segment's records from `offset` on, in stored form: at least one if there is any, and
-    further ones up to `max_bytes` and `max_records`. Raises StorageError.
-    """
-    found: list[tuple[Offset, bytes]] = []
-    size = 0
-    for key, value in store.held(generation, record_key(offset), KEY):
-        size += len(value)
-        if found and (size > max_bytes or len(found) == max_records):
-            break
-        found.append((key_offset(key), value))
-    return tuple(found)
-
-
-class IncomingSegment:
-    """Receives and verifies a compacted segment from another replica or from a backup."""
-
-    def __init__(self, row: bytes) -> None:
-        """Prepare to receive a compacted segment. `row` is the sender's summary of it.
-
-        Raises CorruptEntry if the row is invalid.
-        """
-        with _as_corrupt_entry():
-            self.row = SegmentRow.decode(row)
-        self._so_far = replace(self.row, records=0, size=0, digest=0)
-        self._next = self.row.log_start
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no records have arrived yet."""
-        return not self._so_far.records
-
-    def take(self, records: Sequence[tuple[Offset, bytes]]) -> tuple[tuple[bytes, bytes | None], ...]:
-        """Verify the next records of the incoming segment, and return the keys and values to store. Raises CorruptEntry
-        if they cannot belong to this segment."""
-        rows: Rows = []
-        with _as_corrupt_entry():
-            for offset, value in records:
-                if not self._next <= offset < self.row.before:
-                    raise CorruptSegment(
-                        f"a compacted record has offset {offset}, outside the range [{self._next}, {self.row.before})"
-                    )
-                self._next = Offset(offset + 1)
-                kept, digest = decode_kept(value), hash_of_record(offset, value)
-                self._so_far = self._so_far.changed(kept.count, len(value), int.from_bytes(digest, "big"))
-                rows.append((record_key(offset), value))
-                if not isinstance(kept.content, WholeBatch):
-                    record = _record(kept.content)
-                    if record.HasField("key"):
-                        key, is_deletion = hash_of_key(record.key), not record.HasField("value")
-                        rows.append((KEY + key, encode_indexed(offset, len(value), is_deletion, digest)))
-                        if is_deletion:
-                            rows.append((deletion_key(offset), key))
-        return tuple(rows)
-
-    def finish(self) -> tuple[bytes, bytes]:
-        """Return the summary of the received compacted segment after its last record. Raises CorruptEntry if records
-        are missing or different.
-        """
-        if self._so_far != self.row:
-            raise CorruptEntry(
-                f"the received compacted segment does not match its summary: got {self._so_far}, expected {self.row}"
-            )
-        return ROW, self.row.encode()
-
-
-def _record(content: bytes) -> types_pb2.Record:
-    """Parse a stored record, or raise CorruptSegment."""
-    try:
-        return types_pb2.Record.FromString(content)
-    except DecodeError:
-        raise CorruptSegment("a record of the compacted segment cannot be read") from None
-
-
-@contextmanager
-def _as_corrupt_entry() -> Iterator[None]:
-    """Convert CorruptSegment to CorruptEntry, so that a damaged transfer is reported like damaged entries."""
-    try:
-        yield
-    except CorruptSegment as error:
-        raise CorruptEntry(str(error)) from error

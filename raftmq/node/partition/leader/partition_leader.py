@@ -13,10 +13,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple, cast
 
-from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, ReplicaId, Term, Tick, WallMs
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, Tick, WallMs
 from raftmq.core.partition import commands
 from raftmq.core.partition.message_deduplication import Overlay, Window
 from raftmq.core.partition.named_batch import NamedBatch
@@ -59,20 +60,18 @@ from raftmq.node.partition.leader.append import (
     Acks,
     AppendRequest,
     Done,
-    GroupFollowers,
-    InSyncSet,
     PendingAck,
     PendingAcks,
     PendingAppend,
     Place,
-    nodes_of,
 )
 from raftmq.node.partition.leader.depth_limits import DepthContext, DepthLimiter
 from raftmq.node.partition.leader.mirror import MirrorLeader
 from raftmq.node.partition.leader.transactions import Enlistment, Enlistments, TransactionEnd
+from raftmq.node.replica.in_sync import InSyncSet, nodes_of
 from raftmq.node.replica.interfaces import LeadingReplica
-from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
-from raftmq.node.replica.liveness.probation import Probation
+from raftmq.node.replica.leadership import Leadership
+from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS
 from raftmq.node.replica.log import Proposal
 
 Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
@@ -101,7 +100,7 @@ class SettledBatches:
     that could change it. Other such batches may be in flight if they settle other records.
     """
 
-    def __init__(self, replica: LeadingReplica, machine: PartitionMachine | None) -> None:
+    def __init__(self, replica: LeadingReplica, machine: PartitionMachine) -> None:
         self._replica = replica
         self._machine = machine
         self._in_flight: deque[_InFlight] = deque()
@@ -118,7 +117,6 @@ class SettledBatches:
             return Proposal(
                 batch.version, batch.span or batch.count, batch.header_bytes, batch.payload, batch.crc, stamp
             )
-        assert self._machine is not None
         assert not batch.transaction, "in a transaction, messages are acknowledged by themselves"
         while self._in_flight and self._in_flight[0].at <= self._machine.applied_index:
             self._in_flight.popleft()
@@ -143,7 +141,6 @@ class SettledBatches:
         self._in_flight.append(_InFlight(index, _effects(settled)))
 
     def _remembers(self, group: QueueId, key: bytes) -> bool:
-        assert self._machine is not None
         return key in self._machine.queues.groups[group].processed
 
 
@@ -169,7 +166,6 @@ def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: 
 
 
 _REPLICATED = Acks.ALL, Acks.QUORUM
-OVERLOAD_RETRY_MS = 50
 TRIM_BYTES_MAX = 256  # an upper bound on the size of a trim entry
 ADMISSION_TICKS = 16
 """How long an admission remains valid for further requests with the same acks and limits."""
@@ -183,66 +179,44 @@ def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqErro
     )
 
 
-class PartitionLeader:
-    """The leader's state for one Raft group and term: the in-sync replicas, the producers that are waiting for an
-    acknowledgement, and their batches in flight.
+@frozen
+class _Admission:
+    """A request for plain records that passed admission, which vouches for others like it."""
 
-    ``machine`` is None for the controller's group, which takes commands only.
-    """
+    at: Tick
+    acks: Acks
+    min_in_sync: int
 
-    def __init__(
-        self,
-        replica: LeadingReplica,
-        machine: PartitionMachine | None,
-        nodes: NodeHeartbeats,
-        probation: Probation,
-        now: Tick,
-        lag_max: int,
-    ) -> None:
-        self.group = replica
-        self.term: Term = replica.node.term
-        followers = GroupFollowers(replica.node, nodes, probation, replica.id)
-        self.in_sync = InSyncSet(replica.me, followers, now, replica.node.last_index, lag_max)
+
+@dataclass(slots=True)
+class _SharedEntry:
+    """A log entry that holds the plain records of one or more requests."""
+
+    index: LogIndex
+    appended_at: Tick
+    requests: int
+    is_in_flight: bool
+
+
+class PartitionLeader(Leadership):
+    """Adds to a leadership the producers that are waiting for an acknowledgement, and their batches in flight."""
+
+    def __init__(self, replica: LeadingReplica, machine: PartitionMachine, in_sync: InSyncSet, now: Tick) -> None:
+        super().__init__(replica, in_sync)
         self.pending_acks = PendingAcks()
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()
         self.mirror = MirrorLeader(replica)
-        self.announced: tuple[ReplicaId, ...] | None = None
-        """The in-sync replicas in the last notice to the other nodes."""
-        self.all_in_sync = False
-        """Whether that notice listed every voter, so that no acknowledgement can add to it."""
-        self.rebuilding: set[ReplicaId] = set()
-        """The replicas that may start again empty, with this leader's consent (``repair.rebuilder``)."""
         self._machine = machine
-        self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
-        self._last_seen, self._applied_seen = replica.node.last_index, LogIndex(0)
+        self._overlay = Overlay(machine.producers, machine.message_ids)
         self._persisted_seen = LogIndex(0)
         self._gate = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
-        self._admitted: tuple[Tick, Acks, int] | None = None
-        """The time, acks and minimum in-sync replicas of the last admission of plain records."""
-        self._shared_index = LogIndex(0)
+        self._last_admission: _Admission | None = None
+        self._last_shared = _SharedEntry(LogIndex(0), appended_at=now, requests=0, is_in_flight=False)
         """The newest shared entry. While it is uncommitted, the next one is filled."""
-        self._shared_at, self._shared_in_flight, self._commit_ticks, self._shared_by = now, False, 0, 0
-        """The append time of the newest shared entry, whether it is still uncommitted, the commit latency of the last
-        committed one, and the number of requests that share it."""
-
-    @property
-    def current(self) -> bool:
-        """Whether this node still leads in this term. The Raft core may end the term before ``lost`` is called."""
-        return self.group.halted is None and self.group.node.leads(self.term)
-
-    def voters_changed(self) -> None:
-        """Recompute whether all voters are in sync, after a membership change."""
-        self.all_in_sync = self.announced == self.group.voters()
-
-    def announce(self, members: tuple[ReplicaId, ...]) -> bool:
-        """Record `members` as in sync, and return whether the other nodes have to be notified."""
-        if members == self.announced:
-            return False
-        self.announced = members
-        self.all_in_sync = members == self.group.voters()
-        return True
+        self._commit_ticks = 0
+        """The commit latency of the last shared entry that was committed."""
 
     # -- append ----------------------------------------------------------------------------------------------------
 
@@ -270,7 +244,6 @@ class PartitionLeader:
         self._admit(request.acks, request.limits.min_in_sync, now)
         if (batch.producer_id or batch.transaction) and request.acks not in _REPLICATED:
             raise InvalidArgument("an idempotent producer needs acks QUORUM or ALL", field="acks")
-        assert self._overlay is not None
         if self.accumulator.deadline is not None:
             self.flush(now, wall_ms)  # records that came before this batch go before it
         stamp = self.group.stamp(now, wall_ms)
@@ -314,7 +287,6 @@ class PartitionLeader:
         The originals of the duplicates may be uncommitted, but they come earlier in the log. So the request waits for
         one entry: its own or that of the newest original.
         """
-        assert self._overlay is not None
         originals, offset = self._overlay.originals(batch.record_ids, stamp[0], batch.former_ids), self.group.end_offset
         places = _places(batch.record_ids, originals, offset, stamp[1])
         if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
@@ -348,7 +320,6 @@ class PartitionLeader:
         rejects it. `draft` is the batch's Raft proposal. No records are removed for a batch that could not be appended
         afterwards."""
         replica, stamp, machine = self.group, draft.stamp, self._machine
-        assert machine is not None
         assert stamp is not None
         self._expect_room(draft)
         if len(machine.transactions):
@@ -391,9 +362,7 @@ class PartitionLeader:
 
     def _admit(self, acks: Acks, min_in_sync: int, now: Tick) -> None:
         """Raise an error unless this leader can accept records now."""
-        if self._overlay is None:
-            raise InvalidArgument("records cannot be appended to the controller's Raft group", field="topic")
-        if not self.current:
+        if not self.is_current:
             raise NotLeader("this node does not lead the partition")
         if not self.group.can_serve():
             raise NoLeader("the new leader has not committed its first entry yet: try again")
@@ -417,7 +386,7 @@ class PartitionLeader:
 
     def is_duplicate(self, batch: CheckedBatch, now: Tick, wall_ms: int) -> bool:
         """Return whether `batch` is a retry of a batch that was already appended."""
-        if self._overlay is None or not (batch.producer_id or batch.message_id or batch.record_ids):
+        if not (batch.producer_id or batch.message_id or batch.record_ids):
             return False
         if batch.record_ids:
             return all(self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms)[0], batch.former_ids))
@@ -433,8 +402,6 @@ class PartitionLeader:
         that if they come with acknowledgements, which workers must be able to send.
         """
         machine, batch = self._machine, request.records
-        if machine is None or self._overlay is None:
-            return 0
         if isinstance(batch, PlainRecords):
             return machine.queues.memory_bytes
         if self.is_duplicate(batch, now, wall_ms):
@@ -449,10 +416,9 @@ class PartitionLeader:
         """Append the marker that ends a producer's transaction. ``done`` is called when it commits or times out.
 
         Returns False if this leader knows of nothing to end. The caller must then confirm that it still leads
-        (``LocalPartitions.barrier``). Raises the same admission errors as an append.
+        (``LocalReplicas.barrier``). Raises the same admission errors as an append.
         """
         self._admit(Acks.QUORUM, 0, now)
-        assert self._overlay is not None
         self.flush(now, wall_ms)
         self.enlistments.void(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
@@ -475,7 +441,6 @@ class PartitionLeader:
         `log_tick` on the log's monotonic clock. Raises FencedProducer, or NotReady if the partition first has to
         register, or register again, with the transaction's coordinator.
         """
-        assert self._overlay is not None
         self.mirror.expect_writable()
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
@@ -485,15 +450,12 @@ class PartitionLeader:
     def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
         """Record that the proposed log entry `index` acknowledges queue messages as part of a producer's
         transaction."""
-        assert self._overlay is not None
         with suppress(RaftmqError):  # another op of the entry came before it: replicas reject this one as well
             self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)
 
     def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
         """Whether this transaction is open in this partition, as far as this leader knows."""
-        state = (
-            None if self._overlay is None else self._overlay.producer(producer_id, self.group.stamp(now, wall_ms)[0])
-        )
+        state = self._overlay.producer(producer_id, self.group.stamp(now, wall_ms)[0])
         return self.enlistments.is_known(state, epoch, None)
 
     def _await_original(self, duplicate: Duplicate, append: PendingAppend, now: Tick) -> None:
@@ -521,15 +483,15 @@ class PartitionLeader:
 
     def remembers(self, window: Window) -> bool:
         """Return whether the deduplication window for message ids is up to date: this leader is serving and already
-        uses `window`, or the Raft group does not deduplicate.
+        uses `window`.
         """
-        return self._overlay is None or (self.current and self.group.can_serve() and self._overlay.window == window)
+        return self.is_current and self.group.can_serve() and self._overlay.window == window
 
     def remember_ids(self, window: Window, now: Tick, wall_ms: int) -> bool:
         """Propose `window` as the deduplication window for message ids, and return whether it was proposed. Nothing is
         proposed if it is already in use, or if the Raft core accepts no commands now; in that case, call again later.
         """
-        if self._overlay is None or not self.current or not self.group.can_serve() or self._overlay.window == window:
+        if not self.is_current or not self.group.can_serve() or self._overlay.window == window:
             return False
         stamp = self.group.stamp(now, wall_ms)
         body = commands.encode(commands.WindowCommand(window))
@@ -553,14 +515,18 @@ class PartitionLeader:
         """Return whether the accumulated produce requests may be appended now: the previous batch of them has
         committed, or one of them has acks LEADER or NONE.
         """
-        return self.accumulator.is_urgent or self.group.node.commit_index >= self._shared_index
+        return self.accumulator.is_urgent or self.group.node.commit_index >= self._last_shared.index
+
+    def has_accumulated(self) -> bool:
+        return self.accumulator.deadline is not None
 
     def flush_due(self, now: Tick, wall_ms: int) -> None:
         """Append the accumulated produce requests as one log entry, unless they should wait for the previous such entry
         to commit or for more requests.
         """
         if len(self.accumulator) and self._may_flush():
-            shared_by = self._shared_by if now - self._shared_at <= self._commit_ticks + LINGER_MAX else 0
+            last = self._last_shared
+            shared_by = last.requests if now - last.appended_at <= self._commit_ticks + LINGER_MAX else 0
             if not self.accumulator.lingers(now, self._commit_ticks, shared_by):
                 self.flush(now, wall_ms)
 
@@ -568,8 +534,8 @@ class PartitionLeader:
         """Append the accumulated produce requests as one log entry. Each is checked again first, because replicas may
         have left the in-sync set.
         """
-        if not len(self.accumulator) or not self.current:
-            return  # if leadership has ended, `lost` fails the requests
+        if not len(self.accumulator) or not self.is_current:
+            return  # if leadership has ended, `end` fails the requests
         appends = [append for append in self.accumulator.drain() if self._still_admits(append, now)]
         if not appends:
             return
@@ -579,8 +545,8 @@ class PartitionLeader:
         try:
             self.mirror.expect_writable()
             draft = Proposal(BATCH_VERSION, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
-            index = self._shared_index = self._propose(draft)
-            self._shared_at, self._shared_in_flight, self._shared_by = now, True, len(appends)
+            index = self._propose(draft)
+            self._last_shared = _SharedEntry(index, now, len(appends), is_in_flight=True)
         except (NoLeader, Overloaded, TopicReadOnly) as error:
             for append in appends:
                 append.done(type(error)(error.message, retry_after_ms=error.retry_after_ms))
@@ -602,32 +568,19 @@ class PartitionLeader:
         acks and minimum in-sync replicas passed it less than `ticks` milliseconds ago.
         """
         acks, min_in_sync = append.request.acks, append.request.limits.min_in_sync
-        last = self._admitted
-        if last is None or now - last[0] >= ticks or last[1:] != (acks, min_in_sync):
+        last = self._last_admission
+        if last is None or now - last.at >= ticks or last.acks != acks or last.min_in_sync != min_in_sync:
             self._admit(acks, min_in_sync, now)
-            self._admitted = now, acks, min_in_sync
+            self._last_admission = _Admission(now, acks, min_in_sync)
 
     # -- progress --------------------------------------------------------------------------------------------------
 
-    def progressed(self, now: Tick) -> None:
-        """Complete the pending acknowledgements whose entries have reached the requested acks level. Call this after
-        any replication progress or timer callback.
-
-        It does nothing once the term has ended, because another leader's entry may then be committed at the awaited
-        index.
-        """
-        if not self.current:
-            return
-        node, pending_acks = self.group.node, self.pending_acks
-        last, applied = node.last_index, self.group.machine.applied_index
-        if last > self._last_seen:
-            self._last_seen = last
-            self.in_sync.grew(now, last)
-        if applied > self._applied_seen:
-            self._applied(applied, now)
+    def _acknowledge(self, applied: LogIndex, now: Tick) -> None:
+        """Complete the pending acknowledgements whose entries have reached the requested acks level."""
+        pending_acks = self.pending_acks
         if not pending_acks.size:
             return
-        persisted = node.persisted_index
+        persisted = self.group.node.persisted_index
         if persisted > self._persisted_seen:
             self._persisted_seen = persisted
             pending_acks.persisted(persisted, now)
@@ -640,14 +593,12 @@ class PartitionLeader:
             if first <= held:
                 self._end(Acks.ALL, min(applied, held), now)
 
-    def _applied(self, index: LogIndex, now: Tick) -> None:
-        """Handle newly applied entries up to `index`."""
-        self._applied_seen = index
-        self.in_sync.committed(now, self.group.node.commit_index)
-        if self._overlay is not None:
-            self._overlay.applied(index)
-        if self._shared_in_flight and index >= self._shared_index:
-            self._commit_ticks, self._shared_in_flight = now - self._shared_at, False
+    def _note_applied(self, index: LogIndex, now: Tick) -> None:
+        self._overlay.applied(index)
+        shared = self._last_shared
+        if shared.is_in_flight and index >= shared.index:
+            shared.is_in_flight = False
+            self._commit_ticks = now - shared.appended_at
 
     def _end(self, acks: Acks, index: LogIndex, now: Tick) -> None:
         ack: Ack | None = None
@@ -675,7 +626,7 @@ class PartitionLeader:
 
     def tick(self, now: Tick) -> None:
         """Expire overdue requests, and stop waiting for lagging replicas that have left the in-sync set."""
-        self.progressed(now)
+        self.note_progress(now)
         self.pending_acks.expire(now, self._committed())
         self.accumulator.expire(now)
 
@@ -686,19 +637,10 @@ class PartitionLeader:
         due, accumulator = self.pending_acks.deadline(), self.accumulator
         return due if accumulator.deadline is None else earlier(due, earlier(accumulator.deadline, accumulator.look_at))
 
-    def settled(self) -> bool:
-        """Return whether the leader needs no timer: no producer is waiting, and every voter holds the whole log or has
-        had enough time to catch up."""
-        node = self.group.node
-        return (
-            not self.pending_acks.size
-            and not len(self.accumulator)
-            and self.current
-            and (self.in_sync.is_at_rest or min(node.voter_matches().values()) >= node.last_index)
-        )
+    def is_settled(self) -> bool:
+        return not self.pending_acks.size and not len(self.accumulator) and super().is_settled()
 
-    def lost(self) -> None:
-        """Fail all waiting requests, because this term's leadership has ended."""
+    def end(self) -> None:
         leader = self.group.node.leader
         self.enlistments.void_all()
         for append in self.accumulator.drain():
@@ -710,4 +652,4 @@ class PartitionLeader:
     def _committed(self) -> LogIndex:
         """Return the index up to which this term's entries are certainly committed. Once the term has ended, an index
         alone proves nothing, because another leader's entry may be there."""
-        return self.group.machine.applied_index if self.current else LogIndex(0)
+        return self.group.machine.applied_index if self.is_current else LogIndex(0)

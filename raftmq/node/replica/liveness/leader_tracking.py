@@ -13,13 +13,12 @@ from heapq import heappop, heappush
 from itertools import count
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Offset, ReplicaId, Term, Tick
-from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.membership import quorum_value
 from raftmq.core.raft.types import Membership, Role
 from raftmq.node.io_interfaces import Clock, Frame, LeaderNotice
-from raftmq.node.partition.leader.append import nodes_of
-from raftmq.node.partition.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.application import Application
+from raftmq.node.replica.in_sync import GroupFollowers, InSyncSet, nodes_of
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from raftmq.node.replica.liveness.probation import Probation
 from raftmq.node.replica.replica import Replica
@@ -175,6 +174,7 @@ class LeaderTable:
         heartbeats: NodeHeartbeats,
         barriers: Barriers,
         events: ReplicaEvents,
+        application: Application,
         lag_max: int,
     ) -> None:
         self.known: dict[GroupId, LeaderNotice] = {}
@@ -183,6 +183,7 @@ class LeaderTable:
         self._heartbeats = heartbeats
         self._barriers = barriers
         self._events = events
+        self._application = application
         self._lag_max = lag_max
         self.probation = Probation(heartbeats, lag_max, events.probation_changed)
         self.untold: dict[GroupId, LeaderNotice] = {}
@@ -214,12 +215,12 @@ class LeaderTable:
             self._events.campaign_began(replica)
         begins = leads and replica.leadership is None
         if begins:
-            machine = replica.machine if isinstance(replica.machine, PartitionMachine) else None
-            replica.leadership = PartitionLeader(
-                replica, machine, self._heartbeats, self.probation, self._clock.tick(), self._lag_max
-            )
+            now = self._clock.tick()
+            followers = GroupFollowers(replica.node, self._heartbeats, self.probation, replica.id)
+            in_sync = InSyncSet(replica.me, followers, now, replica.node.last_index, self._lag_max)
+            replica.leadership = self._application.begin_term(replica, in_sync, now)
             self.led[replica.id] = replica
-            if machine is None:
+            if replica.is_internal:
                 self.coordinated[replica.id] = replica
                 for began in self.on_coordinating:
                     began()
@@ -233,7 +234,7 @@ class LeaderTable:
         """End this node's leadership of the Raft group."""
         if replica.leadership is not None:
             self._heartbeats.unlead(replica.id)
-            replica.leadership.lost()
+            replica.leadership.end()
             replica.leadership = None
             del self.led[replica.id]
             self.coordinated.pop(replica.id, None)
@@ -250,7 +251,7 @@ class LeaderTable:
         if replica.node.membership is not self._vouched.get(replica.id):
             self.vouch(replica)
         now = self._clock.tick()
-        leadership.progressed(now)
+        leadership.note_progress(now)
         if not leadership.all_in_sync:  # replicas leave the set only through ``tick``
             self._announce(replica, now)
 
@@ -259,7 +260,7 @@ class LeaderTable:
         a replica of the group."""
         if replica.leadership is not None:
             membership = self._vouched[replica.id] = replica.node.membership
-            replica.leadership.voters_changed()
+            replica.leadership.note_new_voters()
             nodes = {member.node for member in membership.all} - {self._me}
             self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
 

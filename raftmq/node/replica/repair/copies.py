@@ -16,11 +16,11 @@ from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
 from raftmq.errors import NotReady, RaftmqError
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Forward, SegmentDamaged, StorageError
-from raftmq.node.partition.partition_reader import RemoteLog
 from raftmq.node.peer_rpc_registry import PeerMethod
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.replica.tiers.remote_log import RemoteLog
 from raftmq.node.storage.resource_exhaustion import is_io_error
 from raftmq.node.storage.segments.rewriter import Rewriter
 from raftmq.node.storage.segments.salvage import Remains

@@ -25,10 +25,10 @@ from raftmq.core.records.batch import GAP_MAX
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.records.lost_entries import MissingRun, Prospect, permission_to_replace, prospect_of
 from raftmq.core.records.placeholders import placeholder
-from raftmq.core.state_machine_factory import AnyMachine
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import DataLoss, NotReady, RaftmqError
 from raftmq.node.io_interfaces import Anchor, DiskLevel, StorageExhausted, StorageStalled
-from raftmq.node.partition.partition_reader import complete_future
+from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.repair.copies import Copies, Search, term_of_lost
 from raftmq.node.replica.repair.damage import DamagedFile
@@ -119,7 +119,13 @@ class FileRepair:
         return len(given_up)
 
     async def _without_copies(
-        self, file: DamagedFile, replica: Replica, machine: AnyMachine, remains: Remains, search: Search, give_up: range
+        self,
+        file: DamagedFile,
+        replica: Replica,
+        machine: StateMachine,
+        remains: Remains,
+        search: Search,
+        give_up: range,
     ) -> range:
         """Carry out the decision about a file of which no entry was found. Return the offsets that are given up."""
         assert not remains.entries
@@ -147,12 +153,13 @@ class FileRepair:
         file.needs_rebuild = cannot_open or (run.is_trimmed_elsewhere and replica.is_compacted)
         return range(0)
 
-    async def _machine(self, file: DamagedFile, replica: Replica) -> AnyMachine:
+    async def _machine(self, file: DamagedFile, replica: Replica) -> StateMachine:
         """Return the replica's state. That of a halted replica is on disk."""
         if replica.halted is None:
             return replica.machine
         row = replica.row
-        return await self._reader.read(partial(load_machine, row), file.generation, "the state machine's state")
+        load = partial(load_machine, self._replicas.create_machine, row)
+        return await self._reader.read(load, file.generation, "the state machine's state")
 
     async def _store_state(self, replica: Replica) -> None:
         """Wait until the replica's state is durable, so that no start will apply a placeholder."""
@@ -214,7 +221,7 @@ def _missing_records(remains: Remains) -> int:
     return sum(len(remains.offsets(run)) for run in remains.missing())
 
 
-def _missing_run(remains: Remains, machine: AnyMachine, search: Search) -> MissingRun:
+def _missing_run(remains: Remains, machine: StateMachine, search: Search) -> MissingRun:
     (indexes,) = remains.missing()
     held = remains.offsets(indexes)
     return MissingRun(

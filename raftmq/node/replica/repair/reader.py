@@ -11,7 +11,7 @@ from raftmq.common.ids import Generation, LogIndex, Offset
 from raftmq.core.records.log_entry import LogEntry
 from raftmq.errors import DataLoss, NotReady, RaftmqError
 from raftmq.node.io_interfaces import BatchRow, SegmentDamaged, Store
-from raftmq.node.partition.partition_reader import complete_future
+from raftmq.node.replica.local_replicas import complete_future
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.snapshots.transfer import LogReader

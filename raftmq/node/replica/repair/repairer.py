@@ -14,14 +14,15 @@ from raftmq.core.records.log_entry import CorruptEntry, LogEntry, decode
 from raftmq.errors import DeadlineExceeded, InvalidArgument, NoLeader, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.internal.v1 import repair_pb2
 from raftmq.node.io_interfaces import Clock, Forward
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.peer_rpc_registry import PeerMethod, PeerMethods
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.replica.repair.copies import CALL_TIMEOUT_MS, Copies
 from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.repair.file_repair import FileRepair, durable
 from raftmq.node.replica.repair.rebuilder import Consent
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.replica.tiers.remote_log import RemoteLog
 from raftmq.node.storage.segments.store import SegmentedStore
 
 ASK_TO_REBUILD = PeerMethod(
@@ -49,19 +50,20 @@ class Repairer:
 
     def __init__(
         self,
-        partitions: LocalPartitions,
+        replicas: LocalReplicas,
         store: SegmentedStore,
         reader: LogReader,
         forward: Forward,
         clock: Clock,
         *,
+        remote_log: Callable[[], RemoteLog],
         cluster_version: Callable[[], int],
         spare_bytes: Callable[[], int],
     ) -> None:
-        replicas = self._replicas = partitions.replicas
-        self._partitions, self._damage, self._forward = partitions, replicas.damage, forward
+        self._replicas = replicas
+        self._damage, self._forward = replicas.damage, forward
         self._clock, self._spare_bytes = clock, spare_bytes
-        copies = Copies(replicas, store, reader, forward, partitions.remote_log)
+        copies = Copies(replicas, store, reader, forward, remote_log)
         self.files = FileRepair(replicas, store, reader, copies, cluster_version)
         self._found = asyncio.Event()
         self._damage.on_found = self._found.set
@@ -249,7 +251,7 @@ class Repairer:
         if not others:
             raise PreconditionFailed("no other replica is in sync")
         if now >= due:
-            self._partitions.transfer(replica.id, others[turn % len(others)].node)
+            self._replicas.transfer(replica.id, others[turn % len(others)].node)
             self._hand_overs[replica.id] = now + min(2**turn, HAND_OVER_MAX_S), turn + 1
 
     async def _consent(

@@ -11,19 +11,22 @@ from raftmq.common.ids import Generation, LogIndex, Offset, Term
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_LOST, LogEntry
 from raftmq.core.records.raft_membership_codec import decode_membership
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.node.io_interfaces import Anchor, ReplicaRow, StorageError, Store
-from raftmq.node.partition.compaction.segment import read_segment
-from raftmq.node.replica.state_loading import load_machine
+from raftmq.node.replica.state_loading import CreateMachine, load_machine
+from raftmq.node.replica.tiers.stored_segment import read_segment
 
 
-def known_end(store: Store, row: ReplicaRow, generation: Generation) -> Offset | None:
+def known_end(
+    create_machine: CreateMachine[StateMachine], store: Store, row: ReplicaRow, generation: Generation
+) -> Offset | None:
     """Return the offset up to which a damaged copy had committed records, or None if that cannot be read now."""
     with suppress(StorageError):
-        return load_machine(replace(row, generation=generation), store).next_offset
+        return load_machine(create_machine, replace(row, generation=generation), store).next_offset
     return None
 
 
-def set_aside_row(store: Store, row: ReplicaRow) -> ReplicaRow | None:
+def set_aside_row(create_machine: CreateMachine[StateMachine], store: Store, row: ReplicaRow) -> ReplicaRow | None:
     """Return `row` as it would be with the data that was set aside, or None if the start of its log is missing. This
     reads all headers, and raises StorageError.
 
@@ -33,7 +36,11 @@ def set_aside_row(store: Store, row: ReplicaRow) -> ReplicaRow | None:
     """
     assert row.damaged is not None
     kept = replace(row, generation=row.damaged, damaged=None)
-    machine, anchor, header = load_machine(kept, store), Anchor(), partial(_header, store, kept.generation)
+    machine, anchor, header = (
+        load_machine(create_machine, kept, store),
+        Anchor(),
+        partial(_header, store, kept.generation),
+    )
     first = header(bisect_left(range(machine.applied_index), True, lo=1, key=lambda index: bool(header(index))))
     if first is None or (first.index > machine.raft_start and read_segment(store, kept.generation) is None):
         return None

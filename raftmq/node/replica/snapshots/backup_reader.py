@@ -29,11 +29,11 @@ from raftmq.node.io_interfaces import (
     SnapshotSegment,
     StorageError,
 )
-from raftmq.node.partition.partition_reader import RemoteLog, no_remote_log
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of, state_parts
+from raftmq.node.replica.tiers.remote_log import RemoteLog, no_remote_log
 
 AT_ONCE = 4
 """Maximum number of concurrent state transfers, and of concurrent log reads. This is what one backup requests; further

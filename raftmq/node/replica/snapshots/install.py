@@ -17,20 +17,18 @@ is then discarded and sent again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from typing import Generic
 
 from raftmq.common.ids import Generation, LogIndex, Term
-from raftmq.core.metadata.state_machine import MetadataMachine
-from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
 from raftmq.core.records.compacted_segment import SegmentRow
 from raftmq.core.records.log_entry import CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.raft_membership_codec import decode_membership
-from raftmq.core.records.state_machine import CorruptState, StateKind, TopicKind
-from raftmq.core.state_machine_factory import AnyMachine, new_machine
+from raftmq.core.records.state_machine import CorruptState, StateKind
 from raftmq.node.io_interfaces import (
     DropState,
     PutEntries,
@@ -45,23 +43,24 @@ from raftmq.node.io_interfaces import (
     SnapshotState,
     WriteOp,
 )
-from raftmq.node.partition.compaction.segment import IncomingSegment
 from raftmq.node.replica.log import Extents
+from raftmq.node.replica.state_loading import Machine
 from raftmq.node.replica.stored_state import StateDigest
+from raftmq.node.replica.tiers.stored_segment import IncomingSegment
 
 STEPS_PER_CALL = 32
 """The number of slices of ``StateMachine.finish_loading`` in one step of the event loop."""
 
 
-class IncomingSnapshot:
+class IncomingSnapshot(Generic[Machine]):
     """A snapshot that is being received and written to disk as a new copy of the replica's data, with the id
     ``generation``. It can be passed to ``Replica.install`` once ``is_whole`` is true."""
 
-    def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
+    def __init__(self, generation: Generation, head: SnapshotHead, create_machine: Callable[[], Machine]) -> None:
         """Prepare to receive a snapshot.
 
-        `head` must begin with the sender's first entry. `kind` is the kind of the replica's topic, or None for the
-        metadata. Raises CorruptEntry.
+        `head` must begin with the sender's first entry. `create_machine` returns an empty state machine for the
+        snapshot's state. Raises CorruptEntry.
         """
         if head.first_index != head.raft_start:
             raise CorruptEntry(
@@ -76,11 +75,11 @@ class IncomingSnapshot:
         self._configured: LogEntry | None = None
         self._runs: list[tuple[Term, LogIndex]] = []
         self._head = head
-        self._kind = kind
+        self._create_machine = create_machine
         self._begin_state()
 
     def _begin_state(self) -> None:
-        self.machine: AnyMachine = MetadataMachine() if self._kind is None else new_machine(self._kind)
+        self.machine = self._create_machine()
         self._digest = StateDigest()
         self._written: set[StateKind] = set()
         self._finishing: Iterator[None] | None = None
@@ -234,9 +233,8 @@ class IncomingSnapshot:
     def _add_offloaded_extents(self) -> bool:
         """Extend the extents by a part of the manifest, and return whether one was missing."""
         machine = self.machine
-        return isinstance(machine, PartitionMachine) and self.extents.prepend(
-            machine.manifest, self._start, machine.log_start_offset
-        )
+        manifest = machine.offloaded
+        return manifest is not None and self.extents.prepend(manifest, self._start, machine.log_start_offset)
 
     def _covers_log_start(self) -> bool:
         """Return whether the snapshot's log, compacted segment and remote segments hold every record from its state
@@ -247,10 +245,10 @@ class IncomingSnapshot:
         """
         machine, segment = self.machine, self.segment
         if segment is None:
-            if isinstance(machine, PartitionMachine):
-                return machine.manifest.covers(machine.log_start_offset, self._anchor.offset)
+            if (manifest := machine.offloaded) is not None:
+                return manifest.covers(machine.log_start_offset, self._anchor.offset)
             return machine.log_start_offset >= self._anchor.offset
-        target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
+        target = machine.compaction_target
         return (
             target is not None
             and self._anchor.offset <= segment.before <= max(target.before, machine.log_start_offset)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId
 from raftmq.core.records.log_entry import CorruptEntry
+from raftmq.core.records.state_machine import StateMachine
 from raftmq.node.io_interfaces import (
     DiskLevel,
     SnapshotEntries,
@@ -39,7 +41,7 @@ class SnapshotInstaller:
         self._owner = owner
         self._heartbeats = heartbeats
         self._fetch = fetch
-        self._snapshots: dict[GroupId, IncomingSnapshot] = {}
+        self._snapshots: dict[GroupId, IncomingSnapshot[StateMachine]] = {}
         self._fetching: set[GroupId] = set()
 
     def order(self, replica: Replica) -> None:
@@ -116,14 +118,14 @@ class SnapshotInstaller:
         if self._snapshots.pop(replica.id, None) is not None:
             self._owner.write(replica.set_installing(None))
 
-    def _expecting(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot:
+    def _expecting(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot[StateMachine]:
         known = self._snapshots.get(replica.id)
         if isinstance(part, SnapshotHead):
             if known is not None and known.continues(part):
                 return known
             self._discard(replica)
-            kind = None if replica.id == CONTROLLER_GROUP else replica.row.kind
-            known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
+            create_machine = partial(self._owner.create_machine, replica.id, replica.row.kind)
+            known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, create_machine)
             self._owner.write(replica.set_installing(known.generation))
         if known is None:
             raise CorruptEntry("the first part of a snapshot must be its header")

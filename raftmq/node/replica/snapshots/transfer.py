@@ -37,11 +37,11 @@ from raftmq.node.io_interfaces import (
     StorageError,
     Store,
 )
-from raftmq.node.partition.compaction.segment import read_part
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.capture import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
+from raftmq.node.replica.tiers.stored_segment import read_part
 
 T = TypeVar("T")
 

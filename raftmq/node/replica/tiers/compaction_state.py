@@ -1,4 +1,8 @@
-"""The progress of log compaction in one replica, and the choice of its next step. ``cleaner`` carries the steps out."""
+"""The state of one replica's compacted segment, which changes one *slice* at a time.
+
+The replica only stores slices, in step with the trims and snapshots of its log. ``node.partition.compaction`` computes
+them.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from raftmq.common.ids import LogIndex, Offset
-from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.common.frozen_dataclass import frozen
+from raftmq.common.ids import Offset
 from raftmq.core.records.compacted_segment import SegmentRow
-from raftmq.node.partition.compaction.segment import SLICE_BYTES, CompactionStep, Slice
+from raftmq.core.records.log_entry import LogEntry
 from raftmq.node.replica.interfaces import ReplicaState
+
+
+@frozen
+class Slice:
+    """The changes that a compaction step makes to the compacted segment. They cover the whole step, or only its first
+    part if the step is large."""
+
+    order: object
+    """The step, as it was passed to ``CompactionState.begin``."""
+    segment: SegmentRow
+    rows: tuple[tuple[bytes, bytes | None], ...]
+    """Changes to the segment, including its own row."""
+    last: LogEntry | None = None
+    """The last entry whose records have all moved. It is removed from the log with all earlier entries."""
 
 
 class CompactionState:
@@ -23,7 +41,7 @@ class CompactionState:
         """The segment's metadata as of the latest write batch, or None if there is no segment."""
         self.readable_before = Offset(0) if segment is None else segment.before
         """Records below this offset are read from the segment, and are on disk."""
-        self._order: CompactionStep | None = None
+        self._order: object = None
         """The step whose slice is being computed."""
         self._made: Slice | None = None
         self._unwritten = 0
@@ -39,9 +57,11 @@ class CompactionState:
 
     def is_due(self, replica: ReplicaState) -> bool:
         """Return whether there is compaction work to do, now or once pending writes have reached the disk."""
-        if not isinstance(replica.machine, PartitionMachine) or replica.machine.compaction_target is None:
+        machine = replica.machine
+        target = machine.compaction_target
+        if target is None:
             return False
-        machine, target, segment = replica.machine, replica.machine.compaction_target, self.segment
+        segment = self.segment
         if replica.row.raft_start < target.index:
             return True
         return segment is not None and (
@@ -73,52 +93,17 @@ class CompactionState:
 
     # -- one slice ---------------------------------------------------------------------------------------------------
 
-    def order(self, replica: ReplicaState) -> CompactionStep | None:
-        """Plan and return the next compaction step, or return None if no step can run now."""
-        machine = replica.machine
-        if self._order is not None or self._unwritten or self._holds or self._is_broken or replica.is_out_of_service:
-            return None
-        self._order = self._next(replica, machine) if isinstance(machine, PartitionMachine) else None
-        return self._order
+    @property
+    def is_ready(self) -> bool:
+        """Whether another step may begin."""
+        return self._order is None and not (self._unwritten or self._holds or self._is_broken)
 
-    def _next(self, replica: ReplicaState, machine: PartitionMachine) -> CompactionStep | None:
-        """Choose the next compaction step, or return None if there is no work.
+    def begin(self, order: object) -> None:
+        """Record that the slice of the step `order` is being computed."""
+        assert self.is_ready
+        self._order = order
 
-        Records below the log start offset are removed first, because the removal of old log entries waits for that.
-        Then entries are moved into the compacted segment. Tombstones are removed last, so that each of them has been in
-        the segment.
-        """
-        first, target, segment = replica.row.raft_start, machine.compaction_target, self.segment
-        if segment is None:
-            segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
-        if segment.log_start < machine.log_start_offset:
-            return CompactionStep(replica.generation, segment, first, log_start=machine.log_start_offset)
-        if target is None:
-            return None
-        end = LogIndex(min(target.index, replica.node.persisted_index + 1))
-        if first < end:
-            return self._moving(replica, machine, segment, end)
-        deletions_before = min(target.deletions_before, segment.before)
-        if segment.deletions_before < deletions_before:
-            return CompactionStep(replica.generation, segment, first, deletions_before=deletions_before)
-        return None
-
-    def _moving(
-        self, replica: ReplicaState, machine: PartitionMachine, segment: SegmentRow, end: LogIndex
-    ) -> CompactionStep:
-        """Plan a compaction step that moves the log entries before `end` into the compacted segment. The step is
-        limited to about ``SLICE_BYTES``, because it lists its aborted transactions and a long log may have many."""
-        assert machine.compaction_target is not None
-        first, size, until = replica.row.raft_start, 0, machine.compaction_target.before
-        for extent in replica.extents:
-            size += extent.size
-            if extent.last_index >= first and size >= SLICE_BYTES:
-                end, until = LogIndex(min(end, extent.last_index + 1)), min(until, extent.next_offset)
-                break
-        aborted = tuple(machine.transactions.aborted_in(segment.before, until))
-        return CompactionStep(replica.generation, segment, first, end, machine.compaction_target.before, aborted)
-
-    def is_current(self, order: CompactionStep) -> bool:
+    def is_current(self, order: object) -> bool:
         """Return whether the result of the compaction step `order` can still be used."""
         return self._order is order
 

@@ -43,8 +43,8 @@ from raftmq.node.broker.dispatch.checked_append import ANY_SIZE, CheckedAppend
 from raftmq.node.broker.dispatch.request_validation import milliseconds
 from raftmq.node.broker.queues.receive import ACKS_MAX
 from raftmq.node.partition.leader.append import Acks
-from raftmq.node.partition.partition_reader import complete_future
 from raftmq.node.queues.settings import acks_are_awaited
+from raftmq.node.replica.local_replicas import complete_future
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.amqp.declarations import GROUP, LEASE_MS, Declaration, from_label
 from raftmq.protocols.amqp.durable.burst_pacing import BurstPacer
@@ -253,7 +253,7 @@ class Topic(Outbox[_Item]):
 
     def _store(self, group: GroupId, partition: int, batch: OwnBatch) -> Awaitable[object]:
         """Hand a batch to the leader on this node if that can take it now, and make a Produce call otherwise."""
-        if self._context.view.local_partitions.leads(group):
+        if self._context.view.replicas.leads(group):
             checked = check_batch(batch, max_batch_bytes=ANY_SIZE)
             stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
             append = CheckedAppend(self._name, partition, checked, Acks.ALL, CALL_MS, self.identity)

@@ -114,7 +114,7 @@ class DirectoryGossip:
 
     def _is_lost(self, node: NodeId) -> bool:
         """Return whether `node` is known to be unreachable. An idle link would notice only after its next timeout."""
-        return self._context.view.local_partitions.replicas.has_lost(node, TELL_MS)
+        return self._context.view.replicas.has_lost(node, TELL_MS)
 
     async def probe(self, node: NodeId) -> None:
         """Check whether `node` is up, and wait for the result. If it is down, its directory entries are removed by

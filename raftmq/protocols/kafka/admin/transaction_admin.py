@@ -95,9 +95,9 @@ class TransactionToolHandlers:
 
     def _coordinated(self) -> Iterator[int]:
         """Yield the partitions of the internal transactions topic that this node leads."""
-        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.image.topics.get(TRANSACTIONS_TOPIC)
         for partition in () if topic is None else topic.partitions:
-            if self._view.local_partitions.leads(partition.group):
+            if self._view.replicas.leads(partition.group):
                 yield partition.partition
 
     async def describe_transactions(

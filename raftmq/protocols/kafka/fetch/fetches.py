@@ -185,7 +185,7 @@ class _Fetch:
 
     async def run(self, timers: SharedTimers) -> list[Response]:
         """Return the responses by topic. A partition is left out if its session has reported all there is to say."""
-        session, image = self._session, self._view.controller.image
+        session, image = self._session, self._view.image
         readable = self._resolve()
         topics = [name for name, topic in self._topics.items() if isinstance(topic, TopicRecord)]
         readers, activity, delivered = session.calls.readers, session.activity, 0
@@ -200,7 +200,7 @@ class _Fetch:
                 activity.begin_fetch([partition.source for partition in readable if not partition.error])
             if (deadline := self._deadline()) is not None:
                 await self._wait(deadline, timers)
-                if self._view.controller.image is not image:
+                if self._view.image is not image:
                     self._check_topics()
                 for partition in readable:
                     partition.offsets = self._local.offsets(partition.group) or partition.offsets
@@ -270,7 +270,7 @@ class _Fetch:
         offset = Offset(partition.fetch_offset) if records is None else records.next_offset
         offsets = self._local.offsets(partition.group)
         if offsets is None:
-            if self._local.leads(partition.group) and offset >= 0:
+            if self._view.replicas.leads(partition.group) and offset >= 0:
                 self._read(partition, offset, is_in_log=False)  # which waits until the new leader can serve
             else:
                 self._fail(partition, NotLeader("this node does not lead the partition"))

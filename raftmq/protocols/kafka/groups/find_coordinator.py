@@ -109,12 +109,12 @@ class FindCoordinatorHandler:
         try:
             if not (number == GROUP and session.sees(Resource.GROUP, name)):
                 session.authorize(kind.method, kind.request(name))
-            if kind.topic not in self._view.controller.image.topics:
+            if kind.topic not in self._view.image.topics:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
             return _none(kind.code_of(error), error.message)
-        at = coordinated_at(self._view.controller.image, kind.topic, name)
-        leader = None if at is None else self._view.local_partitions.leader_of(at)
+        at = coordinated_at(self._view.image, kind.topic, name)
+        leader = None if at is None else self._view.replicas.leader_of(at)
         address = None if leader is None else self._address_of(leader[0])
         if leader is None or address is None:
             return _none(ErrorCode.COORDINATOR_NOT_AVAILABLE, "the coordinator is being elected")

@@ -64,7 +64,7 @@ class GroupCoordinators:
 
     @property
     def image(self) -> MetadataImage:
-        return self._view.controller.image
+        return self._view.image
 
     def group_id(self, name: str) -> GroupId | None:
         """Return the Raft group that stores the consumer group, or None if the groups topic does not exist yet."""
@@ -72,20 +72,20 @@ class GroupCoordinators:
 
     def leads(self, name: str) -> bool:
         at = self.group_id(name)
-        return at is not None and self._view.local_partitions.leads(at)
+        return at is not None and self._view.replicas.leads(at)
 
     async def wait_for_election(self, name: GroupName) -> None:
         """Wait until this node knows a coordinator of the consumer group that can serve, but no longer than it takes a
         node to find out that it is cut off.
         """
-        at, partitions = self.group_id(name), self._view.local_partitions
-        if at is None or partitions.leads(at):
+        at, replicas = self.group_id(name), self._view.replicas
+        if at is None or replicas.leads(at):
             return
-        timeouts = partitions.replicas.adaptive_timeout
-        limit_ms = max(LOST_AFTER_TIMEOUTS * timeouts.with_leader(None), timeouts.with_leader(partitions.replicas.me))
+        timeouts = replicas.adaptive_timeout
+        limit_ms = max(LOST_AFTER_TIMEOUTS * timeouts.with_leader(None), timeouts.with_leader(replicas.me))
         with suppress(TimeoutError):
             async with asyncio.timeout(limit_ms / 1000):
-                while partitions.leader_of(at) is None or not partitions.in_sync(at):  # noqa: ASYNC110
+                while replicas.leader_of(at) is None or not replicas.in_sync(at):  # noqa: ASYNC110
                     await asyncio.sleep(ELECTION_POLL_S)
 
     def term(self, name: str) -> Term:
@@ -95,8 +95,8 @@ class GroupCoordinators:
         if not is_group_name(name):
             raise GroupError(ErrorCode.INVALID_GROUP_ID)
         at = self.group_id(name)
-        leader = None if at is None else self._view.local_partitions.leader_of(at)
-        if at is None or leader is None or not self._view.local_partitions.leads(at):
+        leader = None if at is None else self._view.replicas.leader_of(at)
+        if at is None or leader is None or not self._view.replicas.leads(at):
             raise GroupError(ErrorCode.NOT_COORDINATOR)
         return leader[1]
 

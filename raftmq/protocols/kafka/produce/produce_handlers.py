@@ -191,7 +191,7 @@ class ProduceHandler:
         A few records without a producer id are passed as records, so that they can share a log entry and an fsync with
         others. The topic's size limit applies to the batch as it was sent, so they must be small in both forms.
         """
-        header, image = batch.header, self._view.controller.image
+        header, image = batch.header, self._view.image
         if header.count <= FEW and not header.producer_id and not header.flags:
             topic, payload = image.topics.get(name), batch.records
             small_bytes = FEW_BYTES if topic is None else min(FEW_BYTES, topic.settings.max_batch_bytes - HEADER_BYTES)
@@ -216,7 +216,7 @@ class ProduceHandler:
                 return False
             else:
                 checked = check_batch(records, max_batch_bytes=ANY_SIZE)
-                version = self._view.controller.image.cluster_version
+                version = self._view.image.cluster_version
                 checked = with_kafka_sequences(checked, version, resumes=batch.resumes)
         except RaftmqError:
             return False
@@ -253,7 +253,7 @@ class ProduceHandler:
             request.respond(batch, _failed(batch.index, ErrorCode.DUPLICATE_SEQUENCE_NUMBER, text))
             return
         response = {"index": batch.index, "base_offset": result.base_offset}
-        known = self._view.controller.image.topics.get(batch.topic)
+        known = self._view.image.topics.get(batch.topic)
         if known is not None and has_time_of_append(known.settings.kafka_settings):
             response["log_append_time_ms"] = result.wall_ms
         request.respond(batch, response)

@@ -131,7 +131,7 @@ class ShareFetchHandlers:
         topics: dict[int, list[Response]] = {}
         for key, fields in results.items():
             topics.setdefault(key.topic_id, []).append({"partition_index": key.number, **fields})
-        image = self._view.controller.image
+        image = self._view.image
         found = [queue_groups.find(image, topic_id, share.group) for topic_id in topics]
         configured = share_configs.value_of(share_group(image, share.group), share_configs.LOCK_DURATION)
         return {
@@ -143,7 +143,7 @@ class ShareFetchHandlers:
 
     def _source(self, share: ShareSession, key: SharePartition, session: Session) -> Source:
         """Look up a partition of a request. Raise GroupError unless the client can consume it on this node."""
-        image = self._view.controller.image
+        image = self._view.image
         topic = image.topic_by_id(key.topic_id)
         if topic is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_ID)
@@ -154,7 +154,7 @@ class ShareFetchHandlers:
         if not 0 <= key.number < len(topic.partitions):
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         raft_group = topic.partitions[key.number].group
-        if self._view.local_partitions.led_term(raft_group) is None:
+        if self._view.replicas.led_term(raft_group) is None:
             raise GroupError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
         if (queue_group := queue_groups.find(image, topic.topic_id, share.group)) is None:
             raise GroupError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "no member of the group has subscribed to the topic")

@@ -18,7 +18,7 @@ from raftmq.common.ids import GroupId, Term
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.errors import RaftmqError
 from raftmq.node.background_tasks import BackgroundTasks, log_bug
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.node.scheduling.memory_budget import MemoryBudget, Purpose
 from raftmq.protocols import privileged_calls
 from raftmq.protocols.kafka.session import Session
@@ -107,8 +107,8 @@ class ShareSession:
 class ShareSessions:
     """The share sessions of a node, which count against its memory budget."""
 
-    def __init__(self, local_partitions: LocalPartitions, budget: MemoryBudget) -> None:
-        self._local_partitions = local_partitions
+    def __init__(self, replicas: LocalReplicas, budget: MemoryBudget) -> None:
+        self._replicas = replicas
         self._budget = budget
         self._sessions: dict[tuple[str, str, str], ShareSession] = {}
         self._bytes = 0
@@ -201,7 +201,7 @@ class ShareSessions:
 
     def _check_leaders(self) -> None:
         """Release the records of terms that this node no longer leads. This runs while any records are held."""
-        self._timer, led_term = None, self._local_partitions.led_term
+        self._timer, led_term = None, self._replicas.led_term
         for share in self._sessions.values():
             held = share.acquired.items()
             if gone := [key for key, one in held if not one.tokens or led_term(one.raft_group) != one.term]:

@@ -54,7 +54,7 @@ class ShareGroupStore:
 
     @property
     def image(self) -> MetadataImage:
-        return self._view.controller.image
+        return self._view.image
 
     def get(self, name: str) -> ShareGroupSet:
         return share_group(self.image, name)

@@ -119,7 +119,7 @@ class Faults:
             (group, node)
             for node in self._nodes
             if node.node_core is not None
-            for group in node.node_core.local_partitions.led_groups()
+            for group in node.node_core.replicas.led_groups()
         ]
         if pick % 4 == 0:
             led = [pair for pair in led if pair[0] == CONTROLLER_GROUP] or led
@@ -602,9 +602,7 @@ class Faults:
         return bool(assemblies)
 
     def _orphan(self, step: Step, group: GroupId) -> None:
-        leaders = [
-            node for node in self._nodes if node.node_core is not None and node.node_core.local_partitions.leads(group)
-        ]
+        leaders = [node for node in self._nodes if node.node_core is not None and node.node_core.replicas.leads(group)]
         for leader in leaders:
             if step.picks[0] % 6 < 4:
                 self._hand_over(leader, group)
@@ -617,7 +615,7 @@ class Faults:
         node = self._leader(step.picks[0])
         if node is None or node.node_core is None:
             return False
-        led = node.node_core.local_partitions.led_groups()
+        led = node.node_core.replicas.led_groups()
         return self._hand_over(node, led[step.picks[1] % len(led)])
 
     def _hand_over(self, node: SimNode, group: GroupId) -> bool:
@@ -627,7 +625,7 @@ class Faults:
 
         def transfer() -> None:
             try:
-                node_core.local_partitions.transfer(group, None)
+                node_core.replicas.transfer(group, None)
             except RaftmqError as error:
                 self._cluster.note("fault", f"transfer refused {error.reason}")
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.client.client import Client
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex
+from raftmq.core.state_machine_factory import machine_of
 from raftmq.errors import RaftmqError
 from raftmq.node.backup.entry_copies import newest_first
 from raftmq.node.io_interfaces import StorageError
@@ -107,7 +108,7 @@ class LostEntries:
     def _advice(self) -> Iterator[tuple[GroupId, Partition, range]]:
         """Yield the records that the alerts of the running nodes advise giving up."""
         for core in filter(None, (node.node_core for node in self._cluster.nodes.values())):
-            alerts = damage_alerts(core.replicas, core.repairer.obstacles, core.partition_of)
+            alerts = damage_alerts(core.replicas, core.repairer.obstacles, core.lookup.partition_of)
             for topic, number, first, last in _ADVICE.findall("\n".join(alerts)):
                 group = core.controller.image.topics[topic].partitions[int(number)].group
                 yield group, Partition(topic, int(number)), range(int(first), int(last) + 1)
@@ -118,7 +119,7 @@ def _applied_in_intact_files(node: SimNode, group: GroupId) -> dict[LogIndex, Se
     row, found = node.durable.rows[group], dict[LogIndex, Segment]()
     with suppress(StorageError):
         with node.store.intact():
-            applied = load_machine(row, node.store).applied_index
+            applied = load_machine(machine_of, row, node.store).applied_index
         for segment in node.logs.catalog.get(row.generation):
             node.read_as_stored(row.generation, LogIndex(segment.first_index), LogIndex(segment.next_index - 1))
             indexes = range(max(segment.first_index, row.raft_start), min(segment.next_index, applied + 1))

@@ -130,7 +130,7 @@ class ToldLeaders(Invariant):
     def saw(self, sight: ReplicaObservation) -> None:
         node_core = sight.process.node_core
         assert node_core is not None
-        answered = node_core.local_partitions.leader_of(sight.group_id)
+        answered = node_core.replicas.leader_of(sight.group_id)
         if answered is not None:
             node, term = answered
             first = self._leaders.setdefault((sight.group_id, term), node)

@@ -56,8 +56,8 @@ class PairPlan:
     def tune(self, node_core: NodeCore) -> None:
         """Configure a starting node to delete old records early, even while a replica is down."""
         interval = self.maintenance_ms
-        node_core.replicas.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=0)
-        node_core.replicas.maintenance.compactor.little_ms = 300
+        node_core.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=0)
+        node_core.maintenance.compactor.little_ms = 300
         node_core.controller.internal_partitions = 1
         node_core._expiry.INTERVAL_S = 0.5
         if node_core.tiering is not None:

@@ -311,7 +311,7 @@ class PairRun:
         counts["calls refused for the depth limit"] += self._cluster.network.rejections[QueueFull.reason]
         for process in self._cluster.processes:
             if process.node_core is not None:
-                dropped = process.node_core.replicas.maintenance.overflows.dropped
+                dropped = process.node_core.maintenance.overflows.dropped
                 counts["records dropped for newer ones"] += dropped.total()
         for one in logs:
             counts["compactions committed"] += one.compactions

@@ -74,7 +74,7 @@ class GroupPlan:
         """Apply the consumer group workload's settings to a node that is about to start."""
         node_core.coordinator.grace_ms = self.grace_ms
         node_core.controller.internal_partitions = self.partitions
-        upkeep = node_core.replicas.maintenance
+        upkeep = node_core.maintenance
         upkeep.tune(
             trim_interval=self.trim_ms, reclaim_bytes=self.reclaim_bytes, waited_for=self.trim_ms, held_bytes_max=0
         )

@@ -57,7 +57,7 @@ class RetentionPlan:
     def tune(self, node_core: NodeCore) -> None:
         """Apply the run's retention and snapshot settings to a node that is about to start."""
         if self.trim_ms < FOREVER:
-            upkeep = node_core.replicas.maintenance
+            upkeep = node_core.maintenance
             upkeep.tune(trim_interval=self.trim_ms, waited_for=self.waited_for_ms, held_bytes_max=self.held_bytes)
             node_core.snapshots.part_bytes = self.part_bytes
 

@@ -48,8 +48,8 @@ class CompactionPlan:
 
     def tune(self, node_core: NodeCore) -> None:
         """Configure a starting node to compact as early as possible, even while other replicas are down."""
-        node_core.replicas.maintenance.tune(trim_interval=self.look_ms, waited_for=self.look_ms, held_bytes_max=0)
-        node_core.replicas.maintenance.compactor.little_ms = 0
+        node_core.maintenance.tune(trim_interval=self.look_ms, waited_for=self.look_ms, held_bytes_max=0)
+        node_core.maintenance.compactor.little_ms = 0
 
 
 def draw_compaction(rng: Random, plan: Plan) -> CompactionPlan | None:

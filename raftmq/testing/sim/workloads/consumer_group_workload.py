@@ -478,9 +478,7 @@ class Memberships:
             if owner is None or reads != [owner.member_id]:
                 return f"{key} is assigned to {owner}, but is read by {reads}"
             at = topic.partitions[key.number].group
-            ends = [
-                each.replicas.groups[at].machine.next_offset for each in assemblies if each.local_partitions.leads(at)
-            ]
+            ends = [each.replicas.groups[at].machine.next_offset for each in assemblies if each.replicas.leads(at)]
             known = group.offsets.get(position)
             if len(ends) != 1 or known is None or known.position.offset != ends[0]:
                 return f"{key}: the committed offset is {known}, but the leaders' end offsets are {ends}"

@@ -187,7 +187,7 @@ class QueueWorkers:
         trim_ms = self._cluster.plan.retention.trim_ms
         if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():
-                node.core.replicas.maintenance.tune(trim_interval=FOREVER)
+                node.core.maintenance.tune(trim_interval=FOREVER)
             self._cluster.run(2_000 * trim_ms)
 
     # -- the settlement ----------------------------------------------------------------------------------------------

@@ -356,7 +356,7 @@ class Network:
         if target.is_alive:
             self.delivered += 1
             frame = self._cluster.arrives(stream.dialer.source, target, stream.dialer.channel, frame)
-            target.post(target.core.on_frame, stream.dialer.source.info, frame)
+            target.post(target.core.gate.on_frame, stream.dialer.source.info, frame)
 
     def probe(self, dialer: Dialer) -> None:
         """Check whether the peer's process is gone. Only a refused connection proves it; see

@@ -24,6 +24,7 @@ from raftmq.core.records.log_entry import LogEntry
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.errors import NotReady, Unavailable
 from raftmq.internal.v1 import peer_pb2, transactions_pb2
+from raftmq.node import peers
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.overload import work_class_of
 from raftmq.node.broker.dispatch.streaming_rpc import Send
@@ -34,6 +35,7 @@ from raftmq.node.io_interfaces import Channel, PeerInfo, ReplicaRow, StorageErro
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.installer import SnapshotFetch
+from raftmq.node.replica_events import NodeEvents
 from raftmq.node.scheduling.scheduler import BUDGET_S, Flow, Scheduler
 from raftmq.node.storage.segments.store import SegmentedStore
 from raftmq.node.wiring import NodeCore
@@ -90,27 +92,38 @@ class ObservedCore(NodeCore):
         self.transactions._tell = telling  # type: ignore[method-assign]
         self._ends._end = ending  # type: ignore[method-assign]
 
+    def _build_events(self, config: NodeConfig, links: peers.Links) -> NodeEvents:
+        return _ObservedEvents(self, config, links)
+
     def keep_everything(self) -> None:
         """Turn off retention and log compaction on this node, whatever the current or future topic settings are."""
-        maintenance = self.replicas.maintenance
+        maintenance = self.maintenance
         maintenance.apply_settings({}, {})
         maintenance.apply_settings = lambda *settings: None  # type: ignore[method-assign]
 
+
+class _ObservedEvents(NodeEvents):
+    """Records replica events in an ``ObservedCore``."""
+
+    def __init__(self, core: ObservedCore, config: NodeConfig, links: peers.Links) -> None:
+        super().__init__(core, config, links)
+        self._core = core
+
     def group_progressed(self, replica: Replica) -> None:
         super().group_progressed(replica)
-        self.touched.add(replica.id)
+        self._core.touched.add(replica.id)
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
         super().replica_started_over(group, reason)
-        self.started_over += 1
+        self._core.started_over += 1
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         super().snapshot_ordered(order)
-        group = self.replicas.group(order.group)
-        if group is not None and (order.from_index == 0 or order.group not in self.orders):
-            self.orders[order.group] = group.node.term
-        self.resumed += order.from_index > 0
-        self.ordered(order)
+        group = self._core.replicas.group(order.group)
+        if group is not None and (order.from_index == 0 or order.group not in self._core.orders):
+            self._core.orders[order.group] = group.node.term
+        self._core.resumed += order.from_index > 0
+        self._core.ordered(order)
 
 
 class SimNode:
@@ -455,7 +468,7 @@ class NodeProcess(Process):
         A newer stream of a (node, channel) replaces the older one, and old boots are rejected.
         """
         peer = stream.dialer.source.info
-        if self.core.has_removed(peer.node):
+        if self.core.gate.has_removed(peer.node):
             return False
         replica = ReplicaId(peer.node, peer.store)
         newest = self._boots.get(replica, 0)
@@ -480,7 +493,7 @@ class NodeProcess(Process):
         """
         if self.node_core is None:
             raise NotReady("this node is still starting")
-        if self.node_core.has_removed(NodeId(caller)):
+        if self.node_core.gate.has_removed(NodeId(caller)):
             raise was_removed(NodeId(caller))
         return self.node_core
 
@@ -542,7 +555,7 @@ class NodeProcess(Process):
         if self._seed is None:
             return empty_answer(self._me, self.node.config.cluster.seed_digest)
         if self.node_core is not None:
-            return self.node_core.identified(request)
+            return self.node_core.gate.identify(request)
         return self._seed.answer(self._me, lost_history=self.has_lost_history)
 
 

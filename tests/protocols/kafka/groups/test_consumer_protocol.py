@@ -45,7 +45,7 @@ class Clients:
     """Sends the requests of Kafka clients to one node, and returns the responses."""
 
     def __init__(self, node: Node) -> None:
-        view = MetadataView(node.host, node.cluster, FakeQueues())
+        view = MetadataView(node.host.replicas, node.host, node.cluster, FakeQueues())
         coordinators = GroupCoordinators(view, node.coordinator)
         self.find = FindCoordinatorHandler(view, lambda number: ("host", number)).find_coordinator
         classic = GroupHandlers(coordinators)

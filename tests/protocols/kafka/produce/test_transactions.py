@@ -139,7 +139,7 @@ def tools() -> TransactionToolHandlers:
     host: Any = FakeHost(1, {1: 1, 5: 1, 6: 2, 7: 1, 8: 2})
     cluster: Any = FakeCluster(1, image)
     queues: Any = FakeQueues()
-    return TransactionToolHandlers(MetadataView(host, cluster, queues))
+    return TransactionToolHandlers(MetadataView(host.replicas, host, cluster, queues))
 
 
 def listing(number: int, producer: int = 7, epoch: int = 3, state: int = OPEN) -> Any:

@@ -792,7 +792,7 @@ def test_share_group_survives_partition_leader_and_coordinator_changes() -> None
 
 async def member_at_the_leader(cluster, kafka, topic, records):
     """Fill a topic of one partition, and return a new member and the leader to which it is connected."""
-    leader = cluster.sim.assemblies[0].local_partitions.leader_of(group_of(cluster, topic, 0))[0]
+    leader = cluster.sim.assemblies[0].replicas.leader_of(group_of(cluster, topic, 0))[0]
     (found,) = (await kafka[1].call(ApiKey.FIND_COORDINATOR, coordinator_keys=[topic])).coordinators
     await send(kafka[leader], topic, records)
     assert (await configure(kafka[leader], topic, EARLIEST)).error_code == 0

@@ -1,0 +1,61 @@
+"""Answers the questions about the metadata that the layers below the controller have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftmq.common.auth.acl_rules import Rules
+from raftmq.common.ids import (
+    GroupId,
+    PartitionId,
+    QueueId,
+)
+from raftmq.errors import NotReady
+from raftmq.node.controller.controller import Controller
+from raftmq.node.queues.maintenance import TopicGroups
+from raftmq.node.queues.settings import SettingsContext
+
+
+class MetadataLookup:
+    """Looks up Raft groups, queues and ACL rules in this node's metadata.
+
+    `controller` is a function, because the parts that ask are built before the controller.
+    """
+
+    def __init__(self, controller: Callable[[], Controller]) -> None:
+        self._controller = controller
+
+    def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
+        """Return the (topic, partition) that the Raft group `group` replicates, as far as this node knows."""
+        return self._controller().image.groups.get(group)
+
+    def find_min_in_sync(self, group: GroupId) -> int | None:
+        located = self._controller().image.partition(group)
+        return None if located is None else located[0].settings.min_in_sync_replicas
+
+    def find_queue_name(self, queue: QueueId) -> str:
+        group = self._controller().image.queue_groups.get(queue)
+        return "" if group is None else group.name
+
+    def build_settings_context(self, group: GroupId) -> SettingsContext:
+        image = self._controller().image
+        located = image.partition(group)
+        partitions = 1 if located is None else len(located[0].partitions)
+        return SettingsContext(partitions, image.cluster_version, self._controller().cluster_id)
+
+    def find_queue_groups(self, group: GroupId) -> TopicGroups | None:
+        """Return the work queues (queue groups) that the partition of Raft group `group` should have, or None if the
+        partition is unknown or this node's metadata may be outdated.
+        """
+        image = self._controller().image
+        located = image.partition(group)
+        if located is None or not self._controller().is_current():
+            return None
+        return TopicGroups(self._controller().queue_groups.of(located[0].topic_id), image.next_queue_group_id)
+
+    def require_rules(self) -> Rules:
+        """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it
+        started, because older rules may allow what has since been revoked."""
+        if not self._controller().was_current():
+            raise NotReady("this node has not received the ACL rules from the controller yet")
+        return self._controller().image.rules

@@ -1,0 +1,51 @@
+"""Connects partitions to the replicas below them."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import GroupId, Tick
+from raftmq.core.partition.state_machine import PartitionMachine
+from raftmq.core.records.state_machine import StateMachine, TopicKind
+from raftmq.core.state_machine_factory import machine_of
+from raftmq.node.partition.leader.partition_leader import PartitionLeader
+from raftmq.node.partition.log_maintenance import LogMaintenance
+from raftmq.node.replica.application import Application
+from raftmq.node.replica.in_sync import InSyncSet
+from raftmq.node.replica.leadership import Leadership
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.settings import ReplicaSettings
+
+
+class BrokerApplication(Application):
+    """Gives each Raft group the state machine for its kind of topic, and each partition its leader and retention."""
+
+    def __init__(self, settings: ReplicaSettings, now: Tick) -> None:
+        self._replicas: dict[GroupId, Replica] = {}
+        self.maintenance = LogMaintenance(self._replicas, now, settings)
+
+    def create_machine(self, group: GroupId, kind: TopicKind) -> StateMachine:
+        return machine_of(group, kind)
+
+    def add_replica(self, replica: Replica) -> None:
+        self._replicas[replica.id] = replica
+
+    def remove_replica(self, group: GroupId) -> None:
+        del self._replicas[group]
+        self.maintenance.dropped(group)
+
+    def begin_term(self, replica: Replica, in_sync: InSyncSet, now: Tick) -> Leadership:
+        self.maintenance.leads(replica.id)
+        if isinstance(replica.machine, PartitionMachine):
+            return PartitionLeader(replica, replica.machine, in_sync, now)
+        return Leadership(replica, in_sync)
+
+    def prepare_transfer(self, replica: Replica, now: Tick, wall_ms: int) -> None:
+        self.maintenance.checkpoint_clock(replica, now, wall_ms, hands_over=True)
+
+    def note_progress(self, replica: Replica) -> None:
+        self.maintenance.progressed(replica)
+
+    def next_deadline(self) -> Tick:
+        return self.maintenance.deadline()
+
+    def propose_due(self, now: Tick, wall_ms: int) -> list[GroupId]:
+        return self.maintenance.propose(now, wall_ms)
