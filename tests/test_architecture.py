@@ -20,7 +20,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "raftmq"
 GENERATED = (PACKAGE / "v1", PACKAGE / "internal")
 
-FOR_TESTS = ("raftmq.testing.sim", "raftmq.testing.sim.world.memory_store")
+FOR_TESTS = "raftmq.testing.sim"
 """Ports in memory, and what is built of them: modules that only tests have to import."""
 
 IMPURE_MODULES = {

@@ -137,4 +137,4 @@ class NodeEvents(ReplicaEvents):
 
     def replica_halted(self, replica: Replica) -> None:
         self.elections.halts += 1
-        _log.error("replica halted", group=replica.id, term=replica.node.term, reason=replica.halted)
+        _log.error("replica halted", group=replica.id, term=replica.node.term, reason=replica.halt_reason)

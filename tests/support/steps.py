@@ -16,7 +16,7 @@ from typing import Any
 import raftmq
 
 _PACKAGE = f"{Path(raftmq.__file__).parent}/"
-_SIMULATED = (f"{_PACKAGE}testing/", f"{_PACKAGE}testing/sim/world/memory_store.py")
+_SIMULATED = f"{_PACKAGE}testing/"
 _CHECKS = (f"{_PACKAGE}testing/sim/invariant_checker.py", f"{_PACKAGE}testing/sim/invariants/")
 """The simulator's checks call production code too, which does not count."""
 

@@ -125,7 +125,7 @@ class ControlLoop:
         """How to add this node to the cluster, if it has never received the cluster's metadata, and otherwise ""."""
         group = self._replicas.group(CONTROLLER_GROUP)
         has_entries = group is not None and group.node.last_index > 0  # they are applied only once there is a leader
-        is_halted = group is not None and group.halted is not None  # its log could not be opened
+        is_halted = group is not None and group.status.is_halted  # its log could not be opened
         if has_entries or is_halted or self._controller.image.nodes or self._me.parent:
             return ""
         return (

@@ -215,7 +215,7 @@ class Controller:
         """
         replicas = self._replicas
         group = replicas.group(CONTROLLER_GROUP)
-        if group is None or group.halted is not None or group.is_leader or group.node.leader is None:
+        if group is None or group.status.is_halted or group.is_leader or group.node.leader is None:
             return self.controller() is not None
         contact = replicas.heartbeats.last_contact(group, group.node.leader)
         return now - contact < self._config.timeouts.session_timeout_ms

@@ -93,7 +93,7 @@ class FirstStart:
 
 def _ends_with_restore(metadata: Replica) -> bool:
     """Return whether a restore wrote the last entry of the metadata log."""
-    if metadata.is_out_of_service or metadata.node.last_index < metadata.row.raft_start:
+    if not metadata.status.is_running or metadata.node.last_index < metadata.row.raft_start:
         return False
     try:
         entry = metadata.header(metadata.node.last_index)

@@ -64,7 +64,7 @@ class QuorumWatch:
             silent &= self._heard
         found: dict[tuple[NodeId, ...], list[GroupId]] = {}
         for group_id, group in self._replicas.groups.items() if silent else ():
-            if group.halted is None and group.node.leader is None:
+            if not group.status.is_halted and group.node.leader is None:
                 down = missing((voter.node for voter in group.voters()), silent.__contains__)
                 if down:
                     found.setdefault(tuple(down), []).append(group_id)

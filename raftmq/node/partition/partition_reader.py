@@ -226,7 +226,7 @@ class PartitionReader:
         notice = self._replicas.leaders.get(group_id)
         return (
             replica is not None
-            and not replica.is_out_of_service
+            and replica.status.is_running
             and replica.node.leader not in (None, replica.me)
             and notice is not None
             and notice.term == replica.node.term

@@ -51,7 +51,7 @@ class HeldReader:
         if offset not in self._held:
             return None
         replica = self._replica
-        if replica.is_out_of_service or replica.row.generation != self._generation:
+        if not replica.status.is_running or replica.row.generation != self._generation:
             raise NotLeader("this node does not lead the partition any more")
         problem = f"the copy of the record at offset {offset} that a queue keeps outside the log cannot be read"
         self._replicas.damage_found(replica, problem)

@@ -15,6 +15,7 @@ from raftmq.core.records.state_machine import StateMachine
 from raftmq.errors import RaftmqError
 from raftmq.node.io_interfaces import ReplicaRow, WriteOp
 from raftmq.node.replica.log import Extents, Proposal
+from raftmq.node.replica.status import ReplicaStatus
 
 
 class ReplicaState(Protocol):
@@ -26,8 +27,7 @@ class ReplicaState(Protocol):
     machine: StateMachine
     row: ReplicaRow
     extents: Extents
-    halted: str | None
-    is_out_of_service: bool
+    status: ReplicaStatus
     generation: Generation
 
     @property

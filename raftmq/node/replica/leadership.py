@@ -30,7 +30,7 @@ class Leadership:
     @property
     def is_current(self) -> bool:
         """Whether this node still leads in this term. The Raft core may end the term before ``end`` is called."""
-        return self.group.halted is None and self.group.node.leads(self.term)
+        return not self.group.status.is_halted and self.group.node.leads(self.term)
 
     def note_new_voters(self) -> None:
         """Recompute whether all voters are in sync, after a membership change."""

@@ -91,7 +91,7 @@ class LocalReplicas(ReplicaManager):
         """
         group = self.group(group_id)
         notice = self.leaders.get(group_id)
-        if group is not None and group.halted is None and (notice is None or notice.term <= group.node.term):
+        if group is not None and not group.status.is_halted and (notice is None or notice.term <= group.node.term):
             leader = group.node.leader
             return None if leader is None else (leader.node, group.node.term)
         return None if notice is None else (notice.leader, notice.term)

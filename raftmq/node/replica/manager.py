@@ -288,7 +288,7 @@ class ReplicaManager:
         group = opening.create(row) if is_new else opening.open(row)
         self._hosted[group.id] = group
         self._application.add_replica(group)
-        if group.halted is not None:
+        if group.status.is_halted:
             self._leading.changed(group)
         self.heartbeats.term_changed(group.id)
         self._touch(group.id)
@@ -296,7 +296,7 @@ class ReplicaManager:
 
     def _local_term(self, group_id: GroupId) -> Term | None:
         group = self._hosted.get(group_id)
-        return None if group is None or group.halted is not None else group.node.term
+        return None if group is None or group.status.is_halted else group.node.term
 
     # -- one pass --------------------------------------------------------------------------------------------------
 
@@ -402,7 +402,11 @@ class ReplicaManager:
         for node, message in held:
             replica = self._hosted.get(message.group)
             # A replica that was dropped and recreated must not send the responses of its predecessor.
-            if replica is not None and replica.halted is None and replica.generation == generations[message.group]:
+            if (
+                replica is not None
+                and not replica.status.is_halted
+                and replica.generation == generations[message.group]
+            ):
                 responses.setdefault(node, []).append(message)
         for node in sorted(responses):
             self._transport.send(node, Channel.RAFT, Frame(messages=tuple(responses[node])))

@@ -92,7 +92,7 @@ def propose_membership(
     change is possible now.
     """
     group = replicas.group(group_id)
-    if group is None or group.node.role is not Role.LEADER or group.halted is not None:
+    if group is None or group.node.role is not Role.LEADER or group.status.is_halted:
         raise NotLeader("this node is not the leader of the Raft group")
     index = group.node.status().membership_index
     if index != expected:

@@ -32,6 +32,7 @@ from raftmq.node.replica.repair.damage import DamageLog
 from raftmq.node.replica.repair.set_aside import known_end, set_aside_row
 from raftmq.node.replica.replica import Replica, ReplicaHost, ReplicaOwner
 from raftmq.node.replica.state_loading import load_machine
+from raftmq.node.replica.status import ReplicaStatus
 from raftmq.node.replica.stored_metadata import not_installing_row
 from raftmq.node.replica.tiers.stored_segment import read_segment
 
@@ -273,7 +274,10 @@ class RecoveryParticipant:
         """Return the state of `replica` that the controller needs to plan a recovery."""
         node, row = replica.node, replica.row
         last_term = node.term_at(node.last_index)
-        damaged = [row.generation] * replica.is_damaged + ([] if row.damaged is None else [row.damaged])
+        is_damaged = replica.status is ReplicaStatus.DAMAGED
+        damaged = [row.generation] if is_damaged else []
+        if row.damaged is not None:
+            damaged.append(row.damaged)
         damaged_ends = [known_end(self._owner.create_machine, self._store, row, generation) for generation in damaged]
         return SurvivingReplica(
             replica.me,
@@ -283,12 +287,12 @@ class RecoveryParticipant:
             node.last_index,
             node.membership,
             leads=replica.is_leader,
-            votes=replica.halted is None and not node.suspect,
-            reads=replica.halted is None,
+            votes=not replica.status.is_halted and not node.suspect,
+            reads=not replica.status.is_halted,
             high_watermark=replica.machine.next_offset,
             end_offset=replica.end_offset,
             wall_ms=0 if node.leader is not None else _last_stamp(replica),
-            is_damaged=replica.is_damaged or None in damaged_ends,  # The plan must name a copy of unknown size too.
+            is_damaged=is_damaged or None in damaged_ends,  # The plan must name a copy of unknown size too.
             damaged_end_offset=max(filter(None, damaged_ends), default=Offset(0)),
         )
 
@@ -297,7 +301,7 @@ class RecoveryParticipant:
         become followers in the given terms, and stop voting. `durable` is called once all of them have persisted this.
         """
         for group_id, term in sorted(terms.items()):
-            if (replica := self._owner.group(group_id)) is not None and replica.is_damaged:
+            if (replica := self._owner.group(group_id)) is not None and replica.status is ReplicaStatus.DAMAGED:
                 if term <= replica.newest_term:
                     raise PreconditionFailed(f"Raft group {group_id}: term {term} is not above that of this replica")
                 # Its Raft core is stopped, but a repair or a restart may open it again.
@@ -324,7 +328,7 @@ class RecoveryParticipant:
         replica = self._owner.group(group_id)
         if replica is None:
             return  # its topic was deleted: this node may have only just learned that
-        if replica.is_out_of_service:
+        if not replica.status.is_running:
             raise PreconditionFailed(
                 f"the replica of Raft group {group_id} on this node is halted or is installing a snapshot"
             )

@@ -53,6 +53,7 @@ from raftmq.node.replica.log import EntryCache, LogEnd, Proposal
 from raftmq.node.replica.log_summary import LogSummary, put_summary
 from raftmq.node.replica.replication import ReadBack, Replication
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
+from raftmq.node.replica.status import ReplicaEvent, ReplicaStatus
 from raftmq.node.replica.stored_metadata import (
     drop_damaged,
     installed_row,
@@ -131,11 +132,8 @@ class Replica:
         self.flushed = machine.applied_index if is_summarized else log.stored_index
         """The applied index at the last periodic flush. If it is behind, the replica gets another one."""
         self._flushed_size = log.extents.size
-        self.halted: str | None = None
-        self.is_out_of_service = False
-        """Whether the replica is halted or is switching to a received snapshot. It then ignores messages."""
-        self.is_damaged = False
-        """Whether it is halted because its stored data is unreadable or has diverged, which a repair may cure."""
+        self.status = ReplicaStatus.RUNNING
+        self.halt_reason = ""
         self.has_stand_ins = False
         """Whether it was opened without the headers of some lost entries, so that it has only guessed their terms."""
         self._failed_read = self._failed_trim = LogIndex(0)
@@ -155,7 +153,6 @@ class Replica:
         self._drafted = 0
         self.compaction_state = CompactionState(segment)
         self._snapshot: IncomingSnapshot[StateMachine] | None = None
-        self._is_switching = False
         self._is_apply_deferred = False
         """Whether this follower has put off applying entries until its last write is durable."""
         self._now = self._rows_due = Tick(0)
@@ -166,7 +163,7 @@ class Replica:
 
     def step(self, message: Message, now: Tick) -> None:
         """Process a message from another replica of this Raft group."""
-        if self.is_out_of_service:
+        if not self.status.is_running:
             return
         try:
             self.node.step(message, now)
@@ -177,7 +174,7 @@ class Replica:
     def tick(self, now: Tick) -> bool:
         """Run the replica's timers, and return whether they produced work, which is rare. All other work follows from
         an input, which schedules the replica itself."""
-        if not self.is_out_of_service:
+        if self.status.is_running:
             self.node.tick(now)
         leadership = self.leadership
         if leadership is not None:
@@ -204,7 +201,7 @@ class Replica:
 
     def persisted(self, term: Term, index: LogIndex) -> None:
         """Report that a batch of this replica's writes is durable."""
-        if self.halted is None:
+        if not self.status.is_halted:
             self.node.persisted(term, index)
 
     def read_done(self, order: ReadOrder, entries: tuple[LogEntry, ...]) -> None:
@@ -227,7 +224,7 @@ class Replica:
         self._read_back.park(order)
         self._owner.damage_found(self, error)
         is_unapplied = order.reader is None or order.first > self.machine.applied_index
-        if is_unapplied and not is_located and self.halted is None:
+        if is_unapplied and not is_located and not self.status.is_halted:
             self.halt(str(error), is_damaged=True)
         return True
 
@@ -269,12 +266,12 @@ class Replica:
 
     @property
     def is_leader(self) -> bool:
-        return self.halted is None and self.node.role is Role.LEADER
+        return not self.status.is_halted and self.node.role is Role.LEADER
 
     def can_serve(self) -> bool:
         """Return whether this replica leads and has applied its term's first entry, so that it may serve reads and
         appends."""
-        return self.halted is None and self.node.can_serve()
+        return not self.status.is_halted and self.node.can_serve()
 
     @property
     def end_offset(self) -> Offset:
@@ -314,14 +311,14 @@ class Replica:
 
     def deadline(self) -> Tick | None:
         """Return when the next timer expires, in the Raft core or for a waiting producer."""
-        own = None if self.is_out_of_service else self.node.deadline()
+        own = self.node.deadline() if self.status.is_running else None
         return own if self.leadership is None else earlier(own, self.leadership.deadline())
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
         """Return the peer replicas on which this replica's timers depend: it needs no timer as long as they stay alive
         (``RaftNode.idle_while_alive``). Return [] if this replica is out of service or a producer is waiting with a
         deadline."""
-        waits = self.is_out_of_service or (self.leadership is not None and self.leadership.deadline() is not None)
+        waits = not self.status.is_running or (self.leadership is not None and self.leadership.deadline() is not None)
         return [] if waits else self.node.idle_while_alive(since)
 
     @property
@@ -333,7 +330,7 @@ class Replica:
         in the core are a commit, a message or a read. Without a commit, the deadlines have only moved later.
         """
         return (
-            self.halted is not None
+            self.status.is_halted
             or self.node.has_work(self._commit_seen)
             or self.machine.raft_start > self.row.raft_start
             or (self.machine.compaction_target is not None and self.compaction_state.is_due(self))
@@ -360,7 +357,7 @@ class Replica:
         """
         if self.leadership is not None and self.leadership.has_accumulated():
             self.leadership.flush_due(now, self._owner.wall_ms(now))
-        if self._is_switching:
+        if not self.status.is_running and self._is_replaced:
             return False
         self._now = now
         self.node.set_clock(now)
@@ -370,7 +367,7 @@ class Replica:
             self._take_all(outbox)
             if self._snapshot is not None:
                 self._switch(outbox)
-            if self.is_out_of_service:
+            if not self.status.is_running:
                 return True
             has_only_appended = self._end.chain is not chain and self.id != CONTROLLER_GROUP
             if has_only_appended and self.leadership is None and self._may_defer_apply():
@@ -414,7 +411,7 @@ class Replica:
         that must first be read from disk. Derived state is written in a later round.
         """
         node = self.node
-        if node.commit_index == self._commit_seen or node.has_ready() or self.is_out_of_service:
+        if node.commit_index == self._commit_seen or node.has_ready() or not self.status.is_running:
             return False
         if self.machine.applied_index + 1 < self.tail.first_index:
             return False
@@ -426,7 +423,8 @@ class Replica:
 
     def halt(self, reason: str, is_damaged: bool = False) -> None:
         """Stop taking part in the Raft group. `is_damaged` means that its stored data needs a repair or a rebuild."""
-        self.halted, self.is_damaged, self.is_out_of_service = reason, is_damaged, True
+        self.status = self.status.follow(ReplicaEvent.FIND_DAMAGE if is_damaged else ReplicaEvent.HALT)
+        self.halt_reason = reason
         self._fail_commands(f"partition halted: {reason}")
         self._owner.leadership_changed(self)
         if is_damaged:
@@ -435,7 +433,7 @@ class Replica:
     def _take_all(self, outbox: RoundOutput) -> bool:
         """Process all pending output (``Ready``) of the Raft core, and return whether there was any."""
         was_ready = False
-        while self.node.has_ready() and self.halted is None:
+        while self.node.has_ready() and not self.status.is_halted:
             self._take(self.node.ready(), outbox)
             was_ready = True
         return was_ready
@@ -547,11 +545,11 @@ class Replica:
         """Write the state machine's state, the log's summary and the commit index to disk even without new entries, so
         that a restart reads and replays less."""
         self.flushed, self._flushed_size = self.machine.applied_index, self.extents.size
-        if self._is_switching:
+        if self._is_replaced:
             return  # the state machine belongs to a deleted generation
         self._put_rows(outbox)
         self.drop_expired_extents()
-        is_known = self.halted is None and not self.has_stand_ins
+        is_known = not self.status.is_halted and not self.has_stand_ins
         if is_known and self.extents and self.flushed - self._summarized >= self._owner.summary_every:
             self._summarized = self.flushed
             outbox.round.ops.append(put_summary(self.generation, self.node.term_runs, self.extents))
@@ -656,7 +654,7 @@ class Replica:
         try:
             return self._stored_header(index)
         except StorageError as error:
-            if not self._is_switching and index >= self.row.raft_start:
+            if not self._is_replaced and index >= self.row.raft_start:
                 self._owner.damage_found(self, error)
             raise
 
@@ -671,6 +669,11 @@ class Replica:
             self.tail.evict(budget, min(self.node.persisted_index, self.machine.applied_index))
 
     # -- snapshots -------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_replaced(self) -> bool:
+        """Whether a switch to a snapshot has begun and not ended. The replica may have halted meanwhile."""
+        return self.row.generation != self.generation
 
     def set_installing(self, generation: Generation | None) -> list[WriteOp]:
         """Return the writes that start installing a snapshot as a new copy of the replica's data, with the id
@@ -689,7 +692,7 @@ class Replica:
         """Queue the writes that replace the replica's data with the received snapshot. The Raft core must get no input
         until they are durable, because its writes would belong to neither the old nor the new copy of the data."""
         snapshot = self._snapshot
-        if snapshot is None or self.halted is not None:
+        if snapshot is None or self.status.is_halted:
             return
         is_wanted = self.node.begin_install(snapshot.meta)
         if not is_wanted:
@@ -697,8 +700,8 @@ class Replica:
             outbox.round.ops.extend(self.set_installing(None))
             self.node.snapshot_installed(snapshot.meta)
         self._take_all(outbox)
-        if is_wanted and self.halted is None:
-            self._is_switching = self.is_out_of_service = True
+        if is_wanted and not self.status.is_halted:
+            self.status = self.status.follow(ReplicaEvent.BEGIN_SWITCH)
             self.row, ops = installed_row(self.row, snapshot)
             outbox.round.ops.extend(ops)
             outbox.round.must_sync = True
@@ -708,8 +711,8 @@ class Replica:
         """Resume from an installed snapshot, now that its data is durable and the replica's old data is gone."""
         snapshot, self._snapshot = self._snapshot, None
         assert snapshot is not None
-        assert self._is_switching
-        self._is_switching, self.is_out_of_service = False, self.halted is not None
+        assert self._is_replaced
+        self.status = self.status.follow(ReplicaEvent.END_SWITCH)
         self.generation = self.row.generation
         self.machine, self.extents, self.compaction_state = (
             snapshot.machine,

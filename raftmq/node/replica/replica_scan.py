@@ -155,7 +155,7 @@ class ReplicaScan:
     def _is_current(self) -> bool:
         replica = self._replica
         is_hosted = self._replicas.group(replica.id) is replica
-        return is_hosted and replica.row.generation == self._generation and replica.halted is None
+        return is_hosted and replica.row.generation == self._generation and not replica.status.is_halted
 
 
 def applied_and_stored(replica: Replica) -> LogIndex:

@@ -91,7 +91,7 @@ class RequestedScans:
 
     def _begin_scan(self, request: repair_pb2.VerifyReplicaRequest) -> bool:
         """Begin a scan if one is needed and possible now, and return whether it has begun."""
-        if (replica := self._find_replica(request)) is None or replica.is_out_of_service:
+        if (replica := self._find_replica(request)) is None or not replica.status.is_running:
             return False
         verification = self._renew(request, replica)
         if verification.steps is not None or verification.passed.is_set() or self._is_damaged(replica):
@@ -129,9 +129,9 @@ class RequestedScans:
             return repair_pb2.VerifyReplicaResponse(obstacle=f"node {node} does not have the replica")
         if self._is_damaged(replica):
             return repair_pb2.VerifyReplicaResponse(is_damaged=True, obstacle=self._obstacle_of(replica))
-        if replica.is_out_of_service:
-            halted = f"the replica on node {node} is halted: {replica.halted}"
-            return repair_pb2.VerifyReplicaResponse(obstacle="" if replica.halted is None else halted)
+        if not replica.status.is_running:
+            halted = f"the replica on node {node} is halted: {replica.halt_reason}"
+            return repair_pb2.VerifyReplicaResponse(obstacle=halted if replica.status.is_halted else "")
         verification = self._renew(request, replica)
         if verification.failed_scans >= FAILED_SCANS_MAX:
             return repair_pb2.VerifyReplicaResponse(obstacle=f"reads keep failing on the disk of node {node}")

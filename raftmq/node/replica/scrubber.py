@@ -55,7 +55,7 @@ class Scrubber:
 
     async def _verify(self, group: GroupId, first: LogIndex) -> None:
         replica = self._replicas.group(group)
-        if replica is None or replica.is_out_of_service:
+        if replica is None or not replica.status.is_running:
             return
         scan = ReplicaScan(self._replicas, self._reader, replica, self.retry_s)
         scan.next_index = first

@@ -207,7 +207,7 @@ def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounte
     for role in Role:
         readings.put(metrics.REPLICAS, roles[role], role.value)
     readings.put(metrics.REPLICAS_SUSPECT, sum(replica.row.suspect for replica in groups))
-    readings.put(metrics.REPLICAS_HALTED, sum(group.halted is not None for group in groups))
+    readings.put(metrics.REPLICAS_HALTED, sum(group.status.is_halted for group in groups))
     lag = sum(replica.node.commit_index - replica.machine.applied_index for replica in groups)
     readings.put(metrics.REPLICAS_APPLY_LAG, lag)
     readings.put(metrics.NODE_LATENESS, node_core.replicas.heartbeats.loop_delay / 1000)

@@ -121,10 +121,10 @@ class Checker:
         self._log_starts[replica.id] = max(self._log_starts[replica.id], log_start)
         if process.node.store.has_failed:
             return  # the process ends, and its unwritten changes are lost
-        if replica.halted is not None:
+        if replica.status.is_halted:
             self.require_running(process, replica)
             return
-        if replica.is_out_of_service:
+        if not replica.status.is_running:
             return  # the replica's log is being replaced
         key = process.number, replica.id
         before = self._sights.get(key)
@@ -168,7 +168,7 @@ class Checker:
     def _survey(self, process: NodeProcess, replica: Replica) -> None:
         sight = self._sights.get((process.number, replica.id))
         is_seen = sight is not None and sight.group is replica and sight.generation == replica.generation
-        if sight is None or not is_seen or process.node.store.has_failed or replica.halted or replica.is_out_of_service:
+        if sight is None or not is_seen or process.node.store.has_failed or not replica.status.is_running:
             return
         for invariant in self._asked["surveyed"]:
             invariant.surveyed(sight)
@@ -181,7 +181,7 @@ class Checker:
             self._halted.add(replica)
             self.states["replicas halted over damage"] = len(self._halted)
             return
-        raise AssertionError(f"{process.name}: Raft group {replica.id} halted: {replica.halted}")
+        raise AssertionError(f"{process.name}: Raft group {replica.id} halted: {replica.halt_reason}")
 
     def _check_repairs(self, process: NodeProcess) -> None:
         """Check the placeholders on a disk after each repair, because retention or a snapshot may soon remove them."""
@@ -190,7 +190,7 @@ class Checker:
             return
         self._repaired_files[process] = repaired_files
         for replica in process.core.replicas.groups.values():
-            if not replica.is_out_of_service:
+            if replica.status.is_running:
                 with process.node.store.intact():
                     self.originals(replica, process.node.logs.scan_headers(replica.generation, replica.row.raft_start))
 

@@ -16,6 +16,7 @@ from raftmq.errors import ClusterTooOld
 from raftmq.node import wiring
 from raftmq.node.controller import control_loop
 from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.status import ReplicaStatus
 from raftmq.server.observe.node_components import NodeParts
 from raftmq.v1 import admin_pb2, exchanges_pb2
 from tests.node.controller.nodes import Nodes, running
@@ -92,7 +93,8 @@ def test_new_features_are_rejected_until_every_node_is_upgraded(old: set[int]) -
         old_node = NodeParts(cluster.nodes[OLD].config, CallCounts(), node_core=cluster.node_core(OLD))
         assert old_node.state().trouble.endswith("this node supports only up to 1: upgrade it")
         # And what it meets there that it cannot read halts its replicas.
-        cluster.group(OLD).halted = "an event without content"
+        cluster.group(OLD).status = ReplicaStatus.HALTED
+        cluster.group(OLD).halt_reason = "an event without content"
         assert old_node.state().halted == (("the cluster's metadata", "an event without content"),)
         told = [line for line in old_node.unready() if line.startswith(("cluster", "replicas: halted"))]
         assert "upgrade it" in told[0]

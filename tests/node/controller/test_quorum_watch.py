@@ -10,11 +10,12 @@ from structlog.testing import capture_logs
 from raftmq.common.ids import CONTROLLER_GROUP
 from raftmq.node.controller.quorum_watch import STARTUP_CHECKS, QuorumWatch
 from raftmq.node.replica.membership import SILENT_AFTER_MS
+from raftmq.node.replica.status import ReplicaStatus
 
 
 def leaderless_watch(silent: set[int]) -> QuorumWatch:
     voters = [SimpleNamespace(node=node) for node in (1, 2, 3)]
-    group = SimpleNamespace(halted=None, node=SimpleNamespace(leader=None), voters=lambda: voters)
+    group = SimpleNamespace(status=ReplicaStatus.RUNNING, node=SimpleNamespace(leader=None), voters=lambda: voters)
     replicas: Any = SimpleNamespace(
         heartbeats=SimpleNamespace(nodes=(2, 3)),
         silence=lambda node: SILENT_AFTER_MS if node in silent else 0,

@@ -122,7 +122,7 @@ def test_node_that_returns_with_its_old_disk_after_a_forced_quorum_recovery_halt
     cluster.pass_time(10)
     for group in (CONTROLLER_GROUP, topic.partitions[0].group):
         assert cluster.leader(group) == 1
-        assert all(cluster.group(number, group).halted for number in disks)
+        assert all(cluster.group(number, group).status.is_halted for number in disks)
     assert values(cluster) == list(range(5))
     for number in disks:
         cluster.nodes[number].disks += 1  # its processes have names of their own

@@ -129,10 +129,10 @@ def test_read_failure_halts_a_replica_only_if_repeated_and_the_entry_was_not_tri
 
     for _ in range(3):
         assert not replicas.read_failed(order(5), "no entry 5")
-    assert group.halted is None
+    assert not group.status.is_halted
     assert not replicas.read_failed(order(group.row.raft_start), "a flipped bit"), "it is tried once more"
     assert replicas.read_failed(order(group.row.raft_start), "damaged")
-    assert group.halted == "damaged"
+    assert group.halt_reason == "damaged"
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -60,7 +60,7 @@ class LeasedPartition:
 
     def expect_well(self, closed: int, leased: int) -> None:
         assert self.world.run(5_000, lambda: depths(self.world) == [(closed, leased)] * 3)
-        assert all(self.world.group(number).halted is None for number in (1, 2, 3))
+        assert all(not self.world.group(number).status.is_halted for number in (1, 2, 3))
 
 
 async def test_in_flight_transactional_ack_already_fences_older_producer_epochs() -> None:

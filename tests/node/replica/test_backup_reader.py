@@ -90,7 +90,7 @@ async def test_log_trimmed_during_a_backup_read_is_not_treated_as_damage(world: 
     with pytest.raises(NotReady):
         await source.entries(GROUP, FIRST, group.machine.applied_index, 1 << 20)
     assert len(tries) == 2
-    assert group.halted is None
+    assert not group.status.is_halted
 
 
 async def test_backup_reads_share_one_rate_limit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

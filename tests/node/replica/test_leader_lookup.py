@@ -9,23 +9,26 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId, ReplicaId, StoreId, Term
 from raftmq.node.io_interfaces import LeaderNotice
-from raftmq.node.partition.local_partitions import LocalPartitions
+from raftmq.node.replica.local_replicas import LocalReplicas
+from raftmq.node.replica.status import ReplicaStatus
 
 GROUP = GroupId(7)
 Leader = tuple[int, int] | None
 """(node, term)."""
 
 
-def leader_of(*, own: Leader = None, term: int | None = None, told: Leader = None, halted: str | None = None) -> Leader:
+def leader_of(
+    *, own: Leader = None, term: int | None = None, told: Leader = None, status: ReplicaStatus = ReplicaStatus.RUNNING
+) -> Leader:
     """Look up the leader. The local replica is in `term` and follows `own`; with no `term`, there is no
     local replica."""
     groups: dict[GroupId, Any] = {}
     if term is not None:
         leader = None if own is None else ReplicaId(NodeId(own[0]), StoreId(1))
-        groups[GROUP] = SimpleNamespace(halted=halted, node=SimpleNamespace(leader=leader, term=Term(term)))
+        groups[GROUP] = SimpleNamespace(status=status, node=SimpleNamespace(leader=leader, term=Term(term)))
     leaders = {} if told is None else {GROUP: LeaderNotice(GROUP, Term(told[1]), NodeId(told[0]), ())}
-    host = SimpleNamespace(replicas=SimpleNamespace(group=groups.get, leaders=leaders))
-    return LocalPartitions.leader_of(cast(LocalPartitions, host), GROUP)
+    replicas = SimpleNamespace(group=groups.get, leaders=leaders)
+    return LocalReplicas.leader_of(cast(LocalReplicas, replicas), GROUP)
 
 
 @pytest.mark.parametrize("told", [None, (2, 1), (1, 3)])
@@ -49,5 +52,5 @@ def test_leader_lookup_returns_none_if_the_replica_knows_no_leader_and_no_later_
 
 def test_leader_lookup_uses_the_announced_leader_if_the_local_replica_is_absent_or_halted() -> None:
     assert leader_of(told=(2, 5)) == (2, 5)
-    assert leader_of(own=(1, 9), term=9, told=(2, 5), halted="damaged") == (2, 5)
+    assert leader_of(own=(1, 9), term=9, told=(2, 5), status=ReplicaStatus.DAMAGED) == (2, 5)
     assert leader_of() is None

@@ -50,7 +50,7 @@ def test_read_result_for_a_removed_replica_is_ignored(world: World) -> None:
     created = replicas.create(GROUP, everyone(world), eager=False)
     replicas.read_done(ReadResult(order, (entry,)))
     assert not replicas.read_failed(order, "gone"), "that was the replica before"
-    assert created.halted is None
+    assert not created.status.is_halted
     assert not created._read_back
 
 
@@ -66,12 +66,12 @@ def test_unreadable_entries_halt_only_the_affected_replica(world: World) -> None
     order = ReadOrder(GROUP, group.generation, group.tail.first_index, group.node.last_index, 1, None, 0)
     assert not replicas.read_failed(order, "checksum mismatch"), "it is tried once more"
     assert replicas.read_failed(order, "checksum mismatch")
-    assert group.halted == "checksum mismatch"
+    assert group.halt_reason == "checksum mismatch"
     assert isinstance(waiting[0], LeadershipLost)
     assert replicas.leadership(GROUP) is None
     world.run(5_000)
     assert [n for n in world.leaders() if n != leader], "the others go on without it"
-    assert world.group(1, other).halted is None
+    assert not world.group(1, other).status.is_halted
 
 
 def test_removing_a_replica_deletes_its_record_and_its_log_entries_from_the_nodes_storage(world: World) -> None:
@@ -368,8 +368,8 @@ def test_follower_does_not_truncate_its_log_for_corrupt_entries(world: World) ->
     group.step(message, world.time.tick())
     stale.replicas.touch(GROUP)
     world.run(100)
-    assert group.halted is not None
-    assert "damaged" in group.halted
+    assert group.status.is_halted
+    assert "damaged" in group.halt_reason
     assert not [op for done in made for op in done.ops if isinstance(op, TruncateFrom)]
     world.crash(leader)
     world.restart(leader)

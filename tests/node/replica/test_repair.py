@@ -283,7 +283,7 @@ def test_node_halted_by_a_lost_metadata_log_segment_does_not_tell_the_operator_t
     cluster.nodes[1].store.disk.files.lose(file_name(generation, segments[-1].number))
     cluster.nodes[1].boot()
     cluster.pass_time(1)
-    assert cluster.group(1).halted
+    assert cluster.group(1).status.is_halted
     assert cluster.node_core(1)._control_loop.admission_advice == ""
 
 

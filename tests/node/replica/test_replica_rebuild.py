@@ -10,6 +10,7 @@ from raftmq.common.ids import Generation, LogIndex, NodeId
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError
 from raftmq.node.replica.repair.rebuilder import NEEDS_MOVE
+from raftmq.node.replica.status import ReplicaStatus
 from tests.node.controller.nodes import formed
 from tests.support.replica.damage import COUNT, filled, is_repaired, stored
 from tests.support.replica.host import GROUP, Partition
@@ -43,10 +44,15 @@ def test_replica_found_damaged_at_startup_is_rebuilt(seed: int) -> None:
     old = damage(world, follower)
     term = stored_term(world, follower)
     world.restart(follower)
-    assert world.group(follower).is_damaged
+    assert world.group(follower).status is ReplicaStatus.DAMAGED
     wait_for_rebuild_start(world, follower, old)
     group = world.group(follower)
-    assert (group.halted, group.node.last_index, group.row.suspect, group.row.damaged) == (None, 0, True, old)
+    assert (group.status, group.node.last_index, group.row.suspect, group.row.damaged) == (
+        ReplicaStatus.RUNNING,
+        0,
+        True,
+        old,
+    )
     assert group.row.hard_state.term > term
     assert group.generation != old
     assert world.run(30_000, until=lambda: is_repaired(world, follower)), world.describe()
@@ -131,7 +137,7 @@ def test_damaged_sole_replica_halts_and_keeps_its_data() -> None:
     world.crash(1)
     old = damage(world, 1)
     world.restart(1)
-    assert "damaged" in str(world.group(1).halted)
+    assert "damaged" in world.group(1).halt_reason
     world.run(5_000)
     assert world.leaders() == []
     assert (stored(world, 1).generation, stored(world, 1).suspect) == (old, False)
@@ -153,7 +159,7 @@ def test_replica_damaged_again_after_a_rebuild_halts_instead_of_being_rebuilt_ag
     world.nodes[NodeId(follower)].replicas.touch(second.id)
     world.run(5_000)
     assert world.group(follower) is second
-    assert second.halted == "unreadable again"
+    assert second.halt_reason == "unreadable again"
 
 
 def test_replica_halted_by_an_entry_that_it_cannot_apply_is_not_rebuilt() -> None:

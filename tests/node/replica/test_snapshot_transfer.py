@@ -99,7 +99,7 @@ async def test_snapshot_transfer_resumes_after_the_source_fails(
     group = world.group(down)
     known = world.nodes[NodeId(down)].replicas.installer._snapshots[GROUP]
     stopped_at = known.next_index
-    assert not group.is_out_of_service
+    assert group.status.is_running
     world.heal()
     assert_replicas_converge(world)
     assert [order.from_index for order in world.fetches] == [stopped_at]
@@ -260,10 +260,10 @@ async def test_replica_that_installs_a_snapshot_while_sending_one_aborts_the_sen
     assert await anext(sent)
     give(world, follower, snapshot[:-1])
     world.nodes[NodeId(follower)].replicas.installer.take(GROUP, snapshot[-1], lambda: None)
-    assert world.run(20, lambda: world.group(follower).is_out_of_service)
+    assert world.run(20, lambda: not world.group(follower).status.is_running)
     with pytest.raises(Unavailable):
         await anext(sent)
-    assert world.run(100, lambda: not world.group(follower).is_out_of_service)
+    assert world.run(100, lambda: world.group(follower).status.is_running)
     assert not world.group(follower).row.suspect
     world.heal()
     assert_replicas_converge(world)

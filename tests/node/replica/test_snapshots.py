@@ -78,7 +78,7 @@ def test_replica_ignores_raft_messages_while_switching_to_a_snapshot() -> None:
     give(world, down, parts_for(world, leader)[:-1])
     world.nodes[NodeId(down)].replicas.installer.take(GROUP, parts_for(world, leader)[-1], lambda: None)
     group = world.group(down)
-    assert world.run(100, lambda: group.is_out_of_service)
+    assert world.run(100, lambda: not group.status.is_running)
     before = group.node.status()
     me, other = world.nodes[NodeId(down)].replica, world.nodes[NodeId(leader)].replica
     term = Term(before.term + 9)
@@ -87,7 +87,7 @@ def test_replica_ignores_raft_messages_while_switching_to_a_snapshot() -> None:
     assert group.node.status() == before
     assert group.deadline() is None
     assert capture_snapshot(group, LogIndex(0)) is None
-    assert world.run(100, lambda: not group.is_out_of_service)
+    assert world.run(100, lambda: group.status.is_running)
     assert group.node.commit_index > before.commit_index
 
 
@@ -424,7 +424,7 @@ def switching() -> tuple[World, int, int]:
     world, leader, follower, parts = lagging()
     give(world, follower, parts[:-1])
     world.nodes[NodeId(follower)].replicas.installer.take(GROUP, parts[-1], lambda: None)
-    assert world.run(20, lambda: world.group(follower).is_out_of_service)
+    assert world.run(20, lambda: not world.group(follower).status.is_running)
     return world, leader, follower
 
 
@@ -446,7 +446,7 @@ def test_replica_recreated_during_a_snapshot_install_stays_in_service_and_discar
     node.replicas.drop(GROUP)
     created = node.replicas.create(GROUP, membership, eager=False)
     world.run(1_000)
-    assert not created.is_out_of_service
+    assert created.status.is_running
     assert generations(world, follower) == set()
     assert [row.generation for row in node.store.replicas()] == [created.generation]
 

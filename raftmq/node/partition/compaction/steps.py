@@ -12,7 +12,11 @@ from raftmq.node.replica.replica import Replica
 def begin_step(replica: Replica) -> CompactionStep | None:
     """Plan the next compaction step and mark it as in progress, or return None if no step can run now."""
     machine = replica.machine
-    if not isinstance(machine, PartitionMachine) or replica.is_out_of_service or not replica.compaction_state.is_ready:
+    if (
+        not isinstance(machine, PartitionMachine)
+        or not replica.status.is_running
+        or not replica.compaction_state.is_ready
+    ):
         return None
     step = _plan_step(replica, machine)
     if step is not None:

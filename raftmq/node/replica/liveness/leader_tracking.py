@@ -159,7 +159,7 @@ class ReplicaEvents:
         """
 
     def replica_halted(self, replica: Replica) -> None:
-        """Called when a local replica halts. ``replica.halted`` gives the reason."""
+        """Called when a local replica halts. ``replica.halt_reason`` gives the reason."""
 
 
 class LeaderTable:
@@ -209,7 +209,7 @@ class LeaderTable:
         if not leads:
             self._barriers.follows(replica.id)
         self._heartbeats.term_changed(replica.id)
-        if replica.halted is not None:
+        if replica.status.is_halted:
             self._events.replica_halted(replica)
         elif replica.node.role is Role.CANDIDATE:
             self._events.campaign_began(replica)

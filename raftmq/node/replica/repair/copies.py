@@ -168,7 +168,7 @@ class Copies:
             response.has_set_aside = row.damaged is not None
             response.log_start_offset = max(row.log_start_offset, replica.machine.log_start_offset)
             first = max(first, row.raft_start)
-            if not replica.is_out_of_service:
+            if replica.status.is_running:
                 stored_until = replica.node.persisted_index
                 end = min(end, stored_until + 1)
         if generation is None or first >= end:

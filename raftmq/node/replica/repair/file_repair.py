@@ -35,6 +35,7 @@ from raftmq.node.replica.repair.damage import DamagedFile
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.replica.state_loading import load_machine
+from raftmq.node.replica.status import ReplicaStatus
 from raftmq.node.replica.stored_state import take_state_ops
 from raftmq.node.storage.segments.catalog import Segment
 from raftmq.node.storage.segments.rewriter import ReplacementUnreadable, Rewriter
@@ -143,19 +144,19 @@ class FileRepair:
             assert not remains.missing()
             return run.readable
         _note_failure(file, run, search)
-        if not run.is_applied and replica.halted is None and self._damage.holder(file) is replica:
+        if not run.is_applied and not replica.status.is_halted and self._damage.holder(file) is replica:
             # It could neither apply the entries nor, as a leader, commit them. Another replica may do without them.
             replica.halt(file.reason, is_damaged=True)
-        if file.is_lost and has_placeholders and replica.is_damaged and len(held) <= GAP_MAX:
+        if file.is_lost and has_placeholders and replica.status is ReplicaStatus.DAMAGED and len(held) <= GAP_MAX:
             assert run.is_applied, "no placeholder is ever applied"
             file.stand_ins = _stand_ins(placeholders(), held)
-        cannot_open = replica.is_damaged and not file.stand_ins
+        cannot_open = replica.status is ReplicaStatus.DAMAGED and not file.stand_ins
         file.needs_rebuild = cannot_open or (run.is_trimmed_elsewhere and replica.is_compacted)
         return range(0)
 
     async def _machine(self, file: DamagedFile, replica: Replica) -> StateMachine:
         """Return the replica's state. That of a halted replica is on disk."""
-        if replica.halted is None:
+        if not replica.status.is_halted:
             return replica.machine
         row = replica.row
         load = partial(load_machine, self._replicas.create_machine, row)
@@ -163,7 +164,7 @@ class FileRepair:
 
     async def _store_state(self, replica: Replica) -> None:
         """Wait until the replica's state is durable, so that no start will apply a placeholder."""
-        if not replica.is_out_of_service and self._replicas.group(replica.id) is replica:
+        if replica.status.is_running and self._replicas.group(replica.id) is replica:
             self._replicas.write(take_state_ops(replica.machine, replica.generation))
         await durable(self._replicas)
 

@@ -37,6 +37,7 @@ from raftmq.node.io_interfaces import ReplicaRow
 from raftmq.node.replica.liveness.leader_tracking import ReplicaEvents
 from raftmq.node.replica.repair.damage import DamageLog
 from raftmq.node.replica.replica import Replica, ReplicaHost
+from raftmq.node.replica.status import ReplicaStatus
 from raftmq.node.replica.stored_metadata import rebuilt_row
 
 NEEDS_MOVE = "the partition's only other replica is no majority. Replace this one with 'raftmq cluster move-replica'"
@@ -90,7 +91,7 @@ class ReplicaRebuilder:
 
     def may_start_over(self, replica: Replica) -> bool:
         """Return whether the replica should ask for consent at all."""
-        return replica.id not in self._started_over and (replica.halted is None or replica.is_damaged)
+        return replica.id not in self._started_over and replica.status is not ReplicaStatus.HALTED
 
     def start_over(self, replica: Replica, reason: str, consent: Consent, spare_bytes: int) -> None:
         """Replace `replica` with an empty one. Raises PreconditionFailed if the consent is outdated, or if a second

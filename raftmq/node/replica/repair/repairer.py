@@ -22,6 +22,7 @@ from raftmq.node.replica.repair.file_repair import FileRepair, durable
 from raftmq.node.replica.repair.rebuilder import Consent
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
+from raftmq.node.replica.status import ReplicaStatus
 from raftmq.node.replica.tiers.remote_log import RemoteLog
 from raftmq.node.storage.segments.store import SegmentedStore
 
@@ -110,17 +111,19 @@ class Repairer:
 
     async def _resume(self, replica: Replica, file: DamagedFile) -> None:
         """Continue whatever `file` had stopped, now that it is repaired or has stand-ins."""
-        if replica.halted is None and file.stand_ins and file not in self._damage.files:
+        if not replica.status.is_halted and file.stand_ins and file not in self._damage.files:
             replica.halt("it is opened again, without the stand-ins for its lost entries")
-        elif replica.halted is None:
+        elif not replica.status.is_halted:
             replica.retry_reads()
             self._replicas.touch(replica.id)
             return
-        elif not replica.is_damaged or not all(each.stand_ins for each in self._damage.files_of(replica)):
+        elif replica.status is not ReplicaStatus.DAMAGED or not all(
+            each.stand_ins for each in self._damage.files_of(replica)
+        ):
             return
-        reason = replica.halted
+        reason = replica.halt_reason
         await durable(self._replicas)
-        if self._replicas.group(replica.id) is replica and replica.halted == reason:
+        if self._replicas.group(replica.id) is replica and replica.halt_reason == reason:
             self._replicas.events.replica_reopened(replica.id)
             self._replicas.reopen(replica.row)
 

@@ -229,6 +229,6 @@ def _with_evicted(replica: Replica, head: SnapshotHead) -> SnapshotHead:
 def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
     """Return the local replica. Raises NotReady if there is none in service."""
     replica = replicas.group(group_id)
-    if replica is None or replica.is_out_of_service:
+    if replica is None or not replica.status.is_running:
         raise NotReady(f"this node has no replica of Raft group {group_id} that can be read now")
     return replica

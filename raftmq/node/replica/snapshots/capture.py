@@ -71,7 +71,7 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
     applied. Raises StorageError if its log or state cannot be read.
     """
     index, row = replica.machine.applied_index, replica.row
-    if replica.is_out_of_service or not row.raft_start <= index <= replica.node.persisted_index:
+    if not replica.status.is_running or not row.raft_start <= index <= replica.node.persisted_index:
         return None
     segment = replica.compaction_state.segment
     if not replica.compaction_state.is_settled:

@@ -63,7 +63,7 @@ class SnapshotInstaller:
         end again. Raises CorruptEntry if the part is invalid, and then discards the whole snapshot.
         """
         replica = self._owner.group(group_id)
-        if replica is None or replica.is_out_of_service:
+        if replica is None or not replica.status.is_running:
             return True
         if isinstance(part, SnapshotHead) and not replica.node.wants_snapshot(part.meta):
             return True  # it has caught up, or the source is behind

@@ -43,7 +43,7 @@ def damage_a_file(node: SimNode, others: Iterable[SimNode], rng: Random) -> bool
 def _keeps_a_copy(node: SimNode, group: GroupId, segment: Segment) -> bool:
     """Return whether `node` can read the segment's entries, knows that they are committed, and keeps its replica."""
     replica = None if node.node_core is None or node.store.has_failed else node.core.replicas.group(group)
-    if replica is None or replica.is_out_of_service or replica.row.suspect or replica.node.membership.outgoing:
+    if replica is None or not replica.status.is_running or replica.row.suspect or replica.node.membership.outgoing:
         return False
     found, stored_until = node.core.controller.image.partition(group), replica.node.persisted_index
     if replica.me not in (replica.node.membership.voters if found is None else found[1].replicas_after):

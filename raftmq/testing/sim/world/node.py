@@ -316,7 +316,7 @@ class SimNode:
     def is_halted(self) -> bool:
         """Whether a replica on this node has halted."""
         node_core = self.node_core
-        return node_core is not None and any(group.halted for group in node_core.replicas.groups.values())
+        return node_core is not None and any(group.status.is_halted for group in node_core.replicas.groups.values())
 
     def describe(self) -> str:
         """Describe the process and its replicas."""
@@ -335,7 +335,7 @@ class SimNode:
                 f"persisted {status_.persisted_index} commit {status_.commit_index} applied {status_.applied_index} "
                 f"high watermark {replica.machine.next_offset}"
                 + (" SUSPECT" if status_.suspect else "")
-                + (f" HALTED: {replica.halted}" if replica.halted else "")
+                + (f" HALTED: {replica.halt_reason}" if replica.status.is_halted else "")
             )
         return "\n".join(lines)
 
