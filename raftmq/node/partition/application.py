@@ -8,19 +8,24 @@ from raftmq.core.records.state_machine import StateMachine, TopicKind
 from raftmq.core.state_machine_factory import machine_of
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.log_maintenance import LogMaintenance
-from raftmq.node.replica.application import Application
 from raftmq.node.replica.in_sync import InSyncSet
 from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
 
 
-class BrokerApplication(Application):
-    """Gives each Raft group the state machine for its kind of topic, and each partition its leader and retention."""
+class BrokerApplication:
+    """The ``Application`` of a broker's replicas. It gives each Raft group the state machine for its kind of topic, and
+    each partition its leader and its retention.
+    """
 
     def __init__(self, settings: ReplicaSettings, now: Tick) -> None:
         self._replicas: dict[GroupId, Replica] = {}
         self.maintenance = LogMaintenance(self._replicas, now, settings)
+        # The first two are called for every record, so they are not wrapped in methods.
+        self.note_progress = self.maintenance.progressed
+        self.next_deadline = self.maintenance.deadline
+        self.propose_due = self.maintenance.propose
 
     def create_machine(self, group: GroupId, kind: TopicKind) -> StateMachine:
         return machine_of(group, kind)
@@ -40,12 +45,3 @@ class BrokerApplication(Application):
 
     def prepare_transfer(self, replica: Replica, now: Tick, wall_ms: int) -> None:
         self.maintenance.checkpoint_clock(replica, now, wall_ms, hands_over=True)
-
-    def note_progress(self, replica: Replica) -> None:
-        self.maintenance.progressed(replica)
-
-    def next_deadline(self) -> Tick:
-        return self.maintenance.deadline()
-
-    def propose_due(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        return self.maintenance.propose(now, wall_ms)
