@@ -394,7 +394,7 @@ class Coordinator:
             return []
         self._next_rest[at] = Tick(now + REST_LOOK_MS)
         machine, retention = self.machine(at), self._offsets_retention_ms
-        log_tick = self.proposals.led(at).stamp(now, self._clock.wall_ms())[0]
+        log_tick = self.proposals.led(at).stamp(now, self._clock.wall_ms()).log_tick
         due: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
             if group.members or group.classic is not None or group.pending or not retention:

@@ -101,7 +101,7 @@ class TransactionCoordinator:
         """Return the log time of the Raft group `at` in milliseconds. Log time is a replicated clock that advances only
         while the group has a leader.
         """
-        return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms())[0]
+        return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms()).log_tick
 
     # -- calls -----------------------------------------------------------------------------------------------------
 

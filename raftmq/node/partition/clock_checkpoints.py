@@ -22,14 +22,14 @@ from raftmq.core.partition import commands
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.records.state_machine import StateMachine
 from raftmq.core.transactions.state_machine import TransactionsMachine
-from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.log import Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 
 UNRECORDED_MIN_MS = 1_000
 """No checkpoint is written while less than this time is missing from the log."""
 
 
-def tick_draft(stamp: tuple[int, int]) -> Proposal:
+def tick_draft(stamp: Stamp) -> Proposal:
     """Return a proposal for a log entry that only records the current time, so that the state machine's timers
     advance."""
     return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)

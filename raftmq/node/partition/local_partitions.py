@@ -29,6 +29,7 @@ from raftmq.node.partition.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.partition.log_maintenance import LogMaintenance, trim_draft
 from raftmq.node.partition.partition_reader import OffsetBounds, PartitionReader
 from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS, LocalReplicas, complete_future
+from raftmq.node.replica.log import Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resource_limits import LOOK_EVERY_MS
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -313,7 +314,7 @@ class LocalPartitions(PartitionReader):
             )
         return bounds
 
-    def _stamp(self, replica: Replica) -> tuple[int, int]:
+    def _stamp(self, replica: Replica) -> Stamp:
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
 

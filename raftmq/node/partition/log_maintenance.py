@@ -49,7 +49,7 @@ from raftmq.node.partition.compaction.policy import Compaction, Compactor
 from raftmq.node.partition.leader.depth_limits import ConsumedPositions, Overflows
 from raftmq.node.partition.leader.partition_leader import PartitionLeader
 from raftmq.node.partition.maintenance_schedule import Deadlines
-from raftmq.node.replica.log import Extents, Proposal
+from raftmq.node.replica.log import Extents, Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.settings import ReplicaSettings
 
@@ -326,7 +326,7 @@ class LogMaintenance:
         retention = self._in_force(replica, self._retention.get(group_id), now)
         if retention is None:
             return None
-        wall_ms = replica.stamp(now, wall_ms)[1]
+        wall_ms = replica.stamp(now, wall_ms).wall_ms
         if gone := _expired(extents, retention, machine.log_start_offset, wall_ms):
             has_records = extents[gone - 1].next_offset > machine.log_start_offset
             if has_records or sum(extents[at].size for at in range(gone)) >= self._reclaim_bytes:
@@ -346,7 +346,7 @@ class LogMaintenance:
         if not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)
-        if not is_checkpoint_due(replica, stamp[0], hands_over=hands_over):
+        if not is_checkpoint_due(replica, stamp.log_tick, hands_over=hands_over):
             return False
         if isinstance(replica.machine, PartitionMachine):
             draft = tick_draft(stamp)
@@ -398,7 +398,7 @@ class LogMaintenance:
             retention,
             log_start=replica.machine.log_start_offset,
             raft_start=replica.machine.raft_start,
-            wall_ms=stamp[1],
+            wall_ms=stamp.wall_ms,
             needed_from=self._needed_from(replica, now),
             held_bytes_max=self.held_bytes_max,
             reclaim_bytes=self._reclaim_bytes,
@@ -502,7 +502,7 @@ def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None
         settings[group_id] = value
 
 
-def trim_draft(machine: StateMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:
+def trim_draft(machine: StateMachine, command: TrimCommand, stamp: Stamp) -> Proposal:
     """Return the Raft proposal for a command that removes old log entries, encoded for the type of `machine`."""
     if isinstance(machine, GroupsMachine):
         return Proposal(group_commands.VERSION, 0, group_commands.encode(Trim(command.raft_start)), stamp=stamp)

@@ -26,7 +26,7 @@ class Deadlines:
             self._deadlines.pop(replica.id, None)
             return
         if wait_ms > 0:
-            wall_ms = replica.stamp(now, wall_ms)[1]
+            wall_ms = replica.stamp(now, wall_ms).wall_ms
         self._deadlines[replica.id] = now + wait_ms, wall_ms + wait_ms
         self._first_tick = min(self._first_tick, now + wait_ms)
         self._first_wall_ms = min(self._first_wall_ms, wall_ms + wait_ms)

@@ -87,7 +87,7 @@ class StateUpkeep:
         command: commands.PartitionCommand
         if self._cluster_version() >= PAGED_STATE and machine.needs_paging(self.paged_from):
             command = commands.PageCommand()
-        elif self._budget.is_full and machine.has_expired_state(stamp[0]):
+        elif self._budget.is_full and machine.has_expired_state(stamp.log_tick):
             command = commands.TickCommand()
         else:
             return

@@ -86,7 +86,7 @@ async def read_deliveries(group: GroupLeader, records: Records, leased: Leased, 
 
 def quarter_of_lease(group: GroupLeader, granted: Granted) -> float:
     """Return the time of the event loop at which a quarter of what is left of the lease has passed."""
-    return asyncio.get_running_loop().time() + (granted.deadline - group.partition.stamp()[0]) / 4000
+    return asyncio.get_running_loop().time() + (granted.deadline - group.partition.stamp().log_tick) / 4000
 
 
 async def _read_by(records: Records, offset: Offset, until: float) -> DecodedBatch | None:

@@ -61,7 +61,7 @@ from raftmq.node.queues.record_cache import (
 )
 from raftmq.node.queues.settings import SettingsContext
 from raftmq.node.replica.local_replicas import LocalReplicas, complete_future, propose_command
-from raftmq.node.replica.log import Extents, Proposal
+from raftmq.node.replica.log import Extents, Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.scheduler import WorkClass, current_flow
 from raftmq.settings import Overflow
@@ -82,7 +82,7 @@ OnParked = Callable[[GroupId, QueueId], None]
 def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> int:
     """Return the current time on the log's monotonic clock. On the leader it advances even while nothing is
     appended."""
-    return replica.stamp(clock.tick(), clock.wall_ms())[0] if replica.can_serve() else machine.log_tick
+    return replica.stamp(clock.tick(), clock.wall_ms()).log_tick if replica.can_serve() else machine.log_tick
 
 
 class QueueDriver:
@@ -171,7 +171,7 @@ class QueueDriver:
     def is_node_loaded(self) -> bool:
         return self.partitions.scheduler.is_loaded
 
-    def stamp(self) -> tuple[int, int]:
+    def stamp(self) -> Stamp:
         return self._replica.stamp(self.tick(), self._clock.wall_ms())
 
     def recent_batches(self, first: Offset, end: Offset) -> list[DecodedBatch]:
@@ -301,7 +301,7 @@ class QueueDriver:
 
     def _propose(self, entry: list[Submitted]) -> None:
         stamp, applied = self.stamp(), self.leader.outputs.applied
-        entry = [one for one in entry if not isinstance(one.op, Reserve) or self._joins(one.op, one, stamp[0])]
+        entry = [one for one in entry if not isinstance(one.op, Reserve) or self._joins(one.op, one, stamp.log_tick)]
         if not entry:
             applied(entry, ())
             return
@@ -313,7 +313,7 @@ class QueueDriver:
             return
         for op in ops:
             if isinstance(op, Reserve):
-                self._partition_leader().note_reserve(op, index, stamp[0])
+                self._partition_leader().note_reserve(op, index, stamp.log_tick)
 
     def _joins(self, op: Reserve, submitted: Submitted, log_tick: int) -> bool:
         """Return whether the transactional acknowledgement `op` may join its producer's transaction in this partition.
@@ -410,7 +410,7 @@ class QueueDriver:
         return [compacted_away(offset, first, wall_ms), *rows] if offset < first else rows
 
 
-def _draft(ops: tuple[QueueOp, ...], stamp: tuple[int, int], partition: GroupId) -> Proposal:
+def _draft(ops: tuple[QueueOp, ...], stamp: Stamp, partition: GroupId) -> Proposal:
     """Return the proposal of an entry with `ops`. Raises MessageTooLarge."""
     if not ops:
         return tick_draft(stamp)

@@ -228,7 +228,7 @@ class GroupCalls:
                 deadlines += [answer.deadline] if Status.OK in found else []
                 for position, status in zip(positions, found, strict=True):
                     statuses[position] = status
-        return statuses, max(0, min(deadlines) - self.driver.stamp()[0]) if deadlines else None
+        return statuses, max(0, min(deadlines) - self.driver.stamp().log_tick) if deadlines else None
 
     async def publish(self, request: PublishRequest) -> Ack | list[int]:
         """Acknowledge messages and append a batch atomically, in one entry.
@@ -380,7 +380,7 @@ class GroupCalls:
         if state is None or offset in state.open or isinstance(batch, RaftmqError):
             return False
         own_ms = batch.records[offset - batch.base_offset].deliver_at_ms
-        return (own_ms or batch.wall_ms + self.leader.lookahead.delay_at(offset)) > driver.stamp()[1]
+        return (own_ms or batch.wall_ms + self.leader.lookahead.delay_at(offset)) > driver.stamp().wall_ms
 
 
 def _respond(answer: asyncio.Future[Leased | RaftmqError], outcome: Leased | RaftmqError) -> None:

@@ -248,7 +248,7 @@ class GroupLeader:
         if acks_are_awaited(settings) or state.breaker_until:
             return Tick(0)
         linger_ms = min(RIDE_ALONG_MS, call.request.wait_ms) if self.partition.is_node_loaded else ACK_LINGER_MS
-        leases, later = state.leases, self.partition.stamp()[0] + linger_ms + LEASE_MARGIN_MS
+        leases, later = state.leases, self.partition.stamp().log_tick + linger_ms + LEASE_MARGIN_MS
         lasts = all(op.lease not in leases.moved and leases.named(op.lease, op.secret, later) for op in acks)
         return Tick(self.partition.tick() + linger_ms if lasts else 0)
 
@@ -510,7 +510,7 @@ class GroupLeader:
         self._breaker = (until, count)
         fields = {"group": self.partition.id, "term": self.partition.term, "queue": self.record.name}
         if count > count_before or (until and until != until_before):
-            for_ms = max(0, until - self.partition.stamp()[0])
+            for_ms = max(0, until - self.partition.stamp().log_tick)
             _log.warning("circuit breaker open", **fields, failures=state.breaker.failures, for_ms=for_ms)
         if not until and (until_before or count > count_before):
             _log.info("circuit breaker closed", **fields)

@@ -71,7 +71,7 @@ class LapsedLeases:
             return None
         if self._is_ending:
             return 0
-        deadline, limit = state.leases.next_deadline(), group.partition.stamp()[0] + GRACE_MS
+        deadline, limit = state.leases.next_deadline(), group.partition.stamp().log_tick + GRACE_MS
         if deadline is None or deadline > limit:
             return deadline and deadline - limit
         ops: list[Retime] = []

@@ -214,7 +214,7 @@ class QueueMaintenance:
     ) -> list[int]:
         """Start dropping records from queue groups whose backlog exceeds their limit. Return the milliseconds until
         each group will exceed its limit without new records, if it ever will."""
-        end, wall_ms, waits = driver.next_offset, driver.stamp()[1], list[int]()
+        end, wall_ms, waits = driver.next_offset, driver.stamp().wall_ms, list[int]()
         for record in records:
             key = partition, QueueId(record.id)
             for room in rooms(driver.machine.queues, [record], drops=True):
@@ -238,7 +238,7 @@ class QueueMaintenance:
         try:
             while found := rooms(driver.machine.queues, [record], drops=True):
                 room = found[0]
-                op = _drop_op(room, extents, end, driver.stamp()[1])
+                op = _drop_op(room, extents, end, driver.stamp().wall_ms)
                 below = op.below if op is not None else end if room.chooses else 0
                 if room.state.frontier < below:
                     through = Offset(min(room.state.frontier + ENQUEUE_STEP, below) - 1)

@@ -71,7 +71,7 @@ class Suspects:
             self.holders[worker] = leased
 
     def forget_settled(self) -> None:
-        state, log_tick = self._group.state, self._group.partition.stamp()[0]
+        state, log_tick = self._group.state, self._group.partition.stamp().log_tick
         self.holders = {
             worker: leased
             for worker, leased in self.holders.items()

@@ -14,7 +14,7 @@ from raftmq.errors import RaftmqError
 from raftmq.node.queues.outputs import Outputs
 from raftmq.node.queues.record_cache import DecodedBatch
 from raftmq.node.queues.settings import SettingsContext
-from raftmq.node.replica.log import Extents
+from raftmq.node.replica.log import Extents, Stamp
 
 
 class PartitionView(Protocol):
@@ -58,7 +58,7 @@ class PartitionView(Protocol):
 
     def tick(self) -> Tick: ...
 
-    def stamp(self) -> tuple[int, int]:
+    def stamp(self) -> Stamp:
         """Return the log tick and the wall-clock time that an entry proposed now would get."""
 
     def settings_context(self) -> SettingsContext: ...

@@ -7,7 +7,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftmq.common.frozen_dataclass import frozen
 from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
@@ -19,6 +19,13 @@ from raftmq.node.io_interfaces import Anchor
 from raftmq.node.replica.undeliverable_offsets import HiddenOffsets
 
 MAX_DRIFT_MS = 60_000
+
+
+class Stamp(NamedTuple):
+    """The two times of a log entry. ``LogClock`` explains them."""
+
+    log_tick: int
+    wall_ms: int
 
 
 class LogClock:
@@ -46,7 +53,7 @@ class LogClock:
         self.jumps = 0
         """How often the wall clock was too far off to be trusted."""
 
-    def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
+    def stamp(self, now: Tick, wall_ms: int) -> Stamp:
         """Return the monotonic and wall-clock timestamps for an entry created now."""
         elapsed = max(0, now - self._began)
         expected = self._wall_began + elapsed
@@ -54,7 +61,7 @@ class LogClock:
             self.jumps += 1
             wall_ms = expected
         self._last_wall = max(self._last_wall, wall_ms)
-        return self._log_tick + elapsed, self._last_wall
+        return Stamp(self._log_tick + elapsed, self._last_wall)
 
 
 NOOP_VERSION = 1
@@ -71,9 +78,8 @@ class Proposal:
     inline: bytes
     payload: bytes = b""
     payload_crc: int | None = None
-    stamp: tuple[int, int] | None = None
-    """The log tick (the log's replicated clock) and the wall-clock time, if the proposer had to know them. With None,
-    those of the previous entry are used."""
+    stamp: Stamp | None = None
+    """The times of the entry, if the proposer had to know them. With None, those of the previous entry are used."""
 
     @property
     def size(self) -> int:
@@ -133,7 +139,7 @@ class LogEnd:
         self.checkpoints_from = self._term_tick if self._clock is None and self.chain != CHAIN_START else None
         self._clock = LogClock(now, wall_ms, self._term_tick, self._wall_ms)
 
-    def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
+    def stamp(self, now: Tick, wall_ms: int) -> Stamp:
         """Return the monotonic and wall-clock timestamps for a proposal made now. Only a leader may call this, and it
         must propose in the order of the timestamps."""
         assert self._clock is not None, "only a leader stamps entries"

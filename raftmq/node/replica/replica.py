@@ -49,7 +49,7 @@ from raftmq.node.io_interfaces import (
 from raftmq.node.replica.interfaces import Rounds
 from raftmq.node.replica.io_rounds import APPLY_PER_REPLICA, PersistMark, ReadOrder, RoundOutput
 from raftmq.node.replica.leadership import Leadership
-from raftmq.node.replica.log import EntryCache, LogEnd, Proposal
+from raftmq.node.replica.log import EntryCache, LogEnd, Proposal, Stamp
 from raftmq.node.replica.log_summary import LogSummary, put_summary
 from raftmq.node.replica.replication import ReadBack, Replication
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
@@ -189,7 +189,7 @@ class Replica:
         self._drafted += draft.count
         return index
 
-    def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
+    def stamp(self, now: Tick, wall_ms: int) -> Stamp:
         """Return the monotonic and wall-clock timestamps for a proposal made now. See ``LogEnd.stamp``."""
         return self._end.stamp(now, wall_ms)
 

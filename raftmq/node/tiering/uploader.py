@@ -28,7 +28,7 @@ from raftmq.node.io_interfaces import Anchor, Clock, StorageError
 from raftmq.node.object_store.interface import ObjectStoreError, StoreMisconfigured
 from raftmq.node.partition.log_maintenance import LogMaintenance
 from raftmq.node.replica.local_replicas import LocalReplicas
-from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.log import Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.node.tiering import segment_object
@@ -123,7 +123,7 @@ class Uploader:
     async def _step(self, replica: Replica, machine: PartitionMachine, settings: TopicSettings) -> bool:
         """Do the next thing that is due, and return whether there was one."""
         delay_ms = self._config.delete_delay_ms
-        if machine.manifest.can_expire(machine.log_start_offset, self._stamp(replica)[1], delay_ms):
+        if machine.manifest.can_expire(machine.log_start_offset, self._stamp(replica).wall_ms, delay_ms):
             await self._propose(replica, commands.ExpireSegmentsCommand(delay_ms))
             return True
         if not settings.tiered:
@@ -293,7 +293,7 @@ class Uploader:
                 index = LogIndex(entry.index + 1)
         return previous, entries
 
-    def _stamp(self, replica: Replica) -> tuple[int, int]:
+    def _stamp(self, replica: Replica) -> Stamp:
         return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
     async def _propose(self, replica: Replica, command: commands.TierCommand) -> None:

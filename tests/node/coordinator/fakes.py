@@ -12,7 +12,7 @@ from raftmq.core.consumer_groups.state_machine import GroupsMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.log_entry import CHAIN_BYTES, LogEntry, seal
 from raftmq.errors import NotLeader, RaftmqError
-from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.log import Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 from raftmq.node.scheduling.scheduler import Scheduler
 
@@ -68,8 +68,8 @@ class FakeRaftGroup:
     def can_serve(self) -> bool:
         return self.is_leader
 
-    def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        return now, wall_ms
+    def stamp(self, now: Tick, wall_ms: int) -> Stamp:
+        return Stamp(now, wall_ms)
 
 
 class GroupsHost:
@@ -102,7 +102,7 @@ class GroupsHost:
         machine = self.held[group_id].machine
         assert draft.stamp is not None
         self.entries += 1
-        result = machine.apply(entry(machine, draft.inline, tick=draft.stamp[0], version=draft.version))
+        result = machine.apply(entry(machine, draft.inline, tick=draft.stamp.log_tick, version=draft.version))
         await asyncio.sleep(0)
         if self.errors:
             raise self.errors.pop(0)

@@ -34,7 +34,7 @@ from raftmq.node.queues.read_ahead import AHEAD, STEP_AHEAD
 from raftmq.node.queues.record_cache import ENQUEUE_MAX, Ages, DecodedBatch
 from raftmq.node.queues.request_types import ReceiveRequest
 from raftmq.node.queues.settings import SettingsContext
-from raftmq.node.replica.log import Extents
+from raftmq.node.replica.log import Extents, Stamp
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 
@@ -72,7 +72,7 @@ class Partition:
         return self.now
 
     def stamp(self):
-        return self.now, self.now
+        return Stamp(self.now, self.now)
 
     is_node_loaded = False
 

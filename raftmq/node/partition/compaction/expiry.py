@@ -55,7 +55,7 @@ class Expiry:
         if replica is None or not retention or segment is None or not segment.records or not replica.can_serve():
             return False
         stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
-        until_ms = stamp[1] - retention.age_ms if retention.age_ms else 0
+        until_ms = stamp.wall_ms - retention.age_ms if retention.age_ms else 0
         if replica.extents.restored_ms > until_ms:
             until_ms = 0  # the time between a backup and its restore does not count
         spare = segment.size + replica.extents.size - retention.size_bytes if retention.size_bytes else 0

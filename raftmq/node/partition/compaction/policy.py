@@ -34,7 +34,7 @@ from raftmq.core.partition.commands import CompactCommand
 from raftmq.core.partition.compaction import following, old_deletions
 from raftmq.core.partition.state_machine import PartitionMachine
 from raftmq.core.raft.errors import RaftError
-from raftmq.node.replica.log import Extents, Proposal
+from raftmq.node.replica.log import Extents, Proposal, Stamp
 from raftmq.node.replica.replica import Replica
 
 LITTLE_BYTES = 1024 * 1024
@@ -125,7 +125,7 @@ class Compactor:
         self._proposed: set[GroupId] = set()
         """Groups with an undecided ``CompactCommand`` that this node proposed."""
 
-    def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
+    def propose(self, replica: Replica, stamp: Stamp, needed_from: LogIndex, held_bytes_max: int) -> bool:
         """If compaction is due in the partition that `replica` leads, propose a command with the offset to compact up
         to. Return whether it was proposed. `stamp` holds the current time on the log's monotonic clock and on the wall
         clock.
@@ -135,7 +135,7 @@ class Compactor:
             return False
         if replica.compaction_state.is_due(replica):
             return False
-        command = self._command(replica, machine, wanted, stamp[1], needed_from, held_bytes_max)
+        command = self._command(replica, machine, wanted, stamp.wall_ms, needed_from, held_bytes_max)
         if command is None:
             return False
 

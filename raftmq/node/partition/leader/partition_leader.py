@@ -72,7 +72,7 @@ from raftmq.node.replica.in_sync import InSyncSet, nodes_of
 from raftmq.node.replica.interfaces import LeadingReplica
 from raftmq.node.replica.leadership import Leadership
 from raftmq.node.replica.local_replicas import OVERLOAD_RETRY_MS
-from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.log import Proposal, Stamp
 
 Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
 """An effect that only one entry may have: settling a record under a lease, or marking a key as processed."""
@@ -106,7 +106,7 @@ class SettledBatches:
         self._in_flight: deque[_InFlight] = deque()
         """Entries that were proposed and may not be applied yet."""
 
-    def draft(self, batch: CheckedBatch, stamp: tuple[int, int], settled: Sequence[Settle]) -> Proposal:
+    def draft(self, batch: CheckedBatch, stamp: Stamp, settled: Sequence[Settle]) -> Proposal:
         """Return the Raft proposal that appends `batch` and atomically acknowledges the queue messages in `settled`.
         The caller must propose it before any other entry.
 
@@ -125,7 +125,7 @@ class SettledBatches:
             raise Unavailable(
                 "earlier queue operations on this partition are still in flight: try again", retry_after_ms=1
             )
-        objection = self._machine.queues.objection(settled, stamp[0])
+        objection = self._machine.queues.objection(settled, stamp.log_tick)
         if objection:
             raise LeaseExpired(objection)
         known = frozenset(key for op in settled for key in op.processed_keys if key and self._remembers(op.group, key))
@@ -251,7 +251,7 @@ class PartitionLeader(Leadership):
             self._append_named(append, batch, now, stamp, room)
             return
         try:
-            decision = self._overlay.decide(batch, stamp[0])
+            decision = self._overlay.decide(batch, stamp.log_tick)
         except (OutOfOrderSequence, UnknownProducer) as error:
             # The previous batch may be missing because the log accepts nothing right now. Kafka clients would treat a
             # gap as data loss, and resend stored records under other sequence numbers.
@@ -263,7 +263,7 @@ class PartitionLeader(Leadership):
             self._await_original(decision, append, now)
             return
         if batch.transaction:
-            state = self._overlay.producer(batch.transaction, stamp[0])
+            state = self._overlay.producer(batch.transaction, stamp.log_tick)
             self.enlistments.expect(batch, state, request.enlistment)
         draft = self._settled_batches.draft(batch, stamp, request.settled)
         offset = self.group.end_offset
@@ -276,26 +276,29 @@ class PartitionLeader(Leadership):
         index = self._propose_batch(batch, room, draft)
         if request.settled:
             self._settled_batches.proposed(index, request.settled)
-        self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0]))
-        self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
+        self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick))
+        self._await_ack(self._pending_ack(append, index, offset, now, stamp.wall_ms), now)
 
     def _append_named(
-        self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: tuple[int, int], room: DepthContext | None
+        self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: Stamp, room: DepthContext | None
     ) -> None:
         """Append a batch whose records have deduplication ids, leaving out the duplicates.
 
         The originals of the duplicates may be uncommitted, but they come earlier in the log. So the request waits for
         one entry: its own or that of the newest original.
         """
-        originals, offset = self._overlay.originals(batch.record_ids, stamp[0], batch.former_ids), self.group.end_offset
-        places = _places(batch.record_ids, originals, offset, stamp[1])
+        originals, offset = (
+            self._overlay.originals(batch.record_ids, stamp.log_tick, batch.former_ids),
+            self.group.end_offset,
+        )
+        places = _places(batch.record_ids, originals, offset, stamp.wall_ms)
         if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
             new = only(batch, positions)
             index = self._propose_batch(new, room, self._settled_batches.draft(new, stamp, ()))
             self._overlay.note_records(
-                new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0])
+                new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp.wall_ms), stamp.log_tick)
             )
-            pending = self._pending_ack(append, index, offset, now, stamp[1])
+            pending = self._pending_ack(append, index, offset, now, stamp.wall_ms)
         else:
             newest = max(filter(None, originals), key=lambda original: original.number)
             pending = self._pending_ack(append, newest.log_index, newest.base_offset, now, newest.wall_ms)
@@ -328,7 +331,13 @@ class PartitionLeader(Leadership):
         first = max(machine.log_start_offset, self._gate.start)
         try:
             start = self._gate.admit(
-                batch, room, replica.extents, machine.whole_from, replica.end_offset, machine.applied_index, stamp[1]
+                batch,
+                room,
+                replica.extents,
+                machine.whole_from,
+                replica.end_offset,
+                machine.applied_index,
+                stamp.wall_ms,
             )
         except OverflowDropped as dropped:
             if batch.transaction:  # no part of a transaction is dropped silently
@@ -389,9 +398,11 @@ class PartitionLeader(Leadership):
         if not (batch.producer_id or batch.message_id or batch.record_ids):
             return False
         if batch.record_ids:
-            return all(self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms)[0], batch.former_ids))
+            return all(
+                self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms).log_tick, batch.former_ids)
+            )
         try:
-            return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms)[0]), Duplicate)
+            return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms).log_tick), Duplicate)
         except RaftmqError:
             return False
 
@@ -406,7 +417,7 @@ class PartitionLeader(Leadership):
             return machine.queues.memory_bytes
         if self.is_duplicate(batch, now, wall_ms):
             return 0
-        producer_id, log_tick = batch.producer_id or batch.transaction, self.group.stamp(now, wall_ms)[0]
+        producer_id, log_tick = batch.producer_id or batch.transaction, self.group.stamp(now, wall_ms).log_tick
         is_new_producer = producer_id and self._overlay.producer(producer_id, log_tick) is None
         if is_new_producer or batch.message_id or batch.record_ids:
             return machine.memory_bytes
@@ -455,7 +466,7 @@ class PartitionLeader(Leadership):
 
     def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
         """Whether this transaction is open in this partition, as far as this leader knows."""
-        state = self._overlay.producer(producer_id, self.group.stamp(now, wall_ms)[0])
+        state = self._overlay.producer(producer_id, self.group.stamp(now, wall_ms).log_tick)
         return self.enlistments.is_known(state, epoch, None)
 
     def _await_original(self, duplicate: Duplicate, append: PendingAppend, now: Tick) -> None:
@@ -499,7 +510,7 @@ class PartitionLeader(Leadership):
             index = self.group.propose(EntryKind.COMMAND, Proposal(commands.VERSION, 0, body, stamp=stamp))
         except raft.RaftError:
             return False
-        self._overlay.note_window(window, index, stamp[0])
+        self._overlay.note_window(window, index, stamp.log_tick)
         return True
 
     # -- shared entries --------------------------------------------------------------------------------------------
@@ -552,7 +563,7 @@ class PartitionLeader(Leadership):
                 append.done(type(error)(error.message, retry_after_ms=error.retry_after_ms))
             return
         for append in appends:
-            self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
+            self._await_ack(self._pending_ack(append, index, offset, now, stamp.wall_ms), now)
             offset = Offset(offset + append.request.records.count)
 
     def _still_admits(self, append: PendingAppend, now: Tick) -> bool:

@@ -250,7 +250,7 @@ class QueueWorkers:
         for node in self._cluster.serving(group_id):
             replica = node.core.replicas.groups[group_id]
             if isinstance(replica.machine, PartitionMachine):
-                return replica.machine, replica.stamp(node.clock.tick(), node.clock.wall_ms())[1]
+                return replica.machine, replica.stamp(node.clock.tick(), node.clock.wall_ms()).wall_ms
         return None
 
 
