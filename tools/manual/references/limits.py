@@ -22,12 +22,12 @@ from raftmq.node.broker.produce import PLAIN_RECORDS_MAX
 from raftmq.node.broker.queues.receive import BYTES_MAX as RECEIVE_BYTES_MAX
 from raftmq.node.broker.queues.receive import MESSAGES_MAX as RECEIVE_MESSAGES_MAX
 from raftmq.node.broker.queues.settle import TOKENS_MAX
-from raftmq.node.replica.queues.group_calls import RESERVED_MAX
-from raftmq.node.replica.queues.read_ahead import AHEAD_MAX, WAITING_MAX
-from raftmq.protocols.amqp.channel_consumers import CONSUMERS_MAX, UNACKNOWLEDGED_MAX
-from raftmq.protocols.amqp.connection import CHANNELS_MAX
+from raftmq.node.queues.group_calls import RESERVED_MAX
+from raftmq.node.queues.read_ahead import AHEAD_MAX, WAITING_MAX
+from raftmq.protocols.amqp.connections.channel_consumers import CONSUMERS_MAX, UNACKNOWLEDGED_MAX
+from raftmq.protocols.amqp.connections.connection import CHANNELS_MAX
 from raftmq.protocols.amqp.queue_registry import QUEUES_MAX
-from raftmq.protocols.kafka.share_members import MEMBERS_MAX as SHARE_MEMBERS_MAX
+from raftmq.protocols.kafka.share.share_members import MEMBERS_MAX as SHARE_MEMBERS_MAX
 from raftmq.protocols.sqs.stored_attributes import MESSAGE_BYTES_MAX as SQS_MESSAGE_BYTES_MAX
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from tools.manual.markdown import page, table
