@@ -18,7 +18,12 @@ def summary(plan: OperationPlan) -> str:
     size = sum(move.bytes for move in plan.moves)
     if plan.moves:
         first = plan.moves[0]
-        verb = "add" if not first.from_node_id else "move" if first.to_node_id else "remove"
+        if not first.from_node_id:
+            verb = "add"
+        elif first.to_node_id:
+            verb = "move"
+        else:
+            verb = "remove"
         return f"{output.plural(len(plan.moves), 'replica')} to {verb}, {output.size(size)}, {_about(plan.duration_ms)}"
     leaders = sum(max(0, share.leaders_after - share.leaders) for share in plan.shares)
     return "no replica to move" + (f", {output.plural(leaders, 'leader')} to change" if leaders else "")

@@ -71,12 +71,18 @@ def _node_row(snapshot: Snapshot, processes: Sequence[ClusterNodeDescription]) -
     node = processes[0]
     number = node.info.node_id
     is_controller = any(process.info.node_id == snapshot.cluster.controller for process in processes)
+    if is_controller:
+        role = "leader"
+    elif any(process.controller_voter for process in processes):
+        role = "voter"
+    else:
+        role = "learner"
     return (
         number,
         f"{node.info.host}:{node.info.port}",
         escape(node.info.rack) or "-",
         _host_state([_node_state(snapshot, process) for process in processes]),
-        "leader" if is_controller else "voter" if any(process.controller_voter for process in processes) else "learner",
+        role,
         sum(process.led_partitions for process in processes),
         sum(process.replicas for process in processes),
         node.boot_count,

@@ -83,7 +83,12 @@ class RegexParser(ABC, Generic[T]):
             return self._anchor(char)
         if char in "*+?{":
             raise ValueError(f"the quantifier {char!r} has nothing to repeat")
-        chars = self._every if char == "." else self._class() if char == "[" else self._equivalents(self._chars(char))
+        if char == ".":
+            chars = self._every
+        elif char == "[":
+            chars = self._class()
+        else:
+            chars = self._equivalents(self._chars(char))
         return self._one_of(chars)
 
     def _extension(self) -> T:
@@ -156,7 +161,14 @@ class RegexParser(ABC, Generic[T]):
         if not closed or not first.isdecimal() or (last and not last.isdecimal()):
             raise ValueError("a repetition must have the form {2}, {2,} or {2,5}")
         self._at += len(text) + 1
-        low, high = int(first), int(last) if last else None if comma else int(first)
+        low = int(first)
+        high: int | None
+        if last:
+            high = int(last)
+        elif comma:
+            high = None
+        else:
+            high = low
         if low > REPEAT_MAX or (high is not None and not low <= high <= REPEAT_MAX):
             raise ValueError(
                 f"a repetition count must be at most {REPEAT_MAX}, and the minimum must not exceed the maximum"

@@ -202,7 +202,12 @@ def write(file: Path, text: bytes, *, secret: bool = False) -> None:
     before = file.stat() if file.exists() else None
     with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
         opened.write(text)
-        mode = (0o600 if secret else 0o644) if before is None else stat.S_IMODE(before.st_mode)
+        if before is not None:
+            mode = stat.S_IMODE(before.st_mode)
+        elif secret:
+            mode = 0o600
+        else:
+            mode = 0o644
         if before is not None and (before.st_uid, before.st_gid) != _owner(opened.fileno()):
             _give(opened.fileno(), file, before)
         os.fchmod(opened.fileno(), mode & 0o770 if secret else mode)

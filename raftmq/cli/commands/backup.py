@@ -133,7 +133,12 @@ def verify(local: LocalBackup, *, as_json: bool) -> None:
     is_sound = checked.is_sound and not outcomes.partial
     if as_json:
         partitions = [_partition(partition) for partition in checked.partitions]
-        state = "sound" if is_sound else "damaged" if checked.is_damaged else "incomplete"
+        if is_sound:
+            state = "sound"
+        elif checked.is_damaged:
+            state = "damaged"
+        else:
+            state = "incomplete"
         described = local.document() | document(checked.manifest) | transactions_document(outcomes)
         output.show_json({"verdict": state, **described, "partitions": partitions})
     else:

@@ -262,7 +262,12 @@ def run_failover(
             ) from None
         violations = history.violations()
         is_valid = history.round_trip_ms >= mirror_failover.ROUND_TRIP_MS
-        result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
+        if violations:
+            result = ChaosExit.FAIL
+        elif is_valid:
+            result = ChaosExit.PASS
+        else:
+            result = ChaosExit.INVALID
         output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
@@ -289,7 +294,12 @@ def run_restore(
             ) from None
         violations = history.violations()
         is_valid = history.committed and history.acknowledged
-        result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
+        if violations:
+            result = ChaosExit.FAIL
+        elif is_valid:
+            result = ChaosExit.PASS
+        else:
+            result = ChaosExit.INVALID
         output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 
@@ -315,7 +325,12 @@ def run_tiering(
             ) from None
         violations = history.violations()
         is_valid = history.was_blocked and history.produced_in_hang
-        result = ChaosExit.FAIL if violations else ChaosExit.PASS if is_valid else ChaosExit.INVALID
+        if violations:
+            result = ChaosExit.FAIL
+        elif is_valid:
+            result = ChaosExit.PASS
+        else:
+            result = ChaosExit.INVALID
         output.say("\n".join([f"{result.name}: {history.summary()}", *violations]))
         raise typer.Exit(result)
 

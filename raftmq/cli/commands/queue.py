@@ -218,7 +218,12 @@ async def temporary(
         found = await client.queues.list_temporary(text)
 
     def row(queue: TemporaryQueue) -> tuple[object, ...]:
-        ends_with = "its connection" if queue.exclusive else "its last consumer" if queue.auto_delete else "its node"
+        if queue.exclusive:
+            ends_with = "its connection"
+        elif queue.auto_delete:
+            ends_with = "its last consumer"
+        else:
+            ends_with = "its node"
         name = queue.name if queue.vhost in ("", "/") else f"{queue.name} (in {queue.vhost})"
         return output.printable(name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
 

@@ -404,7 +404,11 @@ def _cell(one: PeekedMessage, column: str) -> object:
             return text if len(text) <= TEXT_SHOWN else f"{text[: TEXT_SHOWN - 3]}..."
         case "exchange" | "routing key" as field:
             envelope = envelope_in(one.headers)
-            return "" if envelope is None else envelope.exchange if field == "exchange" else envelope.key
+            if envelope is None:
+                return ""
+            if field == "exchange":
+                return envelope.exchange
+            return envelope.key
         case "waits":
             return "behind its key" if one.waiting else ""
         case "since":

@@ -230,7 +230,12 @@ class CsvTable:
             what = f"a column {twice[0]!r} more than once" if twice[0] else "more than one column without a name"
             raise RowError(f"the header has {what}")
         if self.key is not None:
-            column = self.key if self._exact and self.key in names else None if self._exact else find(names, self.key)
+            if not self._exact:
+                column = find(names, self.key)
+            elif self.key in names:
+                column = self.key
+            else:
+                column = None
             if column is None:
                 raise no_column(self.key, names)
             if column.strip() != self.key.strip():

@@ -239,7 +239,13 @@ class QueueMaintenance:
             while found := rooms(driver.machine.queues, [record], drops=True):
                 room = found[0]
                 op = _drop_op(room, extents, end, driver.stamp().wall_ms)
-                below = op.below if op is not None else end if room.chooses else 0
+                below: int
+                if op is not None:
+                    below = op.below
+                elif room.chooses:
+                    below = end
+                else:
+                    below = 0
                 if room.state.frontier < below:
                     through = Offset(min(room.state.frontier + ENQUEUE_STEP, below) - 1)
                     await GroupCalls(driver, record).enqueue_through(through, STEP_TIMEOUT_MS)

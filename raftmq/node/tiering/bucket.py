@@ -329,13 +329,12 @@ class Bucket:
         return await self._compute(partial(decoder, content))
 
     def _failed(self, key: str, error: ObjectStoreError | CorruptEntry) -> NotReady:
-        cause = (
-            DAMAGED
-            if isinstance(error, CorruptEntry)
-            else MISSING
-            if isinstance(error, ObjectMissing)
-            else "unavailable"
-        )
+        if isinstance(error, CorruptEntry):
+            cause = DAMAGED
+        elif isinstance(error, ObjectMissing):
+            cause = MISSING
+        else:
+            cause = "unavailable"
         self.failures[cause] += 1
         if (now := asyncio.get_running_loop().time()) >= self._quiet_until.get(cause, 0):
             self._quiet_until[cause] = now + LOG_EVERY_S

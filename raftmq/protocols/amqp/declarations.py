@@ -159,7 +159,12 @@ def from_label(label: str) -> Declaration | None:
         declared = Declaration(**stored)
         if isinstance(adoption := stored.get("is_adopted"), dict):
             declared = replace(declared, is_adopted=False, first_offset=adoption["first_offset"])
-        rules = _OF_HASH_EXCHANGES if declared.type else _OF_STREAMS if declared.is_stream else _OF_QUEUES
+        if declared.type:
+            rules = _OF_HASH_EXCHANGES
+        elif declared.is_stream:
+            rules = _OF_STREAMS
+        else:
+            rules = _OF_QUEUES
         is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
         is_sound = is_sound and _number(0)(declared.first_offset)
         is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)

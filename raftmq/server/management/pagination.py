@@ -78,7 +78,11 @@ def _value(row: Any, path: list[str]) -> Any:
 
 def _sort_key(path: list[str], row: Row) -> tuple[int, Any]:
     value = _value(row, path)
-    return (1, value) if isinstance(value, int | float) else (2, value) if isinstance(value, str) else (0, 0)
+    if isinstance(value, int | float):
+        return (1, value)
+    if isinstance(value, str):
+        return (2, value)
+    return (0, 0)
 
 
 def with_columns(row: Row, query: Mapping[str, str]) -> Row:

@@ -80,7 +80,11 @@ class PropertyResult:
     def word(self) -> str:
         if self.is_inconclusive and not self.violations:
             return "inconclusive"
-        return "violated" if self.violations else "holds" if self.examined else "nothing to examine"
+        if self.violations:
+            return "violated"
+        if self.examined:
+            return "holds"
+        return "nothing to examine"
 
 
 @frozen
@@ -128,7 +132,12 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
     empty += _shows_nothing(experiment, judged, figures, faults)
     empty += run_validity.missed_rates(load_figures.of_workloads(events), experiment.minimum)
     empty += run_validity.missed_schedule(faults)
-    level = Level.FAIL if broken else Level.INVALID if empty else Level.PASS
+    if broken:
+        level = Level.FAIL
+    elif empty:
+        level = Level.INVALID
+    else:
+        level = Level.PASS
     if events.life and any(one.violations and one.name.startswith("application-") for one in judged):
         steps = [f"{time / 1e6:9.3f} s  {text}" for time, text in events.life.steps]
         figures["message_life"] = [events.life.title, *steps]

@@ -56,7 +56,12 @@ async def run(experiment: Experiment, settings: Settings, view: View) -> Verdict
     verdict, history = await engine.run(experiment, settings, view)
     if verdict.level is Level.PASS:
         found = check_failover(history)
-        level = Level.FAIL if found.violations else Level.INVALID if found.unclear else Level.PASS
+        if found.violations:
+            level = Level.FAIL
+        elif found.unclear:
+            level = Level.INVALID
+        else:
+            level = Level.PASS
         verdict = replace(verdict, level=level, reasons=(*found.violations, *found.unclear))
         (settings.folder / VERDICT_FILE).write_text(json.dumps(verdict.as_json(), indent=1) + "\n")
     page.write(settings.folder / REPORT_FILE, experiment, verdict, history, seed=settings.seed)

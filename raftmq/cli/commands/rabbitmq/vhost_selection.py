@@ -80,7 +80,12 @@ def earlier_import(definitions: Definitions, vhost: str | None, queues: Collecti
     only others have.
     """
     used = definitions.used_vhosts
-    chosen = vhost if vhost is not None else used[0] if len(used) == 1 else "/"
+    if vhost is not None:
+        chosen = vhost
+    elif len(used) == 1:
+        chosen = used[0]
+    else:
+        chosen = "/"
     owners = defaultdict[str, set[str]](set)
     for queue in definitions.queues:
         if DEFAULT_VHOST.broker_name(queue.name) in queues:

@@ -35,7 +35,12 @@ def replica_alerts(
     """Yield the sentences of `damage_alerts` about one replica."""
     node = replicas.me.node
     topic, partition = partition_of(replica.id) or ("", 0)
-    name = f"{topic}/{partition}" if topic else f"Raft group {replica.id}" if replica.id else "the metadata"
+    if topic:
+        name = f"{topic}/{partition}"
+    elif replica.id:
+        name = f"Raft group {replica.id}"
+    else:
+        name = "the metadata"
     for file in replicas.damage.files_of(replica):
         first, last = file.offsets.start, file.offsets.stop - 1
         records = f"the records {first} to {last}" if file.offsets else "some entries"

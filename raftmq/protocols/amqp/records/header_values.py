@@ -68,7 +68,12 @@ _cached_to_header, _cached_from_header = lru_cache(1_024)(_to_header), lru_cache
 def _as_text(written: bytes) -> tuple[str, bytes]:
     types: list[str] = []
     value = _as_json(written, types)
-    text = "" if value is None else value if isinstance(value, str) else _encode(value)
+    if value is None:
+        text = ""
+    elif isinstance(value, str):
+        text = value
+    else:
+        text = _encode(value)
     return "".join(types), text.encode()
 
 

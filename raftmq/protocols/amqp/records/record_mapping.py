@@ -107,7 +107,11 @@ def written_record(
 def key_of(envelope: Envelope) -> bytes | None:
     """Return the record key that a message sets in its "raftmq-key" header, or None if it has none."""
     key = envelope.headers.get(KEY)
-    return key.encode() if isinstance(key, str) else key if isinstance(key, bytes) else None
+    if isinstance(key, str):
+        return key.encode()
+    if isinstance(key, bytes):
+        return key
+    return None
 
 
 def _without_body(envelope: Envelope, is_legacy: bool) -> bytes:

@@ -172,7 +172,13 @@ class Directory:
         self._set((FactKind.BINDING, queue, text), "1" if is_bound else "")
 
     def set_consumers(self, queue: str, count: int, *, is_exclusive: bool) -> None:
-        self._set((FactKind.CONSUMERS, queue, ""), "" if not count else _EXCLUSIVE if is_exclusive else str(count))
+        if not count:
+            consumers = ""
+        elif is_exclusive:
+            consumers = _EXCLUSIVE
+        else:
+            consumers = str(count)
+        self._set((FactKind.CONSUMERS, queue, ""), consumers)
 
     def _set(self, key: Key, value: str) -> None:
         if self._apply(self.me, self.own, key, value):

@@ -69,9 +69,12 @@ def write_properties(properties: Mapping[str, bytes]) -> bytes:
     for flag, name, size in _FLAGGED:
         if (value := properties.get(name)) is not None:
             flags |= flag
-            parts.append(
-                value if size > 0 else field_tables.short(value) if size == _SHORT else field_tables.long(value)
-            )
+            if size > 0:
+                parts.append(value)
+            elif size == _SHORT:
+                parts.append(field_tables.short(value))
+            else:
+                parts.append(field_tables.long(value))
     return flags.to_bytes(2, "big") + b"".join(parts)
 
 

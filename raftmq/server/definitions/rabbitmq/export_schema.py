@@ -14,7 +14,11 @@ def _as_table(value: Any) -> Any:
     is_pairs = isinstance(value, list) and all(
         isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str) for pair in value
     )
-    return dict(value) if is_pairs else {} if value is None else value
+    if is_pairs:
+        return dict(value)
+    if value is None:
+        return {}
+    return value
 
 
 def _as_list(value: Any) -> Any:

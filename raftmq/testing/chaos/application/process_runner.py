@@ -95,7 +95,12 @@ class ApplicationProcess:
         while True:
             status = await self.wait()
             if not self._is_exit_expected:
-                event = "finished" if status == 0 else "restarted" if restart else "crashed"
+                if status == 0:
+                    event = "finished"
+                elif restart:
+                    event = "restarted"
+                else:
+                    event = "crashed"
                 self._environment.recorder.write(
                     "process", process=self.name, event=event, status=status, output=self.last_lines
                 )

@@ -313,7 +313,12 @@ class Oracle:
         for send in self.sends.values():
             # An acknowledgement with acks=LEADER guarantees nothing, and an error may state that the record is stored.
             is_sure = send.is_promised or send.is_surely_stored
-            outcome = Sure.OK if is_sure else Sure.FAIL if send.answer is Answer.FAILED else Sure.INFO
+            if is_sure:
+                outcome = Sure.OK
+            elif send.answer is Answer.FAILED:
+                outcome = Sure.FAIL
+            else:
+                outcome = Sure.INFO
             offset = -1 if send.offset is None or not is_sure else send.offset
             history.sends.add(
                 history.clients.of(send.client),

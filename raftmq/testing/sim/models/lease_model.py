@@ -102,7 +102,12 @@ class HeldLeases:
             )
         elif held is not None and status is Status.OK:
             deadline = tick + op.lease_ms
-            change = "ended at once" if not op.lease_ms else "shortened" if deadline < held.deadline else "prolonged"
+            if not op.lease_ms:
+                change = "ended at once"
+            elif deadline < held.deadline:
+                change = "shortened"
+            else:
+                change = "prolonged"
             self.counts[f"leases of single messages {change}"] += 1
             held.deadline, held.is_own = deadline, not held.is_single
 

@@ -85,7 +85,11 @@ class Cell:
     def verdict(self) -> str:
         if self.skipped:
             return "skipped"
-        return "ERROR" if self.errors else "MISSED" if self.misses else "met"
+        if self.errors:
+            return "ERROR"
+        if self.misses:
+            return "MISSED"
+        return "met"
 
     def details(self) -> list[str]:
         lines = [self.skipped or self.load, *self.notes, *self.errors]
