@@ -13,7 +13,6 @@ from raftmq.node.controller.control_loop import Sessions
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.proposal_batching import Decisions
 from raftmq.node.controller.reconciler import ReplayProgress
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.liveness.leader_tracking import LeaderTable
 from raftmq.node.replica.local_replicas import LocalReplicas
 from tests.mutants.table import Patch, instead, mutant
@@ -64,8 +63,8 @@ def two_leaders_told(patch: Patch) -> None:
     """A candidate says that it leads."""
 
     @instead(patch, LocalReplicas, "leader_of")
-    def telling(leader_of: Any, self: LocalPartitions, group_id: Any) -> Any:
-        group = self.replicas.group(group_id)
+    def telling(leader_of: Any, self: LocalReplicas, group_id: Any) -> Any:
+        group = self.group(group_id)
         if group is not None and group.node.role is Role.CANDIDATE:
             return group.me.node, group.node.term
         return leader_of(self, group_id)

@@ -11,7 +11,6 @@ import pytest
 from raftmq.common.ids import BootCount
 from raftmq.errors import Outcome, UnknownTopic
 from raftmq.node.controller.controller import Controller
-from raftmq.node.partition.local_partitions import LocalPartitions
 from raftmq.node.replica.local_replicas import LocalReplicas
 from raftmq.testing.sim.scenarios.scenario_generator import Step
 from raftmq.testing.sim.simulation import Result, run_plan
@@ -53,10 +52,10 @@ def deny_a_deletion(patch: Patch) -> None:
 
 def report_older_terms(patch: Patch) -> None:
     """A node sometimes reports a previous leader."""
-    leader_of = LocalPartitions.leader_of
+    leader_of = LocalReplicas.leader_of
     older: dict[Any, Any] = {}
 
-    def telling(self: LocalPartitions, group_id: Any) -> Any:
+    def telling(self: LocalReplicas, group_id: Any) -> Any:
         told = leader_of(self, group_id)
         if told is None:
             return older.get((id(self), group_id))
