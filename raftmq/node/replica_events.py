@@ -87,7 +87,8 @@ class NodeEvents(ReplicaEvents):
             _log.info("probation of a peer has ended", peer=node)
 
     def group_progressed(self, replica: Replica) -> None:
-        self._node.cleaner.look(replica)
+        if replica.machine.compaction_target is not None:
+            self._node.cleaner.look(replica)
         if self._node.is_started:
             self._node.unused_topics.progressed(replica)
             if replica.id == CONTROLLER_GROUP:

@@ -662,7 +662,8 @@ class ReplicaManager:
             return
         if replica.leadership is not None:
             self._leader_progressed(replica)
-        self.flusher.note_progress(replica)
+        if replica.machine.applied_index != replica.flushed:
+            self.flusher.unflushed.add(replica.id)
         self._application.note_progress(replica)
         self.barriers.progressed(replica)
         self.events.group_progressed(replica)

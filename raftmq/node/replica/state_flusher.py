@@ -23,19 +23,14 @@ class StateFlusher:
         self._hosted = hosted
         self._flush_interval = settings.flush_interval
         self._flush_delay_max = settings.flush_delay_max
-        self._unflushed: set[GroupId] = set()
+        self.unflushed: set[GroupId] = set()
         """Groups that have applied entries since the last check for state to flush."""
         self._flush_deadlines: dict[GroupId, Tick] = {}
         """The partitions whose flush was put off, earliest deadline first."""
 
-    def note_progress(self, replica: Replica) -> None:
-        """Schedule a flush if the replica's state machine is ahead of its stored state."""
-        if replica.machine.applied_index != replica.flushed:
-            self._unflushed.add(replica.id)
-
     def forget(self, group_id: GroupId) -> None:
         """Forget a removed replica."""
-        self._unflushed.discard(group_id)
+        self.unflushed.discard(group_id)
         self._flush_deadlines.pop(group_id, None)
         self.changed_states.add(group_id)
 
@@ -51,7 +46,7 @@ class StateFlusher:
         self.next_flush = turn_after(now, self._flush_interval)
         deadlines = self._flush_deadlines
         due = set(takewhile(lambda group_id: deadlines[group_id] <= now, deadlines))
-        for group_id in sorted(self._unflushed):
+        for group_id in sorted(self.unflushed):
             replica = self._hosted[group_id]
             if replica.needs_flush or replica.is_internal:
                 due.add(group_id)
@@ -61,13 +56,13 @@ class StateFlusher:
 
     def flush_all(self) -> list[WriteOp]:
         """Return the writes that save all derived state, whether or not it is due."""
-        return self._flush(self._unflushed.union(self._flush_deadlines))
+        return self._flush(self.unflushed.union(self._flush_deadlines))
 
     def _flush(self, due: set[GroupId]) -> list[WriteOp]:
         outbox = RoundOutput(0)
         for group_id in sorted(due):
             self._flush_deadlines.pop(group_id, None)
             self._hosted[group_id].flush(outbox)
-        self.changed_states |= self._unflushed
-        self._unflushed.clear()
+        self.changed_states |= self.unflushed
+        self.unflushed.clear()
         return outbox.round.ops

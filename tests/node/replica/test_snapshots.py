@@ -399,7 +399,7 @@ def test_concurrent_state_flush_does_not_erase_the_stored_snapshot_in_progress_m
     node = world.nodes[NodeId(follower)]
     applied = world.group(follower).machine.applied_index
     world.group(follower).row = replace(world.group(follower).row, commit_index=LogIndex(applied - 1))
-    node.replicas.flusher._unflushed.add(GROUP)
+    node.replicas.flusher.unflushed.add(GROUP)
     node.replicas.flush_state()
     node.replicas.installer.take(GROUP, parts[0], lambda: None)
     world.run(20)
@@ -431,7 +431,7 @@ def switching() -> tuple[World, int, int]:
 def test_follower_installing_a_snapshot_skips_its_state_flush_and_still_catches_up() -> None:
     world, _leader, follower = switching()
     replicas = world.nodes[NodeId(follower)].replicas
-    replicas.flusher._unflushed.add(GROUP)
+    replicas.flusher.unflushed.add(GROUP)
     machine = world.group(follower).machine
     machine._taken_index = LogIndex(0)  # type: ignore[attr-defined]
     assert replicas.flusher.flush_all() == []

@@ -62,7 +62,7 @@ class LogCleaner:
 
     def look(self, replica: Replica) -> None:
         """Schedule `replica` for the log cleaner if it has compaction work."""
-        if replica.machine.compaction_target is not None and replica.compaction_state.is_due(replica):
+        if replica.compaction_state.is_due(replica):
             self._due[replica.id] = None
             self._wake.set()
 
