@@ -31,7 +31,10 @@ class MetadataLookup:
 
     def find_min_in_sync(self, group: GroupId) -> int | None:
         located = self._controller().image.partition(group)
-        return None if located is None else located[0].settings.min_in_sync_replicas
+        if located is None:
+            return None
+        topic, _ = located
+        return topic.settings.min_in_sync_replicas
 
     def find_queue_name(self, queue: QueueId) -> str:
         group = self._controller().image.queue_groups.get(queue)
@@ -51,7 +54,8 @@ class MetadataLookup:
         located = image.partition(group)
         if located is None or not self._controller().is_current():
             return None
-        return TopicGroups(self._controller().queue_groups.of(located[0].topic_id), image.next_queue_group_id)
+        topic, _ = located
+        return TopicGroups(self._controller().queue_groups.of(topic.topic_id), image.next_queue_group_id)
 
     def require_rules(self) -> Rules:
         """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it

@@ -477,11 +477,10 @@ class Replica:
             self._owner.read_answered(self, request_id, None)
 
     def _notice_leadership(self, ready: Ready) -> None:
-        was_leader = self._seen[0] is Role.LEADER
-        changed_term = self._seen[1] != ready.term
+        old_role, old_term, _ = self._seen
         self._seen = (ready.role, ready.term, ready.leader)
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
-        if ready.role is Role.LEADER and (changed_term or not was_leader):
+        if ready.role is Role.LEADER and (ready.term != old_term or old_role is not Role.LEADER):
             led_until = self._owner.before_pauses(self.node.led_until)
             self._end.start_term(self._now, self._owner.wall_ms(self._now), led_until)
             self._replication.start_term()

@@ -60,10 +60,11 @@ class Barriers:
         asked = self._asked.pop(number, None)
         if asked is None:
             return
+        _, done = asked
         if index is None:
-            asked[1](False)
+            done(False)
         else:
-            heappush(self._applying.setdefault(replica.id, []), (index, number, asked[1]))
+            heappush(self._applying.setdefault(replica.id, []), (index, number, done))
 
     def watch(self, replica: Replica, offset: Offset, done: Callable[[bool], None], *, stable: bool = True) -> int:
         """Call ``done`` as soon as the record at `offset` is committed. With `stable`, also wait until no transaction
