@@ -41,10 +41,11 @@ class MetadataLookup:
         return "" if group is None else group.name
 
     def build_settings_context(self, group: GroupId) -> SettingsContext:
-        image = self._controller().image
+        controller = self._controller()
+        image = controller.image
         located = image.partition(group)
         partitions = 1 if located is None else len(located[0].partitions)
-        return SettingsContext(partitions, image.cluster_version, self._controller().cluster_id)
+        return SettingsContext(partitions, image.cluster_version, controller.cluster_id)
 
     def find_queue_groups(self, group: GroupId) -> TopicGroups | None:
         """Return the work queues (queue groups) that the partition of Raft group `group` should have, or None if the

@@ -24,13 +24,14 @@ class Leadership:
         """Whether that notice listed every voter, so that no acknowledgement can add to it."""
         self.rebuilding: set[ReplicaId] = set()
         """The replicas that may start again empty, with this leader's consent (``repair.rebuilder``)."""
+        self._node = replica.node
         self._last_seen = replica.node.last_index
         self._applied_seen = LogIndex(0)
 
     @property
     def is_current(self) -> bool:
         """Whether this node still leads in this term. The Raft core may end the term before ``end`` is called."""
-        return not self.group.status.is_halted and self.group.node.leads(self.term)
+        return not self.group.status.is_halted and self._node.leads(self.term)
 
     def note_new_voters(self) -> None:
         """Recompute whether all voters are in sync, after a membership change."""
@@ -52,15 +53,13 @@ class Leadership:
         """
         if not self.is_current:
             return
-        node = self.group.node
-        last = node.last_index
-        if last > self._last_seen:
-            self._last_seen = last
-            self.in_sync.grew(now, last)
+        if self._node.last_index > self._last_seen:
+            self._last_seen = self._node.last_index
+            self.in_sync.grew(now, self._last_seen)
         applied = self.group.machine.applied_index
         if applied > self._applied_seen:
             self._applied_seen = applied
-            self.in_sync.committed(now, node.commit_index)
+            self.in_sync.committed(now, self._node.commit_index)
             self._note_applied(applied, now)
         self._acknowledge(applied, now)
 
@@ -71,7 +70,7 @@ class Leadership:
     def is_settled(self) -> bool:
         """Return whether the leader needs no timer: no request is waiting, and every voter holds the whole log or has
         had enough time to catch up."""
-        node = self.group.node
+        node = self._node
         return self.is_current and (self.in_sync.is_at_rest or min(node.voter_matches().values()) >= node.last_index)
 
     # -- for leaders that keep requests waiting ----------------------------------------------------------------------

@@ -5,7 +5,8 @@ cache, and size summaries of ranges of entries.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple, Protocol
 
@@ -26,6 +27,10 @@ class Stamp(NamedTuple):
 
     log_tick: int
     wall_ms: int
+
+
+_new_stamp: Callable[[tuple[int, int]], Stamp] = partial(tuple.__new__, Stamp)
+"""Builds a stamp without running Python code, which the constructor would. Each message takes about ten."""
 
 
 class LogClock:
@@ -60,8 +65,9 @@ class LogClock:
         if abs(wall_ms - expected) > MAX_DRIFT_MS:
             self.jumps += 1
             wall_ms = expected
-        self._last_wall = max(self._last_wall, wall_ms)
-        return Stamp(self._log_tick + elapsed, self._last_wall)
+        if wall_ms > self._last_wall:
+            self._last_wall = wall_ms
+        return _new_stamp((self._log_tick + elapsed, self._last_wall))
 
 
 NOOP_VERSION = 1

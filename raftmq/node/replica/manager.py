@@ -445,8 +445,9 @@ class ReplicaManager:
 
     def next_deadline(self) -> Tick:
         """Return when ``tick`` must be called next."""
-        periodic = min(self.adaptive_timeout.next_beat, self.flusher.next_flush, self._application.next_deadline())
-        return self._deadlines.nearest(periodic)
+        return self._deadlines.nearest(
+            min(self.adaptive_timeout.next_beat, self.flusher.next_flush, self._application.next_deadline())
+        )
 
     def tick(self) -> None:
         """Run the timers, heartbeats, flushes and periodic commands that are due."""

@@ -753,7 +753,7 @@ class Replica:
                 break
             result = machine.apply(entry)
             self.extents.add(entry)
-            if machine.is_busy:  # one such entry, with the rows that it changes, is enough for a round
+            if self.machine.is_busy:  # one such entry, with the rows that it changes, is enough for a round
                 self._put_rows(outbox)
                 self._owner.touch(self.id)
                 until = index

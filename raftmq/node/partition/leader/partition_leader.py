@@ -359,7 +359,7 @@ class PartitionLeader(Leadership):
         """Raise an error unless the Raft log can now accept both the proposal `draft` and a preceding command that
         removes old records."""
         try:
-            self.group.node.expect_room(draft.size + TRIM_BYTES_MAX)
+            self._node.expect_room(draft.size + TRIM_BYTES_MAX)
         except (raft.NotLeader, raft.TooMuchUncommitted) as error:
             raise _as_api_error(error) from None
 
@@ -526,7 +526,7 @@ class PartitionLeader(Leadership):
         """Return whether the accumulated produce requests may be appended now: the previous batch of them has
         committed, or one of them has acks LEADER or NONE.
         """
-        return self.accumulator.is_urgent or self.group.node.commit_index >= self._last_shared.index
+        return self.accumulator.is_urgent or self._node.commit_index >= self._last_shared.index
 
     def has_accumulated(self) -> bool:
         return self.accumulator.deadline is not None
@@ -591,7 +591,7 @@ class PartitionLeader(Leadership):
         pending_acks = self.pending_acks
         if not pending_acks.size:
             return
-        persisted = self.group.node.persisted_index
+        persisted = self._node.persisted_index
         if persisted > self._persisted_seen:
             self._persisted_seen = persisted
             pending_acks.persisted(persisted, now)
@@ -623,7 +623,7 @@ class PartitionLeader(Leadership):
         acknowledgement, which is for another request in the same log entry.
         """
         if beside is None:
-            matches = self.group.node.voter_matches()
+            matches = self._node.voter_matches()
             replicas = tuple([voter.node for voter, match in matches.items() if match >= pending.index])
             persisted_at = max(pending.proposed_at, self.pending_acks.persisted_at(pending.index, now))
             sync_ms, replication_ms = persisted_at - pending.proposed_at, now - persisted_at
@@ -652,7 +652,7 @@ class PartitionLeader(Leadership):
         return not self.pending_acks.size and not len(self.accumulator) and super().is_settled()
 
     def end(self) -> None:
-        leader = self.group.node.leader
+        leader = self._node.leader
         self.enlistments.void_all()
         for append in self.accumulator.drain():
             append.done(NotLeader("leadership was lost before the records were appended"))
