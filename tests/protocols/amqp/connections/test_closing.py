@@ -33,6 +33,7 @@ async def close_after_a_late_acknowledgement(cluster: FrontEndCluster) -> list[t
     return types
 
 
+@pytest.mark.quick
 def test_amqp_client_that_acks_too_late_and_closes_its_channel_gets_connection_close_not_close_ok() -> None:
     """pika would read a ``channel.close-ok`` behind ``connection.close``, and report a clean close."""
     with front_end_cluster() as cluster:

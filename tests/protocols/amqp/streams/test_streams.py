@@ -360,6 +360,7 @@ def test_streams_stay_in_their_virtual_host(cluster: FrontEndCluster) -> None:
     cluster.run(scenario(), 600)
 
 
+@pytest.mark.quick
 def test_stream_consumer_survives_leader_failure_without_gaps_or_duplicates() -> None:
     async def declare() -> int:
         async with cluster.amqp(1) as amqp, cluster.grpc() as client:

@@ -59,6 +59,7 @@ def test_transient_queue_registry_stays_consistent_under_lost_and_reordered_goss
     assert newest > 100
 
 
+@pytest.mark.quick
 def test_transient_queue_gossip_rejects_a_delta_from_a_restarted_peer_and_drops_a_dead_peers_queues() -> None:
     told: list[str] = []
     original, copy = Directory(THERE), Directory(HERE, on_others=told.append)

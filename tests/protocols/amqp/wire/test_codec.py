@@ -83,6 +83,7 @@ def test_deeply_nested_field_table_is_rejected() -> None:
         field_tables.table_of(table)
 
 
+@pytest.mark.quick
 def test_short_string_is_truncated_at_a_character_boundary() -> None:
     assert field_tables.short("é" * 200)[1:].decode() == "é" * 127
 

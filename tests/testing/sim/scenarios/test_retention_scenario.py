@@ -55,6 +55,7 @@ def test_interrupted_snapshot_installs_resume_without_violations() -> None:
     )
 
 
+@pytest.mark.quick
 def test_simulation_with_snapshots_is_deterministic() -> None:
     assert run(3).digest == run(3).digest
 
