@@ -16,7 +16,8 @@ async def test_acl_listing_omits_rules_on_exchange_bindings_unless_include_bindi
     kinds = [Resource.TOPIC, Resource.BINDING]
     rules = tuple(Rule("ann", kind, "orders", Operation.READ) for kind in kinds)
     view = create_autospec(MetadataView, instance=True)
-    view.controller = Mock(image=MetadataImage().replay(RulesSet(rules)))
+    view.image = MetadataImage().replay(RulesSet(rules))
+    view.controller = Mock(image=view.image)
     view.controller_header.return_value = None
     service = AccessService(view, Mock(), None, bytes)
     for request, expected in ((ListRulesRequest(), kinds[:1]), (ListRulesRequest(include_bindings=True), kinds)):

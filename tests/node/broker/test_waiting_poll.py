@@ -11,7 +11,7 @@ import pytest
 from raftmq.core.records.batch import decode_records, make_batch
 from raftmq.node.broker.fetch import FetchMethod
 from raftmq.node.broker.poll import PollMethod
-from raftmq.node.replica.partition_reader import PartitionReader
+from raftmq.node.partition.partition_reader import PartitionReader
 from raftmq.v1 import broker_pb2, groups_pb2, transactions_pb2, types_pb2
 from tests.node.broker.queue_nodes import Queues, running
 
